@@ -8,27 +8,27 @@
 //! decision used. So nothing is ever half written, and after a crash the Services themselves show who holds what. An
 //! event about a refusal precedes its PATCH. An event about a new address follows the response to its PATCH.
 
-mod agent_status;
 mod assigner;
 mod context;
-mod decision;
 mod effects;
 mod foreign_hosts;
+mod group_catalog;
 mod group_status;
-mod groups;
-mod history;
-mod named_events;
+mod history_recorder;
+mod lbnodeagent_status;
+mod name_tracker;
 mod node_health;
-mod nodes;
+mod node_tracker;
 mod packed_service;
 mod providers;
-mod reserved;
+mod reserved_sources;
 mod service_cache;
+mod service_decision;
 mod service_events;
 mod service_writer;
 mod state_report;
 mod status_writes;
-mod timer;
+mod timer_key;
 
 use std::time::Duration;
 
@@ -39,50 +39,50 @@ use crds::store::StoreChange;
 use crds::{ServiceGroup, ServiceKey, SlimService};
 use daemon::ApiError;
 pub use daemon::Now;
+use decisions::allocation::ingress_ownership::startup_priority;
 use decisions::allocation::ledger::Ledger;
 use decisions::allocation::node_reports::NodeReport;
-use decisions::allocation::ownership::startup_priority;
 use decisions::allocation::request::{ParsedService, parse_service};
 use decisions::allocation::reserved::ServiceSpecAddresses;
 use decisions::allocation::{cluster_addresses, events};
 use kube::runtime::watcher;
 
-use self::agent_status::AgentStatusWriter;
 use self::assigner::AddressAssigner;
 pub use self::context::AllocatorConfig;
 use self::context::Context;
-use self::decision::{ServiceDecision, decide_service, is_finalizing, is_of_other_installation};
-pub use self::effects::{Effect, Input, PatchTarget, WriteOutcome};
+pub use self::effects::{Effect, Input, PatchTarget, ServiceWriteOutcome};
 use self::foreign_hosts::ForeignHostTracker;
+use self::group_catalog::{GroupCatalog, GroupChangeScope};
 use self::group_status::GroupStatusWriter;
-use self::groups::{GroupCatalog, GroupChange};
-use self::history::HistoryRecorder;
-pub use self::named_events::{NamedEvent, to_named_event};
+use self::history_recorder::HistoryRecorder;
+use self::lbnodeagent_status::AgentStatusWriter;
+pub use self::name_tracker::{NamedWatchEvent, to_named_event};
 use self::node_health::NodeHealthMonitor;
-use self::nodes::NodeTracker;
-use self::providers::ProviderTracker;
-use self::reserved::ReservedSources;
+use self::node_tracker::NodeTracker;
+use self::providers::ProviderReconciler;
+use self::reserved_sources::ReservedAddressSources;
 use self::service_cache::ServiceCache;
-use self::service_events::ServiceEvents;
+use self::service_decision::{ServiceDecision, decide_service, is_finalizing, is_of_other_installation};
+use self::service_events::ServiceEventEmitter;
 use self::service_writer::ServiceWriter;
 pub use self::state_report::standby_state;
-use self::timer::{ProviderMethod, Timer};
+use self::timer_key::{ProviderMethod, TimerKey};
 use crate::metrics::AllocatorMetrics;
 
 #[derive(Default)]
 pub struct Controller {
     ctx: Context,
     // The cluster.
-    reserved: ReservedSources,
+    reserved: ReservedAddressSources,
     groups: GroupCatalog,
     nodes: NodeTracker,
     services: ServiceCache,
     // The path of a Service.
     foreign_hosts: ForeignHostTracker,
     assigner: AddressAssigner,
-    providers: ProviderTracker,
+    providers: ProviderReconciler,
     writer: ServiceWriter,
-    events: ServiceEvents,
+    events: ServiceEventEmitter,
     // Reports about other objects.
     group_status: GroupStatusWriter,
     agent_status: AgentStatusWriter,
@@ -95,7 +95,7 @@ impl Controller {
         let mut controller = Self::default();
         controller.ctx.config = config;
         controller.ctx.metrics = metrics;
-        controller.ctx.set_timer(Timer::ReadHistory, Duration::ZERO);
+        controller.ctx.set_timer(TimerKey::ReadHistory, Duration::ZERO);
         controller
     }
 
@@ -111,7 +111,10 @@ impl Controller {
         }
 
         while std::mem::take(&mut self.ctx.should_retry_waiting) {
-            self.reconcile_each(self.services.oldest_first(self.assigner.waiting().iter().cloned()));
+            self.reconcile_each(
+                self.services
+                    .oldest_first(self.assigner.waiting_services().iter().cloned()),
+            );
         }
         while let Some(key) = self.writer.pop_unblocked(&self.ctx) {
             self.reconcile(&key);
@@ -119,7 +122,7 @@ impl Controller {
         self.events.is_starting &= self.writer.has_queued();
 
         // The statuses come last, because they show the usage after all decisions.
-        if expired.contains(&Timer::WriteStatuses) {
+        if expired.contains(&TimerKey::WriteStatuses) {
             self.write_statuses();
         }
         let waiting = i64::try_from(self.assigner.count_without_address()).unwrap_or(i64::MAX);
@@ -133,7 +136,11 @@ impl Controller {
     }
 
     pub fn state(&self, now: Now) -> AllocatorState {
-        let waiting = self.assigner.waiting().iter().filter_map(|key| self.services.get(key));
+        let waiting = self
+            .assigner
+            .waiting_services()
+            .iter()
+            .filter_map(|key| self.services.get(key));
         let (history, now) = (&self.history.entries, now.wall_clock);
         state_report::leader_state(&self.ctx, &self.groups, &self.group_status, waiting, history, now)
     }
@@ -151,7 +158,7 @@ impl Controller {
             && self.writer.is_idle()
             && self.events.is_idle()
             && !self.ctx.should_retry_waiting
-            && !self.ctx.timers.keys().any(Timer::is_for_service)
+            && !self.ctx.timers.keys().any(TimerKey::is_for_service)
     }
 
     fn apply_input(&mut self, input: Input) {
@@ -204,39 +211,39 @@ impl Controller {
         }
     }
 
-    fn fire_timer(&mut self, timer: &Timer) {
+    fn fire_timer(&mut self, timer: &TimerKey) {
         let ctx = &mut self.ctx;
         match timer {
-            Timer::RetryWrite(key) | Timer::ReportUnannounced(key) => self.reconcile(key),
-            Timer::RecheckForeignHost(key) => self.recheck_foreign_host(key),
-            Timer::ReconcileAll => {
+            TimerKey::RetryWrite(key) | TimerKey::ReportUnannounced(key) => self.reconcile(key),
+            TimerKey::RecheckForeignHost(key) => self.recheck_foreign_host(key),
+            TimerKey::ReconcileAll => {
                 self.nodes.throttle_reconcile_all(ctx);
                 self.reconcile_all();
             }
-            Timer::RepeatEvents(key) => {
+            TimerKey::RepeatEvents(key) => {
                 if let Some(service) = self.services.get(key) {
                     self.events.repeat_ongoing(ctx, &service);
                 }
             }
-            Timer::RetryProviderCall(call) => {
+            TimerKey::RetryProviderCall(call) => {
                 providers::clear_call_error(ctx, call);
                 self.reconcile_after_provider_call(&call.service);
             }
 
-            Timer::EndQuarantine(ip) => {
+            TimerKey::EndQuarantine(ip) => {
                 if ctx.ledger.end_quarantine(*ip) {
                     ctx.free_addresses_changed();
                 }
             }
-            Timer::ExpireOldPrefix => ctx.schedule_status_writes(),
-            Timer::ExpireNodeAddresses => self.expire_node_addresses(),
-            Timer::FetchProviderStats => self.providers.fetch_all_stats(ctx),
-            Timer::ReportNodeHealth => self.node_health.report_health(ctx, &self.nodes),
-            Timer::MarkDeadNodes => self.node_health.mark_dead_nodes(ctx, &self.nodes),
-            Timer::ReadHistory => ctx.effects.push(Effect::ReadHistory),
-            Timer::WriteHistory => self.history.write_unsaved(ctx),
+            TimerKey::ExpireOldPrefix => ctx.schedule_status_writes(),
+            TimerKey::ExpireNodeAddresses => self.expire_node_addresses(),
+            TimerKey::FetchProviderStats => self.providers.fetch_all_stats(ctx),
+            TimerKey::ReportNodeHealth => self.node_health.report_health(ctx, &self.nodes),
+            TimerKey::MarkDeadNodes => self.node_health.mark_dead_nodes(ctx, &self.nodes),
+            TimerKey::ReadHistory => ctx.effects.push(Effect::ReadHistory),
+            TimerKey::WriteHistory => self.history.write_unsaved(ctx),
             // Handled at the end of the step.
-            Timer::WriteStatuses => {}
+            TimerKey::WriteStatuses => {}
         }
     }
 
@@ -289,7 +296,7 @@ impl Controller {
 
         // Observe. The allocations of providers come first: they determine the group of an address, and the other
         // checks depend on that.
-        let is_foreign = self.assigner.foreign().contains(key);
+        let is_foreign = self.assigner.foreign_services().contains(key);
         self.providers.adopt_allocations(ctx, service, is_foreign);
         if self.group_status.track_out_of_range(ctx, key, Some(service)) {
             ctx.schedule_status_writes();
@@ -334,7 +341,7 @@ impl Controller {
         }
     }
 
-    fn finish_service_write(&mut self, key: &ServiceKey, result: Result<WriteOutcome, ApiError>) {
+    fn finish_service_write(&mut self, key: &ServiceKey, result: Result<ServiceWriteOutcome, ApiError>) {
         let was_deferred = self.writer.finish_write(&self.ctx, key, result.as_ref().err());
         let Some(cached) = self.services.get(key) else {
             self.writer.forget(key);
@@ -344,14 +351,14 @@ impl Controller {
         match result {
             // Another Service of the same name was created meanwhile. Until the watch reports it, a write would
             // only fail again.
-            Ok(WriteOutcome::Applied(service) | WriteOutcome::Conflict(service))
+            Ok(ServiceWriteOutcome::Applied(service) | ServiceWriteOutcome::Conflict(service))
                 if service.0.metadata.uid != cached.metadata.uid =>
             {
                 if was_deferred {
                     self.adopt_and_reconcile(key);
                 }
             }
-            Ok(WriteOutcome::Applied(service)) => {
+            Ok(ServiceWriteOutcome::Applied(service)) => {
                 self.events.report_written(&mut self.ctx, key, &service.0);
                 if self.services.record_write(*service) || was_deferred {
                     self.adopt_and_reconcile(key);
@@ -359,7 +366,7 @@ impl Controller {
                     self.reconcile_provider_accounts(key);
                 }
             }
-            Ok(WriteOutcome::Conflict(service)) => {
+            Ok(ServiceWriteOutcome::Conflict(service)) => {
                 self.services.record_write(*service);
                 self.adopt_and_reconcile(key);
             }
@@ -383,7 +390,7 @@ impl Controller {
         if self.foreign_hosts.forget(key).is_some() {
             self.ctx.schedule_status_writes();
         }
-        for timer in Timer::all_for_service(key) {
+        for timer in TimerKey::all_for_service(key) {
             self.ctx.timers.cancel(&timer);
         }
 
@@ -441,7 +448,11 @@ impl Controller {
         let keys = self.services.oldest_first(self.services.keys());
         self.adopt_all_services(&keys);
         self.track_all_out_of_range();
-        tracing::info!(services = keys.len(), groups = self.groups.validity().len(), "ready");
+        tracing::info!(
+            services = keys.len(),
+            groups = self.groups.validity_by_group().len(),
+            "ready"
+        );
 
         self.ctx.is_synced = true;
         self.events.is_starting = true;
@@ -453,7 +464,7 @@ impl Controller {
         self.ctx.effects.push(Effect::SetReady);
         self.ctx.metrics.client.config_loaded.set(1);
         self.ctx.schedule_status_writes();
-        self.ctx.set_timer(Timer::FetchProviderStats, Duration::ZERO);
+        self.ctx.set_timer(TimerKey::FetchProviderStats, Duration::ZERO);
     }
 
     /// `keys` are all Services, the oldest first.
@@ -491,7 +502,7 @@ impl Controller {
 
     fn expire_node_addresses(&mut self) {
         if let Some(deadline) = self.ctx.ledger.reserved_mut().expire_removed(self.ctx.now.uptime) {
-            self.ctx.timers.set(Timer::ExpireNodeAddresses, deadline);
+            self.ctx.timers.set(TimerKey::ExpireNodeAddresses, deadline);
         }
         if self.ctx.is_synced {
             self.apply_reservations();
@@ -527,12 +538,12 @@ impl Controller {
         }
         match self.validate_groups() {
             // Validation does not cover the routes, which may have changed.
-            GroupChange::None => self.ctx.schedule_status_writes(),
+            GroupChangeScope::None => self.ctx.schedule_status_writes(),
             // A waiting Service may name one of them.
-            GroupChange::OutOfScope => self.ctx.free_addresses_changed(),
-            GroupChange::InScope => {
+            GroupChangeScope::OutOfScope => self.ctx.free_addresses_changed(),
+            GroupChangeScope::InScope => {
                 // Addresses that were in no group may be in one now. Their Services are then adopted.
-                for key in self.assigner.foreign().clone() {
+                for key in self.assigner.foreign_services().clone() {
                     self.adopt_service(&key);
                 }
                 self.track_all_out_of_range();
@@ -542,9 +553,9 @@ impl Controller {
         }
     }
 
-    fn validate_groups(&mut self) -> GroupChange {
+    fn validate_groups(&mut self) -> GroupChangeScope {
         let change = self.groups.validate(&mut self.ctx);
-        if change == GroupChange::InScope {
+        if change == GroupChangeScope::InScope {
             self.providers.update_sources(&mut self.ctx, &self.groups);
         }
         change
@@ -567,13 +578,13 @@ impl Controller {
             .group_status
             .write_if_changed(ctx, groups, nodes, &self.foreign_hosts);
         if let Some(delay) = agent_retry.into_iter().chain(group_retry).min() {
-            ctx.set_timer(Timer::WriteStatuses, delay);
+            ctx.set_timer(TimerKey::WriteStatuses, delay);
         }
     }
 
     // ---- Nodes ----
 
-    fn apply_lbnode_event(&mut self, event: NamedEvent<NodeReport>) {
+    fn apply_lbnode_event(&mut self, event: NamedWatchEvent<NodeReport>) {
         for (node, report) in self.nodes.lbnodes.apply_event(event) {
             if let Some(report) = &report {
                 self.node_health.apply_report(&self.ctx, &self.nodes, &node, report);

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crds::lbnode::RENEW_SECONDS;
-use daemon::{ApiError, WriteLimiter, WriteSlot};
+use daemon::{ApiError, WriteLimiter, WriteReadiness};
 
 /// Agents renew their reports more often than this.
 const REPORT_TTL: Duration = Duration::from_secs(RENEW_SECONDS * 5 / 2);
@@ -74,15 +74,15 @@ impl DeadNodeTracker {
 
         let (mut dead_nodes, mut delays) = (Vec::new(), Vec::new());
         for (node, votes) in tally {
-            match self.limiter.slot(node, now) {
-                WriteSlot::Ready => {
+            match self.limiter.readiness(node, now) {
+                WriteReadiness::Ready => {
                     self.limiter.begin(node.clone());
                     self.marked.insert(node.clone());
                     let node = node.clone();
                     dead_nodes.push(DeadNode { node, votes, agents });
                 }
-                WriteSlot::After(delay) => delays.push(delay),
-                WriteSlot::Busy => {}
+                WriteReadiness::After(delay) => delays.push(delay),
+                WriteReadiness::Busy => {}
             }
         }
         (dead_nodes, delays.into_iter().min())

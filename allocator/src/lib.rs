@@ -3,7 +3,7 @@
 //! The path of a Service: [`runtime`] (watch) → [`controller`] → [`decisions::allocation`] → [`controller`] →
 //! [`runtime`] (one write).
 
-pub mod bootstrap;
+pub mod bootstrap_objects;
 pub mod controller;
 pub mod dead_nodes;
 pub mod ipam;

@@ -7,7 +7,7 @@ use allocator::ipam::NetboxCredentials;
 use allocator::lease::{LeaderElector, LeaseTiming};
 use allocator::metrics::AllocatorMetrics;
 use allocator::subcommand::AllocatorCommand;
-use allocator::{bootstrap, runtime};
+use allocator::{bootstrap_objects, runtime};
 use anyhow::Context;
 use clap::Parser;
 use crds::Classes;
@@ -102,11 +102,11 @@ async fn main() -> anyhow::Result<()> {
         "Bellwether's allocator starts"
     );
 
-    bootstrap::ensure_gossip_secret(&client, &config.namespace)
+    bootstrap_objects::ensure_gossip_secret(&client, &config.namespace)
         .await
         .context("creating the gossip key")?;
     if flags.create_lbnodeagent {
-        bootstrap::ensure_default_lbnodeagent(&client, &config.namespace)
+        bootstrap_objects::ensure_default_lbnodeagent(&client, &config.namespace)
             .await
             .context("creating the default LBNodeAgent")?;
     }

@@ -2,9 +2,9 @@
 
 use crds::Family as IpFamily;
 use crds::servicegroup::Group;
-use daemon::{ApiError, ClientMetrics};
+use daemon::{ApiClientMetrics, ApiError};
 use decisions::allocation::decide::AddressGrant;
-use decisions::allocation::groups::GroupKey;
+use decisions::allocation::group_validation::GroupKey;
 use decisions::allocation::ledger::Ledger;
 use decisions::allocation::refusal::Refusal;
 use prometheus_client::encoding::EncodeLabelSet;
@@ -53,7 +53,7 @@ struct OutcomeLabels {
 #[derive(Clone, Debug, Default)]
 pub struct AllocatorMetrics {
     /// Metrics that both programs have.
-    pub client: ClientMetrics,
+    pub client: ApiClientMetrics,
     /// 1 while this allocator leads.
     pub leading: Gauge,
     /// Services that wait for an address and have none.

@@ -3,8 +3,8 @@
 //! Nothing is decided here. Watch events and the results of earlier effects go into [`Controller::step`]. Its effects
 //! start in their order: events go into one queue, and everything else runs in background tasks.
 
-mod history;
-mod pods;
+mod dead_node_pods;
+mod history_storage;
 mod watches;
 
 use std::collections::HashMap;
@@ -16,7 +16,7 @@ use crds::event::ALLOCATOR;
 use crds::servicegroup::Source;
 use crds::store::ObjectKey;
 use crds::{LBNodeAgent, Parsed, ServiceGroup, ServiceKey, SlimService};
-use daemon::{ApiError, EventRecorder, Readiness, StateRequests};
+use daemon::{ApiError, EventRecorder, Readiness, StateRequestReceiver};
 use k8s_openapi::api::core::v1::Service;
 use kube::api::{GetParams, Patch, PatchParams};
 use kube::core::Request;
@@ -28,7 +28,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::controller::{AllocatorConfig, Controller, Effect, Input, Now, PatchTarget, WriteOutcome};
+use crate::controller::{AllocatorConfig, Controller, Effect, Input, Now, PatchTarget, ServiceWriteOutcome};
 use crate::ipam::{IpamProvider, NetboxCredentials, RpcMetrics, is_same_provider};
 use crate::metrics::AllocatorMetrics;
 
@@ -41,7 +41,7 @@ pub async fn run(
     config: AllocatorConfig,
     metrics: &AllocatorMetrics,
     readiness: &Readiness,
-    state_requests: &mut StateRequests,
+    state_requests: &mut StateRequestReceiver,
 ) -> anyhow::Result<()> {
     let (input_tx, mut input_rx) = mpsc::unbounded_channel();
     let mut runner = EffectRunner::new(client, &config, metrics, readiness, input_tx);
@@ -130,18 +130,18 @@ impl EffectRunner {
                 Input::AgentStatusWritten(key, result)
             }),
             Effect::MarkPodsNotReady(dead_node) => self.spawn(async move {
-                let result = pods::mark_pods_not_ready(&client, &dead_node.node).await;
+                let result = dead_node_pods::mark_pods_not_ready(&client, &dead_node.node).await;
                 Input::PodsMarked(dead_node, result)
             }),
 
             Effect::ReadHistory => {
-                self.spawn(async move { Input::HistoryRead(history::read_history(&client, &namespace).await) });
+                self.spawn(async move { Input::HistoryRead(history_storage::read_history(&client, &namespace).await) });
             }
             Effect::WriteHistory(writes) => self.spawn(async move {
                 let mut results = Vec::new();
                 for write in writes {
                     let slot = write.slot;
-                    results.push((slot, history::write_segment(&client, &namespace, write).await));
+                    results.push((slot, history_storage::write_segment(&client, &namespace, write).await));
                 }
                 Input::HistoryWritten(results)
             }),
@@ -207,7 +207,7 @@ async fn write_service(
     key: &ServiceKey,
     target: PatchTarget,
     patch: Value,
-) -> Result<WriteOutcome, ApiError> {
+) -> Result<ServiceWriteOutcome, ApiError> {
     let requests = Request::new(Service::url_path(&(), Some(&key.namespace)));
     let patch = match target {
         PatchTarget::Status => Patch::Merge(patch),
@@ -216,12 +216,12 @@ async fn write_service(
     let request = requests.patch_subresource("status", &key.name, &patch_params(), &patch);
 
     match daemon::send_request::<Parsed<SlimService>>(client, request).await {
-        Ok(service) => Ok(WriteOutcome::Applied(Box::new(service.object))),
+        Ok(service) => Ok(ServiceWriteOutcome::Applied(Box::new(service.object))),
         // The controller decides again with the current object.
         Err(error) if error.code() == Some(409) => {
             let request = requests.get(&key.name, &GetParams::default());
             let current: Parsed<SlimService> = daemon::send_request(client, request).await?;
-            Ok(WriteOutcome::Conflict(Box::new(current.object)))
+            Ok(ServiceWriteOutcome::Conflict(Box::new(current.object)))
         }
         Err(error) => Err(error),
     }

@@ -21,7 +21,7 @@ mod schema;
 pub mod selector;
 pub mod service;
 pub mod servicegroup;
-pub mod slim;
+pub mod slim_service;
 pub mod state;
 #[allow(missing_docs, reason = "shared code of the programs, not part of the API")]
 pub mod store;
@@ -33,7 +33,7 @@ pub use parsed::Parsed;
 pub use pool::{AddressRange, Aggregation, Family, Pool, PoolError};
 pub use service::ServiceKey;
 pub use servicegroup::{Announce, ServiceGroup, ServiceGroupSpec, ServiceGroupStatus};
-pub use slim::SlimService;
+pub use slim_service::SlimService;
 
 /// The API group of both resources.
 pub const API_GROUP: &str = "purelb.io";

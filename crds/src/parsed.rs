@@ -4,7 +4,7 @@
 //! last day of the year 9999, or a condition without a time. Such a field is left out and reported. The rest of the
 //! object is used, so a Service keeps its address and a group its pools, also in a program that has just started.
 
-mod copy;
+mod json_copy;
 
 use std::borrow::Cow;
 use std::fmt;
@@ -15,7 +15,7 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_path_to_error::Segment;
 
-use self::copy::{PathSegment, copy_without};
+use self::json_copy::{PathSegment, copy_without};
 use crate::event::cut;
 
 /// Bytes that are parsed at most to leave out single fields of one object. Then whole parts, such as `status`, follow.
@@ -109,7 +109,7 @@ impl<'de, K: DeserializeOwned> Deserialize<'de> for Parsed<K> {
     // `DeserializeGuard` of kube builds a tree of each object, twice. That needs a hundred times the size of its text.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let managed_fields = ["metadata", "managedFields"].map(|key| PathSegment::Key(key.to_owned()));
-        let mut repair = ObjectRepair::new(copy_without(deserializer, &managed_fields)?);
+        let mut repair = JsonRepairer::new(copy_without(deserializer, &managed_fields)?);
         loop {
             match serde_path_to_error::deserialize(&mut serde_json::Deserializer::from_slice(&repair.json)) {
                 Ok(object) => {
@@ -123,7 +123,7 @@ impl<'de, K: DeserializeOwned> Deserialize<'de> for Parsed<K> {
 }
 
 /// The text of an object, from which unreadable fields are removed one after the other.
-struct ObjectRepair {
+struct JsonRepairer {
     json: Vec<u8>,
     fault: Option<ParseFault>,
     /// Number of single fields, and of whole parts, that may still be left out.
@@ -133,7 +133,7 @@ struct ObjectRepair {
     is_bare: bool,
 }
 
-impl ObjectRepair {
+impl JsonRepairer {
     fn new(json: Vec<u8>) -> Self {
         Self {
             fields_left: (REPAIR_BUDGET_BYTES / json.len().max(1)).clamp(1, MAX_OMITTED_FIELDS),

@@ -101,18 +101,18 @@ pub fn is_value(value: &str) -> bool {
 }
 
 /// Schema of a selector of nodes.
-pub(crate) fn of_nodes(_: &mut SchemaGenerator) -> Schema {
+pub(crate) fn node_selector_schema(_: &mut SchemaGenerator) -> Schema {
     selector_schema("a node", &json!([]))
 }
 
 /// Schema of a selector of nodes that has to name a label.
-pub(crate) fn of_preferred_nodes(_: &mut SchemaGenerator) -> Schema {
+pub(crate) fn node_preference_schema(_: &mut SchemaGenerator) -> Schema {
     let message = "preference must name a label in matchLabels or matchExpressions";
     selector_schema("a node", &json!([{"rule": NOT_EMPTY_RULE, "message": message}]))
 }
 
 /// Schema of a selector of Services that has to name a label.
-pub(crate) fn of_services(_: &mut SchemaGenerator) -> Schema {
+pub(crate) fn service_selector_schema(_: &mut SchemaGenerator) -> Schema {
     let message = "serviceSelector must name a label in matchLabels or matchExpressions; \
         to open the group to all Services, set order instead";
     selector_schema("a Service", &json!([{"rule": NOT_EMPTY_RULE, "message": message}]))

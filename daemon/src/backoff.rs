@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::time::Duration;
 
-use crate::request::ApiError;
+use crate::api_request::ApiError;
 
 /// Enough to hide the API server's latency, and few enough not to overload it. Each write needs a connection with 256
 /// KiB of buffers.
@@ -97,7 +97,7 @@ impl Backoff {
 
 /// Whether an object may be written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WriteSlot {
+pub enum WriteReadiness {
     Ready,
     /// After this backoff.
     After(Duration),
@@ -128,22 +128,22 @@ impl<K> Default for WriteLimiter<K> {
 
 impl<K: Ord + Clone> WriteLimiter<K> {
     /// When an object may be written. `now` is the uptime.
-    pub fn slot(&self, key: &K, now: Duration) -> WriteSlot {
+    pub fn readiness(&self, key: &K, now: Duration) -> WriteReadiness {
         let max_in_flight = if self.backoff.is_failing() {
             1
         } else {
             MAX_CONCURRENT_WRITES
         };
         if self.in_flight.len() >= max_in_flight || self.in_flight.contains(key) {
-            return WriteSlot::Busy;
+            return WriteReadiness::Busy;
         }
 
         let rejected_until = self.rejected.get(key).map_or(Duration::ZERO, |(_, until)| *until);
         let delay = self.not_before.max(rejected_until).saturating_sub(now);
         if delay.is_zero() {
-            WriteSlot::Ready
+            WriteReadiness::Ready
         } else {
-            WriteSlot::After(delay)
+            WriteReadiness::After(delay)
         }
     }
 
@@ -278,9 +278,9 @@ mod tests {
     }
 
     /// Begins a write if the limiter allows it.
-    fn try_begin<K: Ord + Clone>(limiter: &mut WriteLimiter<K>, key: K, now: Duration) -> WriteSlot {
-        let slot = limiter.slot(&key, now);
-        if slot == WriteSlot::Ready {
+    fn try_begin<K: Ord + Clone>(limiter: &mut WriteLimiter<K>, key: K, now: Duration) -> WriteReadiness {
+        let slot = limiter.readiness(&key, now);
+        if slot == WriteReadiness::Ready {
             limiter.begin(key);
         }
         slot
@@ -297,7 +297,7 @@ mod tests {
             let now = Duration::from_millis(10 * step);
             let batch = waiting.iter().copied().take(40);
             let started: Vec<u32> = batch
-                .filter(|key| try_begin(&mut limiter, *key, now) == WriteSlot::Ready)
+                .filter(|key| try_begin(&mut limiter, *key, now) == WriteReadiness::Ready)
                 .collect();
             assert!(started.len() <= MAX_CONCURRENT_WRITES);
 
@@ -357,25 +357,31 @@ mod tests {
         let mut limiter = WriteLimiter::default();
         let now = Duration::from_secs(100);
         for key in 0..MAX_CONCURRENT_WRITES {
-            assert_eq!(try_begin(&mut limiter, key, now), WriteSlot::Ready);
+            assert_eq!(try_begin(&mut limiter, key, now), WriteReadiness::Ready);
         }
-        assert_eq!(try_begin(&mut limiter, 99, now), WriteSlot::Busy);
+        assert_eq!(try_begin(&mut limiter, 99, now), WriteReadiness::Busy);
 
         assert!(limiter.finish(&0, Some(&unreachable()), now));
-        assert_eq!(try_begin(&mut limiter, 0, now), WriteSlot::Busy, "others are under way");
+        assert_eq!(
+            try_begin(&mut limiter, 0, now),
+            WriteReadiness::Busy,
+            "others are under way"
+        );
         for key in 1..MAX_CONCURRENT_WRITES {
             assert!(!limiter.finish(&key, Some(&unreachable()), now), "the cause is known");
         }
 
         for _ in 0..3 {
-            assert!(matches!(try_begin(&mut limiter, 0, now), WriteSlot::After(delay) if delay >= MIN_BACKOFF / 2));
+            assert!(
+                matches!(try_begin(&mut limiter, 0, now), WriteReadiness::After(delay) if delay >= MIN_BACKOFF / 2)
+            );
         }
 
         let later = now + MIN_BACKOFF;
-        assert_eq!(try_begin(&mut limiter, 0, later), WriteSlot::Ready);
-        assert_eq!(try_begin(&mut limiter, 1, later), WriteSlot::Busy, "one finds out");
+        assert_eq!(try_begin(&mut limiter, 0, later), WriteReadiness::Ready);
+        assert_eq!(try_begin(&mut limiter, 1, later), WriteReadiness::Busy, "one finds out");
         limiter.finish(&0, None, later);
-        assert_eq!(try_begin(&mut limiter, 1, later), WriteSlot::Ready);
-        assert_eq!(try_begin(&mut limiter, 0, later), WriteSlot::Ready);
+        assert_eq!(try_begin(&mut limiter, 1, later), WriteReadiness::Ready);
+        assert_eq!(try_begin(&mut limiter, 0, later), WriteReadiness::Ready);
     }
 }

@@ -14,8 +14,8 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use crate::api_request::{ApiError, send_request};
 use crate::backoff::{Backoff, MAX_CONCURRENT_WRITES};
-use crate::request::{ApiError, send_request};
 
 /// The queue fills while the API server is unreachable, and then drops the oldest events. One takes about a kilobyte.
 const MAX_QUEUED_EVENTS: usize = 5_000;

@@ -41,8 +41,8 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use crate::auth::MetricsAuthorizer;
-use crate::state_request::{StateRequester, StateRequests};
+use crate::metrics_auth::MetricsAuthorizer;
+use crate::state_request::{StateRequestReceiver, StateRequester};
 use crate::tls::self_signed_acceptor;
 
 const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -107,7 +107,7 @@ impl Readiness {
 
 /// Counters of both processes. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct ClientMetrics {
+pub struct ApiClientMetrics {
     /// Watch events received.
     pub updates: Counter,
     /// Requests that the API server rejected or did not answer.
@@ -118,7 +118,7 @@ pub struct ClientMetrics {
     pub config_loaded: Gauge,
 }
 
-impl ClientMetrics {
+impl ApiClientMetrics {
     /// Creates a registry with these metrics and the prefix `purelb_`.
     pub fn registry(&self) -> Registry {
         let mut registry = Registry::with_prefix("purelb");
@@ -149,7 +149,7 @@ pub async fn serve_http(
     node_ip: Option<IpAddr>,
     registry: Registry,
     client: &Client,
-) -> anyhow::Result<(Readiness, StateRequests)> {
+) -> anyhow::Result<(Readiness, StateRequestReceiver)> {
     let readiness = Readiness(Arc::new(watch::Sender::new(Err("starting"))));
     let (state_requester, state_requests) = StateRequester::new();
 
@@ -424,7 +424,7 @@ mod tests {
     #[tokio::test]
     async fn metrics_and_health_use_separate_ports() {
         let listen = listen_flags();
-        let metrics = ClientMetrics::default();
+        let metrics = ApiClientMetrics::default();
         metrics.updates.inc();
         let node_ip = Some(Ipv4Addr::LOCALHOST.into());
         let (readiness, mut state_requests) = serve_http(&listen, node_ip, metrics.registry(), &unconnected_client())

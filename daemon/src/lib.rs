@@ -1,15 +1,15 @@
 //! Parts of a process that the allocator and the node agent share: flags, logs, metrics, the API client, watches,
 //! events, signals.
 
-mod auth;
+mod api_client;
+mod api_request;
 mod backoff;
-mod client;
 mod event_recorder;
 mod http;
+mod metrics_auth;
 mod now;
 mod paging;
 mod parse_faults;
-mod request;
 mod state_request;
 mod timers;
 mod tls;
@@ -27,13 +27,13 @@ use tracing_subscriber::layer::{Identity, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry};
 
-pub use backoff::{Backoff, RetryDelay, WriteLimiter, WriteSlot};
-pub use client::connect;
+pub use api_client::connect;
+pub use api_request::{ApiError, send_request};
+pub use backoff::{Backoff, RetryDelay, WriteLimiter, WriteReadiness};
 pub use event_recorder::EventRecorder;
-pub use http::{ClientMetrics, ListenFlags, Readiness, serve_http};
+pub use http::{ApiClientMetrics, ListenFlags, Readiness, serve_http};
 pub use now::Now;
-pub use request::{ApiError, send_request};
-pub use state_request::{StateRequest, StateRequests};
+pub use state_request::{StateRequest, StateRequestReceiver};
 pub use timers::Timers;
 pub use watch::{WatchSelector, WatchedKind, spawn_watch, spawn_watch_with_events};
 
@@ -111,7 +111,7 @@ impl CommonFlags {
         config.default_retry = false;
         let host = config.cluster_url.host().unwrap_or_default();
         let server_ip = host.trim_matches(['[', ']']).parse().ok();
-        let client = client::wrap_for_watches(connect(config)?, client::ClientTimeouts::DEFAULT);
+        let client = api_client::wrap_for_watches(connect(config)?, api_client::ClientTimeouts::DEFAULT);
         Ok((client, server_ip))
     }
 

@@ -90,7 +90,7 @@ fn with_page_limit(uri: &Uri, limit: usize) -> Option<Uri> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::{ClientTimeouts, wrap_for_watches};
+    use crate::api_client::{ClientTimeouts, wrap_for_watches};
     use std::sync::Mutex;
 
     use futures::StreamExt;

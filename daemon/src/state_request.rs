@@ -28,9 +28,9 @@ impl StateRequest {
 
 /// The main loop's end of the channel.
 #[derive(Debug)]
-pub struct StateRequests(mpsc::Receiver<StateRequest>);
+pub struct StateRequestReceiver(mpsc::Receiver<StateRequest>);
 
-impl StateRequests {
+impl StateRequestReceiver {
     /// Waits for the next request, or forever if no server runs. Cancel-safe.
     pub async fn next(&mut self) -> StateRequest {
         match self.0.recv().await {
@@ -48,10 +48,10 @@ pub(crate) struct StateRequester {
 }
 
 impl StateRequester {
-    pub(crate) fn new() -> (Self, StateRequests) {
+    pub(crate) fn new() -> (Self, StateRequestReceiver) {
         let (tx, rx) = mpsc::channel(1);
         let cached = Mutex::default();
-        (Self { tx, cached }, StateRequests(rx))
+        (Self { tx, cached }, StateRequestReceiver(rx))
     }
 
     /// The state as JSON, or `None` if the main loop does not reply in time.

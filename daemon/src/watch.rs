@@ -12,11 +12,11 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
+use crate::api_request::ApiError;
 use crate::backoff::{Backoff, MAX_BACKOFF};
 use crate::event_recorder::EventRecorder;
 use crate::paging::MIN_PAGE_LIMIT;
 use crate::parse_faults::ParseFaultLog;
-use crate::request::ApiError;
 
 /// One listing at a time: the pages of several would be in memory together.
 static LISTING_LOCK: Semaphore = Semaphore::const_new(1);
@@ -191,7 +191,7 @@ mod tests {
     use watcher::Event::{Apply, Init, InitApply, InitDone};
 
     use super::*;
-    use crate::client::{ClientTimeouts, wrap_for_watches};
+    use crate::api_client::{ClientTimeouts, wrap_for_watches};
 
     fn config_map(name: &str, version: u64) -> ConfigMap {
         let mut object = ConfigMap::default();

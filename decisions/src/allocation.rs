@@ -1,7 +1,6 @@
-//! Addresses for Services: [`request`] → [`decide`] (over [`ledger`] and [`pool`]) → [`patch`], [`events`],
+//! Addresses for Services: [`request`] → [`decide`] (over [`ledger`] and [`pool_allocator`]) → [`patch`], [`events`],
 //! [`condition`], [`group_status`].
 
-pub mod agent_status;
 pub mod claim;
 pub mod cluster_addresses;
 pub mod condition;
@@ -9,23 +8,24 @@ pub mod debouncer;
 pub mod decide;
 pub mod events;
 pub mod foreign_hosts;
+pub mod group_selection;
 pub mod group_status;
-pub mod groups;
+pub mod group_validation;
 pub mod history;
-pub mod ipam;
+pub mod ingress_ownership;
+pub mod ipam_offers;
+pub mod ipam_query;
+pub mod lbnodeagent_status;
 pub mod ledger;
 pub mod lint;
-pub mod namespaces;
+pub mod message_parts;
 pub mod node_health;
 pub mod node_reports;
-pub mod offers;
 pub mod out_of_range;
-pub mod ownership;
 pub mod patch;
-pub mod pool;
+pub mod pool_allocator;
+pub mod pool_usage;
 pub mod refusal;
 pub mod request;
 pub mod reserved;
 pub mod subnet_detection;
-pub mod text;
-pub mod usage;

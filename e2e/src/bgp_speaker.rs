@@ -53,7 +53,7 @@ impl SpeakerConfig {
 
     /// Repeats the lines with `$NAME` for each of these values; without any they are gone.
     #[must_use]
-    pub fn with_each<S: AsRef<str>>(self, name: &str, values: impl IntoIterator<Item = S>) -> Self {
+    pub fn with_repeated_lines<S: AsRef<str>>(self, name: &str, values: impl IntoIterator<Item = S>) -> Self {
         let rows = values
             .into_iter()
             .map(|value| vec![(name.to_owned(), value.as_ref().to_owned())]);

@@ -1,7 +1,7 @@
 //! etcd, kube-apiserver, kube-controller-manager and the kube-proxies, and the credentials for them.
 //!
 //! In a lab with kubelets, the control plane runs on the first node and ends with the lab. Other labs share one: see
-//! `api_server`. Credentials are under the lab's private `/run/lab`.
+//! `shared_api_server`. Credentials are under the lab's private `/run/lab`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,12 +15,12 @@ use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Api, Client, Config};
 use serde_json::{Value, json};
 
-use crate::api_server::SharedApiServer;
+use crate::audit_log;
 use crate::lab::{Lab, ProxyMode};
 use crate::net::LabNode;
 use crate::pki::{CertificateAuthority, generate_key_pair};
-use crate::process::Program;
-use crate::rbac;
+use crate::process::CommandSpec;
+use crate::shared_api_server::SharedApiServer;
 use crate::wait::wait_until;
 
 /// The private directory of keys, certificates, kubeconfigs and etcd's data.
@@ -87,7 +87,7 @@ impl ServerCredentials {
             ("server.key", &server.key),
             ("service-accounts.key", &self.service_account_keys.0),
             ("service-accounts.pub", &self.service_account_keys.1),
-            ("audit.json", &rbac::audit_policy().to_string()),
+            ("audit.json", &audit_log::audit_policy().to_string()),
             ("kube-controller-manager.kubeconfig", &controllers),
         ] {
             let path = to_host_path(&format!("{LAB_DIR}/{name}"));
@@ -237,8 +237,8 @@ fn base64(text: &str) -> Value {
     json!(k8s_openapi::ByteString(text.as_bytes().to_vec()))
 }
 
-pub(crate) fn etcd_program(lab: &Lab) -> Program {
-    Program::new([
+pub(crate) fn etcd_program(lab: &Lab) -> CommandSpec {
+    CommandSpec::new([
         &lab.kubernetes_binary("etcd"),
         "--name=lab",
         &format!("--data-dir={LAB_DIR}/etcd"),
@@ -249,14 +249,14 @@ pub(crate) fn etcd_program(lab: &Lab) -> Program {
         "--listen-peer-urls=http://127.0.0.1:2380",
         "--initial-advertise-peer-urls=http://127.0.0.1:2380",
         "--initial-cluster=lab=http://127.0.0.1:2380",
-        // A shared API server is restored in one transaction: see `api_server`.
+        // A shared API server is restored in one transaction: see `shared_api_server`.
         "--max-txn-ops=1000000",
         "--max-request-bytes=268435456",
     ])
 }
 
-pub(crate) fn api_server_program(lab: &Lab, audit_log: &Path) -> Program {
-    Program::new([
+pub(crate) fn api_server_program(lab: &Lab, audit_log: &Path) -> CommandSpec {
+    CommandSpec::new([
         lab.kubernetes_binary("kube-apiserver"),
         "--etcd-servers=http://127.0.0.1:2379".to_owned(),
         "--bind-address=10.31.188.1".to_owned(),
@@ -282,7 +282,7 @@ pub(crate) fn api_server_program(lab: &Lab, audit_log: &Path) -> Program {
     .env("GOMEMLIMIT", "2GiB")
 }
 
-pub(crate) fn controller_manager_program(lab: &Lab) -> Program {
+pub(crate) fn controller_manager_program(lab: &Lab) -> CommandSpec {
     // Without kubelets, the node lifecycle controllers would mark all nodes as dead. With kubelets, they remove the
     // taint not-ready, which keeps all Pods away.
     let controllers = if lab.options().kubelets {
@@ -292,7 +292,7 @@ pub(crate) fn controller_manager_program(lab: &Lab) -> Program {
         "*,-node-lifecycle-controller,-taint-eviction-controller,-node-ipam-controller,-service-lb-controller,\
          -validatingadmissionpolicy-status-controller"
     };
-    Program::new([
+    CommandSpec::new([
         lab.kubernetes_binary("kube-controller-manager"),
         format!("--kubeconfig={LAB_DIR}/kube-controller-manager.kubeconfig"),
         "--leader-elect=false".to_owned(),
@@ -313,7 +313,7 @@ pub(crate) fn controller_manager_program(lab: &Lab) -> Program {
 /// Without kubelets the pod runner places the Pods.
 fn start_scheduler(lab: &Lab, node: &LabNode) -> Result<()> {
     let kubeconfig = format!("{LAB_DIR}/kube-scheduler.kubeconfig");
-    let program = Program::new([
+    let program = CommandSpec::new([
         lab.kubernetes_binary("kube-scheduler"),
         format!("--kubeconfig={kubeconfig}"),
         format!("--authentication-kubeconfig={kubeconfig}"),
@@ -383,7 +383,7 @@ pub(crate) fn start_proxy(lab: &Lab, node: &LabNode) -> Result<()> {
 
     let path = format!("{LAB_DIR}/kube-proxy-{}.json", node.ns);
     std::fs::write(lab.host_path(&path), config.to_string())?;
-    let program = Program::new([lab.kubernetes_binary("kube-proxy"), format!("--config={path}")]).single_threaded();
+    let program = CommandSpec::new([lab.kubernetes_binary("kube-proxy"), format!("--config={path}")]).single_threaded();
     lab.start_required(&node.ns, &proxy_process_name(node), &program)
 }
 

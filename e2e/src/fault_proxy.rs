@@ -21,17 +21,17 @@ pub enum CutPoint {
 #[derive(Debug, Clone)]
 pub struct FaultProxy {
     address: SocketAddr,
-    plan: Arc<Mutex<CutPlan>>,
+    plan: Arc<Mutex<CutState>>,
     is_cut: watch::Sender<bool>,
 }
 
 #[derive(Debug)]
-struct CutPlan {
+struct CutState {
     sent: usize,
     cut: Option<(usize, CutPoint)>,
 }
 
-enum RecordAction {
+enum TlsRecordAction {
     Forward,
     ForwardAndCut,
     Cut,
@@ -44,7 +44,7 @@ impl FaultProxy {
         let listener = TcpListener::from_std(listener)?;
         let proxy = Self {
             address: listener.local_addr()?,
-            plan: Arc::new(Mutex::new(CutPlan { sent: 0, cut: None })),
+            plan: Arc::new(Mutex::new(CutState { sent: 0, cut: None })),
             is_cut: watch::Sender::new(false),
         };
 
@@ -64,7 +64,7 @@ impl FaultProxy {
 
     /// Lets everything through again, up to the record `cut` counted from now.
     pub fn arm(&self, cut: Option<(usize, CutPoint)>) {
-        *self.lock_plan() = CutPlan { sent: 0, cut };
+        *self.lock_plan() = CutState { sent: 0, cut };
         self.is_cut.send_replace(false);
     }
 
@@ -78,18 +78,18 @@ impl FaultProxy {
         self.lock_plan().sent
     }
 
-    fn lock_plan(&self) -> std::sync::MutexGuard<'_, CutPlan> {
+    fn lock_plan(&self) -> std::sync::MutexGuard<'_, CutState> {
         self.plan.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn count_record(&self) -> RecordAction {
+    fn count_record(&self) -> TlsRecordAction {
         let mut plan = self.lock_plan();
         plan.sent += 1;
         match plan.cut {
-            Some((index, CutPoint::Before)) if plan.sent >= index => RecordAction::Cut,
-            Some((index, CutPoint::After)) if plan.sent == index => RecordAction::ForwardAndCut,
-            Some((index, CutPoint::After)) if plan.sent > index => RecordAction::Cut,
-            _ => RecordAction::Forward,
+            Some((index, CutPoint::Before)) if plan.sent >= index => TlsRecordAction::Cut,
+            Some((index, CutPoint::After)) if plan.sent == index => TlsRecordAction::ForwardAndCut,
+            Some((index, CutPoint::After)) if plan.sent > index => TlsRecordAction::Cut,
+            _ => TlsRecordAction::Forward,
         }
     }
 
@@ -120,12 +120,12 @@ impl FaultProxy {
                 let action = if record_type == 23 {
                     self.count_record()
                 } else {
-                    RecordAction::Forward
+                    TlsRecordAction::Forward
                 };
-                if !matches!(action, RecordAction::Cut) {
+                if !matches!(action, TlsRecordAction::Cut) {
                     to_server.write_all(&record).await?;
                 }
-                if !matches!(action, RecordAction::Forward) {
+                if !matches!(action, TlsRecordAction::Forward) {
                     self.is_cut.send_replace(true);
                     break;
                 }

@@ -31,26 +31,26 @@ pub struct Allocation {
 }
 
 /// Addresses in use, by pool.
-pub type Ledger = BTreeMap<String, BTreeMap<IpAddr, Allocation>>;
+pub type ProviderLedger = BTreeMap<String, BTreeMap<IpAddr, Allocation>>;
 
 /// Reads a ledger; one that was never written is empty.
-pub fn read_ledger(path: &Path) -> Result<Ledger> {
+pub fn read_ledger(path: &Path) -> Result<ProviderLedger> {
     match std::fs::read(path) {
         Ok(text) => serde_json::from_slice(&text).with_context(|| format!("reading {}", path.display())),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Ledger::new()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(ProviderLedger::new()),
         Err(error) => Err(error).with_context(|| format!("reading {}", path.display())),
     }
 }
 
 /// A provider of the addresses of some pools.
 #[derive(Debug)]
-pub struct ReferenceProvider {
+pub struct ReferenceIpamProvider {
     pools: BTreeMap<String, Vec<AddressRange>>,
     path: PathBuf,
-    ledger: Mutex<Ledger>,
+    ledger: Mutex<ProviderLedger>,
 }
 
-impl ReferenceProvider {
+impl ReferenceIpamProvider {
     /// A provider whose ledger is kept in the file `path`.
     pub fn new(pools: BTreeMap<String, Vec<AddressRange>>, path: &Path) -> Result<Self> {
         Ok(Self {
@@ -161,7 +161,7 @@ fn range_addresses(range: &AddressRange) -> impl Iterator<Item = IpAddr> + use<>
 }
 
 #[tonic::async_trait]
-impl Ipam for ReferenceProvider {
+impl Ipam for ReferenceIpamProvider {
     async fn allocate(&self, request: Request<AllocateRequest>) -> Result<Response<AllocateResponse>, Status> {
         let allocated = self.allocate_addresses(request.get_ref())?;
         let ips = allocated.into_iter().map(|ip| Address { ip: ip.to_string() }).collect();

@@ -12,11 +12,11 @@ use k8s_openapi::api::core::v1::Node as NodeObject;
 use kube::Api;
 use serde_json::json;
 
-use crate::artifacts::image_archives;
+use crate::artifact_paths::image_archives;
 use crate::control_plane::LAB_DIR;
 use crate::lab::Lab;
 use crate::net::LabNode;
-use crate::process::Program;
+use crate::process::CommandSpec;
 use crate::sandbox::ROOT;
 use crate::wait::wait_until;
 
@@ -180,7 +180,7 @@ disabled_plugins = [
 
     let path = format!("{directory}/containerd.toml");
     write_file(lab, &path, &config)?;
-    let program = Program::new(["containerd", "--config", &path]);
+    let program = CommandSpec::new(["containerd", "--config", &path]);
     lab.start_required(&node.ns, &format!("containerd-{}", node.ns), &program)
 }
 
@@ -247,7 +247,7 @@ fn start_kubelet(lab: &Lab, node: &LabNode) -> Result<()> {
 
     let path = format!("{directory}/kubelet.json");
     write_file(lab, &path, &config.to_string())?;
-    let program = Program::new([
+    let program = CommandSpec::new([
         "unshare".into(),
         "--mount".into(),
         "--propagation=unchanged".into(),

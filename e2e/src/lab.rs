@@ -16,18 +16,18 @@ use k8s_openapi::api::core::v1::{Node as NodeObject, ServiceAccount};
 use kube::api::PostParams;
 use kube::{Api, Client};
 
-use crate::api_server::SharedApiServer;
-use crate::apply;
-use crate::artifacts;
+use crate::artifact_paths;
+use crate::audit_log;
 use crate::control_plane::{self, ClusterAccess};
-use crate::http::{self, HttpResponse};
+use crate::http_client::{self, HttpResponse};
 use crate::kubelets;
+use crate::manifest_applier;
 use crate::net::calico::{self, Encapsulation};
 use crate::net::{self, LabNode, PodNetwork, Topology};
-use crate::pods;
-use crate::process::{Process, ProcessOutput, Program};
-use crate::rbac;
+use crate::pod_runner;
+use crate::process::{CommandSpec, Process, ProcessOutput};
 use crate::sandbox::{NamespaceHandles, ROOT, Sandbox, ensure_root};
+use crate::shared_api_server::SharedApiServer;
 use crate::wait::wait_until;
 
 /// The mode of kube-proxy.
@@ -136,10 +136,10 @@ impl Lab {
         ensure_root()?;
         let kubernetes_dir = if options.kubelets {
             // Build the images before entering the lab, which has no Internet access.
-            artifacts::image_archives()?;
-            artifacts::kubernetes_dir_with_kubelet()?
+            artifact_paths::image_archives()?;
+            artifact_paths::kubernetes_dir_with_kubelet()?
         } else {
-            artifacts::kubernetes_dir()?
+            artifact_paths::kubernetes_dir()?
         };
 
         let name = options
@@ -189,7 +189,7 @@ impl Lab {
         {
             eprintln!("the API server's logs are not among the lab's: {error:#}");
         }
-        if let Err(error) = rbac::save_requests(&directory_name(self.log_dir()), &self.audit_log()) {
+        if let Err(error) = audit_log::save_requests(&directory_name(self.log_dir()), &self.audit_log()) {
             eprintln!("what the product asked of the API server is not kept: {error:#}");
         }
 
@@ -245,7 +245,7 @@ impl Lab {
         if self.0.options.kubelets {
             kubelets::start(self).await.context("starting the kubelets")?;
         } else {
-            pods::start(self)?;
+            pod_runner::start(self)?;
         }
         self.record_phase("up");
         Ok(())
@@ -306,7 +306,7 @@ impl Lab {
 
     /// Runs a program in a namespace to its end.
     pub async fn try_exec<S: AsRef<str>>(&self, ns: &str, argv: impl IntoIterator<Item = S>) -> Result<ProcessOutput> {
-        self.run_program(ns, Program::new(argv)).await
+        self.run_program(ns, CommandSpec::new(argv)).await
     }
 
     /// Runs a program in a namespace, expects it to succeed and returns what it printed.
@@ -359,7 +359,7 @@ impl Lab {
         argv: impl IntoIterator<Item = S>,
         environment: &[(&str, &str)],
     ) -> Result<ExitStatus> {
-        let mut program = Program::new(argv);
+        let mut program = CommandSpec::new(argv);
         for (name, value) in environment {
             program = program.env(name, *value);
         }
@@ -380,7 +380,7 @@ impl Lab {
             "PATH=$(dirname '{}'):$PATH\n{script}",
             self.kubernetes_binary("kubectl")
         );
-        let program = Program::new(["sh", "-ec", &script])
+        let program = CommandSpec::new(["sh", "-ec", &script])
             .env("KUBECONFIG", self.admin_kubeconfig())
             .env("KUBECACHEDIR", "/run/lab/kubectl");
         self.run_program(ROOT, program).await?.into_stdout()
@@ -396,7 +396,7 @@ impl Lab {
 
     /// Applies manifests (YAML or JSON), as the administrator, and returns what they name.
     pub async fn apply(&self, manifests: &str) -> Result<String> {
-        apply::apply_manifests(&self.cluster_access().client, manifests).await
+        manifest_applier::apply_manifests(&self.cluster_access().client, manifests).await
     }
 
     /// Starts a program that runs on in a namespace; what it prints goes to `NAME.log` among the logs.
@@ -407,7 +407,7 @@ impl Lab {
         argv: impl IntoIterator<Item = S>,
         environment: &[(&str, &str)],
     ) -> Result<Process> {
-        let mut program = Program::new(argv);
+        let mut program = CommandSpec::new(argv);
         for (name, value) in environment {
             program = program.env(name, *value);
         }
@@ -481,7 +481,7 @@ impl Lab {
 
     /// Fetches `http://ADDRESS[:PORT]/…` from a namespace, over a new connection, within 5 s.
     pub async fn http_get(&self, ns: &str, url: &str) -> Result<HttpResponse> {
-        http::get(&self.namespaces(ns)?, url).await
+        http_client::get(&self.namespaces(ns)?, url).await
     }
 
     /// Fetches a URL from a namespace with curl, within 5 s, and returns the body.
@@ -539,7 +539,7 @@ impl Lab {
     }
 
     /// Starts a process whose exit fails the lab.
-    pub(crate) fn start_required(&self, ns: &str, name: &str, program: &Program) -> Result<()> {
+    pub(crate) fn start_required(&self, ns: &str, name: &str, program: &CommandSpec) -> Result<()> {
         let process = program.start(&self.namespaces(ns)?, name, &self.log_file(name))?;
         self.0
             .required_processes
@@ -600,7 +600,7 @@ impl Lab {
     pub(crate) fn run_program(
         &self,
         ns: &str,
-        program: Program,
+        program: CommandSpec,
     ) -> impl Future<Output = Result<ProcessOutput>> + use<> {
         let namespaces = self.namespaces(ns);
         async move {
@@ -613,10 +613,10 @@ impl Lab {
         self.0.access.get().expect("set before the test gets hold of the lab")
     }
 
-    fn kubectl_program<S: AsRef<str>>(&self, arguments: impl IntoIterator<Item = S>) -> Program {
+    fn kubectl_program<S: AsRef<str>>(&self, arguments: impl IntoIterator<Item = S>) -> CommandSpec {
         let mut argv = vec![self.kubernetes_binary("kubectl")];
         argv.extend(arguments.into_iter().map(|argument| argument.as_ref().to_owned()));
-        Program::new(argv)
+        CommandSpec::new(argv)
             .env("KUBECONFIG", self.admin_kubeconfig())
             .env("KUBECACHEDIR", "/run/lab/kubectl")
     }
@@ -685,7 +685,7 @@ pub(crate) struct LogDirectory {
 
 /// Waits until no other lab with kubelets runs. Closing the file releases the lock.
 fn lock_kubelet_labs() -> Result<File> {
-    let base = artifacts::log_directory()?;
+    let base = artifact_paths::log_directory()?;
     std::fs::create_dir_all(&base).with_context(|| format!("making {}", base.display()))?;
     let path = base.join(".kubelets.lock");
     let lock = File::create(&path).with_context(|| format!("making {}", path.display()))?;
@@ -695,7 +695,7 @@ fn lock_kubelet_labs() -> Result<File> {
 
 impl LogDirectory {
     pub(crate) fn claim(name: &str) -> Result<Self> {
-        let base = artifacts::log_directory()?;
+        let base = artifact_paths::log_directory()?;
         std::fs::create_dir_all(&base).with_context(|| format!("making {}", base.display()))?;
 
         let names = std::iter::once(name.to_owned()).chain((2..).map(|number| format!("{name}-{number}")));

@@ -14,7 +14,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use anyhow::{Context, Result};
 
-use crate::process::Program;
+use crate::process::CommandSpec;
 use crate::sandbox::{ROOT, Sandbox};
 
 pub mod calico;
@@ -354,7 +354,7 @@ pub(crate) fn run_ip_batch<S: AsRef<str>>(
         batch.push('\n');
     }
 
-    let mut program = Program::new(["ip", "-batch", "-"]);
+    let mut program = CommandSpec::new(["ip", "-batch", "-"]);
     program.stdin = Some(batch.clone());
     program
         .output(&sandbox.namespaces(ns)?)?

@@ -19,7 +19,7 @@ use crate::sandbox::NamespaceHandles;
 
 /// Arguments and environment of a program of the lab.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Program {
+pub(crate) struct CommandSpec {
     /// The program and its arguments.
     pub(crate) argv: Vec<OsString>,
     /// Added to the test process's environment.
@@ -28,7 +28,7 @@ pub(crate) struct Program {
     pub(crate) stdin: Option<String>,
 }
 
-impl Program {
+impl CommandSpec {
     pub(crate) fn new<S: AsRef<str>>(argv: impl IntoIterator<Item = S>) -> Self {
         Self {
             argv: argv.into_iter().map(|arg| arg.as_ref().into()).collect(),

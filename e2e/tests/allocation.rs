@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use crds::record::Granted;
 use crds::{annotations, service};
-use e2e::product::ALLOCATOR_NS;
+use e2e::product_launcher::ALLOCATOR_NS;
 use e2e::{Lab, assert_stays, wait_until};
 use k8s_openapi::api::core::v1::Service;
 use kube::ResourceExt;

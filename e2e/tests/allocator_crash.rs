@@ -26,14 +26,14 @@ spec:
 ";
 
 /// Creates and deletes Services in a reproducible sequence.
-struct ServiceChurn {
+struct ServiceChurner {
     api: Api<Service>,
     next_id: usize,
     live_names: Vec<String>,
     rng_state: u64,
 }
 
-impl ServiceChurn {
+impl ServiceChurner {
     fn new(lab: &Lab) -> Self {
         Self {
             api: Api::namespaced(lab.client(), "default"),
@@ -137,7 +137,7 @@ fn kill_at_any_request_keeps_ledger_consistent() -> Result<()> {
             lab.start_allocator_replica("allocator", &[("KUBECONFIG", &kubeconfig)])
                 .await
         };
-        let mut churn = ServiceChurn::new(&lab);
+        let mut churn = ServiceChurner::new(&lab);
 
         // By default, cuts alternate between before and after the API server. CUTS=60 does both at each of 60 points.
         let cut_count: Option<usize> = std::env::var("CUTS").ok().and_then(|n| n.parse().ok());
@@ -207,7 +207,7 @@ fn leader_change_never_duplicates_addresses() -> Result<()> {
     Lab::run(LabOptions::one_node(), async |lab| {
         lab.install().await?;
         lab.apply(GROUP).await?;
-        let mut churn = ServiceChurn::new(&lab);
+        let mut churn = ServiceChurner::new(&lab);
         let mut replicas: Vec<Process> = Vec::new();
         for name in ["one", "two"] {
             replicas.push(lab.start_allocator_replica(name, &[LEASE_ENV]).await?);
@@ -260,7 +260,7 @@ fn isolated_leader_stops_before_successor_starts() -> Result<()> {
     Lab::run(LabOptions::one_node(), async |lab| {
         lab.install().await?;
         lab.apply(GROUP).await?;
-        let mut churn = ServiceChurn::new(&lab);
+        let mut churn = ServiceChurner::new(&lab);
 
         let (proxy, kubeconfig) = start_api_proxy(&lab).await?;
         let old = lab

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{HttpSession, Lab, LabOptions, NODES, ProbeProtocol, Product, TrafficProbe, wait_until};
+use e2e::{HttpSession, Lab, LabOptions, NODES, ProbeMode, ProductProcesses, TrafficProbe, wait_until};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 
@@ -64,7 +64,7 @@ fn objects_yaml() -> String {
 }
 
 /// Runs a test on a cluster with one local and one routed dual-stack Service. The local one has answered once.
-fn with_services(test: impl AsyncFnOnce(&Lab, Product) -> Result<()> + Send) -> Result<()> {
+fn with_services(test: impl AsyncFnOnce(&Lab, ProductProcesses) -> Result<()> + Send) -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
         let product = lab.start_product().await?;
@@ -107,14 +107,7 @@ async fn interface_addresses(lab: &Lab, ns: &str, interface: &str) -> Result<Str
 /// Sends 100 datagrams a second from the client to the VIP.
 fn start_udp_probe(lab: &Lab) -> Result<TrafficProbe> {
     let interval = Duration::from_millis(10);
-    TrafficProbe::start(
-        lab,
-        "client",
-        ProbeProtocol::Udp,
-        VIP_V4.parse::<IpAddr>()?,
-        80,
-        interval,
-    )
+    TrafficProbe::start(lab, "client", ProbeMode::Udp, VIP_V4.parse::<IpAddr>()?, 80, interval)
 }
 
 /// Waits until exactly one node has the VIP on eth0 and returns it.

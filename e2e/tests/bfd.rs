@@ -8,8 +8,8 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use e2e::product::NAMESPACE;
-use e2e::{BgpSpeaker, Lab, LabOptions, Process, SpeakerConfig, SpeakerKind, chart, wait_until};
+use e2e::product_launcher::NAMESPACE;
+use e2e::{BgpSpeaker, Lab, LabOptions, Process, SpeakerConfig, SpeakerKind, routing_daemon_pods, wait_until};
 
 use crate::fixtures::VERY_LONG_TIMEOUT;
 
@@ -65,7 +65,10 @@ fn check_bfd_sessions(daemon: &str) -> Result<()> {
         std::fs::write(&enabled, format!("{{{daemon}: {{enabled: true}}}}"))?;
         let neighbors = Path::new(env!("CARGO_MANIFEST_DIR")).join("topologies/bfd/values.yaml");
         let template = format!("{daemon}.yaml");
-        let manifest = chart::render(&[&template, "lbnodeagent-default.yaml"], &[&neighbors, &enabled])?;
+        let manifest = routing_daemon_pods::render_chart_templates(
+            &[&template, "lbnodeagent-default.yaml"],
+            &[&neighbors, &enabled],
+        )?;
         lab.apply(&manifest).await?;
         let processes = lab.run_daemon_set(daemon).await?;
 

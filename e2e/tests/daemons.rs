@@ -4,8 +4,8 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use e2e::product::{CHART_DIR, NAMESPACE};
-use e2e::{Lab, LabOptions, SpeakerConfig, SpeakerKind, chart, routing_images, wait_until};
+use e2e::product_launcher::{CHART_DIR, NAMESPACE};
+use e2e::{Lab, LabOptions, SpeakerConfig, SpeakerKind, routing_daemon_pods, routing_images, wait_until};
 
 use crate::fixtures::{VERY_LONG_TIMEOUT, wait_for_http};
 use crate::install::cluster::{manifest_path, wait_for_web_vip, with_kubelets};
@@ -105,7 +105,7 @@ fn render_chart(lab: &Lab, daemon: &str) -> Result<String> {
     let enabled = lab.host_path(&format!("/run/lab/{daemon}.yaml"));
     std::fs::write(&enabled, format!("{{{daemon}: {{enabled: true}}}}"))?;
     let neighbors = Path::new(env!("CARGO_MANIFEST_DIR")).join("topologies/bfd/values.yaml");
-    chart::render(
+    routing_daemon_pods::render_chart_templates(
         &[&format!("{daemon}.yaml"), "lbnodeagent-default.yaml"],
         &[&neighbors, &enabled],
     )
@@ -120,7 +120,7 @@ async fn set_password(lab: &Lab, password: &str) -> Result<()> {
 }
 
 async fn show_bird_protocols(lab: &Lab) -> Result<String> {
-    let socket = chart::node_path(lab.node("m")?, "/run/purelb/bird/bird.ctl");
+    let socket = routing_daemon_pods::node_path(lab.node("m")?, "/run/purelb/bird/bird.ctl");
     lab.exec("m", ["birdc", "-s", &socket, "show", "protocols"]).await
 }
 

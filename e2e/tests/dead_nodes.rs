@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use e2e::{
-    Lab, LabOptions, NODES, ProbeProtocol, ProbeReport, Process, ProxyMode, TrafficProbe, assert_stays, fixture,
-    fixture::VIP, wait_until,
+    Lab, LabOptions, NODES, ProbeMode, ProbeReport, Process, ProxyMode, TrafficProbe, assert_stays, failover_fixture,
+    failover_fixture::VIP, wait_until,
 };
 use futures::future::join_all;
 use tokio::time::{MissedTickBehavior, interval, sleep};
@@ -41,7 +41,7 @@ spec:
 
 /// w11 announces the address, and the lab puts a Pod on every node.
 async fn deploy_web_service(lab: &Lab) -> Result<()> {
-    let pods = fixture::web_deployment("default", 3);
+    let pods = failover_fixture::web_deployment("default", 3);
     lab.apply(&join_manifests(&[&pods, SEGMENT_GROUP, WEB_SERVICE])).await?;
     lab.wait_for_ready_pods("default", "app=web", 3).await.map(drop)
 }
@@ -79,7 +79,8 @@ fn agent_majority_marks_dead_pods_not_ready() -> Result<()> {
         lab.install().await?;
         let values = lab.host_path("/run/lab/marking.yaml");
         std::fs::write(&values, MARK_PODS_VALUES)?;
-        let manifest = e2e::chart::render(&["allocator-rbac.yaml", "admission.yaml"], &[&values])?;
+        let manifest =
+            e2e::routing_daemon_pods::render_chart_templates(&["allocator-rbac.yaml", "admission.yaml"], &[&values])?;
         lab.apply(&manifest).await?;
 
         let environment = [("PURELB_MARK_PODS_OF_DEAD_NODES", "true")];
@@ -350,7 +351,7 @@ async fn wait_until_settled(lab: &Lab) -> Result<()> {
 
 /// Cuts w12 off while a client opens connections, reconnects it, and waits until the bypass table is gone.
 async fn measure_outage(lab: &Lab, name: &str, is_bypassed: bool) -> Result<OutageStats> {
-    let flow = || TrafficProbe::start(lab, "client", ProbeProtocol::Flow, VIP.into(), 80, 2 * CONNECT_INTERVAL);
+    let flow = || TrafficProbe::start(lab, "client", ProbeMode::Flow, VIP.into(), 80, 2 * CONNECT_INTERVAL);
     let flows = (0..UDP_FLOWS).map(|_| flow()).collect::<Result<Vec<_>>>()?;
     sleep(Duration::from_millis(300)).await;
 

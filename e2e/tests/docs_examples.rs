@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use e2e::product::CHART_DIR;
+use e2e::product_launcher::CHART_DIR;
 use e2e::{Lab, LabOptions, wait_until};
 
 use crate::fixtures::SHORT_TIMEOUT;

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{FailoverFixture, Lab, LabOptions, ProbeProtocol, assert_stays, fixture::VIP, wait_until};
+use e2e::{FailoverFixture, Lab, LabOptions, ProbeMode, assert_stays, failover_fixture::VIP, wait_until};
 
 use crate::fixtures::{MAX_FAILOVER_TIME, PROBE_INTERVAL, SHORT_TIMEOUT, wait_for_takeover};
 
@@ -15,7 +15,7 @@ fn standby_replaces_dead_owner() -> Result<()> {
         let fixture = FailoverFixture::start(&lab).await?;
         let (mut cuts, mut returns) = (Vec::new(), Vec::new());
         for _ in 0..5 {
-            let cut_probe = fixture.start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?;
+            let cut_probe = fixture.start_probe(ProbeMode::Udp, PROBE_INTERVAL)?;
             tokio::time::sleep(Duration::from_millis(300)).await;
             lab.unplug("w11").await?;
             wait_for_takeover(&fixture, SHORT_TIMEOUT).await?;
@@ -24,7 +24,7 @@ fn standby_replaces_dead_owner() -> Result<()> {
             println!("cut: {report}");
             cuts.push(report.longest_outage);
 
-            let return_probe = fixture.start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?;
+            let return_probe = fixture.start_probe(ProbeMode::Udp, PROBE_INTERVAL)?;
             lab.plug_in("w11").await?;
             fixture.wait_for_owner("w11").await?;
             tokio::time::sleep(Duration::from_millis(700)).await;
@@ -67,15 +67,15 @@ fn standby_replaces_dead_owner() -> Result<()> {
 fn rejoining_node_moves_no_other_vip() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         let fixture = FailoverFixture::start(&lab).await?;
-        let probe = fixture.start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?;
+        let probe = fixture.start_probe(ProbeMode::Udp, PROBE_INTERVAL)?;
 
         for _ in 0..3 {
             lab.unplug("w12").await?;
             tokio::time::sleep(Duration::from_secs(2)).await;
             lab.plug_in("w12").await?;
             assert_stays("w11 alone holds it", Duration::from_secs(3), async || {
-                fixture.check_vip("w11", true).await?;
-                fixture.check_vip("w12", false).await
+                fixture.check_has_vip("w11", true).await?;
+                fixture.check_has_vip("w12", false).await
             })
             .await?;
         }
@@ -93,7 +93,7 @@ fn deleted_vip_returns_and_link_down_moves_it() -> Result<()> {
         let entry = format!("{VIP}/16");
         lab.exec("w11", ["ip", "address", "del", &entry, "dev", "eth0"]).await?;
         wait_until("it is back", Duration::from_secs(1), async || {
-            fixture.check_vip("w11", true).await
+            fixture.check_has_vip("w11", true).await
         })
         .await?;
 
@@ -137,13 +137,13 @@ fn booting_node_waits_for_kube_proxy() -> Result<()> {
         lab.plug_in("w11").await?;
 
         // Its agent is back, and kube-proxy takes its time.
-        let probe = fixture.start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?;
+        let probe = fixture.start_probe(ProbeMode::Udp, PROBE_INTERVAL)?;
         let agent = lab.start_agent("w11").await?;
         assert_stays(
             "the addresses are where they are served",
             Duration::from_secs(6),
             async || {
-                fixture.check_vip("w11", false).await?;
+                fixture.check_has_vip("w11", false).await?;
                 let holders = lab.nodes_with_address("10.189.0.1", Some("kube-lb0")).await?;
                 ensure!(holders == ["m", "w12"], "{holders:?}");
                 Ok(())

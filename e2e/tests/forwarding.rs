@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::fixture::{IPV6_SERVICE, VIP, VIP6, web_deployment};
+use e2e::failover_fixture::{IPV6_SERVICE, VIP, VIP6, web_deployment};
 use e2e::{HttpSession, Lab, LabOptions, ProxyMode, wait_until};
 use tokio::time::sleep;
 

@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use e2e::fixture::{IPV6_SERVICE, VIP, VIP6};
-use e2e::{FailoverFixture, Lab, LabOptions, ProbeProtocol, TrafficProbe, assert_stays, wait_until};
+use e2e::failover_fixture::{IPV6_SERVICE, VIP, VIP6};
+use e2e::{FailoverFixture, Lab, LabOptions, ProbeMode, TrafficProbe, assert_stays, wait_until};
 
 use crate::fixtures::{PROBE_MARGIN, SHORT_TIMEOUT, check_owner_stays, exclude_node, include_node, wait_for_takeover};
 use crate::routing::flows::{OpenFlows, QUIC_PORT};
@@ -23,9 +23,9 @@ struct ClientProbes {
 impl ClientProbes {
     async fn start(fixture: &FailoverFixture<'_>) -> Result<Self> {
         let clients = Self {
-            flow: fixture.start_probe(ProbeProtocol::Flow, Duration::from_millis(1))?,
-            connections: fixture.start_probe(ProbeProtocol::Http, Duration::from_millis(10))?,
-            sessions: fixture.start_probe(ProbeProtocol::Sessions, Duration::from_millis(10))?,
+            flow: fixture.start_probe(ProbeMode::Flow, Duration::from_millis(1))?,
+            connections: fixture.start_probe(ProbeMode::Http, Duration::from_millis(10))?,
+            sessions: fixture.start_probe(ProbeMode::Sessions, Duration::from_millis(10))?,
         };
         tokio::time::sleep(PROBE_MARGIN).await;
         Ok(clients)
@@ -164,7 +164,7 @@ fn killed_agent_keeps_vip_in_place() -> Result<()> {
         // The node's death is detected even if its agent was already dead.
         restarted.kill().await?;
         assert_stays("it stays on w11", Duration::from_secs(2), async || {
-            fixture.check_vip("w12", false).await
+            fixture.check_has_vip("w12", false).await
         })
         .await?;
 
@@ -204,7 +204,7 @@ fn ipv6_connections_survive_handover() -> Result<()> {
         let sessions = TrafficProbe::start(
             &lab,
             "client",
-            ProbeProtocol::Sessions,
+            ProbeMode::Sessions,
             VIP6.into(),
             80,
             Duration::from_millis(10),

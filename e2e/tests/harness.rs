@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use e2e::{Lab, LabOptions, ProbeProtocol, Signal, TrafficProbe, wait_until};
+use e2e::{Lab, LabOptions, ProbeMode, Signal, TrafficProbe, wait_until};
 use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::{Api, ResourceExt};
 
@@ -94,7 +94,7 @@ fn check_service_reaches_all_pods(proxy: e2e::ProxyMode) -> Result<()> {
             println!("{address}: {}", lab.curl("w11", &url).await?.trim());
 
             let interval = Duration::from_millis(10);
-            for protocol in [ProbeProtocol::Http, ProbeProtocol::Udp] {
+            for protocol in [ProbeMode::Http, ProbeMode::Udp] {
                 let probe = TrafficProbe::start(&lab, "m", protocol, address.parse()?, 80, interval)?;
                 wait_until("the probe has 50 answers", Duration::from_secs(10), async || {
                     ensure!(probe.report().answered >= 50);
@@ -559,9 +559,15 @@ fn child_lab_requests_uncached_tools() -> Result<()> {
     };
     Lab::run(options, async |lab| {
         let attempts = [
-            ("Helm", e2e::chart::render(&["bird.yaml"], &[]).map(drop)),
+            (
+                "Helm",
+                e2e::routing_daemon_pods::render_chart_templates(&["bird.yaml"], &[]).map(drop),
+            ),
             ("the images", e2e::routing_images().map(drop)),
-            ("the kernel", lab.start_guest(e2e::guest::Uplink::Nic).await.map(drop)),
+            (
+                "the kernel",
+                lab.start_guest(e2e::guest_vm::GuestUplink::Nic).await.map(drop),
+            ),
         ];
 
         for (tool, outcome) in attempts {

@@ -14,7 +14,7 @@ use std::net::IpAddr;
 use anyhow::{Result, ensure};
 use crds::service::{annotation, ingress, reserved_in};
 use crds::{ServiceGroup, ServiceKey, annotations};
-use e2e::ipam::{Ledger, read_ledger};
+use e2e::ipam::{ProviderLedger, read_ledger};
 use e2e::{Lab, Process, wait_until};
 use kube::api::{Api, ListParams};
 
@@ -53,7 +53,7 @@ fn start_provider(lab: &Lab, pools: &str) -> Result<Process> {
     lab.start_process("m", "ipam", argv, &[])
 }
 
-fn read_provider_ledger(lab: &Lab) -> Result<Ledger> {
+fn read_provider_ledger(lab: &Lab) -> Result<ProviderLedger> {
     read_ledger(&lab.host_path(PROVIDER_LEDGER))
 }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Lab, Product, assert_stays, wait_until};
+use e2e::{Lab, ProductProcesses, assert_stays, wait_until};
 use serde_json::json;
 
 use crate::fixtures::{WAIT_TIMEOUT, merge_patch, options_with_nodes};
@@ -40,7 +40,7 @@ const VIP_V6: &str = "fd00:10:31::c8:1";
 const ROUTED_VIP: &str = "10.200.0.1";
 
 /// Runs a test on two nodes. The election makes w11 the owner of both VIPs.
-fn with_services(test: impl AsyncFnOnce(&Lab, Product) -> Result<()> + Send) -> Result<()> {
+fn with_services(test: impl AsyncFnOnce(&Lab, ProductProcesses) -> Result<()> + Send) -> Result<()> {
     Lab::run(options_with_nodes(2), async |lab| {
         lab.install().await?;
         let product = lab.start_product().await?;

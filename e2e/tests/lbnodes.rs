@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use crds::lbnode::{LBNode, LBNodeStatus};
-use e2e::product::NAMESPACE;
-use e2e::{FailoverFixture, Lab, LabOptions, NODES, Process, fixture, wait_until};
+use e2e::product_launcher::NAMESPACE;
+use e2e::{FailoverFixture, Lab, LabOptions, NODES, Process, failover_fixture, wait_until};
 use kube::Api;
 use kube::api::DeleteParams;
 
@@ -116,7 +116,7 @@ fn unannounced_vip_is_reported_until_fixed() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         FailoverFixture::start(&lab).await?;
         lab.apply(UNREACHABLE_OBJECTS).await?;
-        let vip = fixture::VIP.to_string();
+        let vip = failover_fixture::VIP.to_string();
 
         // A subnet that no node is in.
         wait_for_announced_message(
@@ -154,7 +154,7 @@ fn unannounced_vip_is_reported_until_fixed() -> Result<()> {
 fn status_lists_vips_and_moves() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         let fixture = FailoverFixture::start(&lab).await?;
-        let vip = fixture::VIP.to_string();
+        let vip = failover_fixture::VIP.to_string();
         let w11 = wait_for_status(&lab, "w11", "the address", |status| {
             announced_ips(status) == BTreeSet::from([vip.as_str()])
         })
@@ -292,7 +292,7 @@ fn api_outage_is_quiet_and_reported_later() -> Result<()> {
     }";
     Lab::run(LabOptions::default(), async |lab| {
         let fixture = FailoverFixture::start(&lab).await?;
-        let vip = fixture::VIP.to_string();
+        let vip = failover_fixture::VIP.to_string();
         wait_for_status(&lab, "w11", "the address", |status| {
             announced_ips(status).contains(vip.as_str())
         })

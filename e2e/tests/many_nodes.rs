@@ -8,7 +8,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::product::Product;
+use e2e::product_launcher::ProductProcesses;
 use e2e::{Lab, LabOptions, Process, ProxyMode, Signal, wait_until};
 use k8s_openapi::jiff::Timestamp;
 
@@ -34,14 +34,14 @@ spec:
 ";
 
 /// Agents on many nodes and Services with local addresses, with a record of which node adds which address when.
-struct MonitoredCluster<'a> {
+struct ManyNodesFixture<'a> {
     lab: &'a Lab,
-    product: Product,
+    product: ProductProcesses,
     /// Monitors of each node's addresses, by namespace.
     monitors: BTreeMap<String, Process>,
 }
 
-impl<'a> MonitoredCluster<'a> {
+impl<'a> ManyNodesFixture<'a> {
     async fn start(lab: &'a Lab, vips: usize) -> Result<Self> {
         lab.install().await?;
         lab.apply(OBJECTS).await?;
@@ -215,7 +215,7 @@ fn options_without_proxy(nodes: u8) -> LabOptions {
 #[test]
 fn two_watchers_per_node_trigger_all_takeovers() -> Result<()> {
     Lab::run(options_without_proxy(8), async |lab| {
-        let cluster = MonitoredCluster::start(&lab, 24).await?;
+        let cluster = ManyNodesFixture::start(&lab, 24).await?;
 
         let replies_metric = "purelb_standby_packets_total{kind=\"answer\"}";
         tokio::time::sleep(Duration::from_secs(5)).await;
@@ -261,7 +261,7 @@ fn bench_idle_cpu_and_failover() -> Result<()> {
     let (count, minutes) = (u8::try_from(env_number("NODES", 60)?)?, env_number("MINUTES", 1)?);
     let vips = usize::from(env_number("VIPS", 100)?);
     Lab::run(options_without_proxy(count), async |lab| {
-        let cluster = MonitoredCluster::start(&lab, vips).await?;
+        let cluster = ManyNodesFixture::start(&lab, vips).await?;
         tokio::time::sleep(Duration::from_secs(20)).await;
 
         let cpu = || -> Result<Vec<Duration>> { cluster.product.agents.values().map(Process::cpu_time).collect() };

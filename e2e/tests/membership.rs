@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{FailoverFixture, Lab, LabOptions, ProbeProtocol, assert_stays, wait_until};
+use e2e::{FailoverFixture, Lab, LabOptions, ProbeMode, assert_stays, wait_until};
 use k8s_openapi::api::core::v1::Secret;
 use kube::Api;
 use serde_json::json;
@@ -112,7 +112,7 @@ fn key_rotation_loses_no_packets() -> Result<()> {
         let generated_key = secret_data.remove("secretkey").context("no secretkey")?;
         let generated_key = String::from_utf8(generated_key.0)?;
 
-        let probe = fixture.start_probe(ProbeProtocol::Flow, Duration::from_millis(1))?;
+        let probe = fixture.start_probe(ProbeMode::Flow, Duration::from_millis(1))?;
         let mut agents = fixture.product.agents.clone();
         for (primary, secondary) in [
             (generated_key.as_str(), Some(OTHER_KEY)),
@@ -255,7 +255,7 @@ fn agent_with_wrong_key_announces_nothing() -> Result<()> {
         // The rightful owner may be the one with the wrong key.
         fixture.agent("w11")?.stop().await?;
         fixture.wait_for_owner("w12").await?;
-        let probe = fixture.start_probe(ProbeProtocol::Flow, Duration::from_millis(1))?;
+        let probe = fixture.start_probe(ProbeMode::Flow, Duration::from_millis(1))?;
 
         let wrong_key_agent = lab.start_agent_with_env("w11", &[("ML_GROUP", OTHER_KEY)]).await?;
         let logs_rejection = async || {

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Lab, LabOptions, ROOT, fixture, wait_until};
+use e2e::{Lab, LabOptions, ROOT, failover_fixture, wait_until};
 use serde_json::{Value, json};
 
 use crate::fixtures::{LONG_TIMEOUT, get_ok};
@@ -31,7 +31,7 @@ fn check_migration_from(release: &str, address_flags: &[&str]) -> Result<()> {
         let foreign_service = create_purelb_leftovers(&lab, release, address_flags)
             .await
             .context("as PureLB leaves it")?;
-        lab.apply(&fixture::web_deployment("web", 2)).await?;
+        lab.apply(&failover_fixture::web_deployment("web", 2)).await?;
         lab.wait_for_ready_pods("web", "app=web", 2).await?;
 
         lab.install().await.context("one apply")?;
@@ -169,7 +169,7 @@ fn documented_metallb_script_keeps_addresses() -> Result<()> {
             let status = json!({"loadBalancer": {"ingress": [{"ip": ip, "ipMode": "VIP"}]}});
             lab.patch_status("service", "web", service, status).await?;
         }
-        lab.apply(&fixture::web_deployment("web", 2)).await?;
+        lab.apply(&failover_fixture::web_deployment("web", 2)).await?;
         lab.wait_for_ready_pods("web", "app=web", 2).await?;
 
         // Run the command of the page, and pipe its output to a shell.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use e2e::product::ALLOCATOR_NS;
+use e2e::product_launcher::ALLOCATOR_NS;
 use e2e::{Lab, wait_until};
 
 use crate::fixtures::{WAIT_TIMEOUT, options_with_nodes};

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use e2e::{FailoverFixture, Lab, LabOptions, ProbeProtocol, Process, assert_stays, wait_until};
+use e2e::{FailoverFixture, Lab, LabOptions, ProbeMode, Process, assert_stays, wait_until};
 
 use crate::conflicts;
 use crate::fixtures::{
@@ -68,7 +68,7 @@ fn split_cluster_heals_to_one_owner() -> Result<()> {
         let fixture = FailoverFixture::start(&lab).await?;
 
         let names: Vec<&str> = lab.nodes().iter().map(|node| node.name.as_str()).collect();
-        let vip = IpAddr::V4(e2e::fixture::VIP);
+        let vip = IpAddr::V4(e2e::failover_fixture::VIP);
         let order = decisions::placement::election::rank_nodes(names.iter().copied(), vip);
         let ns = |name: &str| {
             lab.nodes()
@@ -92,7 +92,7 @@ fn split_cluster_heals_to_one_owner() -> Result<()> {
             drop_from(&lab, node, &others, PEER_TRAFFIC).await?;
         }
         wait_until("the other half has an owner", MAX_FAILOVER_TIME, async || {
-            fixture.check_vip(second, true).await
+            fixture.check_has_vip(second, true).await
         })
         .await?;
 
@@ -109,7 +109,7 @@ fn split_cluster_heals_to_one_owner() -> Result<()> {
         let before = service_resource_version(&lab).await?;
         assert_stays("each half has its own", Duration::from_secs(4), async || {
             for (node, expected) in [(first, true), (second, true), (third, false), (fourth, false)] {
-                fixture.check_vip(node, expected).await?;
+                fixture.check_has_vip(node, expected).await?;
             }
             Ok(())
         })
@@ -122,7 +122,7 @@ fn split_cluster_heals_to_one_owner() -> Result<()> {
         check_owner_stays(&fixture, first, 2).await?;
 
         // The client reaches the owner, whichever node it last received gratuitous ARP from.
-        let probe = fixture.start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?;
+        let probe = fixture.start_probe(ProbeMode::Udp, PROBE_INTERVAL)?;
         tokio::time::sleep(Duration::from_secs(1)).await;
         let report = probe.stop().await?;
         println!("whole again: {report}");
@@ -137,7 +137,7 @@ fn failover_works_without_api_server() -> Result<()> {
         let fixture = FailoverFixture::start(&lab).await?;
 
         // Only one node loses the API server: nothing moves.
-        let probe = fixture.start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?;
+        let probe = fixture.start_probe(ProbeMode::Udp, PROBE_INTERVAL)?;
         drop_from(&lab, "w11", &["m"], API_TRAFFIC).await?;
         check_owner_stays(&fixture, "w11", 3).await?;
 
@@ -376,14 +376,14 @@ fn owner_without_peers_keeps_vip() -> Result<()> {
         assert_stays(
             "w11 has the API server and keeps it",
             Duration::from_secs(3),
-            async || fixture.check_vip("w11", true).await,
+            async || fixture.check_has_vip("w11", true).await,
         )
         .await?;
 
         heal_partition(&lab, &["w11"]).await?;
         fixture.wait_for_owner("w11").await?;
 
-        let probe = fixture.start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?;
+        let probe = fixture.start_probe(ProbeMode::Udp, PROBE_INTERVAL)?;
         tokio::time::sleep(Duration::from_secs(1)).await;
         let report = probe.stop().await?;
         println!("met again: {report}");
@@ -401,11 +401,11 @@ fn isolated_owner_withdraws_and_returns() -> Result<()> {
         wait_for_takeover(&fixture, MAX_FAILOVER_TIME).await?;
 
         assert_stays("w11 waits", Duration::from_secs(10), async || {
-            fixture.check_vip("w11", true).await
+            fixture.check_has_vip("w11", true).await
         })
         .await?;
 
-        let withdrawn = async || fixture.check_vip("w11", false).await;
+        let withdrawn = async || fixture.check_has_vip("w11", false).await;
         wait_until("w11 lets go", Duration::from_mins(1), withdrawn).await?;
         heal_partition(&lab, &["w11"]).await?;
         fixture.wait_for_owner("w11").await

@@ -189,7 +189,7 @@ async fn check_output(lab: &Lab, arguments: &[&str], parts: &[&str]) -> Result<S
 }
 
 #[test]
-fn verbs_diagnose_healthy_and_broken_cluster() -> Result<()> {
+fn plugin_diagnoses_healthy_and_broken_cluster() -> Result<()> {
     Lab::run(LabOptions::fresh_api_server(), async |lab| {
         let uninstalled = lab.run_plugin(["status"]).await?;
         ensure!(
@@ -208,7 +208,7 @@ fn verbs_diagnose_healthy_and_broken_cluster() -> Result<()> {
         check_output(&lab, &["status", "--wait=60s"], &["all is well", "3/3 running"]).await?;
 
         wait_until_no_findings(&lab).await?;
-        check_healthy_verbs(&lab).await?;
+        check_healthy_output(&lab).await?;
         check_manifest_files(&lab).await?;
         check_object_findings(&lab).await?;
         check_agent_config_findings(&lab).await?;
@@ -232,7 +232,7 @@ fn verbs_diagnose_healthy_and_broken_cluster() -> Result<()> {
 }
 
 /// Every verb on the healthy cluster.
-async fn check_healthy_verbs(lab: &Lab) -> Result<()> {
+async fn check_healthy_output(lab: &Lab) -> Result<()> {
     let vip = get_field(lab, "default", "service/web", "{.status.loadBalancer.ingress[0].ip}").await?;
 
     check_output(
@@ -526,7 +526,7 @@ async fn check_object_findings(lab: &Lab) -> Result<()> {
     ];
     ensure!(codes == BTreeSet::from(expected), "{found:#?}");
 
-    check_verbs_show_faults(lab).await?;
+    check_commands_show_faults(lab).await?;
 
     let path = lab.host_path("/run/lab/broken.yaml");
     std::fs::write(&path, format!("{BROKEN_OBJECTS}---{OVERFLOW_SERVICE}"))?;
@@ -548,7 +548,7 @@ async fn check_object_findings(lab: &Lab) -> Result<()> {
 }
 
 /// `explain`, `vips`, `pools` and `status` show the faults of the broken objects.
-async fn check_verbs_show_faults(lab: &Lab) -> Result<()> {
+async fn check_commands_show_faults(lab: &Lab) -> Result<()> {
     wait_for_explanation(
         lab,
         "misspelt",

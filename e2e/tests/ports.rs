@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Lab, LabOptions, ProxyMode, fixture, wait_until, workspace_bin_dir};
+use e2e::{Lab, LabOptions, ProxyMode, failover_fixture, wait_until, workspace_bin_dir};
 
 use crate::fixtures::{WAIT_TIMEOUT, merge_patch};
 
@@ -120,8 +120,11 @@ fn vip_opens_only_service_ports() -> Result<()> {
     Lab::run(options, async |lab| {
         lab.install().await?;
         let product = lab.start_product().await?;
-        lab.apply(&format!("{}---{OBJECTS}", fixture::web_deployment("default", 1)))
-            .await?;
+        lab.apply(&format!(
+            "{}---{OBJECTS}",
+            failover_fixture::web_deployment("default", 1)
+        ))
+        .await?;
 
         let backend = workspace_bin_dir()?.join("e2e-backend");
         let daemon = [&backend.to_string_lossy(), "host/daemon", "m", "22", "8080"];

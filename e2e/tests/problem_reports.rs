@@ -52,8 +52,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use e2e::product::NAMESPACE;
-use e2e::{FailoverFixture, Lab, LabOptions, ProbeProtocol, assert_stays, fixture, wait_until};
+use e2e::product_launcher::NAMESPACE;
+use e2e::{FailoverFixture, Lab, LabOptions, ProbeMode, assert_stays, failover_fixture, wait_until};
 use k8s_openapi::api::events::v1::Event;
 use kube::api::{Api, ListParams};
 use tokio::time::sleep;
@@ -317,7 +317,7 @@ fn misplaced_groups_and_moves_are_reported() -> Result<()> {
         let owner = &lab.node("w11")?.name;
         let moved = Instant::now();
         exclude_node(&lab, owner).await?;
-        let vip = fixture::VIP.to_string();
+        let vip = failover_fixture::VIP.to_string();
         let fragments = [vip.as_str(), "took announcement of", owner, " (handed over)"];
         wait_for_event(&lab, moved, ("Service", "web"), "AnnounceSlotSteal", &fragments).await?;
 
@@ -516,7 +516,7 @@ fn blocked_heartbeat_port_is_reported() -> Result<()> {
 async fn measure_failover(lab: &Lab, fixture: &FailoverFixture<'_>, how: &str) -> Result<()> {
     // Make the client resolve the address again, whatever it has cached.
     lab.exec("client", ["ip", "neigh", "flush", "all"]).await?;
-    let probe = fixture.start_probe(ProbeProtocol::Udp, Duration::from_millis(5))?;
+    let probe = fixture.start_probe(ProbeMode::Udp, Duration::from_millis(5))?;
     tokio::time::sleep(Duration::from_millis(300)).await;
 
     lab.unplug("w11").await?;

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use anyhow::{Context, Result, ensure};
-use cluster::{CheckedRouter, HostNames, NextHopRule, RoutedCluster, adjacent_router, apply_services, host_names};
+use cluster::{HostNames, NextHopRule, RoutedCluster, RouterExpectation, adjacent_router, apply_services, host_names};
 use e2e::{BgpSpeaker, Lab, LabOptions, RACKS, SpeakerConfig, SpeakerKind, Topology, wait_until};
 
 use crate::fixtures::WAIT_TIMEOUT;
@@ -293,7 +293,7 @@ fn leaf_spine_routes_between_two_racks() -> Result<()> {
 
 /// A switch routes to its own nodes, or to the spine if none of them has the prefix. The spine routes to the racks that
 /// have it.
-fn rack_routers() -> Vec<CheckedRouter> {
+fn rack_routers() -> Vec<RouterExpectation> {
     fn first_tor_hops(holders: &HostNames) -> HostNames {
         tor_hops(holders, &["m", "w11"])
     }
@@ -323,6 +323,6 @@ fn rack_routers() -> Vec<CheckedRouter> {
     ];
     routers
         .into_iter()
-        .map(|(ns, hops)| CheckedRouter { ns, hops })
+        .map(|(ns, hops)| RouterExpectation { ns, hops })
         .collect()
 }

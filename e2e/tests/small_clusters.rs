@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::product::NAMESPACE;
+use e2e::product_launcher::NAMESPACE;
 use e2e::{Lab, assert_stays, wait_until};
 
 use crate::fixtures::{LONG_TIMEOUT, options_with_nodes};

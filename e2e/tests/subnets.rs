@@ -5,8 +5,8 @@ use std::net::{Ipv6Addr, SocketAddrV6};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::product::ProductVersion;
-use e2e::{Lab, LabOptions, assert_stays, fixture, wait_until};
+use e2e::product_launcher::ProductVersion;
+use e2e::{Lab, LabOptions, assert_stays, failover_fixture, wait_until};
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 use serde_json::{Value, json};
 
@@ -70,7 +70,7 @@ fn check_pool_without_subnet(released: Option<&ProductVersion>) -> Result<()> {
     Lab::run(options_with_nodes(1), async |lab| {
         lab.install().await?;
         let product = lab.start_product().await?;
-        lab.apply(&fixture::web_deployment("default", 1)).await?;
+        lab.apply(&failover_fixture::web_deployment("default", 1)).await?;
 
         // In a /24, this would be the broadcast address.
         let ips = ["10.31.200.255", "fd00:10:31::c8:1"];
@@ -117,7 +117,7 @@ fn services_follow_new_prefix_with_overlap() -> Result<()> {
         // The nodes have a unique local prefix too.
         assign_prefix(&lab, "a", 3600).await?;
         let product = lab.start_product().await?;
-        lab.apply(&fixture::web_deployment("default", 2)).await?;
+        lab.apply(&failover_fixture::web_deployment("default", 2)).await?;
 
         let w12 = json!({"matchLabels": {"kubernetes.io/hostname": lab.node("w12")?.name}});
         let spec = json!({

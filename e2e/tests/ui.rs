@@ -3,7 +3,7 @@
 #![allow(clippy::indexing_slicing, reason = "a test may panic")]
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Browser, Lab, LabOptions, Process, ROOT, fixture::VIP, wait_until};
+use e2e::{Browser, Lab, LabOptions, Process, ROOT, failover_fixture::VIP, wait_until};
 use serde_json::Value;
 
 use crate::fixtures::LONG_TIMEOUT;

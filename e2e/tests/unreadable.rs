@@ -1,7 +1,7 @@
 //! Stored values that the programs' types cannot hold.
 
 use anyhow::{Result, ensure};
-use e2e::{Lab, fixture, wait_until};
+use e2e::{Lab, failover_fixture, wait_until};
 use serde_json::json;
 
 use crate::fixtures::{LONG_TIMEOUT, merge_patch, options_with_nodes};
@@ -85,7 +85,7 @@ fn unreadable_fields_are_reported_and_stop_no_service() -> Result<()> {
             lab.apply(VALID_OBJECTS).await
         })
         .await?;
-        lab.apply(&fixture::web_deployment("default", 1)).await?;
+        lab.apply(&failover_fixture::web_deployment("default", 1)).await?;
         add_service(&lab, "old", "default").await?;
         lab.wait_for_holders("10.31.200.1", Some("eth0"), &["m"], LONG_TIMEOUT)
             .await?;

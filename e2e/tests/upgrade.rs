@@ -82,7 +82,7 @@ spec:
 
 type AddressesByService = BTreeMap<String, BTreeSet<IpAddr>>;
 
-struct Rollout<'a> {
+struct RolloutFixture<'a> {
     lab: &'a Lab,
     programs: BTreeMap<&'static str, Process>,
     /// Addresses that Services must keep.
@@ -121,7 +121,7 @@ async fn list_addresses(lab: &Lab) -> Result<AddressesByService> {
         .collect())
 }
 
-impl<'a> Rollout<'a> {
+impl<'a> RolloutFixture<'a> {
     /// Installs a version, with Services of all kinds.
     async fn start(lab: &'a Lab, version: &ProductVersion) -> Result<Self> {
         lab.install_version(version).await?;
@@ -311,7 +311,7 @@ fn roll_back_and_forth(release: Option<&str>, second_order: [&'static str; 4]) -
     let released = ProductVersion::released(release)?.context("this clone lacks the release: git fetch --unshallow")?;
     Lab::run(LabOptions::default(), async |lab| {
         let current = ProductVersion::current()?;
-        let mut rollout = Rollout::start(&lab, &released).await?;
+        let mut rollout = RolloutFixture::start(&lab, &released).await?;
         rollout.roll_to(&current, ["allocator", "w11", "w12", "m"]).await?;
         rollout.roll_to(&released, ["w12", "m", "w11", "allocator"]).await?;
         rollout.roll_to(&current, second_order).await

@@ -9,7 +9,7 @@ mod bond;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::guest::{self, GuestVm, Uplink};
+use e2e::guest_vm::{self, GuestUplink, GuestVm};
 use e2e::{BgpSpeaker, Lab, SpeakerConfig, SpeakerKind, wait_until};
 
 use crate::fixtures::{VERY_LONG_TIMEOUT, exclude_node, include_node, options_with_nodes, wait_for_http};
@@ -153,7 +153,7 @@ async fn check_dual_stack(lab: &Lab, guest: &GuestVm, frr: &BgpSpeaker) -> Resul
     // neighbor discovery, where Linux answers only for addresses of the receiving interface.
     wait_for_guest_address(guest, "kube-ipvs0", &format!("{}/128", PEER_VIP_PAIR[1])).await?;
     for (pair, mac) in [
-        (GUEST_VIP_PAIR, guest::MAC.to_owned()),
+        (GUEST_VIP_PAIR, guest_vm::MAC.to_owned()),
         (PEER_VIP_PAIR, lab.node("w11")?.mac()),
     ] {
         wait_for_http(lab, "client", pair[0], VERY_LONG_TIMEOUT)
@@ -217,7 +217,7 @@ async fn received_prefixes(frr: &BgpSpeaker, family: &str) -> Result<Vec<String>
 /// Connections continue when their address leaves the guest, whose kube-proxy uses IPVS, and when it comes back.
 async fn check_connections_survive_moves(lab: &Lab, guest: &GuestVm) -> Result<()> {
     let mut via_guest = OpenFlows::open_streams(lab, GUEST_VIP, 20, RESPONSE_TIMEOUT)?;
-    exclude_node(lab, guest::NAME).await?;
+    exclude_node(lab, guest_vm::NAME).await?;
     wait_until("another node has it", VERY_LONG_TIMEOUT, async || {
         let holders = lab.nodes_with_address(GUEST_VIP, Some("eth0")).await?;
         ensure!(holders.len() == 1, "{holders:?}");
@@ -229,7 +229,7 @@ async fn check_connections_survive_moves(lab: &Lab, guest: &GuestVm) -> Result<(
     via_guest.check_alive("opened through IPVS")?;
 
     let mut via_peer = OpenFlows::open_streams(lab, GUEST_VIP, 20, RESPONSE_TIMEOUT)?;
-    include_node(lab, guest::NAME).await?;
+    include_node(lab, guest_vm::NAME).await?;
     lab.wait_for_holders(GUEST_VIP, Some("eth0"), &[], VERY_LONG_TIMEOUT)
         .await?;
     via_peer.check_alive("the guest has not opened these")?;
@@ -242,7 +242,7 @@ fn ipvs_node_serves_local_and_routed_vips() -> Result<()> {
     Lab::run(options_with_nodes(2), async |lab| {
         lab.install().await?;
         lab.start_product().await?;
-        let guest = lab.start_guest(Uplink::Nic).await?;
+        let guest = lab.start_guest(GuestUplink::Nic).await?;
 
         // T8
         let output = wait_until("kube-lb0 is up", VERY_LONG_TIMEOUT, async || {
@@ -291,7 +291,10 @@ fn ipvs_node_serves_local_and_routed_vips() -> Result<()> {
         })
         .await?;
 
-        for (vip, mac) in [(GUEST_VIP, guest::MAC.to_owned()), (PEER_VIP, lab.node("w11")?.mac())] {
+        for (vip, mac) in [
+            (GUEST_VIP, guest_vm::MAC.to_owned()),
+            (PEER_VIP, lab.node("w11")?.mac()),
+        ] {
             let output = lab.exec("client", ["arping", "-c", "3", "-I", "eth0", vip]).await?;
             let replies = output.lines().filter(|line| line.contains("reply from"));
             let macs: Vec<_> = replies.filter_map(|line| line.split(['[', ']']).nth(1)).collect();
@@ -303,7 +306,7 @@ fn ipvs_node_serves_local_and_routed_vips() -> Result<()> {
         }
 
         // The guest's BIRD announces what is on kube-lb0, and not what is on kube-ipvs0; clients come in through IPVS.
-        let neighbors = [("w12", guest::IPV4, guest::IPV6)];
+        let neighbors = [("w12", guest_vm::IPV4, guest_vm::IPV6)];
         let config = SpeakerConfig::from_file("ebgp/router.conf")?
             .with_peers(neighbors)
             .with_permitted_prefix("10.189.0.0/16");
@@ -311,7 +314,7 @@ fn ipvs_node_serves_local_and_routed_vips() -> Result<()> {
         for vip in ROUTED_VIPS {
             let next_hop = async || {
                 let hops = lab.next_hops("router", &format!("{vip}/32")).await?;
-                ensure!(hops == [std::net::IpAddr::from(guest::IPV4)], "{hops:?}");
+                ensure!(hops == [std::net::IpAddr::from(guest_vm::IPV4)], "{hops:?}");
                 Ok(())
             };
             wait_until(

@@ -40,7 +40,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{FrrRouter, Lab, LabOptions, NODES, NodeBird, Product, wait_until};
+use e2e::{FrrRouter, Lab, LabOptions, NODES, NodeBird, ProductProcesses, wait_until};
 
 use crate::fixtures::WAIT_TIMEOUT;
 
@@ -68,7 +68,7 @@ fn manifest_path(file: &str) -> String {
 
 struct Walkthrough {
     lab: Lab,
-    product: Product,
+    product: ProductProcesses,
 }
 
 #[test]

@@ -9,10 +9,10 @@
     reason = "a target tells by a panic what does not hold"
 )]
 
-mod addresses;
+mod api_objects;
+mod frames_and_bgp;
 mod gossip;
-mod neighbors;
-mod objects;
+mod pools_and_ipam;
 
 use peak_alloc::PeakAlloc;
 
@@ -54,19 +54,19 @@ impl FuzzTarget {
 pub const TARGETS: [FuzzTarget; 16] = [
     FuzzTarget {
         name: "annotations",
-        check: objects::fuzz_annotations,
+        check: api_objects::fuzz_annotations,
     },
     FuzzTarget {
         name: "bird",
-        check: neighbors::fuzz_bird_reply,
+        check: frames_and_bgp::fuzz_bird_reply,
     },
     FuzzTarget {
         name: "endpointslice",
-        check: objects::fuzz_endpoint_slice,
+        check: api_objects::fuzz_endpoint_slice,
     },
     FuzzTarget {
         name: "frr",
-        check: neighbors::fuzz_frr_reply,
+        check: frames_and_bgp::fuzz_frr_reply,
     },
     FuzzTarget {
         name: "gossip_meta",
@@ -82,35 +82,35 @@ pub const TARGETS: [FuzzTarget; 16] = [
     },
     FuzzTarget {
         name: "ipam_grpc",
-        check: addresses::fuzz_grpc_response,
+        check: pools_and_ipam::fuzz_grpc_response,
     },
     FuzzTarget {
         name: "ipam_netbox",
-        check: addresses::fuzz_netbox_response,
+        check: pools_and_ipam::fuzz_netbox_response,
     },
     FuzzTarget {
         name: "lbnode",
-        check: objects::fuzz_lbnode,
+        check: api_objects::fuzz_lbnode,
     },
     FuzzTarget {
         name: "neighbor_frame",
-        check: neighbors::fuzz_frame,
+        check: frames_and_bgp::fuzz_frame,
     },
     FuzzTarget {
         name: "node",
-        check: objects::fuzz_node,
+        check: api_objects::fuzz_node,
     },
     FuzzTarget {
         name: "pool",
-        check: addresses::fuzz_pool,
+        check: pools_and_ipam::fuzz_pool,
     },
     FuzzTarget {
         name: "service",
-        check: objects::fuzz_service,
+        check: api_objects::fuzz_service,
     },
     FuzzTarget {
         name: "servicegroup",
-        check: objects::fuzz_service_group,
+        check: api_objects::fuzz_service_group,
     },
     FuzzTarget {
         name: "standby_packet",

@@ -1,15 +1,15 @@
 //! The subcommands. Each is a function from a view of the cluster to a report.
 
+pub mod all_contexts;
 pub mod bgp;
 pub mod check;
-pub mod clusters;
 pub mod drain;
 pub mod events;
 pub mod explain;
 pub mod history;
 pub mod import;
 pub mod ip;
-pub mod move_plan;
+pub mod migration_plan;
 pub mod nodes;
 pub mod pin;
 pub mod pools;

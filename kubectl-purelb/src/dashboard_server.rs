@@ -32,11 +32,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::ClusterSnapshot;
+use crate::cluster_snapshot::ClusterSnapshot;
+use crate::cluster_view::ClusterView;
 use crate::commands::{explain, nodes};
-use crate::dashboard::{self, DashboardData};
+use crate::dashboard_data::{self, DashboardData};
 use crate::render::{OutputFormat, TextStyle, render_as};
-use crate::view::ClusterView;
 
 const MAX_CONNECTIONS: usize = 64;
 const MAX_EVENT_STREAMS: usize = 16;
@@ -108,7 +108,7 @@ impl SnapshotCache {
     pub fn publish(&self, snapshot: Result<ClusterSnapshot>) {
         let previous = self.state.borrow().latest.clone();
         let snapshot = snapshot.and_then(|cluster| {
-            let dashboard = dashboard::build_dashboard(&ClusterView::new(&cluster), &self.cluster_name);
+            let dashboard = dashboard_data::build_dashboard(&ClusterView::new(&cluster), &self.cluster_name);
             let revision = match previous {
                 // Only the time differs.
                 Some(previous)
@@ -245,7 +245,7 @@ impl AccessRules {
         signed.verify_slice(&self.signature).is_ok()
     }
 
-    /// Whether a `Host` header names this server. Every browser sends one.
+    /// Whether a `HostOperations` header names this server. Every browser sends one.
     fn is_own_host(&self, host: &str) -> bool {
         let Some((name, port)) = host.rsplit_once(':') else {
             return false;
@@ -506,7 +506,7 @@ fn to_json_line(value: &impl Serialize) -> Result<Bytes> {
 /// The next event for a client that has the revision `sent_revision`.
 fn next_event(state: &CacheState, sent_revision: &mut u64) -> Bytes {
     #[derive(Serialize)]
-    struct ErrorEvent<'a> {
+    struct ErrorPayload<'a> {
         error: &'a str,
     }
     let event = |kind: &str, data: &[u8]| {
@@ -515,7 +515,7 @@ fn next_event(state: &CacheState, sent_revision: &mut u64) -> Bytes {
     };
 
     match (&state.error, &state.latest) {
-        (Some(error), _) => event("trouble", &to_json_line(&ErrorEvent { error }).unwrap_or_default()),
+        (Some(error), _) => event("trouble", &to_json_line(&ErrorPayload { error }).unwrap_or_default()),
         (None, Some(latest)) if latest.revision != *sent_revision => {
             *sent_revision = latest.revision;
             event("page", &latest.json)

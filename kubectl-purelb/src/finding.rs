@@ -7,7 +7,7 @@ mod model;
 mod nodes;
 mod services;
 
-use crate::view::ClusterView;
+use crate::cluster_view::ClusterView;
 
 pub use codes::*;
 pub use model::{Finding, FindingArea, FindingCode, Severity};

@@ -7,8 +7,8 @@ use kube::api::{Api, ListParams, PartialObjectMeta};
 use kube::{Client, Resource, ResourceExt};
 use serde_json::Value;
 
-use crate::client::{list_newest_version, list_objects, object_key};
-use crate::cluster::{ClusterSnapshot, ForeignBalancer, KubeProxyConfig};
+use crate::api_client::{list_newest_version, list_objects, object_key};
+use crate::cluster_snapshot::{ClusterSnapshot, ForeignBalancer, KubeProxyConfig};
 
 /// Each entry has a substring of a workload's name or image, the load balancer's name, and advice on keeping it away
 /// from Bellwether's Services.

@@ -8,23 +8,23 @@
 //! Each field of the input is converted, named in a remark, or listed as without effect: `field` records what the
 //! converters read, and `unread` reports the rest.
 
-mod agents;
+mod agent_configs;
 mod bgp;
 mod cilium;
-pub(crate) mod discover;
+pub(crate) mod cluster_reader;
 mod draft;
-mod field;
 mod groups;
 mod input;
 mod kubevip;
 mod metallb;
 mod purelb;
 mod ranges;
-mod routes;
+mod route_attributes;
 mod selectors;
+mod service_annotations;
 mod servicelb;
-mod services;
-mod unread;
+mod tracked_field;
+mod unread_fields;
 
 use std::collections::BTreeSet;
 
@@ -36,15 +36,15 @@ use kube::ResourceExt;
 use serde_json::{Value, json};
 
 use self::draft::{ForeignPool, ImportDraft};
-use self::field::InputField;
 use self::input::{ExistingObjects, ImportInput};
-use crate::documents::{InputFiles, YamlDocument};
+use self::tracked_field::InputField;
+use crate::input_files::{InputFiles, YamlDocument};
 use crate::schema::KindSchema;
 
 pub use self::draft::ImportRemark;
 pub(crate) use self::input::is_convertible;
 pub use self::input::{ImportOptions, SourceBalancer};
-pub use self::services::ServiceAnnotations;
+pub use self::service_annotations::ServiceAnnotations;
 
 #[derive(Clone, Debug, Default)]
 pub struct ImportResult {
@@ -114,7 +114,7 @@ fn convert_objects(
             SourceBalancer::Purelb => purelb::read_objects(input, &existing.groups, &mut draft),
         }
     }
-    unread::report_custom_resources(&input.objects, balancers, &mut draft);
+    unread_fields::report_custom_resources(&input.objects, balancers, &mut draft);
 
     let empty: Vec<ForeignPool> = draft.pools.extract_if(.., |pool| pool.ranges.is_empty()).collect();
     for pool in empty {
@@ -124,7 +124,7 @@ fn convert_objects(
     groups::assign_group_names(&mut draft, &existing);
     let mut import = ImportResult {
         groups: groups::build_groups(&mut draft, &existing, namespace),
-        agents: agents::build_agent_configs(&mut draft, namespace),
+        agents: agent_configs::build_agent_configs(&mut draft, namespace),
         ..ImportResult::default()
     };
 
@@ -135,7 +135,9 @@ fn convert_objects(
             ..LBNodeAgentSpec::default()
         };
         // An object of its own: the chart has the one called default.
-        import.agents.push(agents::new_agent_config("bgp", namespace, spec));
+        import
+            .agents
+            .push(agent_configs::new_agent_config("bgp", namespace, spec));
     }
 
     groups::drop_invalid_groups(&mut import.groups, &mut draft, &existing, namespace);
@@ -148,9 +150,9 @@ fn convert_objects(
     let fields = input.objects.iter().zip(objects);
     let services = fields.filter(|(field, _)| field.is_kind("", "Service"));
 
-    import.services = services::annotate_services(services, balancers, &mut draft, &existing, options);
+    import.services = service_annotations::annotate_services(services, balancers, &mut draft, &existing, options);
     if input.is_from_files {
-        unread::report_other_objects(&input.objects, balancers, &mut draft);
+        unread_fields::report_other_objects(&input.objects, balancers, &mut draft);
     }
 
     let is_empty = import.groups.is_empty() && import.agents.is_empty();

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::{Result, bail};
 use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
 
-use crate::cluster::DEFAULT_NAMESPACE;
+use crate::cluster_snapshot::DEFAULT_NAMESPACE;
 
 /// The allocator's `ClusterRoleBinding` identifies the install namespace, because only administrators can write it. Any
 /// user can write an LBNode or a Deployment into a namespace of their own.

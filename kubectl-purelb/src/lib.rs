@@ -1,7 +1,7 @@
 //! `kubectl purelb`: shows the addresses of Services, finds problems, and explains how to solve them.
 //!
-//! A [`cluster::ClusterSnapshot`] is a plain value, read from the API server and, if the user has the rights, from the
-//! allocator and the agents. [`view::ClusterView`] evaluates it with their own code: the allocator's groups, ledger and
+//! A [`cluster_snapshot::ClusterSnapshot`] is a plain value, read from the API server and, if the user has the rights, from the
+//! allocator and the agents. [`cluster_view::ClusterView`] evaluates it with their own code: the allocator's groups, ledger and
 //! decisions, and the agents' configuration and election. Each of the [`commands`] turns that view into a report, and
 //! [`render`] prints it. So the plugin decides nothing by itself, and its tests need no cluster.
 
@@ -11,27 +11,27 @@
     reason = "untrusted text goes through `render`, which removes control characters"
 )]
 
+mod api_client;
 pub mod cli;
-mod client;
-pub mod cluster;
+pub mod cluster_snapshot;
+pub mod cluster_view;
 pub mod commands;
-pub mod dashboard;
+pub mod dashboard_data;
 pub mod dashboard_server;
-pub mod documents;
+pub mod dispatch;
 pub mod finding;
 pub mod foreign_balancers;
 pub mod import;
+pub mod input_files;
 mod install_namespace;
 mod logs;
-pub mod manifests;
-mod migration;
-mod program_state;
+pub mod manifest_check;
+mod migration_executor;
 pub mod render;
-pub mod run;
 pub mod schema;
-mod snapshot;
+mod snapshot_reader;
+mod state_fetcher;
 pub mod support_bundle;
 pub mod top;
 pub mod traffic_check;
 mod ui;
-pub mod view;

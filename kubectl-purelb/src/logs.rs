@@ -13,10 +13,10 @@ use kube::{Client, ResourceExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use crate::cluster::{component_label, error_message, parse_service_key, pod_node};
-use crate::program_state::pod_containers;
+use crate::cluster_snapshot::{component_label, error_message, parse_service_key, pod_node};
+use crate::cluster_view::ClusterView;
 use crate::render::{join_first, sanitize};
-use crate::view::ClusterView;
+use crate::state_fetcher::pod_containers;
 
 /// How long a line waits for older ones of other programs.
 const REORDER_DELAY: Duration = Duration::from_millis(500);

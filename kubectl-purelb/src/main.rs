@@ -5,12 +5,12 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use kubectl_purelb::cli::Cli;
-use kubectl_purelb::{render, run};
+use kubectl_purelb::{dispatch, render};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
     let cli = Cli::parse();
-    match Box::pin(run::run_command(cli)).await {
+    match Box::pin(dispatch::run_command(cli)).await {
         Ok(outcome) => ExitCode::from(outcome.exit_code()),
         Err(error) => {
             render::print_stderr(format!("kubectl purelb: {error:#}"));

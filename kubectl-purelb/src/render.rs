@@ -200,13 +200,13 @@ pub fn shell_command(words: &[&str]) -> String {
 }
 
 /// Annotations to add to a Service.
-pub type Annotations = BTreeMap<&'static str, String>;
+pub type AnnotationMap = BTreeMap<&'static str, String>;
 
 /// The command that writes annotations of a Service, and nothing else of it.
 ///
 /// No command prints a Service with only some fields: `kubectl apply` removes the other fields from the Service, also
 /// with `--server-side`.
-pub fn annotate_command(namespace: Option<&str>, name: &str, annotations: &Annotations) -> String {
+pub fn annotate_command(namespace: Option<&str>, name: &str, annotations: &AnnotationMap) -> String {
     let mut words = vec![format!("service/{name}")];
     words.extend(namespace.map(|namespace| format!("--namespace={namespace}")));
     words.extend(annotations.iter().map(|(key, value)| format!("{key}={value}")));

@@ -19,11 +19,11 @@ use serde::Serialize;
 use serde_json::Value;
 use tokio::task::JoinSet;
 
-use crate::cluster::ClusterSnapshot;
+use crate::cluster_snapshot::ClusterSnapshot;
+use crate::cluster_view::ClusterView;
 use crate::commands::{check, events, history, nodes, pools, status, version, vips};
-use crate::program_state::pod_containers;
 use crate::render::{OutputFormat, Report, TextStyle, render_as, sanitize, to_yaml};
-use crate::view::ClusterView;
+use crate::state_fetcher::pod_containers;
 
 /// Limits for each log. The last lines are read.
 const MAX_LOG_BYTES: i64 = 8 * 1024 * 1024;

@@ -19,16 +19,16 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Clear, Paragraph, Row, Table, TableState, Wrap};
 use tokio::sync::mpsc;
 
+use crate::cluster_view::ClusterView;
 use crate::commands::vips::VipRow;
 use crate::commands::{explain, nodes};
-use crate::dashboard::{DashboardData, GroupCard};
+use crate::dashboard_data::{DashboardData, GroupCard};
 use crate::dashboard_server::SnapshotCache;
 use crate::finding::Severity;
 use crate::render::{
     DASH, Report, TextStyle, format_age, format_count, join_all, or_dash, outage_note, pluralize, text_if, usage_bar,
 };
 use crate::ui::{self, DashboardOptions};
-use crate::view::ClusterView;
 
 /// For the findings, the moves and the groups.
 const MAX_SECTION_LINES: usize = 5;

@@ -19,10 +19,10 @@ use kube::{Client, ResourceExt};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::{pod_node, tcp_ports};
+use crate::cluster_snapshot::{pod_node, tcp_ports};
+use crate::cluster_view::{AnnouncementState, ClusterView};
 use crate::finding::{Finding, PLB436};
 use crate::render::{join_first, pluralize, print_stderr};
-use crate::view::{Announcement, ClusterView};
 
 /// From the creation of a Job to the exit of its Pod.
 const JOB_TIMEOUT_SECONDS: u16 = 60;
@@ -31,7 +31,7 @@ const JOB_TTL_SECONDS: u16 = 30;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ProbeSource {
+enum ProbeOrigin {
     Pod,
     Node,
 }
@@ -65,7 +65,7 @@ pub fn probe_targets(view: &ClusterView<'_>) -> BTreeMap<SocketAddr, ServiceKey>
         let announced = managed
             .vips
             .iter()
-            .filter(|vip| !matches!(vip.announcement, Announcement::Nobody { .. }));
+            .filter(|vip| !matches!(vip.announcement, AnnouncementState::Nobody { .. }));
         for vip in announced {
             targets.extend(tcp_ports(managed.service).map(|port| (SocketAddr::new(vip.ip, port), key.clone())));
         }
@@ -84,16 +84,16 @@ pub async fn check_traffic(client: &Client, view: &ClusterView<'_>) -> TrafficRe
     }
 
     let (pod, node) = tokio::join!(
-        run_probe_job(client, view, &targets, ProbeSource::Pod),
-        run_probe_job(client, view, &targets, ProbeSource::Node),
+        run_probe_job(client, view, &targets, ProbeOrigin::Pod),
+        run_probe_job(client, view, &targets, ProbeOrigin::Node),
     );
 
     let mut traffic = TrafficReport::default();
-    for (source, result) in [(ProbeSource::Pod, pod), (ProbeSource::Node, node)] {
+    for (source, result) in [(ProbeOrigin::Pod, pod), (ProbeOrigin::Node, node)] {
         match result {
             Ok((node, failures)) => traffic.add_results(source, &node, &failures, &targets),
             Err(error) => {
-                let source = if source == ProbeSource::Pod { "a Pod" } else { "a node" };
+                let source = if source == ProbeOrigin::Pod { "a Pod" } else { "a node" };
                 traffic.skipped.push(format!("traffic from {source}: {error:#}"));
             }
         }
@@ -104,14 +104,14 @@ pub async fn check_traffic(client: &Client, view: &ClusterView<'_>) -> TrafficRe
 impl TrafficReport {
     fn add_results(
         &mut self,
-        source: ProbeSource,
+        source: ProbeOrigin,
         node: &str,
         failures: &[(SocketAddr, String)],
         targets: &BTreeMap<SocketAddr, ServiceKey>,
     ) {
         let client = match source {
-            ProbeSource::Pod => format!("a Pod on node {node}"),
-            ProbeSource::Node => format!("node {node}"),
+            ProbeOrigin::Pod => format!("a Pod on node {node}"),
+            ProbeOrigin::Node => format!("node {node}"),
         };
 
         let mut by_service: BTreeMap<&ServiceKey, Vec<String>> = BTreeMap::new();
@@ -143,7 +143,7 @@ async fn run_probe_job(
     client: &Client,
     view: &ClusterView<'_>,
     targets: &BTreeMap<SocketAddr, ServiceKey>,
-    source: ProbeSource,
+    source: ProbeOrigin,
 ) -> Result<(String, Vec<(SocketAddr, String)>)> {
     let namespace = &view.cluster.namespace;
     let jobs: Api<Job> = Api::namespaced(client.clone(), namespace);
@@ -174,7 +174,7 @@ async fn run_probe_job(
 fn build_probe_job<'a>(
     view: &ClusterView<'_>,
     targets: impl Iterator<Item = &'a SocketAddr>,
-    source: ProbeSource,
+    source: ProbeOrigin,
 ) -> Result<Job> {
     let deployment_spec = view.cluster.allocator_template();
     let pod_specs = view.cluster.pods.iter().filter_map(|pod| pod.spec.as_ref());
@@ -200,7 +200,7 @@ fn build_probe_job<'a>(
             "backoffLimit": 0, "activeDeadlineSeconds": JOB_TIMEOUT_SECONDS, "ttlSecondsAfterFinished": JOB_TTL_SECONDS,
             "template": {"metadata": {"labels": {"app.kubernetes.io/managed-by": "kubectl-purelb"}}, "spec": {
                 "restartPolicy": "Never", "automountServiceAccountToken": false, "enableServiceLinks": false,
-                "hostNetwork": source == ProbeSource::Node,
+                "hostNetwork": source == ProbeOrigin::Node,
                 "imagePullSecrets": allocator_spec.image_pull_secrets,
                 "nodeSelector": {"kubernetes.io/os": "linux"},
                 "tolerations": allocator_spec.tolerations,
@@ -290,8 +290,8 @@ mod tests {
         assert_eq!(failures.len(), 1);
 
         let mut traffic = TrafficReport::default();
-        traffic.add_results(ProbeSource::Node, "w11", &failures, &targets);
-        traffic.add_results(ProbeSource::Pod, "w12", &[], &targets);
+        traffic.add_results(ProbeOrigin::Node, "w11", &failures, &targets);
+        traffic.add_results(ProbeOrigin::Pod, "w12", &[], &targets);
 
         assert_eq!(traffic.passed, ["2 ports of addresses answer a Pod on node w12"]);
         let finding = traffic.findings.first().unwrap();

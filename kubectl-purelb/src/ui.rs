@@ -12,9 +12,9 @@ use anyhow::{Context, Result, anyhow};
 use kube::Client;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::ClusterSnapshot;
+use crate::cluster_snapshot::ClusterSnapshot;
 use crate::dashboard_server::{self, AccessRules, SnapshotCache};
-use crate::snapshot::{ReadOptions, read_snapshot};
+use crate::snapshot_reader::{SnapshotOptions, read_snapshot};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause after a read is at least this many times as long as the read.
@@ -79,7 +79,7 @@ pub(crate) async fn refresh_loop(client: Client, options: DashboardOptions, cach
     }
 }
 
-const DASHBOARD_READ_OPTIONS: ReadOptions = ReadOptions {
+const DASHBOARD_READ_OPTIONS: SnapshotOptions = SnapshotOptions {
     events: true,
     history: true,
     foreign_balancers: true,

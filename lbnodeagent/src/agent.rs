@@ -8,32 +8,32 @@
 //! - Any other step places only the VIPs that have changed, by the results of the last full sync.
 //!
 //! This file has the order of the work. Each field of [`Agent`] is a part that owns its state. A part reads `ctx`, and
-//! adds its actions and deadlines to `effects`. The agent reaches the node only through a [`Host`]: Linux in
+//! adds its actions and deadlines to `effects`. The agent reaches the node only through a [`HostOperations`]: Linux in
 //! [`crate::runtime`], or a model in the simulation. No step waits for the API server: while that is unreachable, the
 //! cached objects apply.
 
+mod address_conflicts;
 mod announcements;
-mod bypass;
+mod bypass_controller;
 mod config_selector;
-mod conflicts;
 mod context;
 mod effect;
 mod effect_queue;
-mod forwarding;
-mod host;
+mod election_participation;
+mod forwarding_controller;
+mod full_sync_result;
+mod host_operations;
 mod isolated_vips;
 mod job;
 mod job_scheduler;
-mod last_sync;
-mod owners;
-mod participation;
-mod peers;
-mod port_filter;
+mod peer_tracker;
+mod port_filter_controller;
 mod reporter;
 mod shutdown;
 mod stale_prefixes;
-mod state;
-mod vips;
+mod state_endpoint;
+mod vip_owners;
+mod vip_planner;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -46,33 +46,33 @@ pub use daemon::Now;
 use decisions::placement::api_cache::WatchEvent;
 use decisions::placement::config::NodeConfig;
 use decisions::placement::plan;
-use decisions::placement::scope::{LinkAddress, ReconcileScope};
+use decisions::placement::reconcile_scope::{LinkAddress, ReconcileScope};
 use kube::runtime::watcher;
 
-use self::bypass::BypassController;
+use self::bypass_controller::PodBypassController;
 use self::config_selector::ConfigSelector;
 use self::context::Context;
 pub use self::context::{AgentSettings, PeerView};
 pub use self::effect::{AnnouncedVipsDelta, Effect};
 use self::effect_queue::{EffectQueue, RETRY_DELAY};
-use self::forwarding::ForwardingController;
-pub use self::host::{ForwardingOutcome, Host};
+use self::election_participation::ElectionParticipation;
+use self::forwarding_controller::ForwardingController;
+use self::full_sync_result::FullSyncResult;
+pub use self::host_operations::{HostOperations, TableUpdateOutcome};
 pub use self::job::{Job, JobResult};
 use self::job_scheduler::{JobInputs, JobScheduler};
-use self::last_sync::LastFullSync;
-use self::participation::ElectionParticipation;
-use self::peers::PeerTracker;
-use self::port_filter::PortFilterController;
+use self::peer_tracker::PeerTracker;
+use self::port_filter_controller::PortFilterController;
 use self::reporter::NodeReporter;
 use self::stale_prefixes::StalePrefixDetector;
-use self::vips::VipPlanner;
+use self::vip_planner::VipPlanner;
 use crate::dataplane::port_filter::external_ips::ExternalIpService;
 use crate::liveness::members::NodeMeta;
-use crate::report::lbnode::{self, StatusInput};
+use crate::report::lbnode_status::{self, StatusInput};
 use crate::report::metrics::AgentMetrics;
 use crate::vips::kernel::{AddressChange, KernelError, KernelSnapshot, diff_addresses};
 use crate::vips::neighbor::frame::Mac;
-use crate::vips::routers::LinkPrefix;
+use crate::vips::router_solicitation::LinkPrefix;
 
 /// Time between full syncs if nothing changes.
 const FULL_SYNC_INTERVAL: Duration = Duration::from_mins(5);
@@ -107,7 +107,7 @@ pub struct Agent {
     /// Schedules slow work that runs in the background, such as writes of the LBNode.
     jobs: JobScheduler,
     /// Configuration, links and candidates for placing single VIPs. `None` while this node takes no part in elections.
-    last_sync: Option<LastFullSync>,
+    last_sync: Option<FullSyncResult>,
     /// Selects the LBNodeAgent that applies to this node.
     config_selector: ConfigSelector,
     /// Decides whether this node takes part in elections, and gossips its metadata.
@@ -123,7 +123,7 @@ pub struct Agent {
     /// Closes the ports of VIPs that no Service uses.
     port_filter: PortFilterController,
     /// Routes new connections around Pods of dead nodes.
-    bypass: BypassController,
+    bypass: PodBypassController,
     /// Emits events, and paces the updates of the LBNode.
     reporter: NodeReporter,
 }
@@ -143,7 +143,7 @@ impl Agent {
             vips: VipPlanner::default(),
             forwarding: ForwardingController::default(),
             port_filter: PortFilterController::default(),
-            bypass: BypassController::default(),
+            bypass: PodBypassController::default(),
             reporter: NodeReporter::default(),
         }
     }
@@ -213,7 +213,7 @@ impl Agent {
     ///
     /// # Errors
     /// If the connection to the kernel has ended. After other errors the agent tries again.
-    pub async fn step(&mut self, host: &mut impl Host, force_full_sync: bool) -> Result<(), KernelError> {
+    pub async fn step(&mut self, host: &mut impl HostOperations, force_full_sync: bool) -> Result<(), KernelError> {
         self.ctx.now = host.now();
         let (uptime, changed_vips) = (self.ctx.now.uptime, self.ctx.cluster.take_dirty_scope());
         let scope = self.effects.take_due_scope(uptime, changed_vips, force_full_sync);
@@ -248,7 +248,12 @@ impl Agent {
     }
 
     /// Takes over the VIPs of nodes that have just died. Clients wait for this, so it runs before the kernel is read.
-    async fn fail_over(&mut self, host: &mut impl Host, mut last_sync: LastFullSync, dead_nodes: &BTreeSet<String>) {
+    async fn fail_over(
+        &mut self,
+        host: &mut impl HostOperations,
+        mut last_sync: FullSyncResult,
+        dead_nodes: &BTreeSet<String>,
+    ) {
         let vips = self.vips.vips_owned_by(dead_nodes);
         self.reconcile_vips(host, &mut last_sync, vips).await;
 
@@ -258,7 +263,12 @@ impl Agent {
     }
 
     /// Places single VIPs by the results of the last full sync.
-    async fn reconcile_vips(&mut self, host: &mut impl Host, last_sync: &mut LastFullSync, vips: BTreeSet<IpAddr>) {
+    async fn reconcile_vips(
+        &mut self,
+        host: &mut impl HostOperations,
+        last_sync: &mut FullSyncResult,
+        vips: BTreeSet<IpAddr>,
+    ) {
         if vips.is_empty() {
             return;
         }
@@ -273,7 +283,7 @@ impl Agent {
     }
 
     /// The full sync. Returns `None` while this node takes no part in elections.
-    async fn reconcile_all(&mut self, host: &mut impl Host) -> Result<Option<LastFullSync>, KernelError> {
+    async fn reconcile_all(&mut self, host: &mut impl HostOperations) -> Result<Option<FullSyncResult>, KernelError> {
         self.peers.update_allowlist(&self.ctx, &mut self.effects);
         if !self.ctx.cluster.is_synced() || !self.participation.try_join(&self.ctx, &mut self.effects) {
             return Ok(None);
@@ -304,7 +314,7 @@ impl Agent {
             .evaluate_nodes(ctx, &kernel, &config, &local, families, effects);
         self.forwarding.update_peers(ctx, &kernel, &config, &local);
         let reserved = self.vips.prepare_election(ctx, &kernel, &nodes);
-        let mut last_sync = LastFullSync {
+        let mut last_sync = FullSyncResult {
             config,
             kernel,
             nodes,
@@ -328,7 +338,10 @@ impl Agent {
 
     /// Reads the kernel, selects this node's configuration, and creates the dummy interface for routed VIPs. Withdraws
     /// everything and returns `None` if no LBNodeAgent applies.
-    async fn load_config(&mut self, host: &mut impl Host) -> Result<Option<(NodeConfig, KernelSnapshot)>, KernelError> {
+    async fn load_config(
+        &mut self,
+        host: &mut impl HostOperations,
+    ) -> Result<Option<(NodeConfig, KernelSnapshot)>, KernelError> {
         let mut kernel = self.read_kernel(host).await?;
         let (config, warnings) = self.config_selector.select_config(&self.ctx, &kernel);
         self.reporter.emit_config_events(&self.ctx, warnings, &mut self.effects);
@@ -348,7 +361,12 @@ impl Agent {
 
     /// Elects the owners of the VIPs in `scope`, changes this node's addresses, and announces the result. Returns
     /// whether any address was changed.
-    async fn place_vips(&mut self, host: &mut impl Host, last_sync: &LastFullSync, scope: ReconcileScope) -> bool {
+    async fn place_vips(
+        &mut self,
+        host: &mut impl HostOperations,
+        last_sync: &FullSyncResult,
+        scope: ReconcileScope,
+    ) -> bool {
         let Self { ctx, effects, .. } = self;
         let (started_at, history) = (ctx.now.uptime, self.reporter.history());
         let (decision, changes) = self.vips.plan_vips(ctx, last_sync, scope, history, effects);
@@ -366,7 +384,9 @@ impl Agent {
         let applied = host.change_addresses(changes).await;
         let Self { ctx, effects, .. } = self;
         ctx.now = host.now();
-        let announced = self.vips.handle_applied(ctx, last_sync, &decision, &applied, effects);
+        let announced = self
+            .vips
+            .handle_kernel_results(ctx, last_sync, &decision, &applied, effects);
         self.flush_effects(host).await;
 
         let Self { ctx, effects, vips, .. } = self;
@@ -381,7 +401,7 @@ impl Agent {
     }
 
     /// Forwards connections to live nodes, and routes new ones around Pods of dead nodes.
-    async fn update_dataplane(&mut self, host: &mut impl Host, is_full_sync: bool) {
+    async fn update_dataplane(&mut self, host: &mut impl HostOperations, is_full_sync: bool) {
         let Self { ctx, effects, .. } = self;
         let (changed, placements) = (ctx.cluster.take_changed_services(), &self.vips.plan().placements);
         self.forwarding.reconcile_services(ctx, &changed, placements);
@@ -438,8 +458,8 @@ impl Agent {
     }
 
     /// Leaves the elections, and removes all addresses and rules of the agent.
-    async fn withdraw_all(&mut self, host: &mut impl Host, kernel: &KernelSnapshot) {
-        self.participation.withdraw(&mut self.effects);
+    async fn withdraw_all(&mut self, host: &mut impl HostOperations, kernel: &KernelSnapshot) {
+        self.participation.leave_elections(&mut self.effects);
         self.vips.withdraw_all(&self.ctx, &mut self.effects);
         self.remove_addresses(host, diff_addresses(&BTreeSet::new(), kernel), "no LBNodeAgent applies")
             .await;
@@ -488,17 +508,17 @@ impl Agent {
             history: self.reporter.history(),
         };
 
-        let problems = lbnode::collect_problems(&input);
+        let problems = lbnode_status::collect_problems(&input);
         ctx.metrics.set_problems(&problems);
         let status = LBNodeStatus {
             forwarding: Some(self.forwarding.status(ctx)),
-            ..lbnode::build_status(&input, problems)
+            ..lbnode_status::build_status(&input, problems)
         };
         self.reporter.set_status(ctx.now.uptime, status);
     }
 
     /// Schedules another full sync after one has failed, unless the connection to the kernel has ended.
-    fn schedule_retry(&mut self, error: KernelError) -> Result<Option<LastFullSync>, KernelError> {
+    fn schedule_retry(&mut self, error: KernelError) -> Result<Option<FullSyncResult>, KernelError> {
         if matches!(error, KernelError::Closed) {
             return Err(error);
         }
@@ -508,7 +528,7 @@ impl Agent {
     }
 
     /// Executes the pending effects, and lists the kernel's links, addresses and default routes.
-    async fn read_kernel(&mut self, host: &mut impl Host) -> Result<KernelSnapshot, KernelError> {
+    async fn read_kernel(&mut self, host: &mut impl HostOperations) -> Result<KernelSnapshot, KernelError> {
         self.flush_effects(host).await;
         let kernel = host.snapshot().await?;
         self.ctx.now = host.now();
@@ -516,7 +536,7 @@ impl Agent {
     }
 
     /// Executes the pending effects, and removes addresses.
-    async fn remove_addresses(&mut self, host: &mut impl Host, changes: Vec<AddressChange>, cause: &str) {
+    async fn remove_addresses(&mut self, host: &mut impl HostOperations, changes: Vec<AddressChange>, cause: &str) {
         self.flush_effects(host).await;
         if !changes.is_empty() {
             let applied = host.change_addresses(changes).await;
@@ -526,7 +546,7 @@ impl Agent {
     }
 
     /// Executes the pending effects, and writes the kernel's table that forwards packets, if it has changed.
-    async fn sync_forwarding(&mut self, host: &mut impl Host) {
+    async fn sync_forwarding(&mut self, host: &mut impl HostOperations) {
         self.flush_effects(host).await;
         if let Some(update) = self.forwarding.next_update(&self.ctx, &mut self.effects) {
             let result = host.update_forwarding(update).await;
@@ -536,13 +556,13 @@ impl Agent {
     }
 
     /// Writes the kernel's table that closes unused ports of VIPs, if that is due.
-    async fn sync_port_filter(&mut self, host: &mut impl Host) {
+    async fn sync_port_filter(&mut self, host: &mut impl HostOperations) {
         if self.port_filter.write_table(&mut self.ctx, host).await {
             self.reporter.request_status_update(self.ctx.now.uptime);
         }
     }
 
-    async fn flush_effects(&mut self, host: &mut impl Host) {
+    async fn flush_effects(&mut self, host: &mut impl HostOperations) {
         for effect in self.effects.take_effects() {
             host.execute(effect).await;
         }

@@ -2,11 +2,11 @@
 
 #![allow(clippy::wildcard_imports, reason = "for the vocabulary of nf_tables")]
 
-pub mod bypass;
-mod endpoints;
+mod endpoint_lookup;
 pub mod forwarding;
 pub mod kube_proxy;
 pub(crate) mod netfilter;
+pub mod pod_bypass;
 pub mod port_filter;
 
 use std::collections::{BTreeMap, BTreeSet};

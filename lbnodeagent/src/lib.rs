@@ -14,8 +14,8 @@ macro_rules! register_metrics {
 pub mod agent;
 pub mod bgp;
 pub mod dataplane;
+pub mod job_timer;
 pub mod liveness;
 pub mod report;
 pub mod runtime;
-pub mod timer;
 pub mod vips;

@@ -1,13 +1,13 @@
 //! Detection of live nodes: gossip, the failure detector, and the conclusions from both.
 
 pub mod allowlist;
-pub mod blocked_port;
+pub mod blocked_probe_port;
 pub mod candidates;
 pub mod dead_nodes;
 pub mod detector;
+pub(crate) mod expected_restart;
 pub mod isolation;
 pub mod link_damping;
+mod listen_sockets;
 pub mod members;
 pub mod probe_assignment;
-pub(crate) mod restart;
-mod sockets;

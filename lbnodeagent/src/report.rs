@@ -2,6 +2,6 @@
 
 pub mod bgp_monitor;
 pub mod event_dedup;
-pub mod lbnode;
+pub mod event_messages;
+pub mod lbnode_status;
 pub mod metrics;
-pub mod notices;

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::Context;
 use crds::event::LBNODEAGENT;
 use crds::state::AgentState;
-use daemon::{EventRecorder, Readiness, StateRequest, StateRequests, WatchSelector, spawn_watch};
+use daemon::{EventRecorder, Readiness, StateRequest, StateRequestReceiver, WatchSelector, spawn_watch};
 use decisions::placement::api_cache::{self, WatchEvent};
 use futures::future::LocalBoxFuture;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -21,25 +21,28 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, sleep_until};
 
-use crate::agent::{Agent, AgentInput, AgentSettings, Effect, ForwardingOutcome, Host, Job, JobResult, Now, PeerView};
+use crate::agent::{
+    Agent, AgentInput, AgentSettings, Effect, HostOperations, Job, JobResult, Now, PeerView, TableUpdateOutcome,
+};
 use crate::dataplane::forwarding::health::HopProbe;
-use crate::dataplane::forwarding::{self, ForwardingCheck, TableUpdate};
+use crate::dataplane::forwarding::{self, ForwardingCheckResult, TableUpdate};
 use crate::dataplane::port_filter::{self, FilterChange, TableFingerprint};
 use crate::dataplane::{kube_proxy, netfilter};
 use crate::liveness::allowlist::PeerAllowlist;
 use crate::liveness::dead_nodes::prober::probe_host;
 use crate::liveness::detector::{DetectorConfig, DetectorHandle, PeerState, PeerStates, TargetTiming};
 use crate::liveness::members::{GossipConfig, GossipKeys, LiveMembers, Membership, PeerAddresses};
-use crate::liveness::{isolation, restart};
+use crate::liveness::{expected_restart, isolation};
 use crate::report::bgp_monitor::DaemonSnapshot;
-use crate::report::lbnode;
+use crate::report::lbnode_status;
 use crate::report::metrics::AgentMetrics;
 use crate::vips::kernel::{
-    AddressChange, AppliedChange, DummyLink, IPVS_INTERFACE, KernelAddress, KernelClient, KernelError, KernelSnapshot,
+    AddressChange, AddressChangeResult, DummyLink, IPVS_INTERFACE, KernelAddress, KernelClient, KernelError,
+    KernelSnapshot,
 };
 use crate::vips::neighbor::{AnnounceSchedule, AnnounceTarget, NeighborAnnouncer};
 use crate::vips::reannounce::AnnouncedVips;
-use crate::vips::{claims, conflict_probe, routers};
+use crate::vips::{conflict_probe, foreign_claims, router_solicitation};
 
 /// Time between checks whether probes and gossip of other nodes still arrive.
 const INBOUND_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -55,7 +58,7 @@ pub fn run(
     settings: AgentSettings,
     keys: GossipKeys,
     metrics: AgentMetrics,
-    http_handles: (Readiness, StateRequests),
+    http_handles: (Readiness, StateRequestReceiver),
     stop: LocalBoxFuture<'static, ()>,
 ) -> LocalBoxFuture<'static, anyhow::Result<()>> {
     // Boxed, so that the caller's crate does not compile the future again.
@@ -67,7 +70,7 @@ async fn run_event_loop(
     settings: AgentSettings,
     keys: GossipKeys,
     metrics: AgentMetrics,
-    (readiness, mut state_requests): (Readiness, StateRequests),
+    (readiness, mut state_requests): (Readiness, StateRequestReceiver),
     mut stop: LocalBoxFuture<'static, ()>,
 ) -> anyhow::Result<()> {
     let kernel = KernelClient::connect().context("reaching the kernel; the agent needs NET_ADMIN")?;
@@ -132,7 +135,7 @@ async fn run_event_loop(
             Ok(()) = host.live_members.changed() => {}
             Ok(()) = host.peer_states.changed() => {}
             () = kernel.changed() => {}
-            () = detector.wait_for_takeover() => {
+            () = detector.wait_for_takeover_notice() => {
                 tracing::info!("another node announced addresses of this node meanwhile: announcing them again");
                 agent.handle_input(host.now(), AgentInput::TakenOver);
                 is_full_sync = false;
@@ -246,7 +249,7 @@ struct LinuxHost<'a> {
     status_write: Option<JoinHandle<()>>,
 }
 
-impl Host for LinuxHost<'_> {
+impl HostOperations for LinuxHost<'_> {
     fn now(&self) -> Now {
         Now::since(self.started)
     }
@@ -280,26 +283,26 @@ impl Host for LinuxHost<'_> {
         self.kernel.ensure_dummy(name).await
     }
 
-    async fn update_forwarding(&mut self, update: TableUpdate) -> ForwardingOutcome {
+    async fn update_forwarding(&mut self, update: TableUpdate) -> TableUpdateOutcome {
         if !update.families.is_empty() && !netfilter::is_conntrack_active() {
-            return ForwardingOutcome::NoConntrack;
+            return TableUpdateOutcome::NoConntrack;
         }
         let apply = move || forwarding::nft::apply(&update, kube_proxy::masquerade_mark, forwarding::ELEMENT_TIMEOUT);
         run_blocking(apply)
             .await
-            .map_or_else(ForwardingOutcome::Refused, |()| ForwardingOutcome::Applied)
+            .map_or_else(TableUpdateOutcome::Refused, |()| TableUpdateOutcome::Applied)
     }
 
     async fn update_port_filter(&mut self, change: FilterChange) -> io::Result<TableFingerprint> {
         run_blocking(move || port_filter::nft::apply(&change, port_filter::VIP_TIMEOUT)).await
     }
 
-    async fn change_addresses(&mut self, changes: Vec<AddressChange>) -> Vec<AppliedChange> {
+    async fn change_addresses(&mut self, changes: Vec<AddressChange>) -> Vec<AddressChangeResult> {
         self.kernel.apply(&changes).await
     }
 
     async fn expects_restart(&mut self) -> bool {
-        restart::is_restart_expected(&self.client, &self.settings.namespace).await
+        expected_restart::is_restart_expected(&self.client, &self.settings.namespace).await
     }
 
     async fn execute(&mut self, effect: Effect) {
@@ -329,7 +332,7 @@ impl Host for LinuxHost<'_> {
                 self.spawn_probe(find_hosts, AgentInput::IsolationProbeDone);
             }
             Effect::SolicitRouters(prefixes) => {
-                let solicit = async move { routers::solicit_prefixes(&prefixes).await };
+                let solicit = async move { router_solicitation::solicit_prefixes(&prefixes).await };
                 self.spawn_probe(solicit, AgentInput::PrefixesAdvertised);
             }
 
@@ -406,7 +409,7 @@ impl LinuxHost<'_> {
         let (announced, inputs) = (self.announced_vips.subscribe(), self.inputs.clone());
         let report = move |address, mac| _ = inputs.send(AgentInput::AddressClaimed(address, mac));
         tokio::spawn(async move {
-            let Err(error) = claims::watch_claims(announced, report).await;
+            let Err(error) = foreign_claims::watch_claims(announced, report).await;
             tracing::error!(%error, "cannot detect whether other hosts claim addresses of Services");
         });
     }
@@ -452,9 +455,9 @@ fn is_announced(announced: &watch::Receiver<AnnouncedVips>, target: &AnnounceTar
 
 async fn run_job(job: Job, client: &Client, settings: &AgentSettings, announcer: &NeighborAnnouncer) -> JobResult {
     match job {
-        Job::WriteLbNode(owner, status) => {
-            JobResult::LbNode(lbnode::write_status(client, &settings.namespace, &settings.node, owner, &status).await)
-        }
+        Job::WriteLbNode(owner, status) => JobResult::LbNode(
+            lbnode_status::write_status(client, &settings.namespace, &settings.node, owner, &status).await,
+        ),
         Job::ProbeSuspect(name, suspect) => JobResult::Suspect(name, suspect, probe_host(suspect.address).await),
         Job::UpdateBypass(change) => JobResult::Bypass(run_blocking(|| change.apply()).await),
         Job::CheckForwarding(probes) => JobResult::Forwarding(check_forwarding(announcer, &probes).await),
@@ -469,10 +472,10 @@ async fn run_job(job: Job, client: &Client, settings: &AgentSettings, announcer:
     }
 }
 
-async fn check_forwarding(announcer: &NeighborAnnouncer, probes: &[HopProbe]) -> ForwardingCheck {
-    let result = forwarding::probe::run_probes(announcer, probes).await;
+async fn check_forwarding(announcer: &NeighborAnnouncer, probes: &[HopProbe]) -> ForwardingCheckResult {
+    let result = forwarding::hop_probe::run_probes(announcer, probes).await;
     let result = result.inspect_err(|error| tracing::debug!(%error, "forwarding was not probed"));
-    ForwardingCheck {
+    ForwardingCheckResult {
         probes: result.unwrap_or_default(),
         counters: forwarding::nft::read_all_counters(),
     }

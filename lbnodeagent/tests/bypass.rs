@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use common::{create_veth_pair, in_namespace, ip};
 use crds::Family;
-use lbnodeagent::dataplane::bypass::nft::replace_tables;
-use lbnodeagent::dataplane::bypass::{BypassedPorts, PortPods, VipPort, conntrack};
 use lbnodeagent::dataplane::kube_proxy::{has_kernel_rules, masquerade_mark};
+use lbnodeagent::dataplane::pod_bypass::nft::replace_tables;
+use lbnodeagent::dataplane::pod_bypass::{BypassedPorts, PortPods, VipPort, conntrack};
 
 const MINUTE: Duration = Duration::from_mins(1);
 

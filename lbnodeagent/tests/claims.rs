@@ -8,8 +8,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use common::{create_veth_pair, in_namespace};
-use decisions::placement::scope::LinkAddress;
-use lbnodeagent::vips::claims::watch_claims;
+use decisions::placement::reconcile_scope::LinkAddress;
+use lbnodeagent::vips::foreign_claims::watch_claims;
 use lbnodeagent::vips::kernel::KernelClient;
 use lbnodeagent::vips::neighbor::frame::arp_probe;
 use lbnodeagent::vips::neighbor::{AnnounceTarget, Mac, NeighborAnnouncer};

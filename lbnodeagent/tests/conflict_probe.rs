@@ -9,19 +9,19 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
 use common::{FrameCapture, NeighborHost, addr, create_veth_pair, find_link, in_namespace};
-use lbnodeagent::vips::conflict_probe::{ConflictProbe, find_foreign_hosts};
+use lbnodeagent::vips::conflict_probe::{ConflictProbeParams, find_foreign_hosts};
 use lbnodeagent::vips::kernel::Link;
 use lbnodeagent::vips::neighbor::frame::{Mac, arp_probe, dad_solicitation, format_mac};
 use lbnodeagent::vips::neighbor::{AnnounceTarget, NeighborAnnouncer};
 
 const VIPS: [&str; 2] = ["10.31.188.64", "2001:db8::64"];
 
-fn conflict_probe(link: &Link, vips: &[IpAddr], nodes: &[&str]) -> ConflictProbe {
-    ConflictProbe {
+fn conflict_probe(link: &Link, vips: &[IpAddr], nodes: &[&str]) -> ConflictProbeParams {
+    ConflictProbeParams {
         targets: vips.iter().map(|ip| AnnounceTarget::new(link, *ip).unwrap()).collect(),
         local_macs: BTreeSet::from([link.mac.unwrap()]),
         node_addresses: nodes.iter().map(|text| addr(text)).collect(),
-        ..ConflictProbe::default()
+        ..ConflictProbeParams::default()
     }
 }
 
@@ -110,7 +110,7 @@ fn claiming_host_is_foreign_unless_a_node() {
             (["10.31.0.9", "2001:db8::9"], &claims),
             (["10.31.0.2", "2001:db8::2"], &BTreeMap::new()),
         ] {
-            let probe = ConflictProbe {
+            let probe = ConflictProbeParams {
                 claims: claims.clone(),
                 ..conflict_probe(&link, &vips(), &nodes)
             };

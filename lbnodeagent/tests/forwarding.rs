@@ -21,7 +21,7 @@ use lbnodeagent::dataplane::forwarding::nft;
 use lbnodeagent::dataplane::forwarding::peers::{BackendNode, ForwardingNodes, ForwardingPeer, MAX_PEERS};
 use lbnodeagent::dataplane::forwarding::sets::MAX_FLOWS;
 use lbnodeagent::dataplane::forwarding::slots::{BackendNodes, FULL_TABLE_SLOTS};
-use lbnodeagent::dataplane::forwarding::{ForwardedPort, ForwardedVip, PeerPaths, TableUpdate, probe};
+use lbnodeagent::dataplane::forwarding::{ForwardedPort, ForwardedVip, PeerReachability, TableUpdate, hop_probe};
 use lbnodeagent::vips::neighbor::NeighborAnnouncer;
 use lbnodeagent::vips::neighbor::frame::Mac;
 
@@ -143,7 +143,7 @@ fn apply_table(desired: &DesiredTable, previous: Option<&DesiredTable>, timeout:
         families: families(desired),
         previous_families: previous.map(families),
         nodes: Arc::new(desired.nodes.clone()),
-        paths: PeerPaths {
+        paths: PeerReachability {
             verified: verified.collect(),
             unreachable: desired.unreachable.clone(),
             search_order: peers.iter().map(|peer| peer.number).collect(),
@@ -1148,7 +1148,7 @@ async fn probe_with(node: &TestNode, family: Family, dscp: u8, passes: fn(u8) ->
     tokio::select! {
         biased;
         () = echo => unreachable!(),
-        results = probe::run_probes(&node.announcer, &probes) => results.unwrap()[0].1,
+        results = hop_probe::run_probes(&node.announcer, &probes) => results.unwrap()[0].1,
     }
 }
 

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use common::{add_vip, addr, create_veth_pair, in_namespace, ip, ip_addresses, kernel_with_eth0};
 use crds::Family;
 use lbnodeagent::vips::kernel::{
-    ADDRESS_PROTOCOL, AddOutcome, AddressChange, AddressLifetime, DummyKind, KernelClient, KernelSnapshot, VipAddress,
-    diff_addresses,
+    ADDRESS_PROTOCOL, AddAddressOutcome, AddressChange, AddressLifetime, DummyKind, KernelClient, KernelSnapshot,
+    VipAddress, diff_addresses,
 };
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -57,7 +57,7 @@ fn local_ipv4_vip_is_secondary_in_its_subnet() {
         let added = add_vip(&kernel, &VipAddress::local(eth0, addr("10.31.188.64"), 16))
             .await
             .unwrap();
-        assert_eq!(added, AddOutcome::New);
+        assert_eq!(added, AddAddressOutcome::New);
 
         let info = address_infos("eth0", "10.31.188.64").remove(0);
         assert_eq!(info["prefixlen"], 16);
@@ -124,13 +124,17 @@ fn existing_address_is_present_or_foreign() {
 
         for (ip_text, prefix) in [("10.31.0.64", 16), ("2001:db8::64", 64)] {
             let vip = VipAddress::local(eth0, addr(ip_text), prefix);
-            assert_eq!(add_vip(&kernel, &vip).await.unwrap(), AddOutcome::New);
-            assert_eq!(add_vip(&kernel, &vip).await.unwrap(), AddOutcome::Present);
+            assert_eq!(add_vip(&kernel, &vip).await.unwrap(), AddAddressOutcome::New);
+            assert_eq!(add_vip(&kernel, &vip).await.unwrap(), AddAddressOutcome::Present);
         }
 
         for (ip_text, prefix) in [("10.31.0.1", 16), ("2001:db8::1", 64)] {
             let vip = VipAddress::local(eth0, addr(ip_text), prefix);
-            assert_eq!(add_vip(&kernel, &vip).await.unwrap(), AddOutcome::Foreign, "{ip_text}");
+            assert_eq!(
+                add_vip(&kernel, &vip).await.unwrap(),
+                AddAddressOutcome::Foreign,
+                "{ip_text}"
+            );
             let snapshot = kernel.snapshot().await.unwrap();
             let address = find_address(&snapshot, ip_text);
             assert!(
@@ -223,7 +227,7 @@ fn adding_replaces_managed_ipv6_prefix() {
         let added = add_vip(&kernel, &VipAddress::local(eth0, addr("2001:db8::64"), 64))
             .await
             .unwrap();
-        assert_eq!(added, AddOutcome::Replaced);
+        assert_eq!(added, AddAddressOutcome::Replaced);
         assert_eq!(
             find_address(&kernel.snapshot().await.unwrap(), "2001:db8::64").prefix_len,
             64
@@ -250,7 +254,7 @@ fn adding_again_refreshes_lifetime() {
             );
             assert_eq!(
                 add_vip(&kernel, &with_lifetime(300)).await.unwrap(),
-                AddOutcome::Present
+                AddAddressOutcome::Present
             );
             assert!(
                 address_infos("eth0", text).remove(0)["valid_life_time"]
@@ -313,7 +317,7 @@ fn failed_change_does_not_block_others() {
             "the kernel refuses to add 10.31.0.64/16 on link 4711: No such device (os error 19)"
         );
         assert_eq!(error.errno(), Some(nix::errno::Errno::ENODEV));
-        assert!(matches!(applied[1].result, Ok(Some(AddOutcome::New))));
+        assert!(matches!(applied[1].result, Ok(Some(AddAddressOutcome::New))));
     });
 }
 
@@ -335,7 +339,11 @@ fn batched_changes_get_individual_results() {
         for ((host, change), applied) in (0..).zip(&changes).zip(&applied) {
             assert_eq!(applied.change, *change);
             match &applied.result {
-                Ok(added) => assert_eq!((*added, is_refused(host)), (Some(AddOutcome::New), false), "{change:?}"),
+                Ok(added) => assert_eq!(
+                    (*added, is_refused(host)),
+                    (Some(AddAddressOutcome::New), false),
+                    "{change:?}"
+                ),
                 Err(error) => {
                     let expected = format!("add {}/32 on link 4711", change.key().1);
                     assert!(

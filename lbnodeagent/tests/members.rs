@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use common::{GOSSIP_KEY, in_namespace, ip};
 use lbnodeagent::liveness::allowlist::PeerAllowlist;
-use lbnodeagent::liveness::members::admission::{FRAME_HEADER_LEN, MAX_FRAME_LEN, MAX_STREAMS_PER_ADDRESS};
+use lbnodeagent::liveness::members::stream_limits::{FRAME_HEADER_LEN, MAX_FRAME_LEN, MAX_STREAMS_PER_ADDRESS};
 use lbnodeagent::liveness::members::{
     GOSSIP_PORT, GossipConfig, GossipError, GossipKeys, JoinFailure, JoinRefusal, LiveMembers, Membership, NodeMeta,
 };

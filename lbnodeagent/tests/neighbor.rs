@@ -9,8 +9,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use common::{FrameCapture, NeighborHost, create_veth_pair, find_link, in_namespace, ip};
+use lbnodeagent::vips::neighbor::claim_listener::ClaimListener;
 use lbnodeagent::vips::neighbor::frame::{arp_probe, dad_solicitation};
-use lbnodeagent::vips::neighbor::listen::ClaimListener;
 use lbnodeagent::vips::neighbor::{
     AnnounceError, AnnounceSchedule, AnnounceTarget, NeighborAnnouncer, gratuitous_arp_reply, gratuitous_arp_request,
     unsolicited_na,

@@ -2,7 +2,7 @@
 //! crate. Its tests check the repository itself: docs, scripts and the module graph.
 
 pub mod events;
-mod reference;
+mod reference_page;
 
 use std::path::Path;
 
@@ -22,8 +22,8 @@ pub fn generated_files() -> anyhow::Result<Vec<(String, String)>> {
     }
 
     for (file, content) in [
-        ("reference.md", reference::render_page()),
-        ("state.schema.json", reference::render_state_schema()),
+        ("reference.md", reference_page::render_page()),
+        ("state.schema.json", reference_page::render_state_schema()),
         ("events.md", events::render_page()),
         ("codes.md", kubectl_purelb::finding::render_codes_page()),
     ] {

@@ -11,18 +11,18 @@ use crds::servicegroup::Group;
 use decisions::allocation::condition::AllocatedCondition;
 use decisions::allocation::decide::{AddressGrant, keep_addresses};
 use decisions::allocation::events as notices;
+use decisions::allocation::ingress_ownership::IngressOwnership;
 use decisions::allocation::ledger::{AddressClaim, HolderConflict};
 use decisions::allocation::node_reports::NodeReports;
-use decisions::allocation::ownership::AddressOwnership;
 use decisions::allocation::patch::{PatchContext, assignment_patch, cleanup_patch, status_patch};
 use decisions::allocation::refusal::Refusal;
 use decisions::allocation::request::{self, AddressRequest, ParsedService};
 use serde_json::Value;
 
 use super::context::Context;
-use super::decision::{Assignment, ServiceDecision};
 use super::service_cache::KeyedService;
-use super::service_events::ServiceEvents;
+use super::service_decision::{AssignmentResult, ServiceDecision};
+use super::service_events::ServiceEventEmitter;
 
 #[derive(Debug, Default)]
 pub(super) struct AddressAssigner {
@@ -35,11 +35,11 @@ pub(super) struct AddressAssigner {
 }
 
 impl AddressAssigner {
-    pub(super) const fn waiting(&self) -> &BTreeSet<ServiceKey> {
+    pub(super) const fn waiting_services(&self) -> &BTreeSet<ServiceKey> {
         &self.waiting
     }
 
-    pub(super) const fn foreign(&self) -> &BTreeSet<ServiceKey> {
+    pub(super) const fn foreign_services(&self) -> &BTreeSet<ServiceKey> {
         &self.foreign
     }
 
@@ -54,7 +54,7 @@ impl AddressAssigner {
         let is_foreign = ownership.has_foreign_entries();
         let was_foreign = set_membership(&mut self.foreign, key, is_foreign);
         // An address that is gone from record and status stays in the ledger, and is written again.
-        if ownership == AddressOwnership::NoAddress && !was_foreign && !ctx.config.classes.is_another(service) {
+        if ownership == IngressOwnership::NoAddress && !was_foreign && !ctx.config.classes.is_another(service) {
             return Vec::new();
         }
 
@@ -85,12 +85,12 @@ impl AddressAssigner {
     pub(super) fn apply_decision(
         &mut self,
         ctx: &mut Context,
-        events: &mut ServiceEvents,
+        events: &mut ServiceEventEmitter,
         nodes: &NodeReports,
         service: &KeyedService,
         decision: &ServiceDecision<'_>,
     ) -> Option<Value> {
-        let mut update = StatusUpdate {
+        let mut update = StatusPatchBuilder {
             ctx,
             events,
             nodes,
@@ -106,10 +106,10 @@ impl AddressAssigner {
             // Writing against another controller would never end. So only the condition is set, and only if the
             // allocator's own addresses were overwritten.
             ServiceDecision::YieldToForeign => match ownership_of(update.ctx, service) {
-                AddressOwnership::Overwritten { managed, foreign } => {
+                IngressOwnership::Overwritten { managed, foreign } => {
                     (true, update.report_overwritten(managed, &foreign))
                 }
-                AddressOwnership::Foreign(foreign) => {
+                IngressOwnership::Foreign(foreign) => {
                     update.emit_unless_known(
                         update.events.is_starting,
                         notices::status_has_foreign_entries(service, &foreign),
@@ -148,15 +148,15 @@ impl AddressAssigner {
 }
 
 /// The update of one Service's status. Methods that return a patch return `None` if the status is current.
-struct StatusUpdate<'a> {
+struct StatusPatchBuilder<'a> {
     ctx: &'a mut Context,
-    events: &'a mut ServiceEvents,
+    events: &'a mut ServiceEventEmitter,
     nodes: &'a NodeReports,
     service: &'a KeyedService,
 }
 
-impl StatusUpdate<'_> {
-    fn grant(&mut self, assignment: &Assignment<'_>, grant: &AddressGrant) -> Option<Value> {
+impl StatusPatchBuilder<'_> {
+    fn grant(&mut self, assignment: &AssignmentResult<'_>, grant: &AddressGrant) -> Option<Value> {
         let (service, request) = (self.service, assignment.request);
         let is_changed = self.ctx.ledger.addresses_of(&service.key) != grant.addresses;
         self.ctx.should_retry_waiting |= self
@@ -209,7 +209,7 @@ impl StatusUpdate<'_> {
     }
 
     /// Reports contested addresses. `replacements` are the addresses that the Service has from now on.
-    fn report_contested(&mut self, assignment: &Assignment<'_>, replacements: &[IpAddr]) {
+    fn report_contested(&mut self, assignment: &AssignmentResult<'_>, replacements: &[IpAddr]) {
         let contested = assignment.contested.iter();
         let conflicts: Vec<_> = contested
             .map(|(ip, conflict)| notices::address_conflict(*ip, &conflict.refusal, replacements))
@@ -218,12 +218,12 @@ impl StatusUpdate<'_> {
     }
 
     /// No other address is available. The Service keeps a contested one only if that harms no other Service.
-    fn refuse_assignment(&mut self, assignment: &Assignment<'_>, refusal: &Refusal) -> Option<Value> {
+    fn refuse_assignment(&mut self, assignment: &AssignmentResult<'_>, refusal: &Refusal) -> Option<Value> {
         self.report_contested(assignment, &[]);
 
         // A Service without a record does not adopt an address that another one has recorded.
         let is_recorded = Granted::read(self.service).is_some();
-        let Assignment { request, contested, .. } = assignment;
+        let AssignmentResult { request, contested, .. } = assignment;
         let mut retained = self.held_addresses();
         let is_tolerable = |conflict: &HolderConflict| conflict.is_tolerable && is_recorded;
         retained.retain(|ip| contested.get(ip).is_none_or(is_tolerable));
@@ -307,10 +307,10 @@ impl StatusUpdate<'_> {
     }
 }
 
-fn ownership_of(ctx: &Context, service: &KeyedService) -> AddressOwnership {
+fn ownership_of(ctx: &Context, service: &KeyedService) -> IngressOwnership {
     let classes = &ctx.config.classes;
     let is_served = !matches!(request::parse_service(service, classes), ParsedService::Unmanaged);
-    AddressOwnership::for_service(service, &ctx.ledger, classes, is_served)
+    IngressOwnership::for_service(service, &ctx.ledger, classes, is_served)
 }
 
 /// Inserts or removes a key. Returns whether the set had it before.

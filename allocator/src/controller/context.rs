@@ -10,7 +10,7 @@ use decisions::allocation::ledger::Ledger;
 use kube::Resource;
 
 use super::effects::Effect;
-use super::timer::Timer;
+use super::timer_key::TimerKey;
 use crate::ipam::NetboxCredentials;
 use crate::metrics::AllocatorMetrics;
 
@@ -39,7 +39,7 @@ pub(super) struct Context {
     /// The time of the current step.
     pub(super) now: Now,
     pub(super) ledger: Ledger,
-    pub(super) timers: Timers<Timer, Duration>,
+    pub(super) timers: Timers<TimerKey, Duration>,
     /// The effects of the current step, in the order in which they were decided.
     pub(super) effects: Vec<Effect>,
     /// The ledger has the addresses of all Services. No address is assigned before.
@@ -56,22 +56,22 @@ impl Context {
     }
 
     /// Sets a timer, or replaces its deadline.
-    pub(super) fn set_timer(&mut self, timer: Timer, delay: Duration) {
+    pub(super) fn set_timer(&mut self, timer: TimerKey, delay: Duration) {
         self.timers.set(timer, self.now.uptime + delay);
     }
 
-    pub(super) fn set_timer_if_earlier(&mut self, timer: Timer, delay: Duration) {
+    pub(super) fn set_timer_if_earlier(&mut self, timer: TimerKey, delay: Duration) {
         self.timers.set_if_earlier(timer, self.now.uptime + delay);
     }
 
-    pub(super) fn set_timer_if_unset(&mut self, timer: Timer, delay: Duration) {
+    pub(super) fn set_timer_if_unset(&mut self, timer: TimerKey, delay: Duration) {
         if !self.timers.is_set(&timer) {
             self.set_timer(timer, delay);
         }
     }
 
     pub(super) fn schedule_status_writes(&mut self) {
-        self.set_timer_if_unset(Timer::WriteStatuses, STATUS_WRITE_DELAY);
+        self.set_timer_if_unset(TimerKey::WriteStatuses, STATUS_WRITE_DELAY);
     }
 
     /// Records that other addresses are free now, which affects the statuses of groups and the waiting Services.

@@ -7,9 +7,9 @@ use crds::servicegroup::Source;
 use crds::store::ObjectKey;
 use crds::{LBNodeAgent, LBNodeAgentStatus, ServiceGroup, ServiceGroupStatus, ServiceKey, SlimService};
 use daemon::ApiError;
-use decisions::allocation::agent_status::NodeLabels;
-use decisions::allocation::groups::GroupKey;
+use decisions::allocation::group_validation::GroupKey;
 use decisions::allocation::history::{SegmentIndex, SegmentWrite, StoredSegment};
+use decisions::allocation::lbnodeagent_status::NodeLabels;
 use decisions::allocation::node_reports::NodeReport;
 use decisions::allocation::reserved::NodeAddresses;
 use ipnet::IpNet;
@@ -17,7 +17,7 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use kube::runtime::watcher;
 use serde_json::Value;
 
-use super::named_events::NamedEvent;
+use super::name_tracker::NamedWatchEvent;
 use crate::dead_nodes::DeadNode;
 use crate::ipam::{IpamError, IpamQuery, IpamResponse, IpamStats, ReleaseTarget};
 
@@ -27,14 +27,14 @@ use crate::ipam::{IpamError, IpamQuery, IpamResponse, IpamStats, ReleaseTarget};
 pub enum Input {
     Service(watcher::Event<SlimService>),
     ServiceGroup(watcher::Event<ServiceGroup>),
-    Node(NamedEvent<(NodeAddresses, NodeLabels)>),
+    Node(NamedWatchEvent<(NodeAddresses, NodeLabels)>),
     /// The API server's own EndpointSlices.
-    ApiServerEndpoints(NamedEvent<Vec<IpAddr>>),
-    ServiceCidr(NamedEvent<Vec<IpNet>>),
+    ApiServerEndpoints(NamedWatchEvent<Vec<IpAddr>>),
+    ServiceCidr(NamedWatchEvent<Vec<IpNet>>),
     ServiceCidrsUnsupported,
-    LBNode(NamedEvent<NodeReport>),
+    LBNode(NamedWatchEvent<NodeReport>),
     LBNodeAgent(watcher::Event<LBNodeAgent>),
-    ServiceWritten(ServiceKey, Result<WriteOutcome, ApiError>),
+    ServiceWritten(ServiceKey, Result<ServiceWriteOutcome, ApiError>),
     GroupStatusWritten(GroupKey, Result<(), ApiError>),
     AgentStatusWritten(ObjectKey, Result<(), ApiError>),
     /// With the number of Pods that were ready before.
@@ -51,7 +51,7 @@ pub enum Input {
 pub(super) type SegmentWriteResult = (SegmentIndex, Result<Option<String>, ApiError>);
 
 #[derive(Debug)]
-pub enum WriteOutcome {
+pub enum ServiceWriteOutcome {
     /// The Service as it was written.
     Applied(Box<SlimService>),
     /// Another client had changed the Service. This is its current version.

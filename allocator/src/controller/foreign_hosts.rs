@@ -13,11 +13,11 @@ use crds::conflict::{Conflict, Mac};
 use crds::event::Notice;
 use decisions::allocation::foreign_hosts::QUARANTINE_PERIOD;
 use decisions::allocation::request::AddressRequest;
-use decisions::allocation::{events, text};
+use decisions::allocation::{events, message_parts};
 
 use super::context::Context;
-use super::groups::GroupCatalog;
-use super::timer::Timer;
+use super::group_catalog::GroupCatalog;
+use super::timer_key::TimerKey;
 
 /// How often an unresolved conflict is checked again.
 const RECHECK_INTERVAL: Duration = Duration::from_mins(1);
@@ -50,7 +50,7 @@ impl ForeignHostTracker {
         for ip in ctx.ledger.addresses_of(key).to_vec() {
             let Some(conflict) = conflicts.get(&ip).filter(|_| !request.is_pinned(ip)) else {
                 if ctx.ledger.end_quarantine(ip) {
-                    ctx.timers.cancel(&Timer::EndQuarantine(ip));
+                    ctx.timers.cancel(&TimerKey::EndQuarantine(ip));
                     ctx.schedule_status_writes();
                 }
                 continue;
@@ -62,7 +62,7 @@ impl ForeignHostTracker {
         }
 
         if is_resolved && self.forget(key).is_some() {
-            ctx.timers.cancel(&Timer::RecheckForeignHost(key.clone()));
+            ctx.timers.cancel(&TimerKey::RecheckForeignHost(key.clone()));
             ctx.schedule_status_writes();
         }
     }
@@ -86,7 +86,7 @@ impl ForeignHostTracker {
 
         if self.unresolved.insert(key.clone(), conflict).is_none() {
             ctx.schedule_status_writes();
-            ctx.set_timer(Timer::RecheckForeignHost(key.clone()), RECHECK_INTERVAL);
+            ctx.set_timer(TimerKey::RecheckForeignHost(key.clone()), RECHECK_INTERVAL);
         }
     }
 
@@ -100,8 +100,8 @@ impl ForeignHostTracker {
             .unresolved_in(group)
             .map(|conflict| format!("{} has {}", conflict.mac, conflict.ip))
             .collect();
-        let hosts: Vec<String> = hosts.into_iter().take(text::MAX_LISTED + 1).collect();
-        (!hosts.is_empty()).then(|| events::foreign_hosts_message(&text::join_limited(&hosts, ", ")))
+        let hosts: Vec<String> = hosts.into_iter().take(message_parts::MAX_LISTED + 1).collect();
+        (!hosts.is_empty()).then(|| events::foreign_hosts_message(&message_parts::join_limited(&hosts, ", ")))
     }
 
     pub(super) fn has_unresolved(&self, key: &ServiceKey) -> bool {
@@ -140,7 +140,7 @@ fn try_quarantine(
 
     tracing::warn!(service = %key, %ip, %mac, node, "another host has an address of a Service");
     if !was_quarantined {
-        ctx.set_timer(Timer::EndQuarantine(ip), QUARANTINE_PERIOD);
+        ctx.set_timer(TimerKey::EndQuarantine(ip), QUARANTINE_PERIOD);
     }
     None
 }

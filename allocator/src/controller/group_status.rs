@@ -12,7 +12,7 @@ use decisions::allocation::group_status::{
     EXCLUDED_CONDITION, GroupWarnings, NO_NODE_SELECTED, NO_ROUTING_DAEMON, OUT_OF_RANGE_CONDITION, REMOTE_IN_SUBNET,
     build_status,
 };
-use decisions::allocation::groups::{GroupKey, GroupValidity, conflicting_routes};
+use decisions::allocation::group_validation::{GroupKey, GroupValidity, conflicting_routes};
 use decisions::allocation::out_of_range::OutOfRangeTracker;
 use decisions::allocation::subnet_detection::{detect_subnets, next_prefix_expiry};
 use k8s_openapi::api::core::v1::Service;
@@ -20,10 +20,10 @@ use k8s_openapi::api::core::v1::Service;
 use super::context::Context;
 use super::effects::Effect;
 use super::foreign_hosts::ForeignHostTracker;
-use super::groups::GroupCatalog;
-use super::nodes::NodeTracker;
-use super::status_writes::StatusWrites;
-use super::timer::Timer;
+use super::group_catalog::GroupCatalog;
+use super::node_tracker::NodeTracker;
+use super::status_writes::StatusWriteTracker;
+use super::timer_key::TimerKey;
 
 /// The parts of the status that only a valid group has.
 #[derive(Default)]
@@ -38,7 +38,7 @@ struct GroupFindings {
 
 #[derive(Default)]
 pub(super) struct GroupStatusWriter {
-    pub(super) writes: StatusWrites<ServiceGroupStatus>,
+    pub(super) writes: StatusWriteTracker<ServiceGroupStatus>,
     /// Groups with routed addresses for which no node reports a routing daemon.
     no_routing_daemon: AbsenceDebouncer<GroupKey>,
     out_of_range: OutOfRangeTracker,
@@ -59,8 +59,9 @@ impl GroupStatusWriter {
         nodes: &NodeTracker,
         foreign_hosts: &ForeignHostTracker,
     ) -> Option<Duration> {
-        self.no_routing_daemon.retain(|key| groups.validity().contains_key(key));
-        let route_conflicts = conflicting_routes(groups.store().objects(), groups.validity());
+        self.no_routing_daemon
+            .retain(|key| groups.validity_by_group().contains_key(key));
+        let route_conflicts = conflicting_routes(groups.store().objects(), groups.validity_by_group());
 
         for (key, object, validity) in groups.iter() {
             let previous = self.writes.last_written(key).or(object.status.as_ref()).cloned();
@@ -208,7 +209,7 @@ fn update_detected_subnets(
         tracing::info!(group = %key.1, old, new, "IPv6 prefix of the nodes changed");
     }
     if let Some(delay) = next_prefix_expiry(&detected, ctx.now.wall_clock) {
-        ctx.set_timer_if_earlier(Timer::ExpireOldPrefix, delay);
+        ctx.set_timer_if_earlier(TimerKey::ExpireOldPrefix, delay);
     }
     (detected != empty).then_some(detected)
 }

@@ -7,18 +7,18 @@ use crds::event::Notice;
 use crds::{LBNode, LBNodeSpec};
 use daemon::ApiError;
 use decisions::allocation::events;
-use decisions::allocation::node_health::NodeHealth;
+use decisions::allocation::node_health::NodeProblemTracker;
 use decisions::allocation::node_reports::NodeReport;
 
 use super::context::Context;
 use super::effects::Effect;
-use super::nodes::NodeTracker;
-use super::timer::Timer;
+use super::node_tracker::NodeTracker;
+use super::timer_key::TimerKey;
 use crate::dead_nodes::{DeadNode, DeadNodeTracker};
 
 #[derive(Debug, Default)]
 pub(super) struct NodeHealthMonitor {
-    health: NodeHealth,
+    health: NodeProblemTracker,
     dead_nodes: DeadNodeTracker,
     /// For the references in events.
     lbnode_uids: BTreeMap<String, String>,
@@ -55,7 +55,7 @@ impl NodeHealthMonitor {
             self.emit_node_event(ctx, &node, notice);
         }
         if let Some(deadline) = self.health.next_deadline(ctx.now.uptime) {
-            ctx.timers.set_if_earlier(Timer::ReportNodeHealth, deadline);
+            ctx.timers.set_if_earlier(TimerKey::ReportNodeHealth, deadline);
         }
     }
 
@@ -72,7 +72,7 @@ impl NodeHealthMonitor {
             ctx.effects.push(Effect::MarkPodsNotReady(dead));
         }
         if let Some(delay) = retry_after {
-            ctx.set_timer(Timer::MarkDeadNodes, delay);
+            ctx.set_timer(TimerKey::MarkDeadNodes, delay);
         }
     }
 

@@ -10,7 +10,7 @@
 //!   responded.
 //! - A Service has one call to a provider in flight at a time.
 
-mod accounts;
+mod allocation_accounts;
 mod backoff;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -26,23 +26,23 @@ use decisions::allocation::refusal::Refusal;
 use decisions::allocation::request::{AddressRequest, parse_claim};
 use serde_json::{Value, json};
 
-use self::accounts::{AccountAction, adopt_into_accounts, has_finalizer, next_account_action};
+use self::allocation_accounts::{AllocationAccountAction, adopt_into_accounts, has_finalizer, next_account_action};
 use self::backoff::ProviderBackoffs;
 use super::context::Context;
-use super::decision::ProviderRequest;
 use super::effects::Effect;
-use super::groups::GroupCatalog;
+use super::group_catalog::GroupCatalog;
 use super::service_cache::KeyedService;
-use super::service_events::ServiceEvents;
-use super::timer::ProviderMethod::{Allocate, Release};
-use super::timer::{ProviderCall, Timer};
+use super::service_decision::ProviderRequest;
+use super::service_events::ServiceEventEmitter;
+use super::timer_key::ProviderMethod::{Allocate, Release};
+use super::timer_key::{ProviderCallKey, TimerKey};
 use crate::ipam::{self, IpamError, IpamQuery, IpamResponse, IpamStats, ReleaseTarget, RequestedAddresses};
 
 /// Stats are also fetched after each successful call.
 const STATS_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
-pub(super) struct ProviderTracker {
+pub(super) struct ProviderReconciler {
     /// The provider of each group. Those of deleted groups stay, so that their addresses can be released.
     sources: HashMap<String, Source>,
     /// Groups whose stats are to be fetched.
@@ -56,7 +56,7 @@ pub(super) struct ProviderTracker {
     backoffs: ProviderBackoffs,
 }
 
-impl ProviderTracker {
+impl ProviderReconciler {
     pub(super) fn update_sources(&mut self, ctx: &mut Context, groups: &GroupCatalog) {
         for (name, group) in groups.valid_groups().filter(|(_, group)| group.is_elsewhere()) {
             let previous = self.sources.get(name);
@@ -103,7 +103,7 @@ impl ProviderTracker {
     pub(super) fn allocate(
         &mut self,
         ctx: &mut Context,
-        events: &mut ServiceEvents,
+        events: &mut ServiceEventEmitter,
         service: &KeyedService,
         call: &ProviderRequest<'_>,
     ) -> Option<Value> {
@@ -164,7 +164,7 @@ impl ProviderTracker {
     pub(super) fn finish_allocate(
         &mut self,
         ctx: &mut Context,
-        call: ProviderCall,
+        call: ProviderCallKey,
         service: Option<&KeyedService>,
         result: Result<IpamResponse, IpamError>,
     ) {
@@ -191,7 +191,7 @@ impl ProviderTracker {
     fn accept_response(
         &self,
         ctx: &mut Context,
-        call: &ProviderCall,
+        call: &ProviderCallKey,
         service: Option<&KeyedService>,
         response: IpamResponse,
     ) -> Option<Refusal> {
@@ -219,7 +219,7 @@ impl ProviderTracker {
     pub(super) fn reconcile_accounts(
         &mut self,
         ctx: &mut Context,
-        events: &mut ServiceEvents,
+        events: &mut ServiceEventEmitter,
         groups: &GroupCatalog,
         key: &ServiceKey,
         service: Option<&KeyedService>,
@@ -236,19 +236,20 @@ impl ProviderTracker {
             let is_awaited = self.awaited.get(key).is_some_and(|awaited| awaited.contains(group));
 
             match next_account_action(account, group, service, &in_use, is_awaited) {
-                AccountAction::None => {}
-                AccountAction::Release(_) if self.backoffs.is_delayed(ctx, &Release.call_for(key, group)) => {}
-                AccountAction::Release(_) if !self.sources.contains_key(group) => {
+                AllocationAccountAction::None => {}
+                AllocationAccountAction::Release(_) if self.backoffs.is_delayed(ctx, &Release.call_for(key, group)) => {
+                }
+                AllocationAccountAction::Release(_) if !self.sources.contains_key(group) => {
                     release_without_provider(ctx, events, groups, Release.call_for(key, group), service);
                 }
-                AccountAction::Release(scope) => self.start_release(ctx, key, group, scope),
-                AccountAction::AddFinalizer => {
+                AllocationAccountAction::Release(scope) => self.start_release(ctx, key, group, scope),
+                AllocationAccountAction::AddFinalizer => {
                     ctx.ledger.offers_mut().reservation_mut(key, group).is_unconfirmed = true;
                     added.push(finalizer_name(group));
                 }
-                AccountAction::Confirm(service) => self.confirm_addresses(ctx, service, group),
-                AccountAction::RemoveFinalizer => removed.push(finalizer_name(group)),
-                AccountAction::Close => {
+                AllocationAccountAction::Confirm(service) => self.confirm_addresses(ctx, service, group),
+                AllocationAccountAction::RemoveFinalizer => removed.push(finalizer_name(group)),
+                AllocationAccountAction::Close => {
                     ctx.ledger.offers_mut().remove_reservation(key, group);
                     self.backoffs.cancel(ctx, Allocate.call_for(key, group));
                     self.backoffs.cancel(ctx, Release.call_for(key, group));
@@ -271,8 +272,8 @@ impl ProviderTracker {
     pub(super) fn finish_release(
         &mut self,
         ctx: &mut Context,
-        events: &mut ServiceEvents,
-        call: ProviderCall,
+        events: &mut ServiceEventEmitter,
+        call: ProviderCallKey,
         service: Option<&KeyedService>,
         result: Result<ReleaseTarget, IpamError>,
     ) {
@@ -298,7 +299,7 @@ impl ProviderTracker {
         }
     }
 
-    fn record_success(&mut self, ctx: &mut Context, call: &ProviderCall) {
+    fn record_success(&mut self, ctx: &mut Context, call: &ProviderCallKey) {
         self.backoffs.record_success(ctx, call);
         self.stale_stats.insert(call.group.clone());
         ctx.schedule_status_writes();
@@ -318,7 +319,7 @@ impl ProviderTracker {
     pub(super) fn fetch_all_stats(&mut self, ctx: &mut Context) {
         self.stale_stats.extend(ctx.ledger.group_names().map(ToOwned::to_owned));
         self.fetch_stale_stats(ctx);
-        ctx.set_timer(Timer::FetchProviderStats, STATS_INTERVAL);
+        ctx.set_timer(TimerKey::FetchProviderStats, STATS_INTERVAL);
     }
 
     pub(super) fn fetch_stale_stats(&mut self, ctx: &mut Context) {
@@ -353,7 +354,7 @@ pub(super) fn apply_provider_stats(ctx: &mut Context, group: &str, result: Resul
 }
 
 /// Clears the error of a failed allocation at the end of its backoff, so that the next reconcile calls again.
-pub(super) fn clear_call_error(ctx: &mut Context, call: &ProviderCall) {
+pub(super) fn clear_call_error(ctx: &mut Context, call: &ProviderCallKey) {
     let offers = ctx.ledger.offers_mut();
     if call.method == Allocate && offers.reservation(&call.service, &call.group).is_some() {
         offers.reservation_mut(&call.service, &call.group).error = None;
@@ -364,9 +365,9 @@ pub(super) fn clear_call_error(ctx: &mut Context, call: &ProviderCall) {
 /// and may become valid again.
 fn release_without_provider(
     ctx: &mut Context,
-    events: &mut ServiceEvents,
+    events: &mut ServiceEventEmitter,
     groups: &GroupCatalog,
-    call: ProviderCall,
+    call: ProviderCallKey,
     service: Option<&KeyedService>,
 ) {
     let is_rejected = groups.is_rejected(ctx, &call.group);
@@ -379,7 +380,7 @@ fn release_without_provider(
             .offers_mut()
             .reservation_mut(&call.service, &call.group)
             .is_clear = true;
-        ctx.set_timer(Timer::RetryProviderCall(call), Duration::ZERO);
+        ctx.set_timer(TimerKey::RetryProviderCall(call), Duration::ZERO);
     }
 }
 

@@ -20,7 +20,7 @@ use k8s_openapi::jiff::Timestamp;
 
 use super::context::Context;
 use super::service_cache::KeyedService;
-use super::timer::Timer;
+use super::timer_key::TimerKey;
 
 /// Events are kept for an hour, unless the API server has another `--event-ttl`.
 const REPEAT_INTERVAL: Duration = Duration::from_mins(45);
@@ -28,7 +28,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_mins(45);
 const UNANNOUNCED_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
-pub(super) struct ServiceEvents {
+pub(super) struct ServiceEventEmitter {
     /// The first reconcile of all Services is in progress. The previous allocator has reported what it finds.
     pub(super) is_starting: bool,
     /// The last events of each reason.
@@ -40,7 +40,7 @@ pub(super) struct ServiceEvents {
     unannounced_since: HashMap<ServiceKey, Duration>,
 }
 
-impl ServiceEvents {
+impl ServiceEventEmitter {
     /// Emits an event, unless it is the last one of its reason.
     pub(super) fn emit_once(&mut self, ctx: &mut Context, service: &KeyedService, notice: Notice) {
         self.emit_each_once(ctx, service, &[notice]);
@@ -151,7 +151,7 @@ impl ServiceEvents {
         unannounced.retain(|(_, reason, _)| events::is_reported_by_allocator(reason));
         if unannounced.is_empty() {
             if self.unannounced_since.remove(key).is_some() {
-                ctx.timers.cancel(&Timer::ReportUnannounced(key.clone()));
+                ctx.timers.cancel(&TimerKey::ReportUnannounced(key.clone()));
             }
             return self.reset_reason(key, Reason::NotAnnounced);
         }
@@ -167,7 +167,7 @@ impl ServiceEvents {
         if ctx.now.uptime >= deadline {
             self.emit_once(ctx, service, notice);
         } else {
-            let timer = Timer::ReportUnannounced(key.clone());
+            let timer = TimerKey::ReportUnannounced(key.clone());
             ctx.timers.set_if_earlier(timer, deadline);
         }
     }
@@ -185,7 +185,7 @@ impl ServiceEvents {
 
     /// Sets the timer that repeats ongoing events, or cancels it if there are none.
     pub(super) fn schedule_repeat(&self, ctx: &mut Context, service: &KeyedService) {
-        let timer = Timer::RepeatEvents(service.key.clone());
+        let timer = TimerKey::RepeatEvents(service.key.clone());
         if self.ongoing_events(service).next().is_none() {
             ctx.timers.cancel(&timer);
         } else {

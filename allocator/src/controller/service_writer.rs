@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use crds::ServiceKey;
-use daemon::{ApiError, WriteLimiter, WriteSlot};
+use daemon::{ApiError, WriteLimiter, WriteReadiness};
 use serde_json::Value;
 
 use super::context::Context;
 use super::effects::{Effect, PatchTarget};
-use super::timer::Timer;
+use super::timer_key::TimerKey;
 
 #[derive(Debug, Default)]
 pub(super) struct ServiceWriter {
@@ -29,12 +29,12 @@ impl ServiceWriter {
     /// Returns `true` if a Service cannot be written now, and schedules another attempt. Such a Service is not
     /// reconciled, because thousands of pending patches would take too much memory.
     pub(super) fn defer_if_blocked(&mut self, ctx: &mut Context, key: &ServiceKey) -> bool {
-        match self.limiter.slot(key, ctx.now.uptime) {
-            WriteSlot::Ready => return false,
-            WriteSlot::After(delay) => ctx.set_timer_if_earlier(Timer::RetryWrite(key.clone()), delay),
-            WriteSlot::Busy if self.is_in_flight(key) => _ = self.deferred.insert(key.clone()),
-            WriteSlot::Busy if self.positions.contains_key(key) => {}
-            WriteSlot::Busy => {
+        match self.limiter.readiness(key, ctx.now.uptime) {
+            WriteReadiness::Ready => return false,
+            WriteReadiness::After(delay) => ctx.set_timer_if_earlier(TimerKey::RetryWrite(key.clone()), delay),
+            WriteReadiness::Busy if self.is_in_flight(key) => _ = self.deferred.insert(key.clone()),
+            WriteReadiness::Busy if self.positions.contains_key(key) => {}
+            WriteReadiness::Busy => {
                 self.queue.insert(self.next_position, key.clone());
                 self.positions.insert(key.clone(), self.next_position);
                 self.next_position += 1;
@@ -46,7 +46,7 @@ impl ServiceWriter {
     /// Takes the first Service from the queue, unless it still has to wait for the writes of others.
     pub(super) fn pop_unblocked(&mut self, ctx: &Context) -> Option<ServiceKey> {
         let (_, key) = self.queue.first_key_value()?;
-        if !self.is_in_flight(key) && self.limiter.slot(key, ctx.now.uptime) == WriteSlot::Busy {
+        if !self.is_in_flight(key) && self.limiter.readiness(key, ctx.now.uptime) == WriteReadiness::Busy {
             return None;
         }
         self.positions.remove(key);

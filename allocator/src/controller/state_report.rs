@@ -5,16 +5,16 @@ use crds::lbnode::MOST_TEXT;
 use crds::state::{AllocatorState, Change, ForeignHost, Group, MOST, MOST_PAST, VERSION, Waiting};
 use crds::{Family, ServiceGroupStatus};
 use decisions::allocation::condition::allocated_condition;
-use decisions::allocation::groups::{GroupKey, GroupValidity};
+use decisions::allocation::group_validation::{GroupKey, GroupValidity};
 use decisions::allocation::history::{AddressHistory, HistoryEntry, HistoryEvent};
 use decisions::allocation::ledger::Ledger;
-use decisions::allocation::usage::PoolUsage;
+use decisions::allocation::pool_usage::PoolUsage;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 
 use super::context::Context;
+use super::group_catalog::GroupCatalog;
 use super::group_status::GroupStatusWriter;
-use super::groups::GroupCatalog;
 use super::service_cache::KeyedService;
 
 /// State of an allocator that does not lead.
@@ -36,7 +36,7 @@ pub(super) fn leader_state(
     history: &AddressHistory,
     now: Timestamp,
 ) -> AllocatorState {
-    let groups = groups.validity().iter();
+    let groups = groups.validity_by_group().iter();
     let groups =
         groups.map(|(key, validity)| group_state(&ctx.ledger, key, validity, statuses.writes.last_written(key)));
     let hosts = ctx.ledger.foreign_hosts().by_address().iter();

@@ -4,29 +4,29 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crds::store::ObjectKey;
-use daemon::{ApiError, WriteLimiter, WriteSlot};
+use daemon::{ApiError, WriteLimiter, WriteReadiness};
 
 use super::context::{Context, STATUS_WRITE_DELAY};
 
 #[derive(Debug, Default)]
-pub(super) struct StatusWrites<Status> {
+pub(super) struct StatusWriteTracker<Status> {
     /// The statuses that this process has written, or is writing. The watch may not have delivered them yet.
     written: BTreeMap<ObjectKey, Status>,
     limiter: WriteLimiter<ObjectKey>,
     retry_after: Option<Duration>,
 }
 
-impl<Status: Clone> StatusWrites<Status> {
+impl<Status: Clone> StatusWriteTracker<Status> {
     pub(super) fn last_written(&self, key: &ObjectKey) -> Option<&Status> {
         self.written.get(key)
     }
 
     /// Records the start of a write and returns `true`, or requests a retry if the limiter does not allow it yet.
     pub(super) fn try_begin(&mut self, ctx: &Context, key: &ObjectKey, status: &Status) -> bool {
-        match self.limiter.slot(key, ctx.now.uptime) {
-            WriteSlot::After(delay) => self.request_retry(delay),
-            WriteSlot::Busy => self.request_retry(STATUS_WRITE_DELAY),
-            WriteSlot::Ready => {
+        match self.limiter.readiness(key, ctx.now.uptime) {
+            WriteReadiness::After(delay) => self.request_retry(delay),
+            WriteReadiness::Busy => self.request_retry(STATUS_WRITE_DELAY),
+            WriteReadiness::Ready => {
                 self.written.insert(key.clone(), status.clone());
                 self.limiter.begin(key.clone());
                 return true;

@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use allocator::controller::{AllocatorConfig, Controller, Effect, Input, Now, WriteOutcome};
+use allocator::controller::{AllocatorConfig, Controller, Effect, Input, Now, ServiceWriteOutcome};
 use allocator::ipam::NetboxCredentials;
 use allocator::metrics::AllocatorMetrics;
 use crds::{Classes, ServiceGroup, ServiceKey, SlimService};
 use daemon::ApiError;
-use decisions::allocation::groups::GroupKey;
+use decisions::allocation::group_validation::GroupKey;
 use decisions::allocation::history::{self, StoredSegment};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -331,7 +331,7 @@ impl FakeCluster {
         version.is_some_and(|version| patch["metadata"]["resourceVersion"] == version)
     }
 
-    fn write_service(&mut self, key: &ServiceKey, patch: &Value) -> Result<WriteOutcome, ApiError> {
+    fn write_service(&mut self, key: &ServiceKey, patch: &Value) -> Result<ServiceWriteOutcome, ApiError> {
         let unreachable = ApiError::Unreachable("connection refused".into());
         if self.write_fault == WriteFault::RequestLost {
             return Err(unreachable);
@@ -358,7 +358,7 @@ impl FakeCluster {
             return Err(rejection(*code, "a webhook says no"));
         }
         if !self.is_patch_current(key, patch) {
-            return Ok(WriteOutcome::Conflict(Box::new(to_slim(&self.services[key]))));
+            return Ok(ServiceWriteOutcome::Conflict(Box::new(to_slim(&self.services[key]))));
         }
 
         self.put_service(key, serde_json::to_value(patched).unwrap());
@@ -370,7 +370,7 @@ impl FakeCluster {
 
         match self.write_fault {
             WriteFault::ResponseLost => Err(unreachable),
-            _ => Ok(WriteOutcome::Applied(Box::new(to_slim(&written)))),
+            _ => Ok(ServiceWriteOutcome::Applied(Box::new(to_slim(&written)))),
         }
     }
 

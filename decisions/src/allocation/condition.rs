@@ -29,8 +29,8 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use k8s_openapi::jiff::Timestamp;
 
+use crate::allocation::message_parts::{join_all, join_limited};
 use crate::allocation::refusal::Refusal;
-use crate::allocation::text::{join_all, join_limited};
 
 pub const CONDITION_TYPE: &str = record::ALLOCATED;
 
@@ -162,7 +162,7 @@ mod tests {
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
     use super::*;
-    use crate::allocation::text::RedactedServices;
+    use crate::allocation::message_parts::RedactedServices;
     use crate::fixtures::service_key;
 
     fn exhausted_condition(used: u64) -> AllocatedCondition {

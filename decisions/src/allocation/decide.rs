@@ -8,11 +8,11 @@ use std::net::IpAddr;
 use crds::servicegroup::{Announce, Group};
 use crds::{Family, ServiceKey};
 
+use crate::allocation::group_selection::{GroupCandidates, SelectionRule};
 use crate::allocation::ledger::Ledger;
-use crate::allocation::namespaces::{GroupCandidates, SelectionRule};
-use crate::allocation::refusal::{AmbiguousDefault, Refusal};
+use crate::allocation::message_parts::{self, RedactedServices};
+use crate::allocation::refusal::{AmbiguousDefaultGroup, Refusal};
 use crate::allocation::request::AddressRequest;
-use crate::allocation::text::{self, RedactedServices};
 use crate::lists::unique;
 
 /// Addresses of one family for a Service, or the reason why it gets none.
@@ -46,7 +46,7 @@ pub struct GroupSelection {
     /// Why each group before it was skipped.
     pub skipped: Vec<Refusal>,
     /// Why the group is not the namespace's own, where the namespace should have had one.
-    pub ambiguity: Option<AmbiguousDefault>,
+    pub ambiguity: Option<AmbiguousDefaultGroup>,
 }
 
 /// A group that new addresses may come from.
@@ -66,7 +66,7 @@ struct AllocationContext<'a> {
     candidates: Vec<Result<CandidateGroup<'a>, Refusal>>,
     /// Whether the Service gets an address of each group, not only of the first that can serve it.
     wants_each_group: bool,
-    ambiguity: Option<AmbiguousDefault>,
+    ambiguity: Option<AmbiguousDefaultGroup>,
 }
 
 /// Results of a decision beside the addresses.
@@ -185,7 +185,7 @@ fn candidate_group<'a>(
     pin: Option<IpAddr>,
 ) -> Result<CandidateGroup<'a>, Refusal> {
     let namespace = &request.service.namespace;
-    ledger.namespaces().check_access(namespace, name, pin)?;
+    ledger.namespace_rules().check_access(namespace, name, pin)?;
     let Some(group) = ledger.group(name) else {
         if let Some(reason) = ledger.rejection_reason(name) {
             return Err(Refusal::Rejected {
@@ -236,7 +236,7 @@ impl<'a> AllocationContext<'a> {
             ctx.candidates = request.groups.iter().map(|name| candidate(name, None, None)).collect();
             ctx.wants_each_group = ctx.candidates.len() > 1;
         } else {
-            let namespaces = ledger.namespaces();
+            let namespaces = ledger.namespace_rules();
             match namespaces.candidate_groups(&request.service.namespace, &request.labels) {
                 Ok(GroupCandidates { groups, ambiguity }) => {
                     let candidates = groups.into_iter().map(|(name, rule)| candidate(name, Some(rule), None));
@@ -344,7 +344,7 @@ impl<'a> AllocationContext<'a> {
             return self.check_pinned_outside_pools(ip);
         };
 
-        let namespaces = ledger.namespaces();
+        let namespaces = ledger.namespace_rules();
         namespaces.check_access(&request.service.namespace, group, Some(ip))?;
         if let Some(key) = request.claim.sharing_key() {
             let mut bound = ledger.shared_addresses(&request.service, &request.claim, Family::of(ip));
@@ -535,7 +535,7 @@ impl<'a> AllocationContext<'a> {
     fn take_shared_address(&self, ip: IpAddr) -> AddressResult {
         let Self { ledger, request, .. } = self;
         if let Some((group, _)) = ledger.pool_of(ip) {
-            let namespaces = ledger.namespaces();
+            let namespaces = ledger.namespace_rules();
             namespaces.check_access(&request.service.namespace, group, Some(ip))?;
         }
         ledger.check_claim(ip, &request.service, &request.claim)?;
@@ -603,8 +603,8 @@ impl<'a> AllocationContext<'a> {
         }
 
         let usage = ledger.usage(candidate.name, family);
-        let holders = ledger.holders_in_group(candidate.name, family, text::MAX_LISTED + 1);
-        let foreign_hosts = ledger.foreign_hosts_in(candidate.name, family, text::MAX_LISTED + 1);
+        let holders = ledger.holders_in_group(candidate.name, family, message_parts::MAX_LISTED + 1);
+        let foreign_hosts = ledger.foreign_hosts_in(candidate.name, family, message_parts::MAX_LISTED + 1);
         Refusal::Exhausted {
             family,
             used: usage.used,

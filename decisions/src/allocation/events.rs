@@ -11,10 +11,10 @@ use k8s_openapi::api::core::v1::Service;
 use crate::allocation::condition;
 use crate::allocation::decide::{AddressGrant, GroupSelection};
 use crate::allocation::foreign_hosts::QuarantineLimit;
-use crate::allocation::namespaces::SelectionRule;
+use crate::allocation::group_selection::SelectionRule;
+use crate::allocation::message_parts::{join_all, join_limited};
 use crate::allocation::refusal::{self, Refusal};
 use crate::allocation::request::AddressRequest;
-use crate::allocation::text::{join_all, join_limited};
 
 /// Events about new addresses.
 pub fn addresses_assigned(service: &Service, request: &AddressRequest, grant: &AddressGrant) -> Vec<Notice> {

@@ -60,12 +60,12 @@ pub enum QuarantineLimit {
 
 /// Quarantined addresses with their hosts, and the recent moves of Services.
 #[derive(Debug, Default)]
-pub struct ForeignHosts {
+pub struct QuarantineTable {
     quarantined: BTreeMap<IpAddr, ForeignHost>,
     moves: HashMap<ServiceKey, Vec<Timestamp>>,
 }
 
-impl ForeignHosts {
+impl QuarantineTable {
     pub const fn by_address(&self) -> &BTreeMap<IpAddr, ForeignHost> {
         &self.quarantined
     }

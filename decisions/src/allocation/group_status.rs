@@ -7,9 +7,9 @@ use crds::{Family, ServiceGroupStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use k8s_openapi::jiff::Timestamp;
 
-use crate::allocation::groups::GroupValidity;
+use crate::allocation::group_validation::GroupValidity;
 use crate::allocation::ledger::Ledger;
-use crate::allocation::text;
+use crate::allocation::message_parts;
 
 /// Type of the condition while some addresses of a group are never assigned.
 pub const EXCLUDED_CONDITION: &str = "AddressesLeftOut";
@@ -58,19 +58,19 @@ pub fn excluded_addresses_message(name: &str, ledger: &Ledger) -> Option<String>
             format!("{range} {reason}")
         }
     });
-    let reasons: Vec<String> = reasons.take(text::MAX_LISTED + 1).collect();
+    let reasons: Vec<String> = reasons.take(message_parts::MAX_LISTED + 1).collect();
 
     if reasons.is_empty() {
         return None;
     }
 
-    let held = ledger.held_reserved_addresses(name, text::MAX_LISTED + 1);
-    let held_note = match (held.len(), text::join_limited(&held, ", ")) {
+    let held = ledger.held_reserved_addresses(name, message_parts::MAX_LISTED + 1);
+    let held_note = match (held.len(), message_parts::join_limited(&held, ", ")) {
         (0, _) => String::new(),
         (1, held) => format!(". The Service that has {held} already keeps it"),
         (_, held) => format!(". Services that have one of these already keep it: {held}"),
     };
-    let listed = text::join_limited(&reasons, "; ");
+    let listed = message_parts::join_limited(&reasons, "; ");
     Some(format!(
         "these addresses of its ranges are never assigned: {listed}{held_note}"
     ))

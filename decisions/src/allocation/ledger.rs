@@ -19,15 +19,15 @@ use k8s_openapi::jiff::Timestamp;
 
 pub use crate::allocation::claim::{AddressClaim, EndpointPolicy, PortSet, ServicePort, SharingRules};
 use crate::allocation::claim::{AddressHolder, HolderList, SharingObstacle};
-use crate::allocation::foreign_hosts::{ForeignHost, ForeignHosts, QuarantineLimit};
-use crate::allocation::ipam;
-use crate::allocation::namespaces::NamespaceRules;
-use crate::allocation::offers::IpamOffers;
-use crate::allocation::pool::PoolAllocator;
+use crate::allocation::foreign_hosts::{ForeignHost, QuarantineLimit, QuarantineTable};
+use crate::allocation::group_selection::NamespaceRules;
+use crate::allocation::ipam_offers::IpamOffers;
+use crate::allocation::ipam_query;
+use crate::allocation::message_parts::RedactedServices;
+use crate::allocation::pool_allocator::PoolAllocator;
+use crate::allocation::pool_usage::PoolUsage;
 use crate::allocation::refusal::Refusal;
 use crate::allocation::reserved::{ReservedAddresses, ReservedReason, ServiceSpecAddresses};
-use crate::allocation::text::RedactedServices;
-use crate::allocation::usage::PoolUsage;
 
 /// The state of a valid group's pools.
 #[derive(Debug)]
@@ -74,7 +74,7 @@ pub struct Ledger {
     /// The addresses each sharing key is in use on, by family.
     by_sharing_key: HashMap<(String, Family), BTreeSet<IpAddr>>,
     /// Addresses that hosts outside the cluster have.
-    foreign_hosts: ForeignHosts,
+    foreign_hosts: QuarantineTable,
     /// Addresses that must not be assigned.
     reserved: ReservedAddresses,
     /// Counts arrivals at addresses, to order their holders.
@@ -132,7 +132,7 @@ impl Ledger {
     }
 
     /// The pools of a group in a family, in order, each with its free space.
-    fn pool_spaces(&self, group: &str, family: Family) -> impl Iterator<Item = (&Pool, &PoolAllocator)> {
+    fn pool_allocators(&self, group: &str, family: Family) -> impl Iterator<Item = (&Pool, &PoolAllocator)> {
         let entry = self.groups.get(group).into_iter();
         let pools = entry.flat_map(|entry| entry.group.pools().iter().zip(&entry.spaces));
         pools.filter(move |(_, space)| space.family() == family)
@@ -288,7 +288,7 @@ impl Ledger {
         self.groups.get(name).map(|entry| &entry.group)
     }
 
-    pub const fn namespaces(&self) -> &NamespaceRules {
+    pub const fn namespace_rules(&self) -> &NamespaceRules {
         &self.namespaces
     }
 
@@ -311,7 +311,7 @@ impl Ledger {
     /// The name of a group's provider in messages.
     pub(crate) fn provider_name(&self, group: &str) -> String {
         let source = self.group(group).map(|group| &group.source);
-        source.map_or("its provider", ipam::provider_name).to_owned()
+        source.map_or("its provider", ipam_query::provider_name).to_owned()
     }
 
     pub fn group_names(&self) -> impl Iterator<Item = &str> {
@@ -336,7 +336,7 @@ impl Ledger {
     /// Services on a group's addresses of a family, in the addresses' order, each once; at most `limit`.
     pub(crate) fn holders_in_group(&self, group: &str, family: Family, limit: usize) -> Vec<ServiceKey> {
         let mut found: Vec<ServiceKey> = Vec::new();
-        for (pool, _) in self.pool_spaces(group, family) {
+        for (pool, _) in self.pool_allocators(group, family) {
             let held = self.holders.range(address_bounds(&pool.range));
             for holder in held.flat_map(|(_, holders)| holders.iter().map(|holder| &holder.service)) {
                 if found.len() == limit {
@@ -355,7 +355,7 @@ impl Ledger {
         if self.group(group).is_some_and(Group::is_elsewhere) {
             return self.offers.usage(group, family);
         }
-        let spaces = self.pool_spaces(group, family);
+        let spaces = self.pool_allocators(group, family);
         spaces.fold(PoolUsage::default(), |sum, (_, space)| PoolUsage {
             used: sum.used.saturating_add(space.used_count()),
             free: sum.free.saturating_add(space.free_count()),
@@ -365,7 +365,7 @@ impl Ledger {
 
     /// The address that first-fit assigns next from a group in a family.
     pub(crate) fn lowest_free_address(&self, group: &str, family: Family) -> Option<IpAddr> {
-        let mut spaces = self.pool_spaces(group, family).map(|(_, space)| space);
+        let mut spaces = self.pool_allocators(group, family).map(|(_, space)| space);
         if self.group(group)?.balance_pools {
             // min_by_key keeps the first of equals: ties go by order.
             let with_room = spaces.filter(|space| space.free_count() > 0);
@@ -377,7 +377,7 @@ impl Ledger {
 
     /// The pools of a group in a family, in order, each with its lowest free address.
     pub fn pools_with_lowest_free(&self, group: &str, family: Family) -> impl Iterator<Item = (&Pool, Option<IpAddr>)> {
-        let pools = self.pool_spaces(group, family);
+        let pools = self.pool_allocators(group, family);
         pools.map(|(pool, space)| (pool, space.lowest_free()))
     }
 
@@ -639,13 +639,13 @@ impl Ledger {
     }
 
     /// Quarantined addresses with their hosts.
-    pub const fn foreign_hosts(&self) -> &ForeignHosts {
+    pub const fn foreign_hosts(&self) -> &QuarantineTable {
         &self.foreign_hosts
     }
 
     /// Quarantined addresses of a group in a family, at most `limit`.
     pub(crate) fn foreign_hosts_in(&self, group: &str, family: Family, limit: usize) -> Vec<(IpAddr, ForeignHost)> {
-        let (pools, hosts) = (self.pool_spaces(group, family), self.foreign_hosts.by_address());
+        let (pools, hosts) = (self.pool_allocators(group, family), self.foreign_hosts.by_address());
         let in_pools = pools.flat_map(|(pool, _)| hosts.range(address_bounds(&pool.range)));
         in_pools.take(limit).map(|(ip, host)| (*ip, host.clone())).collect()
     }

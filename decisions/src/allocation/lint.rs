@@ -6,11 +6,11 @@
 use crds::Classes;
 use crds::annotations::{self as keys, Unread, WRITTEN_BY_AUTHORS, normalize_name};
 use crds::event::{Notice, Reason};
-use crds::slim::MAX_PORTS;
+use crds::slim_service::MAX_PORTS;
 use k8s_openapi::api::core::v1::Service;
 
+use crate::allocation::message_parts::join_limited;
 use crate::allocation::request::has_too_many_ports;
-use crate::allocation::text::join_limited;
 
 /// An event has at most this many remarks, and quotes this many bytes of a key or value.
 const MAX_WARNINGS_PER_EVENT: usize = 5;

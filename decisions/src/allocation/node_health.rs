@@ -10,7 +10,7 @@ use std::time::Duration;
 use crds::event::{Notice, Reason, cut};
 use crds::lbnode::{ESTABLISHED, ForwardingStatus, LBNodeStatus, MOST_PROBLEM, RENEW_SECONDS, RoutingDaemon, Session};
 
-use crate::allocation::text::{self, truncate_node_text};
+use crate::allocation::message_parts::{self, truncate_node_text};
 
 /// Health of a node, as its LBNode reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -63,7 +63,7 @@ const PARTITION_WINDOW: Duration = Duration::from_secs(10);
 
 /// A kind of problem, with the reasons of its events and the delays before them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum HealthCheck {
+enum HealthCheckKind {
     Isolated,
     AgentSilent,
     NodeProblem,
@@ -72,7 +72,7 @@ enum HealthCheck {
     Forwarding,
 }
 
-impl HealthCheck {
+impl HealthCheckKind {
     const ALL: [Self; 6] = [
         Self::Isolated,
         Self::AgentSilent,
@@ -187,12 +187,12 @@ impl ProblemState {
 
 /// The problems of all nodes. Times count from an arbitrary start.
 #[derive(Debug, Default)]
-pub struct NodeHealth {
+pub struct NodeProblemTracker {
     nodes: BTreeMap<String, MonitoredNode>,
-    problems: BTreeMap<String, BTreeMap<HealthCheck, ProblemState>>,
+    problems: BTreeMap<String, BTreeMap<HealthCheckKind, ProblemState>>,
 }
 
-impl NodeHealth {
+impl NodeProblemTracker {
     /// Applies an LBNode. `is_listed`: it comes from the initial list, not from a write.
     pub fn apply_report(&mut self, now: Duration, node: &str, health: HealthReport, is_listed: bool) {
         let previous = self.nodes.get(node);
@@ -273,18 +273,18 @@ impl NodeHealth {
     }
 
     /// Results of the checks of each node, except those that were and are healthy.
-    fn run_checks(&self, now: Duration) -> Vec<(String, HealthCheck, CheckResult)> {
+    fn run_checks(&self, now: Duration) -> Vec<(String, HealthCheckKind, CheckResult)> {
         let mut results = Vec::new();
         for (name, node) in &self.nodes {
             let problems = self.problems.get(name);
-            for check in HealthCheck::ALL {
+            for check in HealthCheckKind::ALL {
                 let result = match check {
-                    HealthCheck::Isolated => self.check_peers(now, name, node),
-                    HealthCheck::AgentSilent => self.check_renewal(now, name, node),
-                    HealthCheck::NodeProblem => check_node_problem(node),
-                    HealthCheck::RoutingDaemon => check_routing_daemon(name, node),
-                    HealthCheck::BgpSession => check_bgp_sessions(name, node),
-                    HealthCheck::Forwarding => check_forwarding(name, node),
+                    HealthCheckKind::Isolated => self.check_peers(now, name, node),
+                    HealthCheckKind::AgentSilent => self.check_renewal(now, name, node),
+                    HealthCheckKind::NodeProblem => check_node_problem(node),
+                    HealthCheckKind::RoutingDaemon => check_routing_daemon(name, node),
+                    HealthCheckKind::BgpSession => check_bgp_sessions(name, node),
+                    HealthCheckKind::Forwarding => check_forwarding(name, node),
                 };
 
                 let has_failed = matches!(result, CheckResult::Failed(_));
@@ -396,26 +396,26 @@ fn check_bgp_sessions(name: &str, node: &MonitoredNode) -> CheckResult {
          link to it",
         down.len(),
         if down.len() == 1 { "is" } else { "are" },
-        text::join_limited(&down, ", ")
+        message_parts::join_limited(&down, ", ")
     ))
 }
 
 /// Message when a problem is resolved.
-fn resolved_message(check: HealthCheck, node: &str, health: &HealthReport) -> String {
+fn resolved_message(check: HealthCheckKind, node: &str, health: &HealthReport) -> String {
     let daemon = health.daemon.as_ref();
     let daemon = daemon.map_or("the routing daemon", |daemon| &daemon.name);
 
     match check {
-        HealthCheck::Isolated => {
+        HealthCheckKind::Isolated => {
             let others = health.members.saturating_sub(1);
             let agents = if others == 1 { "agent" } else { "agents" };
             format!("The agent of node {node} reaches {others} other {agents} again")
         }
-        HealthCheck::AgentSilent => format!("The agent of node {node} writes its LBNode again"),
-        HealthCheck::NodeProblem => format!("All problems of node {node} are resolved"),
-        HealthCheck::RoutingDaemon => format!("{daemon} on node {node} answers again"),
-        HealthCheck::Forwarding => format!("Forwarding is on again on node {node}"),
-        HealthCheck::BgpSession => format!("All BGP sessions of {daemon} on node {node} are established"),
+        HealthCheckKind::AgentSilent => format!("The agent of node {node} writes its LBNode again"),
+        HealthCheckKind::NodeProblem => format!("All problems of node {node} are resolved"),
+        HealthCheckKind::RoutingDaemon => format!("{daemon} on node {node} answers again"),
+        HealthCheckKind::Forwarding => format!("Forwarding is on again on node {node}"),
+        HealthCheckKind::BgpSession => format!("All BGP sessions of {daemon} on node {node} are established"),
     }
 }
 

@@ -22,10 +22,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use k8s_openapi::jiff::Timestamp;
 use smol_str::SmolStr;
 
-use crate::allocation::agent_status::AgentConfigReport;
 use crate::allocation::history::VipMoveReport;
+use crate::allocation::lbnodeagent_status::AgentConfigReport;
+use crate::allocation::message_parts::{self, truncate_node_text};
 use crate::allocation::node_health::HealthReport;
-use crate::allocation::text::{self, truncate_node_text};
 use crate::lists::parse_valid;
 
 /// The longest name of an interface: IFNAMSIZ less one (linux/if.h).
@@ -96,7 +96,7 @@ impl NodeReport {
     }
 
     /// The addresses on the node's interfaces that its agent did not add.
-    pub fn addresses(&self) -> &[IpAddr] {
+    pub fn interface_addresses(&self) -> &[IpAddr] {
         &self.addresses
     }
 
@@ -243,7 +243,7 @@ impl Default for AffectedAddresses {
 
 /// Reports about the addresses of a Service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ServiceReports {
+pub struct AnnouncementReports {
     /// The announcing node of each.
     pub announced: Announced,
     /// Those of the addresses that foreign hosts have.
@@ -345,13 +345,13 @@ impl NodeReports {
     }
 
     /// Reports about a Service's addresses; `None` until all LBNodes were read: its status holds until then.
-    pub fn for_service(&self, service: &Service, granted: &Granted) -> Option<ServiceReports> {
+    pub fn for_service(&self, service: &Service, granted: &Granted) -> Option<AnnouncementReports> {
         if !self.is_synced {
             return None;
         }
 
         let (owners, conflicts) = (Announced::owners(service), conflict::read(service));
-        let mut reports = ServiceReports::default();
+        let mut reports = AnnouncementReports::default();
         for (ip, _) in &granted.addresses {
             let before = (owners.get(ip), conflicts.get(ip));
             if let Some(announced_by) = self.announcement_status(*ip, granted.announce, before, &mut reports.conflicts)
@@ -480,12 +480,12 @@ impl NodeReports {
             Announce::Auto => {
                 let mut pools = group.pools().iter();
                 let pool = pools.find(|pool| !subnets.iter().any(|net| contains_end(net, pool)))?;
-                let listed: Vec<&IpNet> = subnets.iter().take(text::MAX_LISTED + 1).collect();
+                let listed: Vec<&IpNet> = subnets.iter().take(message_parts::MAX_LISTED + 1).collect();
                 format!(
                     "no node has an interface in the subnet of its range {} (nodes have {}), so these addresses are \
                      routed: they are on {DUMMY_INTERFACE} of every node. Is the range mistyped? If not, they",
                     pool.text,
-                    text::join_limited(&listed, ", ")
+                    message_parts::join_limited(&listed, ", ")
                 )
             }
         };
@@ -560,7 +560,7 @@ fn announced_by_nobody(reason: &'static str, message: &str) -> Voice {
     }
 }
 
-impl ServiceReports {
+impl AnnouncementReports {
     /// The addresses that are not announced, each with reason and message.
     pub fn unannounced(&self) -> impl Iterator<Item = (IpAddr, &'static str, &str)> {
         let reports = self.announced.0.iter();

@@ -8,7 +8,7 @@ use crds::ServiceKey;
 use crds::record::Granted;
 
 use crate::allocation::ledger::Ledger;
-use crate::allocation::text;
+use crate::allocation::message_parts;
 
 /// Which Services have addresses outside of the ranges of a group.
 #[derive(Debug, Default)]
@@ -49,7 +49,7 @@ impl OutOfRangeTracker {
     pub fn warning(&self, group: &str) -> Option<String> {
         let services = self.groups.get(group)?;
         let ips: BTreeSet<IpAddr> = services.values().flatten().copied().collect();
-        let ips: Vec<IpAddr> = ips.into_iter().take(text::MAX_LISTED + 1).collect();
+        let ips: Vec<IpAddr> = ips.into_iter().take(message_parts::MAX_LISTED + 1).collect();
 
         let subject = match services.len() {
             1 => "1 Service keeps".to_owned(),
@@ -58,7 +58,7 @@ impl OutOfRangeTracker {
         Some(format!(
             "{subject} addresses outside of its ranges: {}. They stay and go on working. To move a Service into the \
              ranges: kubectl annotate service NAME purelb.io/re-evaluate=true; or put the range back",
-            text::join_limited(&ips, ", ")
+            message_parts::join_limited(&ips, ", ")
         ))
     }
 

@@ -14,9 +14,9 @@ use serde_json::{Value, json};
 
 use crate::allocation::condition::{self, AllocatedCondition};
 use crate::allocation::decide::AddressGrant;
+use crate::allocation::ingress_ownership::foreign_entries;
 use crate::allocation::ledger::Ledger;
 use crate::allocation::node_reports::NodeReports;
-use crate::allocation::ownership::foreign_entries;
 
 /// The types of the conditions that a Service has only while it has addresses.
 const ADDRESS_CONDITIONS: [&str; 4] = [

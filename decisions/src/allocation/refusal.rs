@@ -9,8 +9,8 @@ use crds::{Family, ServiceKey};
 
 use crate::allocation::claim::ServicePort;
 use crate::allocation::foreign_hosts::ForeignHost;
-use crate::allocation::ipam::IpamError;
-use crate::allocation::text::{RedactedServices, join_limited};
+use crate::allocation::ipam_query::IpamError;
+use crate::allocation::message_parts::{RedactedServices, join_limited};
 
 /// A reason to refuse. Its message names the object and, if there is one, the fix.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -185,7 +185,7 @@ pub enum Refusal {
     },
     /// The namespace is confined to several groups, and has no single default.
     #[error("ambiguous namespace default: {0}")]
-    Ambiguous(AmbiguousDefault),
+    Ambiguous(AmbiguousDefaultGroup),
     /// Multi-pool and `balancePools` are both set.
     #[error(
         "multi-pool and balancePools allocation are mutually exclusive for pool {0}: unset balancePools there, or \
@@ -212,7 +212,7 @@ pub enum Refusal {
 
 /// Why a namespace has no group of its own: several serve it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum AmbiguousDefault {
+pub enum AmbiguousDefaultGroup {
     /// None sets `namespaceDefault`.
     #[error(
         "namespace \"{namespace}\" is served by [{}] and none sets namespaceDefault; exactly one must",

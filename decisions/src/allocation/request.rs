@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use crds::event::{Notice, Reason};
 use crds::record::Announced;
 use crds::service::{annotation, is_load_balancer, is_traffic_local};
-use crds::slim::MAX_PORTS;
+use crds::slim_service::MAX_PORTS;
 use crds::{Classes, Family, ServiceKey, annotations, class};
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use smol_str::SmolStr;

@@ -35,7 +35,7 @@ pub enum ReservedReason {
     Anycast(IpNet),
     /// An address of this Node. Only its initial addresses are revoked from Services. Otherwise a compromised kubelet
     /// could list one Service's address after the other.
-    Node(String, FirstSeen),
+    Node(String, AddressFirstSeen),
     /// One that the API server is reached at.
     ApiServer,
     /// A cluster IP of this Service.
@@ -53,7 +53,7 @@ pub enum ReservedReason {
 
 /// When a Node first listed an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum FirstSeen {
+pub enum AddressFirstSeen {
     /// The Node had the address from the beginning.
     AtRegistration,
     /// The Node reported the address later.
@@ -96,12 +96,15 @@ impl ReservedReason {
     /// Whether a Service that holds the address must release it.
     pub(crate) const fn revokes_address(&self) -> bool {
         match self {
-            Self::Special(_) | Self::Node(_, FirstSeen::AtRegistration) | Self::ApiServer | Self::ClusterIp(_) => true,
+            Self::Special(_)
+            | Self::Node(_, AddressFirstSeen::AtRegistration)
+            | Self::ApiServer
+            | Self::ClusterIp(_) => true,
             Self::Unusual(_)
             | Self::Broadcast(_)
             | Self::SubnetRouterAnycast(_)
             | Self::Anycast(_)
-            | Self::Node(_, FirstSeen::Later)
+            | Self::Node(_, AddressFirstSeen::Later)
             | Self::ServiceNetwork(_)
             | Self::PodNetwork(..)
             | Self::ExternalIp(_)
@@ -385,8 +388,8 @@ impl ReservedAddresses {
         for (name, node) in &self.nodes {
             for ip in node.addresses.iter().take(MAX_NODE_ADDRESSES) {
                 let first_seen = match self.initial_addresses.get(name) {
-                    Some(initial) if initial.contains(ip) => FirstSeen::AtRegistration,
-                    _ => FirstSeen::Later,
+                    Some(initial) if initial.contains(ip) => AddressFirstSeen::AtRegistration,
+                    _ => AddressFirstSeen::Later,
                 };
                 addresses.push((*ip, ReservedReason::Node(name.clone(), first_seen)));
             }

@@ -26,7 +26,7 @@ use crate::placement::endpoint_slice::{
     CachedSlice, NamedPort, NodeNameHash, SliceEndpoints, SlimEndpointSlice, is_api_server_slice, protocol_number,
 };
 use crate::placement::plan::{self, GroupIndex, ManagedService, ReservedBy, ServiceIndex};
-use crate::placement::scope::ReconcileScope;
+use crate::placement::reconcile_scope::ReconcileScope;
 
 /// A watch event of one of the kinds that an agent caches.
 #[derive(Debug)]
@@ -289,7 +289,7 @@ impl ApiCache {
     }
 
     /// The other nodes and their InternalIPs.
-    pub fn peers(&self) -> PeerAddresses {
+    pub fn peer_addresses(&self) -> PeerAddresses {
         let others = self.nodes().filter(|(name, _)| *name != self.local_node);
         others
             .map(|(name, node)| (name.to_owned(), node.internal_ips.to_vec()))

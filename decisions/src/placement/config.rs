@@ -11,7 +11,7 @@ use regex::Regex;
 
 use crate::placement::kernel::{AddressLifetime, KernelSnapshot, Link, VipAddress};
 use crate::placement::neighbor::AnnounceSchedule;
-use crate::placement::problem::join_or_none;
+use crate::placement::node_problem::join_or_none;
 
 /// Default number of rounds of announcements.
 const DEFAULT_GARP_COUNT: u8 = 3;

@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::placement::neighbor::frame::Mac;
-use crate::placement::scope::{LinkAddress, ReconcileScope};
+use crate::placement::reconcile_scope::{LinkAddress, ReconcileScope};
 
 /// Time between probes of an address that a foreign host has. It is also the least time between two defenses of an
 /// announced address (`DEFEND_INTERVAL` of RFC 5227).

@@ -21,7 +21,7 @@ pub struct ProbeTarget {
 /// that the node has reported by gossip, and only answers from there count. Another host with one of the addresses does
 /// not keep the node alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NeighborProbe {
+pub struct NeighborProbeParams {
     /// The address that it must hold: its own while it is a member, then a VIP.
     pub ip: IpAddr,
     /// Its Ethernet address there.
@@ -33,7 +33,7 @@ pub struct NeighborProbe {
 }
 
 /// The peers that VIPs need probed, each with the probe of its kernel. A link without ARP has no such probe.
-pub type ProbeTargets = BTreeMap<ProbeTarget, Option<NeighborProbe>>;
+pub type ProbeTargets = BTreeMap<ProbeTarget, Option<NeighborProbeParams>>;
 
 /// Result of probing a peer. The names of the variants appear in logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

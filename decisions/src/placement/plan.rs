@@ -5,13 +5,13 @@
 //! All agents decide alike, since each publishes its subnets in its gossip metadata.
 
 mod candidate;
-mod forwarding;
-mod groups;
+mod forwarding_mode;
+mod group_index;
 mod interfaces;
-mod labels;
+mod label_digests;
 mod owner;
-mod services;
-mod vip;
+mod service_index;
+mod shared_vip;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,18 +19,18 @@ use std::net::IpAddr;
 pub use candidate::{CandidateNode, DepartureAge, MemberState};
 use crds::servicegroup::Group;
 use crds::{Announce, Family, Pool};
-use forwarding::ClusterForwarding;
-pub use forwarding::ForwardingMode;
-pub use groups::{GroupIndex, NodeRanking};
+use forwarding_mode::ClusterForwardingState;
+pub use forwarding_mode::ForwardingMode;
+pub use group_index::{GroupIndex, NodeRanking};
 use interfaces::LocalSubnets;
-pub use interfaces::{DefaultRouteHistory, local_macs, local_subnets, subnets_by_interface, unused_interfaces};
+pub use interfaces::{LastDefaultInterfaces, local_macs, local_subnets, subnets_by_interface, unused_interfaces};
 use ipnet::IpNet;
 use kube::core::Selector;
-pub use labels::LabelDigests;
+pub use label_digests::LabelDigests;
 use owner::place_local;
-pub use services::{ManagedService, ServiceIndex};
+pub use service_index::{ManagedService, ServiceIndex};
+use shared_vip::SharedVip;
 use smol_str::SmolStr;
-use vip::SharedVip;
 
 use crate::placement::config::NodeConfig;
 use crate::placement::conflict::ConflictDetector;
@@ -38,7 +38,7 @@ use crate::placement::election::ElectionCache;
 use crate::placement::kernel::{KernelAddress, KernelSnapshot, VipAddress};
 use crate::placement::neighbor::frame::Mac;
 use crate::placement::peer_state::{PeerStates, ProbeTargets};
-pub use crate::placement::scope::{LinkAddress, ReconcileScope};
+pub use crate::placement::reconcile_scope::{LinkAddress, ReconcileScope};
 
 /// Everything the decision is made on.
 #[derive(Debug)]
@@ -82,8 +82,8 @@ impl PlanInput<'_> {
         self.active_peers().all(|candidate| !candidate.ignores_selectors)
     }
 
-    fn forwarding(&self) -> ClusterForwarding {
-        ClusterForwarding::from_peers(&self.active_peers())
+    fn forwarding(&self) -> ClusterForwardingState {
+        ClusterForwardingState::from_peers(&self.active_peers())
     }
 
     /// The other nodes that may have VIPs.
@@ -97,7 +97,7 @@ impl PlanInput<'_> {
     }
 
     /// The candidates' own and broadcast addresses, which must not be announced.
-    fn candidate_addresses(&self) -> BTreeMap<IpAddr, ReservedBy> {
+    fn reserved_by_candidates(&self) -> BTreeMap<IpAddr, ReservedBy> {
         let mut in_use = BTreeMap::new();
         for net in self.candidates.values().flat_map(|candidate| &candidate.addresses) {
             // A subnet of two addresses has none (RFC 3021); the first one, `.0`, is one like any other.
@@ -137,13 +137,13 @@ const PREPROBES_PER_POOL: usize = 8;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Placement {
     /// This node, on an interface of the VIP's subnet.
-    Local(InterfaceAddress),
+    Local(InterfaceVip),
     /// This node, once a probe has shown that no foreign host has the address.
-    PendingProbe(InterfaceAddress),
+    PendingProbe(InterfaceVip),
     /// This node, but a foreign host has the address.
-    Conflict(InterfaceAddress, Mac),
+    Conflict(InterfaceVip, Mac),
     /// This node and the other eligible ones, on the dummy interface.
-    Routed(InterfaceAddress),
+    Routed(InterfaceVip),
     /// Another node.
     OtherNode(String),
     /// Not this node, while others route it or nobody does.
@@ -217,7 +217,7 @@ pub enum ReservedBy {
 
 /// An address on an interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InterfaceAddress {
+pub struct InterfaceVip {
     /// Address for the kernel.
     pub address: VipAddress,
     pub interface: SmolStr,
@@ -285,7 +285,7 @@ pub fn plan_all(input: &PlanInput<'_>) -> VipPlan {
 /// Decides for these VIPs, of those that Services have.
 pub fn plan_vips(input: &PlanInput<'_>, vips: impl IntoIterator<Item = IpAddr>) -> VipPlan {
     let subnets = LocalSubnets::new(input.kernel, input.config);
-    let in_use = input.candidate_addresses();
+    let in_use = input.reserved_by_candidates();
     let (uses_selectors, forwarding) = (input.all_support_selectors(), input.forwarding());
     let cluster_ip = ReservedBy::ClusterIp;
 
@@ -319,7 +319,7 @@ pub fn plan_vips(input: &PlanInput<'_>, vips: impl IntoIterator<Item = IpAddr>) 
 /// each range, as the allocator assigns them.
 pub fn addresses_to_preprobe(input: &PlanInput<'_>) -> BTreeSet<LinkAddress> {
     let subnets = LocalSubnets::new(input.kernel, input.config);
-    let in_use = input.candidate_addresses();
+    let in_use = input.reserved_by_candidates();
     let (uses_selectors, forwarding) = (input.all_support_selectors(), input.forwarding());
 
     let mut upcoming = BTreeSet::new();
@@ -383,7 +383,7 @@ fn is_routed_by_peer(input: &PlanInput<'_>, ip: IpAddr) -> bool {
         ip,
         services: input.services.services_sharing(ip),
         uses_selectors: true,
-        forwarding: ClusterForwarding::Incomplete,
+        forwarding: ClusterForwardingState::Incomplete,
     };
     let is_selected = node_selector_filter(input, &vip);
     input.candidates.iter().any(|(name, other)| {
@@ -428,7 +428,7 @@ fn place_vip(
 
 /// Whether the kernel's table has room for all ports of the Services that share a VIP.
 fn fits_forwarding_table(services: &[&ManagedService]) -> bool {
-    services.iter().map(|service| service.ports.len()).sum::<usize>() <= crds::slim::MAX_PORTS
+    services.iter().map(|service| service.ports.len()).sum::<usize>() <= crds::slim_service::MAX_PORTS
 }
 
 /// Cause why packets of a Service with `externalTrafficPolicy: Local` reach none of its Pods from this node.
@@ -564,7 +564,7 @@ fn place_routed(input: &PlanInput<'_>, shared: &SharedVip<'_>, prefix_len: u8) -
         return Placement::Unannounced(UnannouncedReason::NoDummy);
     };
     let address = VipAddress::routed(link.index, vip, prefix_len);
-    Placement::Routed(InterfaceAddress {
+    Placement::Routed(InterfaceVip {
         address: input.config.routed_addresses.apply_to_routed(address),
         interface: link.name.as_str().into(),
     })

@@ -45,7 +45,7 @@ const LBNODE_COUNT: u32 = 50;
 const CONCURRENCY: usize = 64;
 
 /// The name of each Service that gets an address, and the time.
-type Assignments = mpsc::UnboundedReceiver<(String, Instant)>;
+type AssignmentReceiver = mpsc::UnboundedReceiver<(String, Instant)>;
 
 #[derive(Parser)]
 struct Flags {
@@ -180,7 +180,7 @@ async fn print_requests_per_service(lab: &Lab, requests_before: &BTreeMap<String
 }
 
 /// Creates Services one by one, and measures the time until each has an address.
-async fn bench_latency(lab: &Lab, arrivals: &mut Assignments, count: usize) -> Result<()> {
+async fn bench_latency(lab: &Lab, arrivals: &mut AssignmentReceiver, count: usize) -> Result<()> {
     let mut latencies = Vec::new();
     for i in 0..count {
         let name = format!("single-{i}");
@@ -210,7 +210,7 @@ async fn bench_latency(lab: &Lab, arrivals: &mut Assignments, count: usize) -> R
 }
 
 /// Starts an allocator in place of a killed one, and measures the time until it assigns addresses.
-async fn bench_restart(lab: &Lab, arrivals: &mut Assignments, count: usize) -> Result<()> {
+async fn bench_restart(lab: &Lab, arrivals: &mut AssignmentReceiver, count: usize) -> Result<()> {
     let restarted = Instant::now();
     let allocator = lab
         .start_allocator_replica("allocator-again", &[("PURELB_POD_NAME", "allocator"), NO_AGENTS_ENV])
@@ -380,7 +380,7 @@ fn baseline_patch(service: &Service, ip: &str, mode: BaselineWrite) -> Value {
 }
 
 /// When a watch of the namespace `bench` first shows a Service's address.
-fn watch_assignments(lab: &Lab) -> Assignments {
+fn watch_assignments(lab: &Lab) -> AssignmentReceiver {
     let (sender, receiver) = mpsc::unbounded_channel();
     let api: Api<Service> = Api::namespaced(lab.client(), "bench");
     tokio::spawn(async move {

@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use decisions::placement::election;
-use e2e::fixture::VIP;
-use e2e::{FailoverFixture, Lab, LabOptions, ProbeProtocol, ProbeReport, Process, ProxyMode, TrafficProbe, wait_until};
+use e2e::failover_fixture::VIP;
+use e2e::{FailoverFixture, Lab, LabOptions, ProbeMode, ProbeReport, Process, ProxyMode, TrafficProbe, wait_until};
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use k8s_openapi::api::core::v1::Service;
@@ -118,9 +118,9 @@ impl ResultTable {
                 min.as_millis(),
                 median_outage.as_millis(),
                 max.as_millis(),
-                loss_ratio(rounds, |round| Some(&round.datagrams)),
-                loss_ratio(rounds, |round| round.connections.as_ref().map(|[new, _]| new)),
-                loss_ratio(rounds, |round| round.connections.as_ref().map(|[_, open]| open)),
+                format_lost_of_sent(rounds, |round| Some(&round.datagrams)),
+                format_lost_of_sent(rounds, |round| round.connections.as_ref().map(|[new, _]| new)),
+                format_lost_of_sent(rounds, |round| round.connections.as_ref().map(|[_, open]| open)),
             )?;
             if let Some(reference) = reference.filter(|_| scenario.contains("cut") && scenario != UNPLUG_SCENARIO) {
                 write!(out, "  {:6.1}", median_outage.as_secs_f64() / reference.as_secs_f64())?;
@@ -132,7 +132,7 @@ impl ResultTable {
 }
 
 /// Lost and sent requests of the selected reports, or nothing if none were sent.
-fn loss_ratio(rounds: &[RoundResult], select: fn(&RoundResult) -> Option<&ProbeReport>) -> String {
+fn format_lost_of_sent(rounds: &[RoundResult], select: fn(&RoundResult) -> Option<&ProbeReport>) -> String {
     let reports = || rounds.iter().filter_map(select);
     let lost: usize = reports().map(|report| report.lost).sum();
     let sent: usize = reports().map(|report| report.sent).sum();
@@ -227,15 +227,15 @@ struct FailoverBench<'a> {
 
 impl FailoverBench<'_> {
     async fn measure_unplug(&self, table: &mut ResultTable) -> Result<()> {
-        let probes = ProbeSet::start(self.lab, VIP, false).await?;
+        let probes = RoundProbes::start(self.lab, VIP, false).await?;
         self.lab.unplug("w11").await?;
         wait_until("w12 takes over", SETTLE_TIMEOUT, async || {
-            self.fixture.check_vip("w12", true).await
+            self.fixture.check_has_vip("w12", true).await
         })
         .await?;
         table.add(UNPLUG_SCENARIO, probes.stop().await?);
 
-        let probes = ProbeSet::start(self.lab, VIP, true).await?;
+        let probes = RoundProbes::start(self.lab, VIP, true).await?;
         self.lab.plug_in("w11").await?;
         self.fixture.wait_for_owner("w11").await?;
         table.add("node back", probes.stop().await?);
@@ -243,12 +243,12 @@ impl FailoverBench<'_> {
     }
 
     async fn measure_stop(&mut self, table: &mut ResultTable) -> Result<()> {
-        let probes = ProbeSet::start(self.lab, VIP, true).await?;
+        let probes = RoundProbes::start(self.lab, VIP, true).await?;
         self.agents[0].stop().await?;
         self.fixture.wait_for_owner("w12").await?;
         table.add("agent stopped", probes.stop().await?);
 
-        let probes = ProbeSet::start(self.lab, VIP, true).await?;
+        let probes = RoundProbes::start(self.lab, VIP, true).await?;
         self.agents[0] = self.lab.start_agent("w11").await?;
         self.fixture.wait_for_owner("w11").await?;
         table.add("agent started", probes.stop().await?);
@@ -256,7 +256,7 @@ impl FailoverBench<'_> {
     }
 
     async fn measure_upgrade(&mut self, table: &mut ResultTable) -> Result<()> {
-        let probes = ProbeSet::start(self.lab, VIP, true).await?;
+        let probes = RoundProbes::start(self.lab, VIP, true).await?;
         for (agent, node) in self.agents.iter_mut().zip(["w11", "w12", "m"]) {
             agent.stop().await?;
             *agent = self.lab.start_agent(node).await?;
@@ -267,7 +267,7 @@ impl FailoverBench<'_> {
     }
 
     async fn measure_kill(&mut self, table: &mut ResultTable) -> Result<()> {
-        let probes = ProbeSet::start(self.lab, VIP, true).await?;
+        let probes = RoundProbes::start(self.lab, VIP, true).await?;
         self.agents[0].kill().await?;
         tokio::time::sleep(COOL_DOWN_TIME).await;
         self.agents[0] = self.lab.start_agent("w11").await?;
@@ -286,14 +286,14 @@ impl FailoverBench<'_> {
     }
 
     async fn measure_exclude(&self, table: &mut ResultTable) -> Result<()> {
-        let probes = ProbeSet::start(self.lab, VIP, true).await?;
+        let probes = RoundProbes::start(self.lab, VIP, true).await?;
         self.lab
             .kubectl(["label", "node", OWNER_NODE, &format!("{EXCLUDE_LABEL}=")])
             .await?;
         self.fixture.wait_for_owner("w12").await?;
         table.add("node excluded", probes.stop().await?);
 
-        let probes = ProbeSet::start(self.lab, VIP, true).await?;
+        let probes = RoundProbes::start(self.lab, VIP, true).await?;
         self.lab
             .kubectl(["label", "node", OWNER_NODE, &format!("{EXCLUDE_LABEL}-")])
             .await?;
@@ -307,7 +307,7 @@ impl FailoverBench<'_> {
         wait_until(&description, SETTLE_TIMEOUT, async || {
             for node in self.lab.nodes() {
                 self.fixture
-                    .check_address(&node.ns, KEEPALIVED_VIP, node.ns == owner)
+                    .check_has_address(&node.ns, KEEPALIVED_VIP, node.ns == owner)
                     .await?;
             }
             Ok(())
@@ -350,13 +350,13 @@ impl FailoverBench<'_> {
         self.wait_for_keepalived_owner("w11").await?;
 
         for _ in 0..rounds {
-            let probes = ProbeSet::start(self.lab, KEEPALIVED_VIP, false).await?;
+            let probes = RoundProbes::start(self.lab, KEEPALIVED_VIP, false).await?;
             self.lab.unplug("w11").await?;
-            let taken_over = async || self.fixture.check_address("w12", KEEPALIVED_VIP, true).await;
+            let taken_over = async || self.fixture.check_has_address("w12", KEEPALIVED_VIP, true).await;
             wait_until("w12 takes over", SETTLE_TIMEOUT, taken_over).await?;
             table.add(&format!("keepalived {interval} s: cable cut"), probes.stop().await?);
 
-            let probes = ProbeSet::start(self.lab, KEEPALIVED_VIP, true).await?;
+            let probes = RoundProbes::start(self.lab, KEEPALIVED_VIP, true).await?;
             self.lab.plug_in("w11").await?;
             self.wait_for_keepalived_owner("w11").await?;
             table.add(&format!("keepalived {interval} s: node back"), probes.stop().await?);
@@ -409,7 +409,7 @@ spec:
                 TrafficProbe::start(
                     lab,
                     "client",
-                    ProbeProtocol::Flow,
+                    ProbeMode::Flow,
                     IpAddr::V4(*address),
                     80,
                     MANY_PROBE_INTERVAL,
@@ -575,20 +575,20 @@ async fn count_eth0_addresses(lab: &Lab, node: &str) -> Result<usize> {
     Ok(lab.exec(node, argv).await?.lines().count())
 }
 
-struct ProbeSet {
+struct RoundProbes {
     datagrams: TrafficProbe,
     connections: Option<[TrafficProbe; 2]>,
 }
 
-impl ProbeSet {
+impl RoundProbes {
     async fn start(lab: &Lab, vip: Ipv4Addr, has_connections: bool) -> Result<Self> {
         // Wait until the client's neighbor entry is fresh and all nodes are idle.
         tokio::time::sleep(COOL_DOWN_TIME).await;
         let start = |protocol, interval| TrafficProbe::start(lab, "client", protocol, IpAddr::V4(vip), 80, interval);
         let probes = Self {
-            datagrams: start(ProbeProtocol::Flow, DATAGRAM_INTERVAL)?,
+            datagrams: start(ProbeMode::Flow, DATAGRAM_INTERVAL)?,
             connections: if has_connections {
-                let [new, open] = [ProbeProtocol::Http, ProbeProtocol::Sessions];
+                let [new, open] = [ProbeMode::Http, ProbeMode::Sessions];
                 Some([start(new, CONNECTION_INTERVAL)?, start(open, CONNECTION_INTERVAL)?])
             } else {
                 None

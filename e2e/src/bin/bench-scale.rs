@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use e2e::product::Product;
+use e2e::product_launcher::ProductProcesses;
 use e2e::{Lab, LabOptions, Process, ProxyMode};
 use futures::{StreamExt, TryStreamExt, stream};
 use k8s_openapi::api::core::v1::Service;
@@ -164,7 +164,7 @@ async fn measure_idle(agent: &Process) -> Result<CpuTime> {
 /// `idle_cost`, and its new idle cost.
 async fn measure_growth(
     lab: &Lab,
-    product: &Product,
+    product: &ProductProcesses,
     existing: usize,
     size: usize,
     singles: usize,
@@ -314,7 +314,7 @@ async fn measure_latency(lab: &Lab, existing: usize, singles: usize) -> Result<(
 }
 
 /// Kills an agent and starts it again.
-async fn measure_restart(lab: &Lab, product: &mut Product, existing: usize) -> Result<()> {
+async fn measure_restart(lab: &Lab, product: &mut ProductProcesses, existing: usize) -> Result<()> {
     let (node, agent) = product.agents.pop_last().context("no agent")?;
     agent.kill().await?;
 

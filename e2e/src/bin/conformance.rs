@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::product::{CHART_DIR, NAMESPACE};
+use e2e::product_launcher::{CHART_DIR, NAMESPACE};
 use e2e::{Lab, LabOptions, wait_until};
 
 const POLICIES: &str = include_str!("../../conformance/policies.yaml");

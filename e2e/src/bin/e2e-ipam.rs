@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use clap::Parser;
 use crds::AddressRange;
-use e2e::ipam::{ReferenceProvider, serve};
+use e2e::ipam::{ReferenceIpamProvider, serve};
 
 /// Gives out addresses over purelb.ipam.v1.
 #[derive(Parser)]
@@ -38,5 +38,5 @@ async fn main() -> Result<()> {
     }
 
     println!("listening on {}", flags.socket.display());
-    serve(ReferenceProvider::new(pools, &flags.ledger)?, &flags.socket).await
+    serve(ReferenceIpamProvider::new(pools, &flags.ledger)?, &flags.socket).await
 }

@@ -1,7 +1,7 @@
 //! Finds permissions of the product's `ServiceAccounts` that no test used. `make e2e` runs it last.
 //!
 //! It fails for every verb on a resource that `install.yaml` or the chart grants and that no lab's audit log has (see
-//! [`e2e::rbac`]). The result is only meaningful after all tests.
+//! [`e2e::audit_log`]). The result is only meaningful after all tests.
 #![allow(clippy::indexing_slicing, reason = "an index of a JSON value does not panic")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
-use e2e::rbac::{ApiRequest, load_requests};
+use e2e::audit_log::{AuditedRequest, load_requests};
 use serde_json::Value;
 
 /// A permission that a role grants to a `ServiceAccount`.
@@ -82,7 +82,7 @@ impl std::fmt::Display for Permission {
 }
 
 impl Permission {
-    fn covers(&self, request: &ApiRequest) -> bool {
+    fn covers(&self, request: &AuditedRequest) -> bool {
         let is_same_action = self.account == request.account
             && self.verb == request.verb
             && self.group == request.group

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use e2e::{FailoverFixture, Lab, LabOptions, ProbeProtocol};
+use e2e::{FailoverFixture, Lab, LabOptions, ProbeMode};
 
 const MINUTE: Duration = Duration::from_mins(1);
 const FALSE_FAILOVER_METRICS: [&str; 4] = [
@@ -40,7 +40,7 @@ fn main() -> Result<()> {
             std::thread::spawn(move || while !is_over.load(Ordering::Relaxed) {});
         }
 
-        let probe = fixture.start_probe(ProbeProtocol::Flow, Duration::from_millis(10))?;
+        let probe = fixture.start_probe(ProbeMode::Flow, Duration::from_millis(10))?;
         let started = Instant::now();
         let mut total = 0.0;
         while started.elapsed() < MINUTE * minutes {

@@ -16,7 +16,7 @@ use std::net::Ipv4Addr;
 use anyhow::Result;
 
 use super::{LabNode, Topology, mac_for, run_ip_batch, set_sysctls};
-use crate::process::Program;
+use crate::process::CommandSpec;
 use crate::sandbox::Sandbox;
 
 /// How packets between Pods of different nodes travel.
@@ -63,12 +63,12 @@ impl LabNode {
 }
 
 /// The program that carries a node's packets to the other nodes in IP-in-IP.
-pub(crate) fn ipip_tunnel(node: &LabNode, nodes: &[LabNode]) -> Program {
+pub(crate) fn ipip_tunnel(node: &LabNode, nodes: &[LabNode]) -> CommandSpec {
     let local_ip = node.ipv4.to_string();
     let argv = [concat!(env!("CARGO_MANIFEST_DIR"), "/ipip"), IPIP_DEVICE, &local_ip].map(ToOwned::to_owned);
     let peers = nodes.iter().filter(|peer| peer.ns != node.ns);
     let routes = peers.map(|peer| format!("{}={}", peer.pod_blocks()[0], peer.ipv4));
-    Program::new(argv.into_iter().chain(routes))
+    CommandSpec::new(argv.into_iter().chain(routes))
 }
 
 /// Makes everything that precedes the Pods.
@@ -139,7 +139,7 @@ fn direct_route(peer: &LabNode, family: usize) -> String {
 fn add_masquerade_rule(sandbox: &Sandbox, node: &LabNode) -> Result<()> {
     let [pool, _] = POD_POOLS;
     let rule = format!("ip saddr {pool} ip daddr != {pool} masquerade");
-    let mut program = Program::new(["nft", "-f", "-"]);
+    let mut program = CommandSpec::new(["nft", "-f", "-"]);
     program.stdin = Some(format!(
         "table ip cali-nat {{ chain outgoing {{ type nat hook postrouting priority srcnat + 1; {rule}; }}; }}"
     ));
@@ -191,7 +191,7 @@ fn create_vxlan_devices(sandbox: &Sandbox, node: &LabNode, other_subnets: &[&Lab
     }
 
     run_ip_batch(sandbox, &node.ns, commands)?;
-    let mut program = Program::new(["bridge", "-batch", "-"]);
+    let mut program = CommandSpec::new(["bridge", "-batch", "-"]);
     program.stdin = Some(fdb_commands.concat());
     program.output(&sandbox.namespaces(&node.ns)?)?.into_stdout().map(drop)
 }

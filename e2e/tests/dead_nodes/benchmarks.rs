@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Lab, LabOptions, fixture::VIP};
+use e2e::{Lab, LabOptions, failover_fixture::VIP};
 use tokio::time::sleep;
 
 use super::{OutageStats, deploy_web_service, open_connections, start_agents, wait_until_settled};
@@ -22,17 +22,17 @@ pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Broken and total connections.
 #[derive(Debug, Default)]
-struct BrokenConnections {
+struct BrokenConnectionCounts {
     to_live_pods: (usize, usize),
     to_dead_pod: (usize, usize),
 }
 
-async fn run_round(lab: &Lab) -> Result<(OutageStats, BrokenConnections)> {
+async fn run_round(lab: &Lab) -> Result<(OutageStats, BrokenConnectionCounts)> {
     let server = SocketAddr::from((VIP, 80));
     let sessions = open_sessions(lab, "client", server, SESSION_COUNT, RESPONSE_TIMEOUT)?;
     let dead = &lab.node("w12")?.name;
     let (mut to_dead, mut to_live): (Vec<_>, Vec<_>) = sessions.into_iter().partition(|session| session.node == *dead);
-    let mut broken = BrokenConnections {
+    let mut broken = BrokenConnectionCounts {
         to_live_pods: (0, to_live.len()),
         to_dead_pod: (0, to_dead.len()),
     };

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use e2e::fixture::VIP;
+use e2e::failover_fixture::VIP;
 use e2e::{HttpSession, Lab, LabOptions, Process, ProductVersion, wait_until};
 use tokio::time::sleep;
 

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::{Lab, LabOptions, wait_until};
 use serde_json::json;
 
-use super::site::{BURST_SIZE, ForwardingSite, answering_pods, check_alive, tcp_and_udp_ports};
+use super::site::{BURST_SIZE, ForwardingFixture, answering_pods, check_alive, tcp_and_udp_ports};
 use crate::fixtures::{LONG_TIMEOUT, open_sessions};
 
 const LAN_PREFIXES: [&str; 2] = ["10.31.200.", "fd00:10:31::200:"];
@@ -30,7 +30,7 @@ fn flows_and_sticky_clients_keep_their_pod() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
         let mut agents = lab.start_product().await?.agents;
-        let site = ForwardingSite {
+        let site = ForwardingFixture {
             lab: &lab,
             client_ns: "client",
         };
@@ -132,7 +132,7 @@ fn owner_death_after_syn_flood_keeps_connections() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
         lab.start_product().await?;
-        let site = ForwardingSite {
+        let site = ForwardingFixture {
             lab: &lab,
             client_ns: "client",
         };

@@ -7,22 +7,22 @@ use anyhow::{Context, Result, ensure};
 use e2e::{Lab, LabOptions, ROOT, wait_until};
 use serde_json::json;
 
-use super::site::{ForwardingSite, answering_pods, check_alive, tcp_and_udp_ports};
+use super::site::{ForwardingFixture, answering_pods, check_alive, tcp_and_udp_ports};
 use crate::fixtures::LONG_TIMEOUT;
 
 const LAN_PREFIXES: [&str; 2] = ["10.31.200.", "fd00:10:31::200:"];
 const PODS: [&str; 3] = ["m", "w11", "w12"];
 
-struct TestServices {
+struct ServicesByPolicy {
     /// The policy Cluster, TCP and UDP, by IPv4 and IPv6.
     cluster: [SocketAddr; 2],
     /// The policy Local, with its only Pod on w12.
     local: SocketAddr,
 }
 
-impl TestServices {
+impl ServicesByPolicy {
     /// Starts the product with a Pod on each node, and waits until it forwards.
-    async fn start(site: &ForwardingSite<'_>, prefixes @ [v4, v6]: [&str; 2]) -> Result<Self> {
+    async fn start(site: &ForwardingFixture<'_>, prefixes @ [v4, v6]: [&str; 2]) -> Result<Self> {
         site.apply_group(prefixes, None).await?;
         for node in PODS {
             site.start_pod(node, "web", node).await?;
@@ -47,7 +47,7 @@ impl TestServices {
     }
 
     /// Every connection and datagram is answered.
-    fn check_served(&self, site: &ForwardingSite<'_>) -> Result<()> {
+    fn check_served(&self, site: &ForwardingFixture<'_>) -> Result<()> {
         for server in self.cluster {
             site.open_burst(server)?;
             answering_pods(&site.open_udp_sockets(server)?)?;
@@ -56,7 +56,7 @@ impl TestServices {
     }
 
     /// w11 reports the reason, the address with the policy Local is with its Pod, and nothing is lost.
-    async fn check_fallback(&self, site: &ForwardingSite<'_>, reason: &str) -> Result<()> {
+    async fn check_fallback(&self, site: &ForwardingFixture<'_>, reason: &str) -> Result<()> {
         site.wait_for_state(reason).await?;
         site.lab
             .wait_for_holders(&self.local.ip().to_string(), None, &["w12"], LONG_TIMEOUT)
@@ -65,14 +65,14 @@ impl TestServices {
     }
 }
 
-async fn start_site(lab: &Lab) -> Result<(ForwardingSite<'_>, TestServices)> {
+async fn start_site(lab: &Lab) -> Result<(ForwardingFixture<'_>, ServicesByPolicy)> {
     lab.install().await?;
     lab.start_product().await?;
-    let site = ForwardingSite {
+    let site = ForwardingFixture {
         lab,
         client_ns: "client",
     };
-    let services = TestServices::start(&site, LAN_PREFIXES).await?;
+    let services = ServicesByPolicy::start(&site, LAN_PREFIXES).await?;
     Ok((site, services))
 }
 
@@ -248,7 +248,7 @@ fn second_nic_forwards_to_nodes_that_have_it() -> Result<()> {
         .await?;
         lab.start_product().await?;
 
-        let site = ForwardingSite {
+        let site = ForwardingFixture {
             lab: &lab,
             client_ns: "guest",
         };
@@ -259,7 +259,7 @@ fn second_nic_forwards_to_nodes_that_have_it() -> Result<()> {
             r#"iifname "eth0" ip6 saddr fd00:56::/64 drop;"#,
         ))
         .await?;
-        let services = TestServices::start(&site, ["192.168.56.", "fd00:56::"]).await?;
+        let services = ServicesByPolicy::start(&site, ["192.168.56.", "fd00:56::"]).await?;
         services.check_served(&site)?;
         let rescued_counter = lab
             .exec("w11", ["nft", "list", "counter", "ip", "purelb-flows", "rescued"])

@@ -16,13 +16,13 @@ pub(super) const BURST_SIZE: usize = 30;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A cluster with a group `default` that prefers w11.
-pub(super) struct ForwardingSite<'a> {
+pub(super) struct ForwardingFixture<'a> {
     pub(super) lab: &'a Lab,
     /// The namespace of the clients.
     pub(super) client_ns: &'a str,
 }
 
-impl ForwardingSite<'_> {
+impl ForwardingFixture<'_> {
     /// Creates the group with pools of a /24 and a /120, or sets its `directServerReturn`.
     pub(super) async fn apply_group(&self, prefixes: [&str; 2], setting: Option<bool>) -> Result<()> {
         let [v4, v6] = prefixes.map(|prefix| json!({"pool": format!("{prefix}20-{prefix}199")}));

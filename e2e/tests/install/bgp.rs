@@ -2,7 +2,7 @@
 //! notice.
 
 use anyhow::{Result, ensure};
-use e2e::product::{CHART_DIR, NAMESPACE};
+use e2e::product_launcher::{CHART_DIR, NAMESPACE};
 use e2e::{Lab, LabOptions, wait_until};
 
 use crate::fixtures::VERY_LONG_TIMEOUT;

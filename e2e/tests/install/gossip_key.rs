@@ -3,7 +3,7 @@
 //! these steps.
 
 use anyhow::{Context, Result, ensure};
-use e2e::product::{CHART_DIR, NAMESPACE};
+use e2e::product_launcher::{CHART_DIR, NAMESPACE};
 use e2e::{Lab, LabOptions};
 
 const INSTALL_PAGE: &str = include_str!("../../../docs/install.md");

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::product::{CHART_DIR, NAMESPACE};
-use e2e::{Lab, ProbeProtocol, ROOT, TrafficProbe};
+use e2e::product_launcher::{CHART_DIR, NAMESPACE};
+use e2e::{Lab, ProbeMode, ROOT, TrafficProbe};
 
 use super::cluster::{manifest_path, wait_for_web_vip, with_kubelets};
 use crate::fixtures::{PROBE_INTERVAL, VERY_LONG_TIMEOUT, get_field, wait_for_http};
@@ -33,22 +33,15 @@ fn chart_lifecycle_loses_no_traffic() -> Result<()> {
             .kubectl(["get", "service", "local", "-n", "web", "-o", UDP_NODE_PORT_PATH])
             .await?;
         let node = lab.node("m")?.ipv4.into();
-        let baseline = TrafficProbe::start(
-            &lab,
-            "client",
-            ProbeProtocol::Udp,
-            node,
-            node_port.parse()?,
-            PROBE_INTERVAL,
-        )?;
+        let baseline = TrafficProbe::start(&lab, "client", ProbeMode::Udp, node, node_port.parse()?, PROBE_INTERVAL)?;
 
         // Two hundred datagrams a second and a hundred requests over open connections, while every Pod is replaced
         // twice.
         let start_probe =
             |protocol, interval| TrafficProbe::start(&lab, "client", protocol, local.parse()?, 80, interval);
         let probes = [
-            start_probe(ProbeProtocol::Udp, PROBE_INTERVAL)?,
-            start_probe(ProbeProtocol::Sessions, 2 * PROBE_INTERVAL)?,
+            start_probe(ProbeMode::Udp, PROBE_INTERVAL)?,
+            start_probe(ProbeMode::Sessions, 2 * PROBE_INTERVAL)?,
         ];
 
         upgrade_release(&lab).await.context("upgrade")?;

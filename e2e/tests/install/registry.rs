@@ -4,7 +4,7 @@
 //! containerd and Helm need no TLS.
 
 use anyhow::{Context, Result, ensure};
-use e2e::product::NAMESPACE;
+use e2e::product_launcher::NAMESPACE;
 use e2e::{Lab, ROOT, wait_until};
 
 use super::cluster::{manifest_path, wait_for_web_vip, with_kubelets};

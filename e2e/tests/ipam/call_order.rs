@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use crds::service::{ingress, reserved_in};
-use e2e::ipam::{ReferenceProvider, serve};
+use e2e::ipam::{ReferenceIpamProvider, serve};
 use e2e::{Lab, LabOptions, wait_until};
 use ipam::release_request::What;
 use ipam::{AllocateRequest, AllocateResponse, ReleaseRequest, ReleaseResponse, StatsRequest, StatsResponse};
@@ -22,8 +22,8 @@ use crate::fixtures::{ServiceClient, WAIT_TIMEOUT, in_group};
 
 /// A slow provider that checks the state of each Service that it is called for.
 #[derive(Clone)]
-struct ObservingProvider {
-    provider: Arc<ReferenceProvider>,
+struct OrderCheckingProvider {
+    provider: Arc<ReferenceIpamProvider>,
     services: Api<Service>,
     in_flight: Arc<Mutex<BTreeSet<String>>>,
     violations: Arc<Mutex<Vec<String>>>,
@@ -34,7 +34,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl ObservingProvider {
+impl OrderCheckingProvider {
     async fn get_service(&self, key: &str) -> Option<Service> {
         let found = self.services.get_opt(key.trim_start_matches("default/")).await;
         found.ok().flatten()
@@ -60,7 +60,7 @@ impl ObservingProvider {
 }
 
 #[tonic::async_trait]
-impl ipam::ipam_server::Ipam for ObservingProvider {
+impl ipam::ipam_server::Ipam for OrderCheckingProvider {
     async fn allocate(&self, request: Request<AllocateRequest>) -> Result<Response<AllocateResponse>, Status> {
         let key = request.get_ref().service.clone();
         let service = self.get_service(&key).await;
@@ -109,8 +109,8 @@ fn calls_are_serial_and_follow_service_writes() -> Result<()> {
 
         let ranges = ["10.220.0.1-10.220.0.4".parse()?, "fd00:220::1-fd00:220::4".parse()?];
         let pools = [("ext".to_owned(), ranges.to_vec())].into();
-        let observer = ObservingProvider {
-            provider: Arc::new(ReferenceProvider::new(pools, &lab.host_path(PROVIDER_LEDGER))?),
+        let observer = OrderCheckingProvider {
+            provider: Arc::new(ReferenceIpamProvider::new(pools, &lab.host_path(PROVIDER_LEDGER))?),
             services: services.api.clone(),
             in_flight: Arc::default(),
             violations: Arc::default(),

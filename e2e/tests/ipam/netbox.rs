@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use crds::annotations;
 use crds::conflict::Mac;
 use crds::service::annotation;
-use e2e::netbox::{FakeNetbox, NetboxAddress};
+use e2e::fake_netbox::{FakeNetbox, NetboxAddress};
 use e2e::{Lab, LabOptions, wait_until};
 use serde_json::json;
 

@@ -8,10 +8,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Lab, LabOptions, ProbeProtocol, Process, SpeakerConfig, SpeakerKind, TrafficProbe, wait_until};
+use e2e::{Lab, LabOptions, ProbeMode, Process, SpeakerConfig, SpeakerKind, TrafficProbe, wait_until};
 
 use super::cluster::{RoutedCluster, VIP, VIP6, adjacent_router, apply_services};
-use super::flows::{FlowOutcome, MULTIPATH_HASH_SCRIPT, OpenFlows, count_peers, flush_conntrack};
+use super::flows::{FlowCounts, MULTIPATH_HASH_SCRIPT, OpenFlows, count_peers, flush_conntrack};
 use crate::fixtures::{WAIT_TIMEOUT, options_with_nodes};
 
 /// Cuts a node while requests come in, and returns for how long some of them were lost.
@@ -19,7 +19,7 @@ async fn measure_loss_window(cluster: &RoutedCluster) -> Result<Duration> {
     let probe = TrafficProbe::start(
         &cluster.lab,
         "outside",
-        ProbeProtocol::Udp,
+        ProbeMode::Udp,
         VIP.parse()?,
         80,
         Duration::from_millis(5),
@@ -180,7 +180,7 @@ impl EcmpMode {
 
 /// The outcomes of four cases: one of three next hops goes; it comes back; it comes back, for connections opened
 /// meanwhile; a fourth is added.
-async fn measure_outcomes(cluster: &RoutedCluster, mode: EcmpMode, vip: &str) -> Result<[FlowOutcome; 4]> {
+async fn measure_outcomes(cluster: &RoutedCluster, mode: EcmpMode, vip: &str) -> Result<[FlowCounts; 4]> {
     let lab = &cluster.lab;
     flush_conntrack(lab).await?;
     mode.add_node_paths(lab, vip).await?;
@@ -269,7 +269,7 @@ fn next_hop_changes_break_only_unforwarded_flows() -> Result<()> {
                              of {CONNECTIONS} others when a fourth was added: {added}",
                             mode.name()
                         );
-                        let broken: usize = outcomes.iter().map(FlowOutcome::broken).sum();
+                        let broken: usize = outcomes.iter().map(FlowCounts::broken).sum();
                         *totals.entry((forwards, mode.name())).or_default() += broken;
                     }
                 }

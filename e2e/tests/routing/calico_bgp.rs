@@ -16,7 +16,7 @@ use crate::fixtures::WAIT_TIMEOUT;
 /// Calico's serviceLoadBalancerIPs.
 const POOLS: [&str; 2] = ["10.200.0.0/24", "fd00:200::/64"];
 
-enum Peering {
+enum PeeringTopology {
     /// All other nodes and the router, in one AS.
     Mesh,
     /// The route reflectors.
@@ -28,7 +28,7 @@ enum Peering {
 /// Calico's side of a cluster: the part of confd that writes BIRD's configuration of each node.
 struct FakeConfd {
     lab: Lab,
-    peering: Peering,
+    peering: PeeringTopology,
     birds: BTreeMap<String, BgpSpeaker>,
 }
 
@@ -44,7 +44,7 @@ fn has_ready_endpoint(slice: &EndpointSlice, name: &str, node: &LabNode) -> bool
 }
 
 impl FakeConfd {
-    async fn start(lab: &Lab, peering: Peering) -> Result<Self> {
+    async fn start(lab: &Lab, peering: PeeringTopology) -> Result<Self> {
         let mut confd = Self {
             lab: lab.clone(),
             peering,
@@ -72,16 +72,16 @@ impl FakeConfd {
         let (ipv4, ipv6): (Vec<_>, Vec<_>) = vips.into_iter().partition(|vip| vip.contains('.'));
         let config = SpeakerConfig::from_file("calico/node.conf")?
             .for_node(node)
-            .with_each("LOCAL_IPV4", ipv4)
-            .with_each("LOCAL_IPV6", ipv6);
+            .with_repeated_lines("LOCAL_IPV4", ipv4)
+            .with_repeated_lines("LOCAL_IPV6", ipv6);
 
         let router = ("router", e2e::net::ROUTER_IPV4, e2e::net::ROUTER_IPV6);
         let others = self.lab.nodes().iter().filter(|other| other.ns != node.ns);
         let others = others.map(|other| (other.ns.as_str(), other.ipv4, other.ipv6));
         Ok(match self.peering {
-            Peering::Mesh => config.with_value("PEER_AS", "64515").with_peers(others.chain([router])),
-            Peering::Reflectors => config.with_value("PEER_AS", "64515").with_peers(REFLECTORS),
-            Peering::Router => config.with_value("PEER_AS", "64512").with_peers([router]),
+            PeeringTopology::Mesh => config.with_value("PEER_AS", "64515").with_peers(others.chain([router])),
+            PeeringTopology::Reflectors => config.with_value("PEER_AS", "64515").with_peers(REFLECTORS),
+            PeeringTopology::Router => config.with_value("PEER_AS", "64512").with_peers([router]),
         })
     }
 
@@ -173,13 +173,13 @@ fn calico_announces_allocated_addresses() -> Result<()> {
         let cluster = RoutedCluster::new(&lab, &all_nodes, vec![adjacent_router("router")], &[]).await?;
 
         for (peering, file, description) in [
-            (Peering::Mesh, "ibgp-mesh/router.conf", "in full mesh"),
+            (PeeringTopology::Mesh, "ibgp-mesh/router.conf", "in full mesh"),
             (
-                Peering::Reflectors,
+                PeeringTopology::Reflectors,
                 "route-reflectors/router.conf",
                 "with route reflectors",
             ),
-            (Peering::Router, "ebgp/router.conf", "with a top-of-rack switch"),
+            (PeeringTopology::Router, "ebgp/router.conf", "with a top-of-rack switch"),
         ] {
             let config = SpeakerConfig::from_file(file)?.with_nodes(lab.nodes());
             let frr = lab.start_speaker(SpeakerKind::Frr, "router", &config).await?;

@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use e2e::net::calico::POD_POOLS;
 use e2e::{
-    BgpSpeaker, Encapsulation, Lab, LabNode, LabOptions, PodNetwork, ProbeProtocol, Product, RACKS, SpeakerConfig,
+    BgpSpeaker, Encapsulation, Lab, LabNode, LabOptions, PodNetwork, ProbeMode, ProductProcesses, RACKS, SpeakerConfig,
     SpeakerKind, Topology, TrafficProbe, wait_until,
 };
 use futures::future::try_join_all;
 
 use super::cluster::{
-    CheckedRouter, HostNames, LOCAL_VIPS, RoutedCluster, VIP, VIP6, adjacent_router, apply_services, host_names,
+    HostNames, LOCAL_VIPS, RoutedCluster, RouterExpectation, VIP, VIP6, adjacent_router, apply_services, host_names,
 };
 use super::flows::{MULTIPATH_HASH_SCRIPT, OpenFlows, check_all_alive};
 use super::{REFLECTORS, rack_routers, start_reflectors, start_switches};
@@ -51,7 +51,7 @@ fn bird_config(node: &LabNode, encapsulation: Encapsulation, peers: &BirdPeers<'
         .with_value("BLOCK_IPV6", &block_ipv6)
         .with_value("AS", &peers.autonomous_system.to_string())
         .with_value("UP", &peers.upstream_autonomous_system.to_string())
-        .with_each("TUNNELS", tunnels)
+        .with_repeated_lines("TUNNELS", tunnels)
         .with_peers(peers.mesh.iter().copied())
         .with_hosts("ROUTER", peers.upstream.iter().copied()))
 }
@@ -86,9 +86,9 @@ async fn start_mesh(lab: &Lab, encapsulation: Encapsulation) -> Result<(BgpSpeak
 
 /// The state of other programs on each node, as lines of text.
 #[derive(Debug)]
-struct NodeSnapshot(BTreeMap<String, BTreeSet<String>>);
+struct CalicoStateSnapshot(BTreeMap<String, BTreeSet<String>>);
 
-impl NodeSnapshot {
+impl CalicoStateSnapshot {
     async fn from_kernels(lab: &Lab) -> Result<Self> {
         let mut lines = BTreeMap::new();
         for node in lab.nodes() {
@@ -208,8 +208,8 @@ struct CalicoFixture {
     /// The hosts that answered ARP for each Pod on the client's segment before the agents started.
     arp_responders: BTreeMap<IpAddr, BTreeSet<String>>,
     /// Kernels and sessions at that time.
-    before: [NodeSnapshot; 2],
-    product: Product,
+    before: [CalicoStateSnapshot; 2],
+    product: ProductProcesses,
 }
 
 impl CalicoFixture {
@@ -218,7 +218,7 @@ impl CalicoFixture {
     async fn start(
         lab: &Lab,
         birds: BTreeMap<String, BgpSpeaker>,
-        routers: Vec<CheckedRouter>,
+        routers: Vec<RouterExpectation>,
         extra_hosts: &[&str],
         proxy_arp_host: &str,
     ) -> Result<Self> {
@@ -265,8 +265,11 @@ impl CalicoFixture {
             birds,
             pods,
             arp_responders: BTreeMap::new(),
-            before: [NodeSnapshot(BTreeMap::new()), NodeSnapshot(BTreeMap::new())],
-            product: Product {
+            before: [
+                CalicoStateSnapshot(BTreeMap::new()),
+                CalicoStateSnapshot(BTreeMap::new()),
+            ],
+            product: ProductProcesses {
                 allocator: lab.start_allocator().await?,
                 agents: BTreeMap::new(),
             },
@@ -279,8 +282,8 @@ impl CalicoFixture {
         });
         fixture.arp_responders = try_join_all(arp_responders).await?.into_iter().collect();
         fixture.before = [
-            NodeSnapshot::from_kernels(lab).await?,
-            NodeSnapshot::from_sessions(&fixture.birds).await?,
+            CalicoStateSnapshot::from_kernels(lab).await?,
+            CalicoStateSnapshot::from_sessions(&fixture.birds).await?,
         ];
 
         for node in lab.nodes() {
@@ -463,14 +466,7 @@ impl CalicoFixture {
         let lab = &self.lab().clone();
         let owner = self.wait_for_owner(MOVING_VIP).await?;
         let interval = Duration::from_millis(10);
-        let sessions = TrafficProbe::start(
-            lab,
-            "client",
-            ProbeProtocol::Sessions,
-            MOVING_VIP.parse()?,
-            80,
-            interval,
-        )?;
+        let sessions = TrafficProbe::start(lab, "client", ProbeMode::Sessions, MOVING_VIP.parse()?, 80, interval)?;
         tokio::time::sleep(PROBE_MARGIN).await;
 
         self.product.agents.remove(&owner).context("no agent")?.stop().await?;
@@ -633,7 +629,7 @@ impl CalicoFixture {
         self.check_only_pod_routes().await?;
 
         let [kernels, _] = &self.before;
-        NodeSnapshot::from_kernels(self.lab())
+        CalicoStateSnapshot::from_kernels(self.lab())
             .await?
             .check_only_vips_added(kernels)
     }
@@ -659,8 +655,10 @@ impl CalicoFixture {
         self.check_node_exclusion("w11").await?;
 
         let [kernels, sessions] = &self.before;
-        NodeSnapshot::from_kernels(&lab).await?.check_only_vips_added(kernels)?;
-        NodeSnapshot::from_sessions(&self.birds)
+        CalicoStateSnapshot::from_kernels(&lab)
+            .await?
+            .check_only_vips_added(kernels)?;
+        CalicoStateSnapshot::from_sessions(&self.birds)
             .await?
             .check_only_vips_added(sessions)?;
 
@@ -816,7 +814,7 @@ fn moves_and_failures_with_ip_in_ip() -> Result<()> {
 
 #[test]
 fn snapshot_detects_changes_other_than_vips() {
-    let snapshot = |lines: &[&str]| NodeSnapshot(BTreeMap::from([("w11".to_owned(), host_names(lines))]));
+    let snapshot = |lines: &[&str]| CalicoStateSnapshot(BTreeMap::from([("w11".to_owned(), host_names(lines))]));
     let before = snapshot(&["blackhole 10.244.11.0/26", "caliw11-pod2/proxy_arp:1"]);
     let differs = |lines: &[&str]| snapshot(lines).check_only_vips_added(&before).is_err();
     assert!(!differs(&[

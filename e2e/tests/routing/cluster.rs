@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Lab, chart, wait_until};
+use e2e::{Lab, routing_daemon_pods, wait_until};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 
@@ -42,14 +42,14 @@ pub(crate) fn host_names<S: AsRef<str>>(names: impl IntoIterator<Item = S>) -> H
 pub(crate) type NextHopRule = fn(&HostNames) -> HostNames;
 
 /// A router whose table the tests check.
-pub(crate) struct CheckedRouter {
+pub(crate) struct RouterExpectation {
     pub(crate) ns: &'static str,
     pub(crate) hops: NextHopRule,
 }
 
 /// A router whose next hops are the nodes themselves.
-pub(crate) const fn adjacent_router(ns: &'static str) -> CheckedRouter {
-    CheckedRouter {
+pub(crate) const fn adjacent_router(ns: &'static str) -> RouterExpectation {
+    RouterExpectation {
         ns,
         hops: HostNames::clone,
     }
@@ -59,7 +59,7 @@ pub(crate) struct RoutedCluster {
     pub(crate) lab: Lab,
     /// The nodes that a routing daemon runs on.
     pub(crate) speaker_nodes: HostNames,
-    pub(crate) routers: Vec<CheckedRouter>,
+    pub(crate) routers: Vec<RouterExpectation>,
     /// Translates next hops, which are often link-local addresses.
     pub(crate) host_by_ip: BTreeMap<IpAddr, String>,
     /// Routes that do not depend on Services, and their nodes.
@@ -70,7 +70,7 @@ impl RoutedCluster {
     pub(crate) async fn new(
         lab: &Lab,
         speaker_nodes: &[&str],
-        routers: Vec<CheckedRouter>,
+        routers: Vec<RouterExpectation>,
         extra_hosts: &[&str],
     ) -> Result<Self> {
         let mut host_by_ip = BTreeMap::new();
@@ -305,7 +305,8 @@ impl RoutedCluster {
         } else {
             "bird.yaml"
         };
-        let manifest = chart::render(&[template, "lbnodeagent-default.yaml"], &[&values])?;
+        let manifest =
+            routing_daemon_pods::render_chart_templates(&[template, "lbnodeagent-default.yaml"], &[&values])?;
         self.lab.apply(&manifest).await?;
 
         let mut processes = Vec::new();

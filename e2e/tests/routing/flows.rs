@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use e2e::fixture::{self, IPV6_SERVICE};
+use e2e::failover_fixture::{self, IPV6_SERVICE};
 use e2e::{BgpSpeaker, HttpSession, Lab, LabOptions, NODES, Process, SpeakerConfig, SpeakerKind, wait_until};
 
 use super::cluster::{RoutedCluster, VIP, VIP6, adjacent_router, apply_services};
@@ -32,7 +32,7 @@ pub(crate) const MULTIPATH_HASH_SCRIPT: &str = "for family in ipv4 ipv6; do
 done";
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct FlowOutcome {
+pub(crate) struct FlowCounts {
     pub(crate) alive: usize,
     pub(crate) reset: usize,
     /// No answer came.
@@ -41,13 +41,13 @@ pub(crate) struct FlowOutcome {
     pub(crate) moved: usize,
 }
 
-impl FlowOutcome {
+impl FlowCounts {
     pub(crate) const fn broken(&self) -> usize {
         self.reset + self.silent + self.moved
     }
 }
 
-impl fmt::Display for FlowOutcome {
+impl fmt::Display for FlowCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             alive,
@@ -109,8 +109,8 @@ impl OpenFlows {
     }
 
     /// Sends a request over each connection, and counts the results.
-    pub(crate) fn request_all(&mut self) -> FlowOutcome {
-        let mut outcome = FlowOutcome::default();
+    pub(crate) fn request_all(&mut self) -> FlowCounts {
+        let mut outcome = FlowCounts::default();
         for flow in &mut self.streams {
             match flow.round_trip() {
                 Ok(()) => outcome.alive += 1,
@@ -649,7 +649,7 @@ fn path_mtu_discovery_works_after_vip_move() -> Result<()> {
         lab.exec("router", ["ip", "link", "set", "outside", "mtu", "1400"])
             .await?;
 
-        for vip in [IpAddr::from(fixture::VIP), fixture::VIP6.into()] {
+        for vip in [IpAddr::from(failover_fixture::VIP), failover_fixture::VIP6.into()] {
             let text = vip.to_string();
             let owner = wait_until(&format!("{vip} answers"), WAIT_TIMEOUT, async || {
                 let holders = lab.nodes_with_address(&text, Some("eth0")).await?;

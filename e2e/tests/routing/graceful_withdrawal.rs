@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Lab, LabOptions, ProbeProtocol, Product, SpeakerConfig, SpeakerKind, TrafficProbe, wait_until};
+use e2e::{Lab, LabOptions, ProbeMode, ProductProcesses, SpeakerConfig, SpeakerKind, TrafficProbe, wait_until};
 use serde_json::json;
 
 use super::cluster::{HostNames, RoutedCluster, VIP, adjacent_router, apply_services, host_names};
@@ -12,7 +12,7 @@ use super::start_router_for_workers;
 use crate::fixtures::{PROBE_MARGIN, WAIT_TIMEOUT, exclude_node, include_node};
 
 /// BIRD on two nodes, each an equal next hop of the router.
-async fn start_cluster(lab: &Lab) -> Result<(Product, RoutedCluster)> {
+async fn start_cluster(lab: &Lab) -> Result<(ProductProcesses, RoutedCluster)> {
     lab.install().await?;
     let product = lab.start_product().await?;
     apply_services(lab).await?;
@@ -35,7 +35,7 @@ fn start_udp_probe(lab: &Lab) -> Result<TrafficProbe> {
     TrafficProbe::start(
         lab,
         "outside",
-        ProbeProtocol::Udp,
+        ProbeMode::Udp,
         VIP.parse()?,
         80,
         Duration::from_millis(1),

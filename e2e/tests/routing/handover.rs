@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::{
-    BgpSpeaker, Lab, LabNode, LabOptions, NODES, ProbeProtocol, SpeakerConfig, SpeakerKind, TrafficProbe, fixture,
+    BgpSpeaker, Lab, LabNode, LabOptions, NODES, ProbeMode, SpeakerConfig, SpeakerKind, TrafficProbe, failover_fixture,
     wait_until,
 };
 use serde_json::json;
@@ -114,7 +114,7 @@ fn session_handover_breaks_no_connection() -> Result<()> {
         }
 
         lab.kubectl(["create", "namespace", "web"]).await?;
-        lab.apply(&format!("{}---{SERVICES}", fixture::web_deployment("web", 3)))
+        lab.apply(&format!("{}---{SERVICES}", failover_fixture::web_deployment("web", 3)))
             .await?;
         for (name, addresses) in [("both", &[VIP, VIP6][..]), ("near", &[POLICY_LOCAL_VIP])] {
             let ingress: Vec<_> = addresses.iter().map(|ip| json!({"ip": ip, "ipMode": "VIP"})).collect();
@@ -143,7 +143,7 @@ fn session_handover_breaks_no_connection() -> Result<()> {
         }
 
         let interval = Duration::from_millis(20);
-        let probe = TrafficProbe::start(&lab, "outside", ProbeProtocol::Http, VIP.parse()?, 80, interval)?;
+        let probe = TrafficProbe::start(&lab, "outside", ProbeMode::Http, VIP.parse()?, 80, interval)?;
 
         lab.install().await?;
         let product = lab.start_product().await?;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::chart::{self, node_path};
+use e2e::routing_daemon_pods::{self, node_path};
 use e2e::{BgpSpeaker, Lab, LabOptions, Process, SpeakerConfig, SpeakerKind, assert_stays, wait_until};
 use serde_json::{Value, json};
 
@@ -57,7 +57,8 @@ async fn run_daemons(lab: &Lab) -> Result<BTreeMap<String, Process>> {
         &values,
         "{frr: {enabled: true, nodeSelector: {daemon: frr}, tolerations: [{operator: Exists}]}}",
     )?;
-    lab.apply(&chart::render(&["frr.yaml"], &[&values])?).await?;
+    lab.apply(&routing_daemon_pods::render_chart_templates(&["frr.yaml"], &[&values])?)
+        .await?;
 
     let mut processes = BTreeMap::new();
     for (_, set, _) in DAEMONS {
@@ -444,7 +445,8 @@ fn neighbor_is_found_by_gateway_or_interface() -> Result<()> {
             .await?;
         let values = lab.host_path("/run/lab/frr.yaml");
         std::fs::write(&values, "{frr: {enabled: true, tolerations: [{operator: Exists}]}}")?;
-        lab.apply(&chart::render(&["frr.yaml"], &[&values])?).await?;
+        lab.apply(&routing_daemon_pods::render_chart_templates(&["frr.yaml"], &[&values])?)
+            .await?;
 
         let cluster = RoutedCluster::new(&lab, &["m"], vec![adjacent_router("router")], &[]).await?;
         let gateway = json!({"address": "gateway", "as": "external", "localAS": 64999, "holdTime": 30});

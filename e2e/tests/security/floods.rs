@@ -8,9 +8,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use e2e::fixture::VIP;
-use e2e::product::{ALLOCATOR_NS, CHART_DIR, NAMESPACE};
-use e2e::{FailoverFixture, Lab, LabOptions, MemoryLimit, ProbeProtocol, Process, wait_until};
+use e2e::failover_fixture::VIP;
+use e2e::product_launcher::{ALLOCATOR_NS, CHART_DIR, NAMESPACE};
+use e2e::{FailoverFixture, Lab, LabOptions, MemoryLimit, ProbeMode, Process, wait_until};
 
 use crate::fixtures::{WAIT_TIMEOUT, options_with_nodes, wait_for_takeover};
 
@@ -26,7 +26,7 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(300);
 
 /// Threads that attack until they are stopped.
 #[derive(Default)]
-struct Flood {
+struct FloodThreads {
     stop: Arc<AtomicBool>,
     /// Connections that were opened, or datagrams sent.
     count: Arc<AtomicU64>,
@@ -35,16 +35,16 @@ struct Flood {
 
 /// Contents of a connection: a prefix that is sent once, and filler that is repeated.
 #[derive(Clone)]
-struct TcpAttack {
+struct TcpFloodSpec {
     target: SocketAddr,
     prefix: Vec<u8>,
     filler: Vec<u8>,
     max_hold_time: Duration,
 }
 
-impl Flood {
+impl FloodThreads {
     /// Opens the given number of connections from each network namespace, and reopens them when they are closed.
-    fn start(lab: &Lab, sources: &[&str], attacks: &[(usize, TcpAttack)]) -> Result<Self> {
+    fn start(lab: &Lab, sources: &[&str], attacks: &[(usize, TcpFloodSpec)]) -> Result<Self> {
         let mut flood = Self::default();
         for ns in sources {
             for (connections, attack) in attacks {
@@ -85,7 +85,7 @@ impl Flood {
     }
 }
 
-impl TcpAttack {
+impl TcpFloodSpec {
     fn run(&self, stop: &AtomicBool, opened: &AtomicU64) {
         while !stop.load(Ordering::Relaxed) {
             if let Ok(stream) = TcpStream::connect_timeout(&self.target, PROBE_TIMEOUT) {
@@ -168,7 +168,7 @@ fn huge_gossip_frames_cost_no_memory() -> Result<()> {
 
         let target = SocketAddr::new(lab.node("w11")?.ipv4.into(), 7934);
         let gossip = |prefix: Vec<u8>, zeros: usize| {
-            let attack = TcpAttack {
+            let attack = TcpFloodSpec {
                 target,
                 prefix,
                 filler: vec![0; zeros],
@@ -186,7 +186,7 @@ fn huge_gossip_frames_cost_no_memory() -> Result<()> {
             gossip(unfinished_frame, 0),
         ];
 
-        let probe = fixture.start_probe(ProbeProtocol::Http, Duration::from_millis(20))?;
+        let probe = fixture.start_probe(ProbeMode::Http, Duration::from_millis(20))?;
         // A restarted agent appends to its log.
         let gone_message = format!("member gone node={}", lab.node("w11")?.name);
         let logs = || fixture.product.agents.values().map(Process::log);
@@ -194,7 +194,7 @@ fn huge_gossip_frames_cost_no_memory() -> Result<()> {
         let gone_before = count_gone();
 
         // A host of the segment, a Pod, and a Pod in the network of another node: its address is a Node's.
-        let flood = Flood::start(&lab, &["client", &pod, "w12"], &attacks)?;
+        let flood = FloodThreads::start(&lab, &["client", &pod, "w12"], &attacks)?;
         let deadline = Instant::now() + FLOOD_DURATION;
         while Instant::now() < deadline {
             check_http_ok(&lab, &agent, "w11", "http://127.0.0.1:7936/readyz").await?;
@@ -266,7 +266,7 @@ fn held_connections_block_no_probe_or_scrape() -> Result<()> {
         let mut attacks = Vec::new();
         for (target, port) in [(w11, 7472), (allocator_ip, 7472), (allocator_ip, 7936)] {
             for (connections, prefix) in [(100, &long[..]), (10, &long[..40]), (10, &[])] {
-                let attack = TcpAttack {
+                let attack = TcpFloodSpec {
                     target: (target, port).into(),
                     prefix: prefix.to_vec(),
                     filler: Vec::new(),
@@ -276,7 +276,7 @@ fn held_connections_block_no_probe_or_scrape() -> Result<()> {
             }
         }
 
-        let flood = Flood::start(&lab, &["client", &pod], &attacks)?;
+        let flood = FloodThreads::start(&lab, &["client", &pod], &attacks)?;
         let deadline = Instant::now() + FLOOD_DURATION;
         while Instant::now() < deadline {
             // Like the kubelet's probes, from the program's own node.
@@ -393,7 +393,7 @@ fn udp_flood_neither_moves_nor_blocks_vips() -> Result<()> {
         let standby = restart_with_limit(&fixture, &lab, "w12", &limit).await?;
         let pod = pod_namespace_on(&lab, "m").await?;
 
-        let mut flood = Flood::default();
+        let mut flood = FloodThreads::default();
         for (port, length) in [(7934, 52), (7934, 20_000), (7935, 52)] {
             // The last one's address is a Node's.
             for ns in ["client", &pod, "m"] {
@@ -404,7 +404,7 @@ fn udp_flood_neither_moves_nor_blocks_vips() -> Result<()> {
             }
         }
 
-        let probe = fixture.start_probe(ProbeProtocol::Udp, Duration::from_millis(20))?;
+        let probe = fixture.start_probe(ProbeMode::Udp, Duration::from_millis(20))?;
         tokio::time::sleep(FLOOD_DURATION).await;
         fixture.check_sole_owner("w11").await?;
         let report = probe.stop().await?;

@@ -117,12 +117,12 @@ async fn create_served_service(lab: &Lab, name: &str) -> Result<String> {
     Ok(ip)
 }
 
-struct LimitedPrograms {
+struct MemoryLimitedPrograms {
     allocator: (Process, MemoryLimit),
     agent: (Process, MemoryLimit),
 }
 
-impl LimitedPrograms {
+impl MemoryLimitedPrograms {
     async fn start(lab: &Lab) -> Result<Self> {
         let limit = MemoryLimit::new(MEMORY_LIMIT)?;
         let allocator = (lab.start_allocator_limited(&limit).await?, limit);
@@ -164,7 +164,7 @@ fn large_objects_stay_within_memory_limit() -> Result<()> {
         let lab = &lab;
         lab.install().await?;
         lab.apply(LOCAL_GROUP).await?;
-        let programs = LimitedPrograms::start(lab).await?;
+        let programs = MemoryLimitedPrograms::start(lab).await?;
         create_served_service(lab, "before").await?;
         programs.check_alive("before")?;
 
@@ -191,7 +191,7 @@ fn large_objects_stay_within_memory_limit() -> Result<()> {
         lab.wait_for_holders(&ip, None, &[], OVERLOAD_TIMEOUT).await?;
 
         programs.stop().await?;
-        let programs = LimitedPrograms::start(lab).await?;
+        let programs = MemoryLimitedPrograms::start(lab).await?;
         create_served_service(lab, "after").await?;
         programs.check_alive("started anew")?;
         // Stop the programs before their cgroups are removed.
@@ -243,7 +243,7 @@ fn node_death_with_many_ports_fits_memory() -> Result<()> {
             lab.exec(&node.ns, ["nft", KUBE_PROXY_CHAIN]).await?;
         }
 
-        let programs = LimitedPrograms::start(lab).await?;
+        let programs = MemoryLimitedPrograms::start(lab).await?;
         for node in ["w11", "w12"] {
             lab.start_agent(node).await?;
         }
@@ -329,7 +329,7 @@ fn many_pods_behind_many_ports_fit_memory() -> Result<()> {
         lab.install().await?;
         lab.apply(LOCAL_GROUP).await?;
         lab.exec("m", ["nft", KUBE_PROXY_CHAIN]).await?;
-        let programs = LimitedPrograms::start(lab).await?;
+        let programs = MemoryLimitedPrograms::start(lab).await?;
 
         let m = &lab.node("m")?.name;
         for number in 0..20 {
@@ -343,7 +343,7 @@ fn many_pods_behind_many_ports_fit_memory() -> Result<()> {
         served?;
         programs.stop().await?;
 
-        let programs = LimitedPrograms::start(lab).await?;
+        let programs = MemoryLimitedPrograms::start(lab).await?;
         create_served_service(lab, "after").await?;
         programs.check_alive("started anew")?;
         programs.stop().await

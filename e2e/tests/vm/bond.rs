@@ -1,7 +1,7 @@
 //! VIPs on a bond, and on a VLAN interface on it. Most servers have such links, and the lab host's kernel does not.
 
 use anyhow::{Context, Result, ensure};
-use e2e::guest::{self, GuestVm, Uplink};
+use e2e::guest_vm::{self, GuestUplink, GuestVm};
 use e2e::{Lab, Process, wait_until};
 
 use super::{DUAL_STACK_GROUPS, GUEST_VIP_PAIR, WEB_DEPLOYMENT, service_yaml, wait_for_guest_address};
@@ -74,7 +74,7 @@ fn bond_and_vlan_hold_vips_while_a_port_is_up() -> Result<()> {
     Lab::run(options_with_nodes(2), async |lab| {
         lab.install().await?;
         lab.start_product().await?;
-        let guest = lab.start_guest(Uplink::Bond).await?;
+        let guest = lab.start_guest(GuestUplink::Bond).await?;
         let capture = "tcpdump -Z root -lnei lan arp or icmp6 or (vlan and (arp or icmp6))";
         let switch = lab.start_process("root", "switch", capture.splitn(6, ' '), &[])?;
 
@@ -90,11 +90,11 @@ fn bond_and_vlan_hold_vips_while_a_port_is_up() -> Result<()> {
         }
         check_ports_have_no_address(&guest).await?;
         wait_for_both_vips(&lab).await?;
-        wait_for_announcements(&switch, GUEST_VIP_PAIR, guest::MAC, "").await?;
+        wait_for_announcements(&switch, GUEST_VIP_PAIR, guest_vm::MAC, "").await?;
 
         // With another port the bond has another MAC address, and nothing moves.
         guest.unplug_nics(&[0]).await?;
-        wait_for_announcements(&switch, GUEST_VIP_PAIR, guest::SECOND_MAC, "").await?;
+        wait_for_announcements(&switch, GUEST_VIP_PAIR, guest_vm::SECOND_MAC, "").await?;
         wait_for_both_vips(&lab).await.context("after the first port")?;
         let output = guest.run("ip addr show dev bond0; cat /proc/net/bonding/bond0").await?;
         println!("{output}");
@@ -125,7 +125,7 @@ fn bond_and_vlan_hold_vips_while_a_port_is_up() -> Result<()> {
             .await?;
         }
 
-        wait_for_announcements(&switch, VLAN_VIPS, guest::SECOND_MAC, "vlan 7,").await?;
+        wait_for_announcements(&switch, VLAN_VIPS, guest_vm::SECOND_MAC, "vlan 7,").await?;
         check_ports_have_no_address(&guest).await?;
         for (vip, length) in GUEST_VIP_PAIR.into_iter().zip([16, 64]) {
             wait_for_guest_address(&guest, "bond0", &format!("{vip}/{length}")).await?;

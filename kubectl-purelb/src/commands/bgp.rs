@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde::Serialize;
 
+use crate::cluster_view::{AgentView, ClusterView};
 use crate::render::{Report, TextColor, TextStyle, TextTable, format_age, join_first, or_dash};
-use crate::view::{ClusterView, NodeAgent};
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -41,7 +41,7 @@ pub(crate) struct SessionRow {
 fn selected_agents<'v, 'c>(
     view: &'v ClusterView<'c>,
     node_prefix: Option<&str>,
-) -> impl Iterator<Item = (&'v str, &'v NodeAgent<'c>)> {
+) -> impl Iterator<Item = (&'v str, &'v AgentView<'c>)> {
     let prefix = node_prefix.unwrap_or_default();
     view.reporting_agents()
         .filter(move |(name, _)| name.starts_with(prefix))
@@ -132,14 +132,14 @@ impl Report for SessionsReport {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RoutesReport {
-    nodes: Vec<NodeRoutes>,
+    nodes: Vec<NodeRoutesRow>,
     #[serde(rename = "notAsked", skip_serializing_if = "Vec::is_empty")]
     failed_reads: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct NodeRoutes {
+struct NodeRoutesRow {
     node: String,
     routed: u32,
     unadvertised: Vec<UnadvertisedRoute>,
@@ -161,7 +161,7 @@ pub fn list_routes(view: &ClusterView<'_>, node_prefix: Option<&str>) -> RoutesR
             reason: route.reason.clone(),
             message: route.message.clone(),
         });
-        Some(NodeRoutes {
+        Some(NodeRoutesRow {
             node: name.to_owned(),
             routed: status.routed,
             unadvertised: unadvertised.collect(),

@@ -2,13 +2,13 @@
 
 use serde::Serialize;
 
-use crate::cluster::ClusterSnapshot;
+use crate::cluster_snapshot::ClusterSnapshot;
+use crate::cluster_view::{AgentView, ClusterView};
 use crate::finding::FindingArea::{Groups, Installation, Nodes, Services};
 use crate::finding::{self, CODES, Finding, FindingArea, Severity};
-use crate::manifests::CheckedManifests;
+use crate::manifest_check::CheckedManifests;
 use crate::render::{Report, TextColor, TextStyle, add_line, failed_read_lines, join_all, pluralize};
 use crate::traffic_check::TrafficReport;
-use crate::view::{ClusterView, NodeAgent};
 
 const MAX_FINDINGS_PER_CODE: usize = 10;
 
@@ -26,13 +26,13 @@ pub struct CheckReport {
     #[serde(rename = "notAsked")]
     pub(crate) failed_reads: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) files: Option<CheckedFiles>,
+    pub(crate) files: Option<FileCheckSummary>,
 }
 
 /// The part of the files that `check -f` has checked.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct CheckedFiles {
+pub(crate) struct FileCheckSummary {
     /// The number of checked objects.
     checked: usize,
     /// The kinds that were not checked.
@@ -119,7 +119,7 @@ pub fn check_manifests(before: &ClusterView<'_>, manifests: &CheckedManifests, n
     findings.extend(manifests.findings.iter().cloned());
     findings.sort();
 
-    let scope = CheckedFiles {
+    let scope = FileCheckSummary {
         checked: manifests.checked_count,
         other_kinds: manifests.other_kinds.iter().cloned().collect(),
     };
@@ -162,7 +162,7 @@ fn passed_area_summaries(view: &ClusterView<'_>, findings: &[Finding]) -> Vec<(F
     let text = "an LBNodeAgent applies to every node and names existing interfaces";
     let codes = ["PLB202", "PLB203", "PLB205", "PLB206", "PLB208"];
     add(Nodes, &["lbnodeagents", "nodes", "lbnodes"], &codes, text);
-    let daemons = view.agents.values().filter_map(NodeAgent::routing_daemon).count();
+    let daemons = view.agents.values().filter_map(AgentView::routing_daemon).count();
     if daemons > 0 {
         let daemons = pluralize(daemons, "routing daemon");
         let text = format!("the sessions of {daemons} are established");

@@ -13,10 +13,10 @@ use kube::api::{Api, Patch};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::client::patch_params;
+use crate::api_client::patch_params;
+use crate::cluster_view::ClusterView;
 use crate::commands::nodes::find_node;
 use crate::render::{Report, TextStyle, pluralize};
-use crate::view::ClusterView;
 
 /// A node with this label announces no addresses (KEP-1143).
 pub const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";

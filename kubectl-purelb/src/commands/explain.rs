@@ -9,21 +9,23 @@ use crds::servicegroup::Group;
 use crds::state::Interface;
 use crds::{Announce, Family, ServiceKey, annotations};
 use decisions::allocation::decide::decide_addresses;
-use decisions::allocation::ownership::AddressOwnership;
+use decisions::allocation::ingress_ownership::IngressOwnership;
 use decisions::allocation::request::ParsedService;
 use decisions::placement::endpoint_slice::UDP;
 use decisions::placement::plan::{ForwardingMode, ManagedService};
 use ipnet::IpNet;
 use serde::Serialize;
 
-use crate::cluster::parse_service_key;
+use crate::cluster_snapshot::parse_service_key;
+use crate::cluster_view::{
+    AgentView, AnnouncementState, AssignedVip, ClusterView, ElectionResult, PendingReason, ServiceView,
+};
 use crate::commands::events;
 use crate::finding::{self, Finding, Severity};
 use crate::render::{
     Report, TextColor, TextStyle, add_line, failed_read_lines, format_age, format_count, join_all, join_first,
     pluralize, shell_command, text_if,
 };
-use crate::view::{Announcement, AssignedVip, ClusterView, ElectionResult, NodeAgent, PendingReason, ServiceView};
 
 /// Ports of a Service that are listed as not forwarded.
 const MAX_LISTED_PORTS: usize = 4;
@@ -37,7 +39,7 @@ struct Explanation {
     is_healthy: bool,
     /// The four steps from a request to traffic. Empty unless the allocator serves the Service.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    steps: Vec<PathStep>,
+    steps: Vec<ServiceStage>,
     facts: FactList,
     findings: Vec<Finding>,
     /// Commands that correct the problems.
@@ -49,13 +51,13 @@ struct Explanation {
 
 /// A step from a request to traffic: `asked`, `given`, `announced` or `traffic`.
 #[derive(Debug, Serialize)]
-struct PathStep {
+struct ServiceStage {
     name: &'static str,
-    state: StepState,
+    state: StageState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-enum StepState {
+enum StageState {
     #[serde(rename = "well")]
     Healthy,
     /// Pending or incomplete.
@@ -135,7 +137,7 @@ fn explain_service(view: &ClusterView<'_>, key: &ServiceKey) -> Explanation {
     }
     add_move_facts(facts, view, managed);
 
-    explanation.steps = path_steps(view, key, managed);
+    explanation.steps = service_stages(view, key, managed);
     explanation.findings = related_findings(view, key, managed);
     explanation.commands = suggested_commands(view, key, managed);
     explanation.is_healthy = Severity::Error.count_in(&explanation.findings) == 0;
@@ -143,31 +145,31 @@ fn explain_service(view: &ClusterView<'_>, key: &ServiceKey) -> Explanation {
     explanation
 }
 
-fn path_steps(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_>) -> Vec<PathStep> {
+fn service_stages(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_>) -> Vec<ServiceStage> {
     let requested = match &managed.request_result {
-        ParsedService::Invalid(..) => StepState::Failed,
-        _ => StepState::Healthy,
+        ParsedService::Invalid(..) => StageState::Failed,
+        _ => StageState::Healthy,
     };
     let assigned = match &managed.pending {
-        Some(pending) if !pending.is_partial => StepState::Failed,
-        Some(_) => StepState::Pending,
-        None if managed.vips.is_empty() => StepState::Pending,
-        None => StepState::Healthy,
+        Some(pending) if !pending.is_partial => StageState::Failed,
+        Some(_) => StageState::Pending,
+        None if managed.vips.is_empty() => StageState::Pending,
+        None => StageState::Healthy,
     };
 
     let announcements = managed.vips.iter().map(|vip| match &vip.announcement {
-        Announcement::Routed { remark: Some(_) } | Announcement::Unreported => StepState::Pending,
-        announcement if announcement.is_announced() => StepState::Healthy,
-        _ => StepState::Failed,
+        AnnouncementState::Routed { remark: Some(_) } | AnnouncementState::Unreported => StageState::Pending,
+        announcement if announcement.is_announced() => StageState::Healthy,
+        _ => StageState::Failed,
     });
-    let announced = announcements.max().unwrap_or(StepState::Pending);
+    let announced = announcements.max().unwrap_or(StageState::Pending);
 
     let traffic = match view.announced_service(key) {
-        Some(service) if service.has_endpoints || !service.endpoint_nodes.is_empty() => StepState::Healthy,
-        _ => StepState::Pending,
+        Some(service) if service.has_endpoints || !service.endpoint_nodes.is_empty() => StageState::Healthy,
+        _ => StageState::Pending,
     };
 
-    let step = |(name, state)| PathStep { name, state };
+    let step = |(name, state)| ServiceStage { name, state };
     let steps = [
         ("asked", requested),
         ("given", assigned),
@@ -183,12 +185,13 @@ fn related_findings(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceV
 
     let mut groups: Vec<String> = managed.vips.iter().filter_map(|vip| vip.group.clone()).collect();
     if let Some(request) = managed.request().filter(|_| groups.is_empty()) {
-        groups.extend(view.ledger.namespaces().group_names_for(request));
+        groups.extend(view.ledger.namespace_rules().group_names_for(request));
     }
     let announcements = || managed.vips.iter().map(|vip| &vip.announcement);
-    let owners: Vec<&str> = announcements().filter_map(Announcement::owner).collect();
+    let owners: Vec<&str> = announcements().filter_map(AnnouncementState::owner).collect();
     let is_unserved = managed.vips.is_empty()
-        || announcements().any(|state| matches!(state, Announcement::Nobody { .. } | Announcement::Unreported));
+        || announcements()
+            .any(|state| matches!(state, AnnouncementState::Nobody { .. } | AnnouncementState::Unreported));
 
     let mut findings = finding::collect_findings(view);
     findings.retain(|finding| {
@@ -217,7 +220,7 @@ fn build_headline(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceVie
             format!("{key} keeps {ips}, but not what it asks for{since}: {message}.")
         };
     }
-    if let AddressOwnership::Foreign(foreign_ips) = &managed.ownership {
+    if let IngressOwnership::Foreign(foreign_ips) = &managed.ownership {
         return format!("{key} has {}, from another controller.", foreign_ips.join(", "));
     }
     if managed.vips.is_empty() {
@@ -225,8 +228,8 @@ fn build_headline(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceVie
     }
 
     let unannounced = managed.vips.iter().find_map(|vip| match &vip.announcement {
-        Announcement::Nobody { .. } => Some(format!("and no node announces {}", vip.ip)),
-        Announcement::Unreported => Some("and no node has reported yet that it announces it".to_owned()),
+        AnnouncementState::Nobody { .. } => Some(format!("and no node announces {}", vip.ip)),
+        AnnouncementState::Unreported => Some("and no node has reported yet that it announces it".to_owned()),
         _ => None,
     });
     match unannounced {
@@ -272,7 +275,7 @@ fn add_request_facts(facts: &mut FactList, view: &ClusterView<'_>, managed: &Ser
     }
     let Some(request) = managed.request() else { return };
 
-    let group = view.ledger.namespaces().explain_selection(request);
+    let group = view.ledger.namespace_rules().explain_selection(request);
     let families = join_all(&request.families, " and ");
     let families = if families.is_empty() { "one address" } else { &families };
     let fallback = text_if(request.may_degrade, ", or one of them");
@@ -321,13 +324,13 @@ fn describe_origin(view: &ClusterView<'_>, vip: &AssignedVip) -> String {
 fn describe_announcement(view: &ClusterView<'_>, vip: &AssignedVip) -> String {
     let ip = vip.ip;
     match &vip.announcement {
-        Announcement::Local {
+        AnnouncementState::Local {
             node,
             interface,
             since,
             stale_seconds,
         } => {
-            let mut subnets = view.agents.get(node).into_iter().flat_map(NodeAgent::subnets);
+            let mut subnets = view.agents.get(node).into_iter().flat_map(AgentView::subnets);
             let on_link = subnets.find(|(name, net)| name == interface && net.contains(&ip));
 
             let mut text = format!("{ip} by {node} on {interface}");
@@ -336,13 +339,13 @@ fn describe_announcement(view: &ClusterView<'_>, vip: &AssignedVip) -> String {
             text.extend(stale_seconds.map(|age| format!("; its agent has not reported for {}", format_age(age))));
             text
         }
-        Announcement::Routed { remark } => {
+        AnnouncementState::Routed { remark } => {
             let nodes = pluralize(view.routing_agents().count(), "node");
             let remark = remark.as_ref().map(|remark| format!("; {remark}")).unwrap_or_default();
             format!("{ip} routed, on kube-lb0 of {nodes}{remark}")
         }
-        Announcement::Nobody { message, .. } => format!("{ip} is not announced: {message}"),
-        Announcement::Unreported => format!("no node has reported yet that it announces {ip}"),
+        AnnouncementState::Nobody { message, .. } => format!("{ip} is not announced: {message}"),
+        AnnouncementState::Unreported => format!("no node has reported yet that it announces {ip}"),
     }
 }
 
@@ -379,7 +382,7 @@ fn add_election_facts(facts: &mut FactList, view: &ClusterView<'_>, ip: IpAddr) 
 }
 
 /// A node that is no candidate for an address, with the reason.
-fn describe_ineligible(view: &ClusterView<'_>, name: &str, agent: &NodeAgent<'_>, ip: IpAddr) -> Option<String> {
+fn describe_ineligible(view: &ClusterView<'_>, name: &str, agent: &AgentView<'_>, ip: IpAddr) -> Option<String> {
     let reason = match agent.can_announce() {
         true if agent.has_subnet_for(ip) => return None,
         _ if agent.is_excluded => "excluded by its label or a taint".to_owned(),
@@ -451,9 +454,9 @@ fn add_forwarding_facts(
 ) {
     let receives = |node: &&str| {
         managed.vips.iter().any(|vip| match &vip.announcement {
-            Announcement::Local { node: owner, .. } => owner == node,
-            Announcement::Routed { .. } => true,
-            Announcement::Nobody { .. } | Announcement::Unreported => false,
+            AnnouncementState::Local { node: owner, .. } => owner == node,
+            AnnouncementState::Routed { .. } => true,
+            AnnouncementState::Nobody { .. } | AnnouncementState::Unreported => false,
         })
     };
 

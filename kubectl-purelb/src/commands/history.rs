@@ -10,9 +10,9 @@ use decisions::allocation::history::{HistoryEntry, HistoryEvent};
 use k8s_openapi::jiff::Timestamp;
 use serde::Serialize;
 
-use crate::cluster::parse_service_key;
+use crate::cluster_snapshot::parse_service_key;
+use crate::cluster_view::ClusterView;
 use crate::render::{DASH, Report, TextStyle, TextTable, add_line, failed_read_lines, join_all, outage_note, text_if};
-use crate::view::ClusterView;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]

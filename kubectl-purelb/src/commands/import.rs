@@ -6,8 +6,8 @@ use crds::event::line;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use crate::documents::string_at;
 use crate::import::{ImportRemark, ImportResult, ServiceAnnotations};
+use crate::input_files::string_at;
 use crate::render::{
     Report, TextColor, TextStyle, add_line, annotate_command, pluralize, to_yaml, yaml_comment, yaml_document,
 };
@@ -113,22 +113,22 @@ fn object_id(item: &Value) -> String {
 /// Changes that an import would make.
 #[derive(Debug, Serialize)]
 pub struct DiffReport {
-    objects: Vec<ChangedObject>,
+    objects: Vec<ObjectDiff>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     remarks: Vec<ImportRemark>,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct ChangedObject {
+struct ObjectDiff {
     object: String,
     /// The object does not exist yet.
     is_new: bool,
-    fields: Vec<ChangedField>,
+    fields: Vec<FieldDiff>,
 }
 
 #[derive(Debug, Serialize)]
-struct ChangedField {
+struct FieldDiff {
     path: String,
     #[serde(rename = "was", skip_serializing_if = "Option::is_none")]
     old: Option<String>,
@@ -154,7 +154,7 @@ pub fn diff_with_cluster(report: &ImportReport, existing: &[Value]) -> DiffRepor
             fields.retain(|field| !["metadata.name", "metadata.namespace"].contains(&field.path.as_str()));
         }
 
-        (current.is_none() || !fields.is_empty()).then_some(ChangedObject {
+        (current.is_none() || !fields.is_empty()).then_some(ObjectDiff {
             object,
             is_new: current.is_none(),
             fields,
@@ -167,7 +167,7 @@ pub fn diff_with_cluster(report: &ImportReport, existing: &[Value]) -> DiffRepor
     }
 }
 
-fn diff_values(path: &str, new: &Value, old: Option<&Value>, fields: &mut Vec<ChangedField>) {
+fn diff_values(path: &str, new: &Value, old: Option<&Value>, fields: &mut Vec<FieldDiff>) {
     let empty = Map::new();
     match new {
         Value::Object(entries) => {
@@ -182,7 +182,7 @@ fn diff_values(path: &str, new: &Value, old: Option<&Value>, fields: &mut Vec<Ch
             }
         }
         Value::Null => {}
-        _ if Some(new) != old => fields.push(ChangedField {
+        _ if Some(new) != old => fields.push(FieldDiff {
             path: path.to_owned(),
             old: old.filter(|old| !old.is_null()).map(ToString::to_string),
             new: new.to_string(),

@@ -6,21 +6,21 @@ use anyhow::Result;
 use decisions::placement::config::NodeConfig;
 use serde::Serialize;
 
+use crate::cluster_view::{AgentView, AnnouncementState, ClusterView};
 use crate::commands::nodes::find_node;
 use crate::render::{DASH, Report, TextStyle, TextTable, format_age, or_dash, pluralize};
-use crate::view::{Announcement, ClusterView, NodeAgent};
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct AddressesReport {
-    addresses: Vec<AddressRow>,
+pub struct IpReport {
+    addresses: Vec<InterfaceAddressRow>,
     #[serde(rename = "notAsked", skip_serializing_if = "Vec::is_empty")]
     failed_reads: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct AddressRow {
+struct InterfaceAddressRow {
     node: String,
     interface: String,
     /// Absent if the agent reports only a count.
@@ -38,7 +38,7 @@ struct AddressRow {
 ///
 /// # Errors
 /// If there is no such node.
-pub fn list_addresses(view: &ClusterView<'_>, target: Option<&str>) -> Result<AddressesReport> {
+pub fn list_addresses(view: &ClusterView<'_>, target: Option<&str>) -> Result<IpReport> {
     let ip: Option<IpAddr> = target.and_then(|target| target.parse().ok());
     let node = match (target, ip) {
         (Some(target), None) => Some(find_node(view, target)?),
@@ -59,16 +59,16 @@ pub fn list_addresses(view: &ClusterView<'_>, target: Option<&str>) -> Result<Ad
     for (address, holders) in view.services_by_address() {
         let services: Vec<String> = holders.iter().map(|(key, _)| key.to_string()).collect();
         match holders.first().map(|(_, vip)| &vip.announcement) {
-            Some(Announcement::Local {
+            Some(AnnouncementState::Local {
                 node, interface, since, ..
-            }) if is_selected(node, address) => rows.push(AddressRow {
+            }) if is_selected(node, address) => rows.push(InterfaceAddressRow {
                 services,
                 seconds: since.map(|since| view.seconds_since(since)),
                 ..interface_row(node, interface, Some(address.to_string()))
             }),
             // A node reports only the number of its routed addresses. Assume that each node with any has this one.
-            Some(Announcement::Routed { .. }) if ip == Some(address) => {
-                rows.extend(view.routing_agents().map(|(name, agent)| AddressRow {
+            Some(AnnouncementState::Routed { .. }) if ip == Some(address) => {
+                rows.extend(view.routing_agents().map(|(name, agent)| InterfaceAddressRow {
                     services: services.clone(),
                     ..interface_row(name, &dummy_interface(agent), Some(address.to_string()))
                 }));
@@ -80,7 +80,7 @@ pub fn list_addresses(view: &ClusterView<'_>, target: Option<&str>) -> Result<Ad
     if ip.is_none() {
         let routing = view.routing_agents();
         let routing = routing.filter(|(name, _)| node.is_none_or(|node| node == *name));
-        rows.extend(routing.map(|(name, agent)| AddressRow {
+        rows.extend(routing.map(|(name, agent)| InterfaceAddressRow {
             count: agent.status.map_or(0, |status| status.routed),
             ..interface_row(name, &dummy_interface(agent), None)
         }));
@@ -88,14 +88,14 @@ pub fn list_addresses(view: &ClusterView<'_>, target: Option<&str>) -> Result<Ad
 
     // The sort is stable, so an interface's own address stays first.
     rows.sort_by(|a, b| (&a.node, &a.interface).cmp(&(&b.node, &b.interface)));
-    Ok(AddressesReport {
+    Ok(IpReport {
         addresses: rows,
         failed_reads: view.cluster.failed_read_messages(),
     })
 }
 
-fn interface_row(node: &str, interface: &str, address: Option<String>) -> AddressRow {
-    AddressRow {
+fn interface_row(node: &str, interface: &str, address: Option<String>) -> InterfaceAddressRow {
+    InterfaceAddressRow {
         node: node.to_owned(),
         interface: interface.to_owned(),
         address,
@@ -106,13 +106,13 @@ fn interface_row(node: &str, interface: &str, address: Option<String>) -> Addres
 }
 
 /// The interface on which a node has routed addresses.
-fn dummy_interface(agent: &NodeAgent<'_>) -> String {
+fn dummy_interface(agent: &AgentView<'_>) -> String {
     let local_config = agent.config.and_then(|config| config.spec.local.as_ref());
     let config = NodeConfig::from_spec(local_config.unwrap_or(&crds::lbnodeagent::LocalConfig::default()));
     config.map_or_else(|_| DASH.to_owned(), |config| config.dummy_interface)
 }
 
-impl Report for AddressesReport {
+impl Report for IpReport {
     const KIND: &'static str = "Addresses";
 
     fn to_text(&self, style: TextStyle) -> String {

@@ -8,10 +8,10 @@ use crds::state::AgentState;
 use kube::ResourceExt;
 use serde::Serialize;
 
+use crate::cluster_view::{AgentLiveness, AgentView, ClusterView, ElectionResult};
 use crate::render::{
     Report, TextColor, TextStyle, TextTable, add_line, format_age, join_all, join_first, or_dash, text_if,
 };
-use crate::view::{AgentLiveness, ClusterView, ElectionResult, NodeAgent};
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -63,7 +63,7 @@ pub struct NodeRow {
 pub struct DrainSimulation {
     node: String,
     moves: Vec<SimulatedMove>,
-    lost: Vec<LostAddress>,
+    lost: Vec<OrphanedVip>,
 }
 
 #[derive(Debug, Serialize)]
@@ -73,7 +73,7 @@ struct SimulatedMove {
 }
 
 #[derive(Debug, Serialize)]
-struct LostAddress {
+struct OrphanedVip {
     address: IpAddr,
     #[serde(rename = "why")]
     reason: String,
@@ -154,7 +154,7 @@ impl NodeRow {
     }
 }
 
-fn build_node_row(name: &str, agent: &NodeAgent<'_>, standby_of: usize) -> NodeRow {
+fn build_node_row(name: &str, agent: &AgentView<'_>, standby_of: usize) -> NodeRow {
     let status = agent.status.cloned().unwrap_or_default();
     let conditions = agent.node.and_then(|node| node.status.as_ref()?.conditions.as_ref());
     let mut conditions = conditions.into_iter().flatten();
@@ -224,7 +224,7 @@ pub fn simulate_drain(view: &ClusterView<'_>, prefix: &str) -> Result<DrainSimul
             Some(ElectionResult::Routed) if was_owner => "all other nodes, routed".to_owned(),
             Some(ElectionResult::Nobody(reason)) if !matches!(before, ElectionResult::Nobody(_)) => {
                 let reason = reason.description().to_owned();
-                lost.push(LostAddress { address, reason });
+                lost.push(OrphanedVip { address, reason });
                 continue;
             }
             _ => continue,

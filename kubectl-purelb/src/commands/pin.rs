@@ -5,21 +5,21 @@ use std::net::IpAddr;
 
 use crds::annotations;
 use crds::prefix::host_part;
-use decisions::allocation::ownership::AddressOwnership;
+use decisions::allocation::ingress_ownership::IngressOwnership;
 use serde::Serialize;
 
-use crate::render::{Annotations, Report, TextStyle, add_line, annotate_command, join_all};
-use crate::view::{ClusterView, ServiceView};
+use crate::cluster_view::{ClusterView, ServiceView};
+use crate::render::{AnnotationMap, Report, TextStyle, add_line, annotate_command, join_all};
 
 /// Services with the annotation that names their addresses.
 #[derive(Debug, Serialize)]
 pub struct PinReport {
-    items: Vec<PinnedService>,
+    items: Vec<PinPatch>,
 }
 
 /// A Service without `apiVersion` and `kind`, so that `kubectl apply` rejects it.
 #[derive(Debug, Serialize)]
-struct PinnedService {
+struct PinPatch {
     metadata: PinMetadata,
 }
 
@@ -27,7 +27,7 @@ struct PinnedService {
 struct PinMetadata {
     name: String,
     namespace: String,
-    annotations: Annotations,
+    annotations: AnnotationMap,
 }
 
 /// The text that requests an address again: the host part, if the Service follows the nodes' prefix. `None` if the
@@ -46,7 +46,7 @@ fn pin_value(view: &ClusterView<'_>, managed: &ServiceView<'_>, ip: IpAddr) -> O
 }
 
 /// The Services of a namespace, or of all.
-pub fn pin_addresses(view: &ClusterView<'_>, namespace: Option<&str>) -> PinReport {
+pub fn list_pins(view: &ClusterView<'_>, namespace: Option<&str>) -> PinReport {
     let mut items = Vec::new();
     for (key, managed) in &view.services {
         let ips = managed.vips.iter().filter_map(|vip| pin_value(view, managed, vip.ip));
@@ -54,14 +54,14 @@ pub fn pin_addresses(view: &ClusterView<'_>, namespace: Option<&str>) -> PinRepo
         if namespace.is_some_and(|namespace| namespace != key.namespace)
             || !matches!(
                 managed.ownership,
-                AddressOwnership::Managed(_) | AddressOwnership::Adopted(_)
+                IngressOwnership::Managed(_) | IngressOwnership::Adopted(_)
             )
             || ips.is_empty()
         {
             continue;
         }
 
-        items.push(PinnedService {
+        items.push(PinPatch {
             metadata: PinMetadata {
                 name: key.name.to_string(),
                 namespace: key.namespace.to_string(),
@@ -78,7 +78,7 @@ impl Report for PinReport {
 
     fn to_text(&self, _: TextStyle) -> String {
         let mut text = String::from("# Addresses of Services. To keep them, run these commands: sh FILE\n");
-        for PinnedService { metadata } in &self.items {
+        for PinPatch { metadata } in &self.items {
             let command = annotate_command(Some(&metadata.namespace), &metadata.name, &metadata.annotations);
             add_line!(text, "{command}");
         }

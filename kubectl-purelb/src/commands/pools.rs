@@ -6,13 +6,13 @@ use std::net::IpAddr;
 use crds::pool::{AddressRange, address, number};
 use crds::servicegroup::{Group, Source};
 use crds::{Announce, Family};
-use decisions::allocation::groups::GroupValidity;
+use decisions::allocation::group_validation::GroupValidity;
 use serde::Serialize;
 
+use crate::cluster_view::{AgentView, ClusterView, ServiceView, ServicesByAddress};
 use crate::render::{
     DASH, Report, TextColor, TextStyle, TextTable, add_line, format_count, join_first, or_dash, pluralize, usage_bar,
 };
-use crate::view::{ClusterView, NodeAgent, ServiceView, ServicesByAddress};
 
 /// Options of `pools`.
 #[derive(clap::Args, Clone, Debug, Default)]
@@ -62,7 +62,7 @@ pub(crate) struct GroupRow {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) free: Vec<String>,
     #[serde(skip)]
-    pub(crate) maps: Vec<AddressMap>,
+    pub(crate) maps: Vec<RangeUsageGrid>,
 }
 
 #[derive(Debug, Serialize)]
@@ -89,7 +89,7 @@ pub(crate) struct OutOfRangeVip {
 }
 
 #[derive(Debug)]
-pub(crate) struct AddressMap {
+pub(crate) struct RangeUsageGrid {
     range: String,
     rows: Vec<(IpAddr, String)>,
     is_cut: bool,
@@ -251,7 +251,7 @@ impl FamilyRow {
 
 fn describe_serving_nodes(view: &ClusterView<'_>, group: &Group) -> String {
     let pools = group.pools();
-    let is_on_link = |agent: &NodeAgent<'_>| pools.iter().any(|pool| agent.has_subnet_for(pool.range.first()));
+    let is_on_link = |agent: &AgentView<'_>| pools.iter().any(|pool| agent.has_subnet_for(pool.range.first()));
     let on_link = view.active_agents().filter(|(_, agent)| is_on_link(agent)).count();
     if on_link > 0 || group.announce == Announce::Local {
         pluralize(on_link, "node")
@@ -284,7 +284,7 @@ fn next_free_addresses(view: &ClusterView<'_>, group: &str, range: &AddressRange
         .collect()
 }
 
-fn build_address_map(view: &ClusterView<'_>, group: &str, range: &AddressRange, text: &str) -> AddressMap {
+fn build_address_map(view: &ClusterView<'_>, group: &str, range: &AddressRange, text: &str) -> RangeUsageGrid {
     let (first, last) = (number(range.first()), number(range.last()));
     let mut rows = Vec::new();
     for row in 0..MAX_MAP_ROWS {
@@ -302,7 +302,7 @@ fn build_address_map(view: &ClusterView<'_>, group: &str, range: &AddressRange, 
         }
     }
 
-    AddressMap {
+    RangeUsageGrid {
         range: text.to_owned(),
         rows,
         is_cut: last - first >= MAX_MAP_ROWS * MAP_COLUMNS,

@@ -3,18 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crds::lbnode::ForwardingStatus;
-use decisions::allocation::ownership::AddressOwnership;
+use decisions::allocation::ingress_ownership::IngressOwnership;
 use k8s_openapi::api::core::v1::Pod;
 use serde::Serialize;
 
-use crate::cluster::ClusterSnapshot;
+use crate::cluster_snapshot::ClusterSnapshot;
+use crate::cluster_view::{AgentView, AnnouncementState, ClusterView, ServiceView};
 use crate::commands::{events, pools};
 use crate::finding::{self, Severity};
 use crate::render::{
     Report, TextColor, TextStyle, add_line, failed_read_lines, format_age, format_count, join_all, join_first,
     pluralize, terminal_line, text_if, usage_bar,
 };
-use crate::view::{Announcement, ClusterView, NodeAgent, ServiceView};
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -203,7 +203,7 @@ fn summarize_allocator(cluster: &ClusterSnapshot) -> AllocatorSummary {
 }
 
 fn summarize_agents(view: &ClusterView<'_>) -> AgentSummary {
-    let is_expected = |agent: &&NodeAgent<'_>| agent.node.is_some() && (agent.is_expected || agent.status.is_some());
+    let is_expected = |agent: &&AgentView<'_>| agent.node.is_some() && (agent.is_expected || agent.status.is_some());
     let member_counts = view.agent_reports().map(|(_, status)| status.members);
     AgentSummary {
         reporting: view.reporting_agents().count(),
@@ -220,11 +220,11 @@ fn is_pod_ready(pod: &Pod) -> bool {
 fn summarize_addresses(view: &ClusterView<'_>) -> AddressSummary {
     let by_address = view.services_by_address();
     let vips = || by_address.values().filter_map(|holders| Some(holders.first()?.1));
-    let unannounced = vips().filter(|vip| matches!(vip.announcement, Announcement::Nobody { .. }));
+    let unannounced = vips().filter(|vip| matches!(vip.announcement, AnnouncementState::Nobody { .. }));
     let undecided = view.services_without_address().filter(|(_, managed)| {
         managed.pending.is_none()
             && managed.request().is_some()
-            && !matches!(managed.ownership, AddressOwnership::Foreign(_))
+            && !matches!(managed.ownership, IngressOwnership::Foreign(_))
     });
 
     AddressSummary {
@@ -267,7 +267,7 @@ fn summarize_routing(view: &ClusterView<'_>) -> RoutingSummary {
     }
 
     let vips = view.services.values().flat_map(|managed| &managed.vips);
-    let routed = vips.filter(|vip| matches!(vip.announcement, Announcement::Routed { .. }));
+    let routed = vips.filter(|vip| matches!(vip.announcement, AnnouncementState::Routed { .. }));
     summary.addresses = routed.map(|vip| vip.ip).collect::<BTreeSet<_>>().len();
     summary
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
+use crate::cluster_view::ClusterView;
 use crate::render::{Report, TextStyle, add_line, join_all, pluralize};
-use crate::view::ClusterView;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use crds::ServiceKey;
 use serde::Serialize;
 
+use crate::cluster_view::{AnnouncementState, AssignedVip, ClusterView, ServiceView};
 use crate::finding;
 use crate::render::{Report, TextColor, TextStyle, TextTable, format_age, or_dash, pluralize, text_if};
-use crate::view::{Announcement, AssignedVip, ClusterView, ServiceView};
 
 /// Options of `vips`.
 #[derive(clap::Args, Clone, Debug, Default)]
@@ -159,7 +159,7 @@ fn pending_row(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'
 impl VipRow {
     fn set_announcement(&mut self, view: &ClusterView<'_>, vip: &AssignedVip, standby: Option<&String>) {
         (self.is_healthy, self.state) = match &vip.announcement {
-            Announcement::Local {
+            AnnouncementState::Local {
                 node,
                 interface,
                 since,
@@ -179,12 +179,12 @@ impl VipRow {
                     None => (true, "ok".to_owned()),
                 }
             }
-            Announcement::Routed { remark } => {
+            AnnouncementState::Routed { remark } => {
                 self.routed_by = Some(view.routing_agents().count());
                 (remark.is_none(), remark.as_deref().unwrap_or("ok, routed").to_owned())
             }
-            Announcement::Nobody { message, .. } => (false, format!("not announced: {message}")),
-            Announcement::Unreported => (true, "not announced yet".to_owned()),
+            AnnouncementState::Nobody { message, .. } => (false, format!("not announced: {message}")),
+            AnnouncementState::Unreported => (true, "not announced yet".to_owned()),
         };
     }
 

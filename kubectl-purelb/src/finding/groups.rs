@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use crds::servicegroup::Group;
 use crds::{Announce, Family, Pool};
 use decisions::allocation::group_status::FOREIGN_HOSTS_CONDITION;
-use decisions::allocation::groups::GroupValidity;
+use decisions::allocation::group_validation::GroupValidity;
 use decisions::allocation::reserved::ReservedReason;
 use ipnet::IpNet;
 
 use super::codes::{PLB301, PLB302, PLB303, PLB304, PLB305, PLB306, PLB307, PLB308, PLB309, PLB310};
 use super::model::Finding;
-use crate::cluster::has_name;
+use crate::cluster_snapshot::has_name;
+use crate::cluster_view::ClusterView;
 use crate::render::{join_first, pluralize, text_if};
-use crate::view::ClusterView;
 
 const MAX_LISTED_ITEMS: usize = 4;
 
@@ -218,7 +218,10 @@ fn check_group_status(view: &ClusterView<'_>, namespace: &str, name: &str, objec
 fn check_namespace_defaults(view: &ClusterView<'_>) -> Vec<Finding> {
     let namespaces: BTreeSet<&str> = view.services.keys().map(|key| key.namespace.as_str()).collect();
     let build_finding = |namespace: &str| {
-        let choice = view.ledger.namespaces().candidate_groups(namespace, &BTreeMap::new());
+        let choice = view
+            .ledger
+            .namespace_rules()
+            .candidate_groups(namespace, &BTreeMap::new());
         let ambiguous = choice.ok()?.ambiguity?;
         let message = format!("{ambiguous}. Until then Services that name no group use \"default\"");
         Some(PLB310.finding(format!("Namespace {namespace}"), message))

@@ -7,9 +7,9 @@ use kube::ResourceExt;
 
 use super::codes::{PLB101, PLB102, PLB103, PLB104, PLB105, PLB106, PLB107, PLB108, PLB110};
 use super::model::Finding;
-use crate::cluster::{ClusterSnapshot, ForeignBalancer};
+use crate::cluster_snapshot::{ClusterSnapshot, ForeignBalancer};
+use crate::cluster_view::{AgentLiveness, AgentView, ClusterView};
 use crate::render::{format_age, join_all, join_first};
-use crate::view::{AgentLiveness, ClusterView, NodeAgent};
 
 const MIN_KUBERNETES_VERSION: (u32, u32) = (1, 31);
 
@@ -132,7 +132,7 @@ fn check_pod(pod: &Pod) -> Option<Finding> {
     Some(PLB103.finding(format!("Pod {namespace}/{name}"), message))
 }
 
-fn check_agent(name: &str, agent: &NodeAgent<'_>) -> Option<Finding> {
+fn check_agent(name: &str, agent: &AgentView<'_>) -> Option<Finding> {
     let pod = match agent.pod {
         Some(pod) => {
             let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());

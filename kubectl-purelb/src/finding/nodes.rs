@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crds::LBNodeAgent;
 use crds::lbnode::split_problems;
 use decisions::placement::config::{ConfigError, namespaced_name};
-use decisions::placement::problem::{CLOSED_PORT_MARKER, KUBE_PROXY_MARKER, OPEN_PORTS_MARKER};
+use decisions::placement::node_problem::{CLOSED_PORT_MARKER, KUBE_PROXY_MARKER, OPEN_PORTS_MARKER};
 use kube::ResourceExt;
 
 use super::codes::{
@@ -13,8 +13,8 @@ use super::codes::{
     PLB215, PLB219,
 };
 use super::model::Finding;
+use crate::cluster_view::{AgentView, ClusterView};
 use crate::render::join_first;
-use crate::view::{ClusterView, NodeAgent};
 
 const MAX_LISTED_NODES: usize = 4;
 
@@ -107,7 +107,7 @@ fn check_agent_configs(view: &ClusterView<'_>) -> Vec<Finding> {
     findings
 }
 
-fn check_unconfigured_node((name, agent): (&String, &NodeAgent<'_>)) -> Option<Finding> {
+fn check_unconfigured_node((name, agent): (&String, &AgentView<'_>)) -> Option<Finding> {
     let effect = match agent.status {
         _ if agent.node.is_none() || agent.config.is_some() => return None,
         // If its LBNodeAgent was deleted, an agent keeps that configuration until it restarts.

@@ -4,8 +4,8 @@ use crds::annotations::{self, BRAND, Unread};
 use crds::service::{annotation, is_load_balancer};
 use crds::servicegroup::Group;
 use crds::{ServiceKey, conflict};
+use decisions::allocation::ingress_ownership::IngressOwnership;
 use decisions::allocation::lint;
-use decisions::allocation::ownership::AddressOwnership;
 use k8s_openapi::api::core::v1::Service;
 use kube::ResourceExt;
 
@@ -14,8 +14,8 @@ use super::codes::{
     PLB419, PLB420, PLB421, PLB422, PLB430, PLB431, PLB432, PLB433, PLB434, PLB435,
 };
 use super::model::{Finding, FindingCode};
+use crate::cluster_view::{AnnouncementState, AssignedVip, ClusterView, ServiceView};
 use crate::render::{format_age, join_all};
-use crate::view::{Announcement, AssignedVip, ClusterView, ServiceView};
 
 pub(super) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -34,7 +34,7 @@ pub(super) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
 /// Finds Services with an address from `PureLB` that the allocator does not take over.
 pub(super) fn check_purelb_takeover(view: &ClusterView<'_>) -> impl Iterator<Item = Finding> {
     view.services.iter().filter_map(|(key, managed)| {
-        let AddressOwnership::Foreign(foreign_ips) = &managed.ownership else {
+        let IngressOwnership::Foreign(foreign_ips) = &managed.ownership else {
             return None;
         };
         if annotation(managed.service, annotations::ALLOCATED_BY) != Some(BRAND) {
@@ -71,7 +71,7 @@ pub(crate) fn check_service(view: &ClusterView<'_>, key: &ServiceKey, managed: &
     findings.extend(check_pending(view, key, managed));
 
     match &managed.ownership {
-        AddressOwnership::Foreign(foreign_ips) => {
+        IngressOwnership::Foreign(foreign_ips) => {
             let message = format!(
                 "another controller gave it {}, so it gets no address here. To have it handled here: kubectl purelb \
                  move {key}. To leave it to the other controller, create it again with that controller's \
@@ -80,7 +80,7 @@ pub(crate) fn check_service(view: &ClusterView<'_>, key: &ServiceKey, managed: &
             );
             findings.push(PLB421.finding(service_title(key), message));
         }
-        AddressOwnership::Overwritten { foreign, managed: ips } if managed.pending.is_none() => {
+        IngressOwnership::Overwritten { foreign, managed: ips } if managed.pending.is_none() => {
             let message = format!(
                 "another controller wrote {} into its status, where {} was. Stop that controller, or keep it from \
                  this Service",
@@ -139,7 +139,7 @@ fn code_for_reason(reason: &str) -> &'static FindingCode {
 
 fn check_pending(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_>) -> Option<Finding> {
     let Some(pending) = &managed.pending else {
-        let is_unassigned = managed.vips.is_empty() && matches!(managed.ownership, AddressOwnership::NoAddress);
+        let is_unassigned = managed.vips.is_empty() && matches!(managed.ownership, IngressOwnership::NoAddress);
         // Every new Service is without an address for a moment.
         let is_old = view.seconds_since(managed.service.creation_timestamp()?.0) > 10;
         let message = "there is a free address for it, but the allocator has not assigned it. Check whether an \
@@ -163,8 +163,8 @@ fn check_pending(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView
 fn check_announcement(key: &ServiceKey, vip: &AssignedVip) -> Option<Finding> {
     let ip = vip.ip;
     let (code, message) = match &vip.announcement {
-        Announcement::Unreported => return None,
-        Announcement::Local {
+        AnnouncementState::Unreported => return None,
+        AnnouncementState::Local {
             node, stale_seconds, ..
         } => {
             let age = format_age((*stale_seconds)?);
@@ -174,8 +174,8 @@ fn check_announcement(key: &ServiceKey, vip: &AssignedVip) -> Option<Finding> {
             );
             (&PLB434, message)
         }
-        Announcement::Routed { remark } => (&PLB433, format!("{ip} is routed; {}", remark.as_ref()?)),
-        Announcement::Nobody { reason, message } => match reason.as_str() {
+        AnnouncementState::Routed { remark } => (&PLB433, format!("{ip} is routed; {}", remark.as_ref()?)),
+        AnnouncementState::Nobody { reason, message } => match reason.as_str() {
             conflict::REASON => (&PLB431, message.clone()),
             "NotAdvertised" => (&PLB432, format!("no node announces {ip}: {message}")),
             _ => (&PLB430, format!("no node announces {ip}: {message}")),

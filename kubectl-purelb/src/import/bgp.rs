@@ -8,7 +8,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde_json::{Value, json};
 
 use super::draft::{BgpSessionSettings, ImportDraft};
-use super::field::InputField;
+use super::tracked_field::InputField;
 
 /// Hops to a neighbor for which the other load balancer only switches multihop on.
 pub(super) const MAX_HOPS: u8 = 255;

@@ -6,13 +6,13 @@ use crds::bgp::{As, RouteAttributes};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use super::bgp;
-use super::draft::{BgpSessionSettings, ForeignPool, ImportDraft, L2Announcer, RangeWithText};
-use super::field::{InputField, filter_by_kind};
-use super::input::{ControllerNamespaces, ImportInput, SourceBalancer};
+use super::draft::{BgpSessionSettings, ForeignPool, ImportDraft, L2Settings, RangeWithText};
+use super::input::{ImportInput, SourceBalancer, TrustedNamespaces};
 use super::metallb;
 use super::ranges::{parse_ranges, routed_mode, without_first_and_last};
-use super::routes::{Coverage, LearnedRoutes, merge_attributes, parse_community, route_entries};
+use super::route_attributes::{MatchCoverage, NeighborRoutes, merge_attributes, parse_community, route_entries};
 use super::selectors::{selects_object, to_service_selector};
+use super::tracked_field::{InputField, filter_by_kind};
 
 const API_GROUP: &str = "cilium.io";
 /// The label that stands for a Service's namespace in selectors.
@@ -44,7 +44,7 @@ pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
         .objects
         .iter()
         .filter(|object| metallb::legacy_config_entry(object, BGP_CONFIG_MAP_KEY).is_some());
-    for object in ControllerNamespaces::for_balancer(input, SourceBalancer::Cilium).select_trusted(configs, draft) {
+    for object in TrustedNamespaces::for_balancer(input, SourceBalancer::Cilium).select_trusted(configs, draft) {
         metallb::read_config_map(object, BGP_CONFIG_MAP_KEY, draft);
     }
 
@@ -278,31 +278,35 @@ fn selector_requirements(selector: &LabelSelector) -> impl Iterator<Item = (&str
 
 /// How many Services of a pool a selector of Services selects. Nearly all Services lack a label that a selector
 /// excludes.
-fn selector_coverage(selector: &LabelSelector, pool: &LabelSelector) -> Coverage {
+fn selector_coverage(selector: &LabelSelector, pool: &LabelSelector) -> MatchCoverage {
     let requirement_coverage = |(key, operator, values): (&str, &str, BTreeSet<&str>)| {
         let Some((_, _, pool_values)) =
             selector_requirements(pool).find(|(pool_key, operator, _)| *pool_key == key && *operator == "In")
         else {
             let excludes = matches!(operator, "NotIn" | "DoesNotExist");
-            return if excludes { Coverage::All } else { Coverage::Some };
+            return if excludes {
+                MatchCoverage::All
+            } else {
+                MatchCoverage::Some
+            };
         };
         let value_coverage = if pool_values.is_subset(&values) {
-            Coverage::All
+            MatchCoverage::All
         } else if pool_values.is_disjoint(&values) {
-            Coverage::None
+            MatchCoverage::None
         } else {
-            Coverage::Some
+            MatchCoverage::Some
         };
         match (operator, value_coverage) {
-            ("Exists", _) | ("NotIn", Coverage::None) => Coverage::All,
-            ("DoesNotExist", _) | ("NotIn", Coverage::All) => Coverage::None,
+            ("Exists", _) | ("NotIn", MatchCoverage::None) => MatchCoverage::All,
+            ("DoesNotExist", _) | ("NotIn", MatchCoverage::All) => MatchCoverage::None,
             (_, coverage) => coverage,
         }
     };
     selector_requirements(selector)
         .map(requirement_coverage)
         .min()
-        .unwrap_or(Coverage::All)
+        .unwrap_or(MatchCoverage::All)
 }
 
 /// The attributes with which a neighbor learns the routes of a pool; none if it learns none of them.
@@ -311,14 +315,14 @@ fn learned_routes(
     pool: &LabelSelector,
     neighbor: &NeighborAdverts,
     draft: &mut ImportDraft,
-) -> LearnedRoutes {
-    let with_coverage = |wanted: Coverage| -> Vec<&ServiceAdvert> {
+) -> NeighborRoutes {
+    let with_coverage = |wanted: MatchCoverage| -> Vec<&ServiceAdvert> {
         let adverts = neighbor.adverts.iter();
         adverts
             .filter(|advert| selector_coverage(&advert.selector, pool) == wanted)
             .collect()
     };
-    let (mut full, partial) = (with_coverage(Coverage::All), with_coverage(Coverage::Some));
+    let (mut full, partial) = (with_coverage(MatchCoverage::All), with_coverage(MatchCoverage::Some));
 
     if full.is_empty()
         && let Some(first) = partial.first()
@@ -354,7 +358,7 @@ fn learned_routes(
     }
 
     let is_learned = !full.is_empty() || !partial.is_empty();
-    LearnedRoutes {
+    NeighborRoutes {
         neighbor: neighbor.name.clone(),
         attributes: is_learned.then(|| merge_attributes(full.into_iter().map(|advert| &advert.attributes))),
     }
@@ -390,10 +394,10 @@ fn read_pool(object: &InputField, l2: &[LabelSelector], neighbors: &[NeighborAdv
     let origin = &pool.origin;
     let has_l2 = l2
         .iter()
-        .any(|policy| selector_coverage(policy, &selector) > Coverage::None);
+        .any(|policy| selector_coverage(policy, &selector) > MatchCoverage::None);
     let adverts = neighbors.iter().flat_map(|neighbor| &neighbor.adverts);
     let adverts: Vec<&ServiceAdvert> = adverts
-        .filter(|advert| selector_coverage(&advert.selector, &selector) > Coverage::None)
+        .filter(|advert| selector_coverage(&advert.selector, &selector) > MatchCoverage::None)
         .collect();
     match (has_l2, adverts.is_empty()) {
         (true, true) => {}
@@ -410,7 +414,7 @@ fn read_pool(object: &InputField, l2: &[LabelSelector], neighbors: &[NeighborAdv
         ),
         (false, false) => {
             pool.mode = routed_mode(origin, adverts.iter().map(|advert| advert.lengths), &pool.ranges, draft);
-            let learned: Vec<LearnedRoutes> = neighbors
+            let learned: Vec<NeighborRoutes> = neighbors
                 .iter()
                 .map(|neighbor| learned_routes(origin, &selector, neighbor, draft))
                 .collect();
@@ -532,7 +536,7 @@ fn read_l2_policy(policy: &InputField, draft: &mut ImportDraft) -> Option<LabelS
         [only] => Some((*only).to_owned()),
         several => Some(format!("({})", several.join(")|("))),
     };
-    draft.announcers.push(L2Announcer {
+    draft.announcers.push(L2Settings {
         origin,
         interfaces,
         selectors: read_node_selectors(policy),

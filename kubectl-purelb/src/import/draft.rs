@@ -22,7 +22,7 @@ pub(super) const MAX_RANGES_PER_FAMILY: usize = 64;
 #[derive(Debug, Default)]
 pub(super) struct ImportDraft {
     pub(super) pools: Vec<ForeignPool>,
-    pub(super) announcers: Vec<L2Announcer>,
+    pub(super) announcers: Vec<L2Settings>,
     pub(super) sessions: Vec<BgpSessionSettings>,
     /// Existing ServiceGroups, with their changes.
     pub(super) changed_groups: Vec<ServiceGroup>,
@@ -129,7 +129,7 @@ impl RangeWithText {
 
 /// Interfaces on which addresses are announced, by which nodes.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct L2Announcer {
+pub(super) struct L2Settings {
     pub(super) origin: String,
     /// A regular expression; none: any.
     pub(super) interfaces: Option<String>,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crds::pool::{AddressRange, number};
 use crds::servicegroup::{AddressPool, LocalPools, Pools, RemotePools};
 use crds::{Family, ServiceGroup, ServiceGroupSpec};
-use decisions::allocation::groups::{GroupKey, GroupValidity, validate_groups};
+use decisions::allocation::group_validation::{GroupKey, GroupValidity, validate_groups};
 use ipnet::IpNet;
 
 use super::draft::{DEFAULT_GROUP, ForeignPool, ImportDraft, MAX_RANGES_PER_FAMILY, PoolMode, RangeWithText};

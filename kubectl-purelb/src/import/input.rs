@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use serde_json::Value;
 
 use super::draft::ImportDraft;
-use super::field::{InputField, filter_by_kind};
+use super::tracked_field::{InputField, filter_by_kind};
 
 /// A load balancer whose objects are read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
@@ -53,7 +53,7 @@ pub struct ImportOptions {
 
 /// The custom resources of a load balancer that are converted.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct CustomKinds {
+pub(super) struct BalancerCrds {
     pub(super) balancer: SourceBalancer,
     pub(super) group: &'static str,
     /// The newest first.
@@ -61,14 +61,14 @@ pub(super) struct CustomKinds {
     pub(super) kinds: &'static [&'static str],
 }
 
-pub(super) const CUSTOM_KINDS: [CustomKinds; 3] = [
-    CustomKinds {
+pub(super) const CUSTOM_KINDS: [BalancerCrds; 3] = [
+    BalancerCrds {
         balancer: SourceBalancer::Purelb,
         group: "bgp.purelb.io",
         versions: &["v1"],
         kinds: &["BGPConfiguration"],
     },
-    CustomKinds {
+    BalancerCrds {
         balancer: SourceBalancer::Metallb,
         group: "metallb.io",
         versions: &["v1beta2", "v1beta1"],
@@ -82,7 +82,7 @@ pub(super) const CUSTOM_KINDS: [CustomKinds; 3] = [
             "Community",
         ],
     },
-    CustomKinds {
+    BalancerCrds {
         balancer: SourceBalancer::Cilium,
         group: "cilium.io",
         versions: &["v2", "v2alpha1"],
@@ -123,14 +123,14 @@ impl ImportInput {
 /// Any owner of a namespace can write a pool or a `ConfigMap` of any name there, and even run a controller. Only
 /// administrators write `ClusterRoleBinding`s, so these identify the real controller.
 #[derive(Debug)]
-pub(super) struct ControllerNamespaces {
+pub(super) struct TrustedNamespaces {
     pub(super) balancer: SourceBalancer,
     pub(super) namespaces: BTreeSet<String>,
     /// Files without bindings can use any namespace, as long as they use only one.
     pub(super) allows_any_single: bool,
 }
 
-impl ControllerNamespaces {
+impl TrustedNamespaces {
     /// The namespaces of `balancer`: those of the accounts in `ClusterRoleBinding`s with its name, else the usual one.
     pub(super) fn for_balancer(input: &ImportInput, balancer: SourceBalancer) -> Self {
         let (name_part, defaults) = match balancer {

@@ -8,12 +8,12 @@ use crds::bgp::{As, SecretKey};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use super::bgp::{self, MAX_HOPS};
-use super::draft::{BgpSessionSettings, DEFAULT_GROUP, ForeignPool, ImportDraft, L2Announcer, PoolMode, RangeWithText};
-use super::field::{InputField, ReadState, filter_by_kind};
-use super::input::{ControllerNamespaces, ImportInput, SourceBalancer};
+use super::draft::{BgpSessionSettings, DEFAULT_GROUP, ForeignPool, ImportDraft, L2Settings, PoolMode, RangeWithText};
+use super::input::{ImportInput, SourceBalancer, TrustedNamespaces};
 use super::ranges::{merge_overlapping, parse_ranges, without_buggy_ips, without_first_and_last};
 use super::selectors::exact_name_regex;
-use super::unread;
+use super::tracked_field::{FieldReadState, InputField, filter_by_kind};
+use super::unread_fields;
 
 /// Name of the `ConfigMap`, unless the cloud provider has another.
 const DEFAULT_CONFIG_MAP: &str = "kubevip";
@@ -42,20 +42,20 @@ const FLAG_VARIABLES: [(&str, &str); 13] = [
 
 /// How a kube-vip announces the addresses of Services.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct SpeakerMode {
+struct AnnounceSettings {
     pool_mode: PoolMode,
     /// Labels of its nodes, if one selector describes them.
     node_selector: Option<LabelSelector>,
 }
 
 pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
-    let mut trusted = ControllerNamespaces::for_balancer(input, SourceBalancer::KubeVip);
+    let mut trusted = TrustedNamespaces::for_balancer(input, SourceBalancer::KubeVip);
     let workloads = input.objects.iter().filter(|object| find_container(object).is_some());
     let workloads = trusted.select_trusted(workloads, draft);
     let (providers, speakers): (Vec<&InputField>, Vec<&InputField>) =
         workloads.into_iter().partition(|workload| is_cloud_provider(workload));
 
-    let modes: Vec<SpeakerMode> = speakers
+    let modes: Vec<AnnounceSettings> = speakers
         .iter()
         .filter_map(|workload| read_speaker(workload, draft))
         .collect();
@@ -84,13 +84,13 @@ pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
             draft.add_remark(config.title(), message);
         }
         read_pools(config, &mode, draft);
-        unread::report_object(config, draft);
+        unread_fields::report_object(config, draft);
     }
 }
 
 /// The namespaces in which the cloud providers look for their `ConfigMap`.
 pub(super) fn config_namespaces(input: &ImportInput) -> Vec<String> {
-    let trusted = ControllerNamespaces::for_balancer(input, SourceBalancer::KubeVip);
+    let trusted = TrustedNamespaces::for_balancer(input, SourceBalancer::KubeVip);
     let providers = input
         .objects
         .iter()
@@ -115,7 +115,7 @@ fn find_config_maps<'a>(
                 .unwrap_or(DEFAULT_CONFIG_MAP)
                 .to_owned(),
         );
-        unread::report_unread_fields(&provider.title(), "kube-vip", &settings, draft);
+        unread_fields::report_unread_fields(&provider.title(), "kube-vip", &settings, draft);
         provider.mark_read();
     }
     if names.is_empty() {
@@ -201,7 +201,7 @@ fn container_settings(workload: &InputField) -> InputField {
 }
 
 /// Reads a workload of kube-vip itself; `None` if it serves no Services.
-fn read_speaker(workload: &InputField, draft: &mut ImportDraft) -> Option<SpeakerMode> {
+fn read_speaker(workload: &InputField, draft: &mut ImportDraft) -> Option<AnnounceSettings> {
     let (origin, settings) = (workload.title(), container_settings(workload));
     workload.mark_read();
 
@@ -210,7 +210,7 @@ fn read_speaker(workload: &InputField, draft: &mut ImportDraft) -> Option<Speake
         let is_unclear = |key| {
             settings
                 .get_path(key)
-                .is_some_and(|field| field.state() != ReadState::Read && !field.is_empty())
+                .is_some_and(|field| field.state() != FieldReadState::Read && !field.is_empty())
         };
         if let Some(key) = ["svc_enable", "envFrom", "config_file"]
             .into_iter()
@@ -233,7 +233,7 @@ fn read_speaker(workload: &InputField, draft: &mut ImportDraft) -> Option<Speake
     }
 
     let mode = read_announce_mode(&origin, &settings, read_node_selectors(workload, draft), draft);
-    unread::report_unread_fields(&origin, "kube-vip", &settings, draft);
+    unread_fields::report_unread_fields(&origin, "kube-vip", &settings, draft);
     Some(mode)
 }
 
@@ -243,7 +243,7 @@ fn read_announce_mode(
     settings: &InputField,
     mut selectors: Vec<LabelSelector>,
     draft: &mut ImportDraft,
-) -> SpeakerMode {
+) -> AnnounceSettings {
     let (has_bgp, has_table) = (
         settings.is_enabled("bgp_enable"),
         settings.is_enabled("vip_routingtable"),
@@ -289,13 +289,13 @@ fn read_announce_mode(
         _ => None,
     };
     if interface.is_some() || !has_bgp && !selectors.is_empty() {
-        draft.announcers.push(L2Announcer {
+        draft.announcers.push(L2Settings {
             origin: origin.to_owned(),
             interfaces: exact_name_regex(interface.as_slice()),
             selectors,
         });
     }
-    SpeakerMode {
+    AnnounceSettings {
         pool_mode,
         node_selector,
     }
@@ -335,7 +335,7 @@ fn read_node_selectors(workload: &InputField, draft: &mut ImportDraft) -> Vec<La
         .map(|affinity| affinity.selectors("nodeSelectorTerms"))
         .unwrap_or_default();
     if let Some(affinity) = affinity {
-        unread::report_unread_fields(&workload.title(), "affinity", affinity, draft);
+        unread_fields::report_unread_fields(&workload.title(), "affinity", affinity, draft);
     }
 
     if selectors.is_empty() {
@@ -369,11 +369,11 @@ fn read_sessions(origin: &str, settings: &InputField, selectors: &[LabelSelector
         if fields
             .entries("")
             .iter()
-            .all(|(_, field)| !matches!(field.state(), ReadState::Invalid(_)))
+            .all(|(_, field)| !matches!(field.state(), FieldReadState::Invalid(_)))
         {
             bgp::add_session(draft, &origin, session);
         }
-        unread::report_unread_fields(&origin, "bgp_peers", &fields, draft);
+        unread_fields::report_unread_fields(&origin, "bgp_peers", &fields, draft);
     }
 
     let secret = settings.get_path("bgp_peerpass.secretKeyRef").and_then(|reference| {
@@ -449,7 +449,7 @@ fn read_peer_entry(
     }
 }
 
-fn read_pools(config: &InputField, mode: &SpeakerMode, draft: &mut ImportDraft) {
+fn read_pools(config: &InputField, mode: &AnnounceSettings, draft: &mut ImportDraft) {
     let skips_ends = config.text("data.skip-end-ips-in-cidr") == Some("true");
     let mut entries = config.entries("data");
     entries.sort_by_key(|(key, _)| key.split_once('-').map(|(_, namespace)| namespace));

@@ -9,19 +9,19 @@ use crds::servicegroup::{MOST_PREFERENCES, PreferredNodes};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use super::bgp::{self, MAX_HOPS};
-use super::draft::{BgpSessionSettings, ForeignPool, ImportDraft, L2Announcer};
-use super::field::{InputField, filter_by_kind};
-use super::input::{ControllerNamespaces, ImportInput, SourceBalancer};
+use super::draft::{BgpSessionSettings, ForeignPool, ImportDraft, L2Settings};
+use super::input::{ImportInput, SourceBalancer, TrustedNamespaces};
 use super::ranges::{parse_ranges, routed_mode, without_buggy_ips};
-use super::routes::{LearnedRoutes, merge_attributes, parse_community, route_entries};
+use super::route_attributes::{NeighborRoutes, merge_attributes, parse_community, route_entries};
 use super::selectors::{exact_name_regex, selects_object, to_service_selector};
-use super::unread;
-use crate::documents;
+use super::tracked_field::{InputField, filter_by_kind};
+use super::unread_fields;
+use crate::input_files;
 
 const API_GROUP: &str = "metallb.io";
 
 /// Names of the fields that the custom resources and the `ConfigMap` spell differently.
-struct FieldNames {
+struct FieldSpellings {
     avoid_buggy: &'static str,
     auto_assign: &'static str,
     advertisements: &'static str,
@@ -29,7 +29,7 @@ struct FieldNames {
     local_preference: &'static str,
 }
 
-const CRD_FIELD_NAMES: FieldNames = FieldNames {
+const CRD_FIELD_NAMES: FieldSpellings = FieldSpellings {
     avoid_buggy: "avoidBuggyIPs",
     auto_assign: "autoAssign",
     advertisements: "bgpAdvertisements",
@@ -37,7 +37,7 @@ const CRD_FIELD_NAMES: FieldNames = FieldNames {
     local_preference: "localPref",
 };
 
-const CONFIG_MAP_FIELD_NAMES: FieldNames = FieldNames {
+const CONFIG_MAP_FIELD_NAMES: FieldSpellings = FieldSpellings {
     avoid_buggy: "avoid-buggy-ips",
     auto_assign: "auto-assign",
     advertisements: "bgp-advertisements",
@@ -56,7 +56,7 @@ struct CommunitiesAndPeers<'a> {
 pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
     let is_metallb_object =
         |object: &&InputField| object.api_group() == API_GROUP || legacy_config_entry(object, "config").is_some();
-    let objects = ControllerNamespaces::for_balancer(input, SourceBalancer::Metallb)
+    let objects = TrustedNamespaces::for_balancer(input, SourceBalancer::Metallb)
         .select_trusted(input.objects.iter().filter(is_metallb_object), draft);
     let objects_of_kind = |kind| filter_by_kind(objects.iter().copied(), API_GROUP, kind);
 
@@ -171,7 +171,7 @@ fn read_legacy_pool(
     origin: String,
     name: &str,
     spec: &InputField,
-    field_names: &FieldNames,
+    field_names: &FieldSpellings,
     names: &CommunitiesAndPeers<'_>,
     draft: &mut ImportDraft,
 ) -> ForeignPool {
@@ -188,7 +188,7 @@ fn read_common_pool_fields(
     origin: String,
     name: &str,
     spec: &InputField,
-    field_names: &FieldNames,
+    field_names: &FieldSpellings,
     draft: &mut ImportDraft,
 ) -> ForeignPool {
     let mut pool_ranges = parse_ranges(&origin, spec.texts("addresses"), draft);
@@ -209,7 +209,7 @@ fn read_common_pool_fields(
 fn make_routed(
     pool: &mut ForeignPool,
     advertisements: &[&InputField],
-    field_names: &FieldNames,
+    field_names: &FieldSpellings,
     names: &CommunitiesAndPeers<'_>,
     draft: &mut ImportDraft,
 ) {
@@ -227,7 +227,7 @@ fn make_routed(
 fn read_route_attributes(
     origin: &str,
     advertisements: &[&InputField],
-    field_names: &FieldNames,
+    field_names: &FieldSpellings,
     names: &CommunitiesAndPeers<'_>,
     draft: &mut ImportDraft,
 ) -> Option<Vec<RouteAttributes>> {
@@ -251,7 +251,7 @@ fn read_route_attributes(
     let learned = |neighbor: Option<&str>| {
         let applies = |peers: &[&str]| peers.is_empty() || neighbor.is_some_and(|name| peers.contains(&name));
         let applicable: Vec<_> = parsed.iter().filter(|(peers, _)| applies(peers)).collect();
-        LearnedRoutes {
+        NeighborRoutes {
             neighbor: neighbor.map(ToOwned::to_owned),
             attributes: (!applicable.is_empty())
                 .then(|| merge_attributes(applicable.iter().map(|(_, attributes)| attributes))),
@@ -263,7 +263,7 @@ fn read_route_attributes(
         draft.add_remark(origin, message);
     }
 
-    let learned: Vec<LearnedRoutes> = if names.neighbors.is_empty() {
+    let learned: Vec<NeighborRoutes> = if names.neighbors.is_empty() {
         listed.into_iter().map(Some).chain([None]).map(learned).collect()
     } else {
         names.neighbors.iter().copied().map(Some).map(learned).collect()
@@ -340,7 +340,7 @@ fn read_l2_advertisement(advertisement: &InputField, draft: &mut ImportDraft) {
                        default route or the Node's address: set localInterface of an LBNodeAgent for others";
         draft.add_remark(advertisement.title(), message);
     }
-    draft.announcers.push(L2Announcer {
+    draft.announcers.push(L2Settings {
         origin: advertisement.title(),
         interfaces: exact_name_regex(&names),
         selectors: advertisement.narrowing_selectors("spec.nodeSelectors"),
@@ -493,10 +493,10 @@ pub(super) fn read_config_map(object: &InputField, key: &str, draft: &mut Import
     let Some(text) = legacy_config_entry(object, key).and_then(|entry| entry.text("")) else {
         return;
     };
-    unread::report_object(object, draft);
+    unread_fields::report_object(object, draft);
 
     let origin = object.title();
-    match documents::parse_documents(text) {
+    match input_files::parse_documents(text) {
         Ok(configs) => configs
             .iter()
             .for_each(|config| read_legacy_config(&origin, &config.into(), draft)),
@@ -532,5 +532,5 @@ fn read_legacy_config(origin: &str, config: &InputField, draft: &mut ImportDraft
         let session = read_legacy_peer(&origin, peer, config.list("bfd-profiles"), draft);
         bgp::add_session(draft, &origin, session);
     }
-    unread::report_unread_fields(origin, "config", config, draft);
+    unread_fields::report_unread_fields(origin, "config", config, draft);
 }

@@ -10,9 +10,9 @@ use ipnet::IpNet;
 
 use super::bgp::{self, MAX_HOPS};
 use super::draft::{BgpSessionSettings, ImportDraft};
-use super::field::{InputField, filter_by_kind};
-use super::input::{ControllerNamespaces, ImportInput, SourceBalancer};
-use super::routes::{Coverage, LearnedRoutes, parse_community, route_entries};
+use super::input::{ImportInput, SourceBalancer, TrustedNamespaces};
+use super::route_attributes::{MatchCoverage, NeighborRoutes, parse_community, route_entries};
+use super::tracked_field::{InputField, filter_by_kind};
 
 const API_GROUP: &str = "bgp.purelb.io";
 /// The interface that has the routed addresses.
@@ -20,7 +20,7 @@ const DUMMY_INTERFACE: &str = "kube-lb0";
 
 pub(super) fn read_objects(input: &ImportInput, groups: &[ServiceGroup], draft: &mut ImportDraft) {
     let objects = filter_by_kind(&input.objects, API_GROUP, "BGPConfiguration").into_iter();
-    for object in ControllerNamespaces::for_balancer(input, SourceBalancer::Purelb).select_trusted(objects, draft) {
+    for object in TrustedNamespaces::for_balancer(input, SourceBalancer::Purelb).select_trusted(objects, draft) {
         read_configuration(object, draft);
         convert_policies(object, groups, draft);
     }
@@ -187,7 +187,7 @@ fn convert_policies(object: &InputField, groups: &[ServiceGroup], draft: &mut Im
         let mut learned = Vec::new();
         for neighbor in object.list("spec.neighbors").iter().filter(is_enabled) {
             let name = router_address(neighbor);
-            let evaluator = PolicyEvaluator {
+            let evaluator = ExportPolicyEvaluator {
                 object,
                 neighbor,
                 address: name.as_deref().and_then(|address| address.parse().ok()),
@@ -197,7 +197,7 @@ fn convert_policies(object: &InputField, groups: &[ServiceGroup], draft: &mut Im
                 .filter(|route| evaluator.carries_family(route.net))
                 .collect();
             if let Some(name) = name.filter(|_| !carried.is_empty()) {
-                learned.push(LearnedRoutes {
+                learned.push(NeighborRoutes {
                     neighbor: Some(name),
                     attributes: evaluator.exported_attributes(group_name(group), &carried, draft),
                 });
@@ -231,14 +231,14 @@ fn group_name(group: &ServiceGroup) -> &str {
 }
 
 /// Evaluates the export policies for one neighbor.
-struct PolicyEvaluator<'a> {
+struct ExportPolicyEvaluator<'a> {
     /// The `BGPConfiguration`.
     object: &'a InputField,
     neighbor: &'a InputField,
     address: Option<IpAddr>,
 }
 
-impl<'a> PolicyEvaluator<'a> {
+impl<'a> ExportPolicyEvaluator<'a> {
     /// A session with an address carries the routes of its family.
     fn carries_family(&self, net: IpNet) -> bool {
         self.address
@@ -277,8 +277,8 @@ impl<'a> PolicyEvaluator<'a> {
             {
                 let name = format!("{origin}, statement {}", statement.text("name").unwrap_or_default());
                 match self.statement_coverage(&name, statement, routes, draft) {
-                    Coverage::None => continue,
-                    Coverage::Some => {
+                    MatchCoverage::None => continue,
+                    MatchCoverage::Some => {
                         let message = format!(
                             "it applies to a part of the routes of ServiceGroup {group}, but spec.routes applies to \
                              all of them. It is left out for this group: split the group"
@@ -286,7 +286,7 @@ impl<'a> PolicyEvaluator<'a> {
                         draft.add_remark(name, message);
                         continue;
                     }
-                    Coverage::All => {}
+                    MatchCoverage::All => {}
                 }
 
                 self.apply_actions(&name, statement, &mut attributes, draft);
@@ -320,9 +320,9 @@ impl<'a> PolicyEvaluator<'a> {
         statement: &InputField,
         routes: &[&RoutedPrefixes],
         draft: &mut ImportDraft,
-    ) -> Coverage {
+    ) -> MatchCoverage {
         let Some(conditions) = statement.get_path("conditions") else {
-            return Coverage::All;
+            return MatchCoverage::All;
         };
         let is_known = |key: &str| ["afiSafiIn", "neighborSet", "prefixSet", "routeType"].contains(&key);
         let unknown = conditions
@@ -333,7 +333,7 @@ impl<'a> PolicyEvaluator<'a> {
         if !unknown.is_empty() {
             let message = format!("left out, because of its conditions: {}", unknown.join(", "));
             draft.add_remark(name, message);
-            return Coverage::None;
+            return MatchCoverage::None;
         }
 
         let family = |net: IpNet| {
@@ -351,11 +351,13 @@ impl<'a> PolicyEvaluator<'a> {
         let neighbor_set = conditions.get_path("neighborSet");
         let is_for_neighbor = neighbor_set.is_none_or(|condition| self.matches_neighbor_set(condition));
         if !matches_family || !is_local || !is_for_neighbor {
-            return Coverage::None;
+            return MatchCoverage::None;
         }
 
         let prefix_set = conditions.get_path("prefixSet");
-        prefix_set.map_or(Coverage::All, |condition| self.prefix_set_coverage(condition, routes))
+        prefix_set.map_or(MatchCoverage::All, |condition| {
+            self.prefix_set_coverage(condition, routes)
+        })
     }
 
     fn matches_neighbor_set(&self, condition: &InputField) -> bool {
@@ -367,20 +369,20 @@ impl<'a> PolicyEvaluator<'a> {
         is_listed != (condition.text("match") == Some("invert"))
     }
 
-    fn prefix_set_coverage(&self, condition: &InputField, routes: &[&RoutedPrefixes]) -> Coverage {
+    fn prefix_set_coverage(&self, condition: &InputField, routes: &[&RoutedPrefixes]) -> MatchCoverage {
         let prefixes = self
             .find_defined_set(condition)
             .map(read_prefix_set)
             .unwrap_or_default();
         let coverages = routes.iter().map(|route| {
             let coverages = prefixes.iter().map(|prefix| prefix.coverage(route));
-            coverages.max().unwrap_or(Coverage::None)
+            coverages.max().unwrap_or(MatchCoverage::None)
         });
-        let coverage = coverages.reduce(|a, b| if a == b { a } else { Coverage::Some });
+        let coverage = coverages.reduce(|a, b| if a == b { a } else { MatchCoverage::Some });
 
-        match (coverage.unwrap_or(Coverage::None), condition.text("match")) {
-            (Coverage::All, Some("invert")) => Coverage::None,
-            (Coverage::None, Some("invert")) => Coverage::All,
+        match (coverage.unwrap_or(MatchCoverage::None), condition.text("match")) {
+            (MatchCoverage::All, Some("invert")) => MatchCoverage::None,
+            (MatchCoverage::None, Some("invert")) => MatchCoverage::All,
             (coverage, _) => coverage,
         }
     }
@@ -494,15 +496,15 @@ fn read_prefix_set(set: &InputField) -> Vec<PrefixSetEntry> {
 
 impl PrefixSetEntry {
     /// How many of the routes it is for.
-    fn coverage(&self, routes: &RoutedPrefixes) -> Coverage {
+    fn coverage(&self, routes: &RoutedPrefixes) -> MatchCoverage {
         if !self.lengths.contains(&routes.length.into()) {
-            Coverage::None
+            MatchCoverage::None
         } else if self.net.contains(&routes.net) {
-            Coverage::All
+            MatchCoverage::All
         } else if routes.net.contains(&self.net) {
-            Coverage::Some
+            MatchCoverage::Some
         } else {
-            Coverage::None
+            MatchCoverage::None
         }
     }
 }

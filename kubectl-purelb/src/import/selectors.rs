@@ -4,7 +4,7 @@ use crds::selector::SelectorError;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::core::{Selector, SelectorExt as _};
 
-use super::field::InputField;
+use super::tracked_field::InputField;
 use crate::render::join_all;
 
 /// A regular expression for these interfaces by name.

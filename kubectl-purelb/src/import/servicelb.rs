@@ -1,8 +1,8 @@
 //! K3s' servicelb, which has no pools: it serves Services on the nodes' own addresses.
 
 use super::draft::ImportDraft;
-use super::field::filter_by_kind;
 use super::input::ImportInput;
+use super::tracked_field::filter_by_kind;
 
 /// The label by which K3s confines it to some nodes.
 const ENABLE_LABEL: &str = "svccontroller.k3s.cattle.io/enablelb";

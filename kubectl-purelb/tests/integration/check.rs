@@ -1,12 +1,13 @@
 //! `check`: its report, its variants, and the explanations of its codes.
 
-use kubectl_purelb::cluster::FailedRead;
+use kubectl_purelb::cluster_snapshot::FailedRead;
+use kubectl_purelb::cluster_view::ClusterView;
 use kubectl_purelb::commands::{check, vips};
 use kubectl_purelb::finding::CODES;
 use kubectl_purelb::foreign_balancers::{configured_class, identify_balancer};
-use kubectl_purelb::manifests::CheckedManifests;
+use kubectl_purelb::input_files::InputFiles;
+use kubectl_purelb::manifest_check::CheckedManifests;
 use kubectl_purelb::traffic_check;
-use kubectl_purelb::view::ClusterView;
 use serde_json::json;
 
 use crate::fixtures::{cluster_with, codes_and_objects, healthy_cluster, parse_input, render_table};

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use kubectl_purelb::cluster::ClusterSnapshot;
-use kubectl_purelb::commands::move_plan::MoveStrategy;
+use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
+use kubectl_purelb::cluster_view::ClusterView;
+use kubectl_purelb::commands::migration_plan::MigrationStrategy;
 use kubectl_purelb::commands::{
-    bgp, check, clusters, drain, events, history, ip, move_plan, nodes, pin, pools, status, version, vips,
+    all_contexts, bgp, check, drain, events, history, ip, migration_plan, nodes, pin, pools, status, version, vips,
 };
 use kubectl_purelb::render::{OutputFormat, Report, TextStyle, render_as};
-use kubectl_purelb::view::ClusterView;
 use serde_json::json;
 
 use crate::fixtures::{agent_status, cluster_with, empty_cluster, healthy_cluster, large_cluster, render_table};
@@ -76,8 +76,8 @@ fn move_picks_strategy_per_service() {
     let cluster = cluster_with(&objects.each_ref().map(String::as_str));
     let view = ClusterView::new(&cluster);
 
-    let plan = move_plan::plan_move(&view, &[], &BTreeSet::new());
-    let steps: Vec<(String, MoveStrategy)> = plan
+    let plan = migration_plan::plan_migration(&view, &[], &BTreeSet::new());
+    let steps: Vec<(String, MigrationStrategy)> = plan
         .steps
         .iter()
         .map(|step| {
@@ -86,9 +86,9 @@ fn move_picks_strategy_per_service() {
         })
         .collect();
     let expected = [
-        ("fixed", MoveStrategy::Release),
-        ("one other", MoveStrategy::Release),
-        ("plain", MoveStrategy::Overlap),
+        ("fixed", MigrationStrategy::Release),
+        ("one other", MigrationStrategy::Release),
+        ("plain", MigrationStrategy::Overlap),
     ];
     assert_eq!(steps, expected.map(|(names, strategy)| (names.to_owned(), strategy)));
 
@@ -112,7 +112,7 @@ fn move_picks_strategy_per_service() {
 
     // A user who names the Service accepts another address.
     let named = BTreeSet::from([crds::ServiceKey::new("default", "node")]);
-    let plan = move_plan::plan_move(&view, &[], &named);
+    let plan = migration_plan::plan_migration(&view, &[], &named);
     assert_eq!((plan.steps.len(), plan.skipped.len()), (1, 0));
     assert!(plan.describe().contains("gets ANOTHER ADDRESS"), "{}", plan.describe());
 }
@@ -131,7 +131,7 @@ fn all_contexts_has_one_row_per_cluster() {
         ("new".to_owned(), Ok(empty)),
     ];
 
-    let summary = clusters::summarize_clusters(&snapshots);
+    let summary = all_contexts::summarize_clusters(&snapshots);
     let output = render_table(&summary);
     let lines: Vec<&str> = output.lines().collect();
     assert_eq!(
@@ -152,10 +152,10 @@ fn all_contexts_has_one_row_per_cluster() {
     assert_eq!(summary.all_healthy(), Some(false));
 
     drop(snapshots.remove(1));
-    assert_eq!(clusters::summarize_clusters(&snapshots).all_healthy(), Some(true));
+    assert_eq!(all_contexts::summarize_clusters(&snapshots).all_healthy(), Some(true));
 
     snapshots.push(("gone".to_owned(), Err(anyhow::anyhow!("connection refused"))));
-    let summary = clusters::summarize_clusters(&snapshots);
+    let summary = all_contexts::summarize_clusters(&snapshots);
     assert_eq!(summary.all_healthy(), None);
     assert!(render_table(&summary).ends_with("not reachable: connection refused\n"));
 }
@@ -383,13 +383,13 @@ history since 2026-01-01 08:00:00, UTC
 fn pin_prints_commands_not_manifests() {
     let cluster = healthy_cluster();
     let view = ClusterView::new(&cluster);
-    let output = render_table(&pin::pin_addresses(&view, None));
+    let output = render_table(&pin::list_pins(&view, None));
     assert_eq!(
         output.lines().skip(1).collect::<Vec<_>>(),
         ["kubectl annotate --overwrite service/web --namespace=default purelb.io/addresses=10.0.0.1"]
     );
-    assert!(json!(pin::pin_addresses(&view, None))["items"][0].get("kind").is_none());
-    assert!(pin::pin_addresses(&view, Some("shop")).object_names().is_empty());
+    assert!(json!(pin::list_pins(&view, None))["items"][0].get("kind").is_none());
+    assert!(pin::list_pins(&view, Some("shop")).object_names().is_empty());
 }
 
 #[test]

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use kubectl_purelb::cluster::ClusterSnapshot;
-use kubectl_purelb::dashboard::{self, DashboardData, build_dashboard};
-use kubectl_purelb::view::ClusterView;
+use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
+use kubectl_purelb::cluster_view::ClusterView;
+use kubectl_purelb::dashboard_data::{self, DashboardData, build_dashboard};
 use serde_json::{Value, json};
 
 use crate::fixtures::{NOW, SERVICE_WITH_TYPO, cluster_with, healthy_cluster, large_cluster};
@@ -226,14 +226,14 @@ fn dashboard_of_2000_vips_stays_small() {
     println!("{} bytes in {elapsed:?}", text.len());
 
     assert_eq!((dashboard.vips.len(), dashboard.nodes.len()), (2_000, 50));
-    assert_eq!(dashboard.left_out, dashboard::OmittedCounts::default());
+    assert_eq!(dashboard.left_out, dashboard_data::OmittedCounts::default());
     assert!(text.len() < 800_000, "{}", text.len());
     assert!(elapsed < Duration::from_mins(1), "{elapsed:?}");
 }
 
 #[test]
 fn dashboard_of_huge_cluster_is_truncated() {
-    let mut cluster = large_cluster(dashboard::MAX_VIPS + 500, 3);
+    let mut cluster = large_cluster(dashboard_data::MAX_VIPS + 500, 3);
     let name = "n".repeat(200);
     let moved = |number: usize| {
         let ip = format!("10.1.{}.{}", number / 256 % 256, number % 256);
@@ -249,11 +249,13 @@ fn dashboard_of_huge_cluster_is_truncated() {
     let dashboard = dashboard_of(&cluster);
     assert_eq!(
         (dashboard.vips.len(), dashboard.left_out.vips),
-        (dashboard::MAX_VIPS, 500)
+        (dashboard_data::MAX_VIPS, 500)
     );
-    assert_eq!(dashboard.timelines.len(), dashboard::MAX_TIMELINES);
+    assert_eq!(dashboard.timelines.len(), dashboard_data::MAX_TIMELINES);
     let spans: usize = dashboard.timelines.iter().map(|track| track.spans.len()).sum();
-    assert!(spans <= dashboard::MAX_OWNER_SPANS && dashboard.recent_events.len() == dashboard::MAX_RECENT_EVENTS);
+    assert!(
+        spans <= dashboard_data::MAX_OWNER_SPANS && dashboard.recent_events.len() == dashboard_data::MAX_RECENT_EVENTS
+    );
     assert!(dashboard.left_out.timelines > 0);
     let length = serde_json::to_string(&dashboard).unwrap().len();
     assert!(length < 4_000_000, "{length}");

@@ -2,11 +2,11 @@
 
 use crds::lbnode::ForwardingStatus;
 use crds::state::AgentState;
-use kubectl_purelb::cluster::{ClusterSnapshot, ProgramStates};
+use kubectl_purelb::cluster_snapshot::{ClusterSnapshot, StateResponses};
+use kubectl_purelb::cluster_view::ClusterView;
 use kubectl_purelb::commands::{events, explain, nodes, pin, vips};
 use kubectl_purelb::render::{Report, TextStyle};
 use kubectl_purelb::support_bundle;
-use kubectl_purelb::view::ClusterView;
 use serde_json::{Value, json};
 
 use crate::fixtures::{
@@ -19,7 +19,7 @@ fn explain_reports_dead_kube_proxy_on_owner() {
     for (node, is_owner) in [(0, true), (1, false)] {
         let mut cluster = healthy_cluster();
         agent_status(&mut cluster, node).problem =
-            Some(decisions::placement::problem::KubeProxyFault::StoppedAnswering.message("a", 10256));
+            Some(decisions::placement::node_problem::KubeProxyFault::StoppedAnswering.message("a", 10256));
         let report = explain::explain_target(&ClusterView::new(&cluster), "web", "default").unwrap();
         let text = render_table(&report);
         assert_eq!(text.contains("PLB214"), is_owner, "{text}");
@@ -101,7 +101,7 @@ fn program_state_adds_detail_to_reports() {
     );
 
     // Missing rights are reported once.
-    cluster.program_states = ProgramStates::default();
+    cluster.program_states = StateResponses::default();
     let reason = "you may not get pods/proxy in namespace purelb".to_owned();
     let pods = ["a", "b", "c", "d"].map(|pod| format!("lbnodeagent-{pod}"));
     cluster.program_states.failures.insert(reason, pods.into());
@@ -189,7 +189,7 @@ status:
     assert!(codes_and_objects(&cluster).iter().all(|(code, _)| *code != "PLB307"));
 
     let view = ClusterView::new(&cluster);
-    let pins = json!(pin::pin_addresses(&view, None));
+    let pins = json!(pin::list_pins(&view, None));
     assert_eq!(
         pins["items"][0]["metadata"]["annotations"]["purelb.io/addresses"],
         "::1:7"

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use kubectl_purelb::cluster::{ClusterSnapshot, ForeignBalancer, KubeProxyConfig};
+use kubectl_purelb::cluster_snapshot::{ClusterSnapshot, ForeignBalancer, KubeProxyConfig};
+use kubectl_purelb::cluster_view::ClusterView;
 use kubectl_purelb::commands::pools;
 use kubectl_purelb::finding::{Finding, collect_findings};
-use kubectl_purelb::view::ClusterView;
 
 use crate::fixtures::{
     NOW, agent_status, cluster_with, codes_and_objects, finding_message, healthy_cluster, render_table,
@@ -305,7 +305,7 @@ fn node_faults_get_findings() {
             |cluster| {
                 agent_status(cluster, 0).problem = Some(format!(
                     "the agent does not {}: b",
-                    decisions::placement::problem::CLOSED_PORT_MARKER
+                    decisions::placement::node_problem::CLOSED_PORT_MARKER
                 ));
             },
             "PLB213",
@@ -314,7 +314,8 @@ fn node_faults_get_findings() {
         (
             "a port filter that the kernel refuses",
             |cluster| {
-                agent_status(cluster, 0).problem = Some(decisions::placement::problem::OPEN_PORTS_MARKER.to_owned());
+                agent_status(cluster, 0).problem =
+                    Some(decisions::placement::node_problem::OPEN_PORTS_MARKER.to_owned());
             },
             "PLB219",
             "all ports of this node are open",
@@ -322,7 +323,7 @@ fn node_faults_get_findings() {
         (
             "two problems, of which one is that kube-proxy is dead",
             |cluster| {
-                let proxy = decisions::placement::problem::KubeProxyFault::StoppedAnswering.message("a", 10256);
+                let proxy = decisions::placement::node_problem::KubeProxyFault::StoppedAnswering.message("a", 10256);
                 let problems = ["localInterface \"^bond\" matches no interface".to_owned(), proxy];
                 agent_status(cluster, 0).problem = crds::lbnode::join_problems(problems);
             },

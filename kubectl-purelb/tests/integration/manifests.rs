@@ -4,13 +4,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Parser;
+use kubectl_purelb::cluster_view::ClusterView;
 use kubectl_purelb::cli::Cli;
 use kubectl_purelb::commands::check;
-use kubectl_purelb::documents::InputFiles;
-use kubectl_purelb::manifests::CheckedManifests;
+use kubectl_purelb::dispatch::{CommandOutcome, run_command};
+use kubectl_purelb::input_files::InputFiles;
+use kubectl_purelb::manifest_check::CheckedManifests;
 use kubectl_purelb::render::{Report, TextStyle};
-use kubectl_purelb::run::{CommandOutcome, run_command};
-use kubectl_purelb::view::ClusterView;
 
 use crate::fixtures::{empty_cluster, parse_input};
 

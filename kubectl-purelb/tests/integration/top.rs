@@ -1,8 +1,8 @@
 //! `top` on a test terminal: its screen and its keys.
 
-use kubectl_purelb::dashboard::build_dashboard;
+use kubectl_purelb::cluster_view::ClusterView;
+use kubectl_purelb::dashboard_data::build_dashboard;
 use kubectl_purelb::top::{KeyAction, TopScreen, run_key_action};
-use kubectl_purelb::view::ClusterView;
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use kubectl_purelb::cluster_view::ClusterView;
 use kubectl_purelb::commands::{
-    bgp, check, events, explain, history, ip, move_plan, nodes, pin, pools, status, version, vips,
+    bgp, check, events, explain, history, ip, migration_plan, nodes, pin, pools, status, version, vips,
 };
 use kubectl_purelb::render::{OutputFormat, Report, TextStyle, render_as};
-use kubectl_purelb::view::ClusterView;
 use serde_json::Value;
 
 use crate::fixtures::{cluster_from, is_sanitized, objects_with};
@@ -84,7 +84,7 @@ fn render_all_reports(view: &ClusterView<'_>) -> Vec<(&'static str, String)> {
         render_formats(&history::list_history(view, None, "default", None)),
         render_formats(&bgp::list_sessions(view, None)),
         render_formats(&bgp::list_routes(view, None)),
-        render_formats(&pin::pin_addresses(view, None)),
+        render_formats(&pin::list_pins(view, None)),
         render_formats(&version::collect_versions(view)),
     ];
 
@@ -134,7 +134,7 @@ fn untrusted_text_cannot_control_terminal() {
             let view = ClusterView::new(&cluster);
 
             let mut output = render_all_reports(&view);
-            let plan = move_plan::plan_move(&view, &objects_with(&extra), &BTreeSet::new());
+            let plan = migration_plan::plan_migration(&view, &objects_with(&extra), &BTreeSet::new());
             output.push(("move", plan.describe()));
             for (name, text) in output {
                 assert!(

@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use decisions::placement::plan::{Placement, VipPlan};
-use decisions::placement::scope::{LinkAddress, ReconcileScope};
+use decisions::placement::reconcile_scope::{LinkAddress, ReconcileScope};
 
 use super::effect::{AnnouncedVipsDelta, Effect};
 use super::effect_queue::EffectQueue;
-use super::last_sync::LastFullSync;
+use super::full_sync_result::FullSyncResult;
 use crate::vips::neighbor::AnnounceTarget;
 use crate::vips::reannounce::{AnnouncedVips, ReannounceSchedule};
 
@@ -33,7 +33,7 @@ impl VipAnnouncements {
     /// port.
     pub(super) fn announce_to_neighbors(
         &mut self,
-        last_sync: &LastFullSync,
+        last_sync: &FullSyncResult,
         plan: &VipPlan,
         scope: &ReconcileScope,
         added: &BTreeSet<LinkAddress>,

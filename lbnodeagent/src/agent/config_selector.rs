@@ -4,13 +4,13 @@ use crds::LBNodeAgent;
 use crds::event::Notice;
 use crds::lbnodeagent::LocalConfig;
 use decisions::placement::config::{self, ConfigError, NodeConfig, namespaced_name};
-use decisions::placement::plan::DefaultRouteHistory;
+use decisions::placement::plan::LastDefaultInterfaces;
 
 use super::context::Context;
 use super::effect::Effect;
 use super::effect_queue::EffectQueue;
-use crate::report::metrics::SelectorState;
-use crate::report::notices;
+use crate::report::event_messages;
+use crate::report::metrics::ConfigSelectionState;
 use crate::vips::kernel::{DummyKind, DummyLink, KernelSnapshot, Link};
 
 #[derive(Debug, Default)]
@@ -21,7 +21,7 @@ pub(super) struct ConfigSelector {
     agent_name: Option<String>,
     problem: Option<String>,
     /// The interfaces of default routes.
-    default_interfaces: DefaultRouteHistory,
+    default_interfaces: LastDefaultInterfaces,
     dummy_name: Option<String>,
 }
 
@@ -41,14 +41,14 @@ impl ConfigSelector {
             .iter()
             .all(|(_, error)| matches!(error, ConfigError::Ignored(_)));
         ctx.metrics.set_selector_state(match &parsed {
-            Some((_, Ok(_))) => SelectorState::Configured,
-            None if !has_agents => SelectorState::Default,
-            None if is_deselected => SelectorState::Deselected,
-            _ => SelectorState::Invalid,
+            Some((_, Ok(_))) => ConfigSelectionState::Configured,
+            None if !has_agents => ConfigSelectionState::Default,
+            None if is_deselected => ConfigSelectionState::Deselected,
+            _ => ConfigSelectionState::Invalid,
         });
 
         let to_warning =
-            |agent: &LBNodeAgent, error: &ConfigError| (agent.clone(), notices::config_rejected(node, error));
+            |agent: &LBNodeAgent, error: &ConfigError| (agent.clone(), event_messages::config_rejected(node, error));
         let mut warnings: Vec<_> = invalid.iter().map(|(agent, error)| to_warning(agent, error)).collect();
         let previous = || self.last_valid.as_ref().map(|(_, config)| config.clone());
         let exists = |name: &String| cluster.agents().any(|agent| namespaced_name(agent) == *name);

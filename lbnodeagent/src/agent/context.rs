@@ -119,7 +119,7 @@ impl Context {
         }
 
         if is_node {
-            let peers = self.cluster.peers();
+            let peers = self.cluster.peer_addresses();
             if self.peers != peers {
                 self.peers.clone_from(&peers);
                 effects.push(Effect::SetPeers(peers));

@@ -5,16 +5,16 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::event::Notice;
-use decisions::placement::scope::LinkAddress;
+use decisions::placement::reconcile_scope::LinkAddress;
 use k8s_openapi::api::core::v1::ObjectReference;
 
 use super::job::Job;
 use crate::liveness::detector::{ProbeAssignment, ProbeTarget};
 use crate::liveness::members::{NodeMeta, PeerAddresses};
-use crate::vips::conflict_probe::ConflictProbe;
+use crate::vips::conflict_probe::ConflictProbeParams;
 use crate::vips::neighbor::{AnnounceSchedule, AnnounceTarget};
 use crate::vips::reannounce::AnnouncedVips;
-use crate::vips::routers::LinkPrefix;
+use crate::vips::router_solicitation::LinkPrefix;
 
 /// A change of the local VIPs that this node announces.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,10 +49,10 @@ pub enum Effect {
     Reannounce(Vec<AnnounceTarget>),
     /// Probe whether foreign hosts use these addresses. The result is an
     /// [`AgentInput::ConflictProbeDone`](super::AgentInput::ConflictProbeDone).
-    ProbeConflicts(Vec<LinkAddress>, ConflictProbe),
+    ProbeConflicts(Vec<LinkAddress>, ConflictProbeParams),
     /// Probe which hosts answer for the VIPs of this isolated node. The result is an
     /// [`AgentInput::IsolationProbeDone`](super::AgentInput::IsolationProbeDone).
-    ProbeIsolatedVips(ConflictProbe),
+    ProbeIsolatedVips(ConflictProbeParams),
     /// Solicit the routers that may advertise these prefixes. The result is an
     /// [`AgentInput::PrefixesAdvertised`](super::AgentInput::PrefixesAdvertised).
     SolicitRouters(BTreeSet<LinkPrefix>),

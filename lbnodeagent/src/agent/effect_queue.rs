@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crds::event::Notice;
 use daemon::Timers;
-use decisions::placement::scope::ReconcileScope;
+use decisions::placement::reconcile_scope::ReconcileScope;
 
 use super::effect::Effect;
 

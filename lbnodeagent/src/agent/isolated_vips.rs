@@ -12,7 +12,7 @@ use decisions::placement::plan::{CandidateNode, Placement, VipPlan};
 
 use super::effect::Effect;
 use super::effect_queue::EffectQueue;
-use crate::vips::conflict_probe::ConflictProbe;
+use crate::vips::conflict_probe::ConflictProbeParams;
 use crate::vips::neighbor::AnnounceTarget;
 use crate::vips::neighbor::frame::Mac;
 
@@ -22,7 +22,7 @@ const PROBE_INTERVAL_PER_VIP: Duration = Duration::from_millis(30);
 
 /// Hosts that answer for the VIPs of an isolated node.
 #[derive(Debug, Default)]
-pub(super) struct IsolatedVips {
+pub(super) struct IsolatedVipProber {
     /// Families in which this node is isolated.
     families: BTreeSet<Family>,
     /// VIPs of these families that this node may announce.
@@ -38,7 +38,7 @@ pub(super) struct IsolatedVips {
     next_probe_at: Duration,
 }
 
-impl IsolatedVips {
+impl IsolatedVipProber {
     /// The VIPs that this node may announce although it is isolated.
     pub(super) const fn uncontested(&self) -> &BTreeSet<IpAddr> {
         &self.uncontested
@@ -82,7 +82,7 @@ impl IsolatedVips {
     pub(super) fn probe_if_due(
         &mut self,
         now: Duration,
-        probe: ConflictProbe,
+        probe: ConflictProbeParams,
         detects_conflicts: bool,
         effects: &mut EffectQueue,
     ) {
@@ -141,7 +141,7 @@ impl IsolatedVips {
 #[cfg(test)]
 mod tests {
     use decisions::placement::kernel::VipAddress;
-    use decisions::placement::plan::InterfaceAddress;
+    use decisions::placement::plan::InterfaceVip;
 
     use super::*;
 
@@ -153,7 +153,7 @@ mod tests {
 
     /// Whether an isolated node keeps the VIP: at first, and after each probe with these answers.
     fn ownership_after(is_owner: bool, detects_conflicts: bool, answers: &[Option<Mac>]) -> Vec<bool> {
-        let placed = InterfaceAddress {
+        let placed = InterfaceVip {
             address: VipAddress::local(2, VIP, 24),
             interface: "eth0".into(),
         };
@@ -170,15 +170,15 @@ mod tests {
             ip: VIP,
             is_router: false,
         };
-        let mut isolated = IsolatedVips::default();
+        let mut isolated = IsolatedVipProber::default();
         isolated.set_isolated_families(&[Family::V4].into(), &plan, &[("other".to_owned(), other)].into());
 
         let mut history = vec![isolated.uncontested().contains(&VIP)];
         for answer in answers {
             let (now, mut effects) = (isolated.next_probe_at, EffectQueue::default());
-            let probe = ConflictProbe {
+            let probe = ConflictProbeParams {
                 targets: vec![target],
-                ..ConflictProbe::default()
+                ..ConflictProbeParams::default()
             };
             isolated.probe_if_due(now, probe, detects_conflicts, &mut effects);
             assert!(matches!(effects.take_effects()[..], [Effect::ProbeIsolatedVips(_)]));

@@ -10,23 +10,23 @@ use crds::lbnode::LBNodeStatus;
 use daemon::ApiError;
 
 use crate::bgp::status::DaemonSocket;
-use crate::dataplane::bypass::jobs::BypassChange;
-use crate::dataplane::forwarding::ForwardingCheck;
+use crate::dataplane::forwarding::ForwardingCheckResult;
 use crate::dataplane::forwarding::health::HopProbe;
 use crate::dataplane::kube_proxy::ProxyProbeResult;
+use crate::dataplane::pod_bypass::table_updates::BypassTableUpdate;
 use crate::dataplane::port_filter::TableFingerprint;
 use crate::liveness::dead_nodes::SuspectNode;
 use crate::report::bgp_monitor::DaemonSnapshot;
-use crate::report::lbnode::OwnerNode;
+use crate::report::lbnode_status::NodeOwnerRef;
 
 #[derive(Debug)]
 pub enum Job {
     /// Write the LBNode, after the previous write has ended.
-    WriteLbNode(Option<OwnerNode>, Arc<LBNodeStatus>),
+    WriteLbNode(Option<NodeOwnerRef>, Arc<LBNodeStatus>),
     /// Probe a node that may be dead.
     ProbeSuspect(String, SuspectNode),
     /// Have new connections bypass Pods of dead nodes.
-    UpdateBypass(BypassChange),
+    UpdateBypass(BypassTableUpdate),
     /// Run these probes, and read the table that forwards packets.
     CheckForwarding(Vec<HopProbe>),
     /// Check whether the table of the port filter still has this fingerprint.
@@ -49,7 +49,7 @@ pub enum JobResult {
     /// Whether the kernel bypasses the dead Pods.
     Bypass(io::Result<()>),
     /// The state of the table that forwards packets.
-    Forwarding(ForwardingCheck),
+    Forwarding(ForwardingCheckResult),
     /// The expected fingerprint of the port filter, if the kernel has another one.
     PortFilter(Option<TableFingerprint>),
     /// Whether the API server has answered.

@@ -9,16 +9,16 @@ use crds::lbnode::LBNodeStatus;
 
 use super::context::Context;
 use super::job::{Job, JobResult};
-use crate::dataplane::bypass::BypassedPorts;
-use crate::dataplane::bypass::jobs::BypassWriter;
 use crate::dataplane::forwarding::CHECK_INTERVAL;
-use crate::dataplane::kube_proxy::{ProxyHealth, ProxyRulesTracker};
+use crate::dataplane::kube_proxy::{ProxyHealthTracker, ProxyRulesTracker};
+use crate::dataplane::pod_bypass::BypassedPorts;
+use crate::dataplane::pod_bypass::table_updates::BypassWriteScheduler;
 use crate::dataplane::port_filter::TableFingerprint;
+use crate::job_timer::JobTimer;
 use crate::liveness::dead_nodes::SuspectNodes;
 use crate::liveness::dead_nodes::prober::SuspectProber;
 use crate::report::bgp_monitor::DaemonMonitor;
-use crate::report::lbnode::{OwnerNode, StatusWriter};
-use crate::timer::JobTimer;
+use crate::report::lbnode_status::{NodeOwnerRef, StatusWriteScheduler};
 
 /// Time between probes of the API server while no other node is reachable.
 const API_PROBE_INTERVAL: Duration = Duration::from_secs(5);
@@ -37,15 +37,15 @@ pub(super) struct JobInputs<'a> {
 /// The deadlines of all jobs.
 #[derive(Debug, Default)]
 pub(super) struct JobScheduler {
-    lbnode: StatusWriter,
+    lbnode: StatusWriteScheduler,
     suspects: SuspectProber,
-    bypass: BypassWriter,
+    bypass: BypassWriteScheduler,
     routes: DaemonMonitor,
     port_filter: JobTimer,
     api_server: JobTimer,
     forwarding: JobTimer,
     proxy_probe: JobTimer,
-    proxy_health: Option<ProxyHealth>,
+    proxy_health: Option<ProxyHealthTracker>,
     proxy_rules_check: JobTimer,
     proxy_rules: ProxyRulesTracker,
 }
@@ -141,7 +141,7 @@ impl JobScheduler {
             }
             JobResult::ProxyRules(has_rules_now) => {
                 self.proxy_health
-                    .get_or_insert(ProxyHealth::new(has_rules_now == Some(true)));
+                    .get_or_insert(ProxyHealthTracker::new(has_rules_now == Some(true)));
                 let has_rules = self.proxy_rules.record_reading(now, has_rules_now);
                 self.proxy_rules_check.finish(now + self.proxy_rules.poll_interval());
                 replace_if_changed(&mut results.has_proxy_rules, has_rules)
@@ -158,7 +158,7 @@ impl JobScheduler {
 
 /// A write of the LBNode, with this node's Node as its owner.
 pub(super) fn lbnode_write_job(ctx: &Context, status: Arc<LBNodeStatus>) -> Job {
-    let owner = ctx.cluster.node_uid(ctx.node_name()).map(|uid| OwnerNode {
+    let owner = ctx.cluster.node_uid(ctx.node_name()).map(|uid| NodeOwnerRef {
         node: ctx.node_name().to_owned(),
         uid: uid.to_owned(),
     });

@@ -15,13 +15,13 @@ use decisions::placement::plan::{Placement, UnannouncedReason};
 
 use super::context::Context;
 use super::effect_queue::EffectQueue;
-use super::owners::Takeover;
-use super::vips::{VipDecision, VipPlanner};
+use super::vip_owners::Takeover;
+use super::vip_planner::{PlacementDecision, VipPlanner};
 use crate::bgp::status::UnadvertisedCause;
 use crate::report::event_dedup::EventDedup;
-use crate::report::lbnode::AnnouncementHistory;
+use crate::report::event_messages::{self, TakeoverDetails};
+use crate::report::lbnode_status::AnnouncementHistory;
 use crate::report::metrics::{TakeoverCause, UNKNOWN_NODE_LABEL};
-use crate::report::notices::{self, TakeoverReason};
 use crate::vips::neighbor::frame;
 
 /// Least time between updates of the LBNode while only single VIPs change.
@@ -116,12 +116,12 @@ impl NodeReporter {
         };
 
         // A problem that was solved leads to another event if it comes back.
-        let fixed = self
-            .events
-            .retain(|name, reason| !notices::CONFIG_ERROR_REASONS.contains(&reason) || is_still_invalid(name, reason));
+        let fixed = self.events.retain(|name, reason| {
+            !event_messages::CONFIG_ERROR_REASONS.contains(&reason) || is_still_invalid(name, reason)
+        });
         for name in fixed {
             if let Some(agent) = ctx.cluster.agents().find(|agent| namespaced_name(agent) == name) {
-                effects.emit_event(agent, notices::config_accepted(ctx.node_name()));
+                effects.emit_event(agent, event_messages::config_accepted(ctx.node_name()));
             }
         }
 
@@ -136,7 +136,7 @@ impl NodeReporter {
         &mut self,
         ctx: &Context,
         vips: &VipPlanner,
-        decision: &VipDecision,
+        decision: &PlacementDecision,
         newly_announced: &BTreeMap<IpAddr, Vec<ServiceKey>>,
         effects: &mut EffectQueue,
     ) {
@@ -154,7 +154,7 @@ impl NodeReporter {
         }
 
         for ((ip, key), cause) in &decision.unreachable_pods {
-            let warning = notices::pods_unreachable(ctx.node_name(), *ip, *cause);
+            let warning = event_messages::pods_unreachable(ctx.node_name(), *ip, *cause);
             self.warn_service_once(ctx, key, *ip, warning, effects);
         }
 
@@ -193,7 +193,7 @@ impl NodeReporter {
     }
 
     /// Forgets events of addresses that have no Service, and of problems that are solved.
-    fn forget_resolved_warnings(&mut self, ctx: &Context, vips: &VipPlanner, decision: &VipDecision) {
+    fn forget_resolved_warnings(&mut self, ctx: &Context, vips: &VipPlanner, decision: &PlacementDecision) {
         // Nearly always empty.
         if self.events.is_empty() {
             return;
@@ -203,7 +203,7 @@ impl NodeReporter {
         self.events.retain(|about, reason| {
             let address = about.rsplit_once(' ').and_then(|(_, ip)| ip.parse::<IpAddr>().ok());
             let is_decided =
-                |ip: &IpAddr| decision.scope.contains(*ip) && !notices::CONFIG_ERROR_REASONS.contains(&reason);
+                |ip: &IpAddr| decision.scope.contains(*ip) && !event_messages::CONFIG_ERROR_REASONS.contains(&reason);
             let Some(ip) = address.filter(is_decided) else {
                 return true;
             };
@@ -231,7 +231,7 @@ impl NodeReporter {
         &mut self,
         ctx: &Context,
         vips: &VipPlanner,
-        decision: &VipDecision,
+        decision: &PlacementDecision,
         effects: &mut EffectQueue,
     ) {
         let Some(daemon) = &ctx.settings.routing_daemon else {
@@ -310,11 +310,11 @@ fn placement_warning(ctx: &Context, vips: &VipPlanner, ip: IpAddr, placement: &P
     let node = ctx.node_name();
     match (placement, vips.kernel_error(ip)) {
         (Placement::Local(placed) | Placement::Routed(placed), Some(error)) => {
-            Some(notices::announcement_failed(node, ip, &placed.interface, error))
+            Some(event_messages::announcement_failed(node, ip, &placed.interface, error))
         }
         (Placement::Local(placed), None) => {
             let mac = frame::format_mac(vips.conflicts().foreign_host((placed.address.link, ip))?);
-            Some(notices::address_conflict(node, ip, &placed.interface, &mac))
+            Some(event_messages::address_conflict(node, ip, &placed.interface, &mac))
         }
         (Placement::Conflict(placed, mac), _) => {
             let (mac, node) = (crds::conflict::Mac(*mac), node.to_owned());
@@ -326,7 +326,7 @@ fn placement_warning(ctx: &Context, vips: &VipPlanner, ip: IpAddr, placement: &P
             // All nodes detect it, and one of them reports it.
             let members = ctx.peer_view.live_members.keys().map(String::as_str);
             let is_reporter = election::elect_owner(members, ip).is_none_or(|first| first == node);
-            is_reporter.then(|| notices::address_in_use(ip, *user))
+            is_reporter.then(|| event_messages::address_in_use(ip, *user))
         }
         (
             Placement::Routed(_) | Placement::PendingProbe(_) | Placement::OtherNode(_) | Placement::Unannounced(_),
@@ -357,7 +357,7 @@ fn emit_announcing_events(
     };
 
     if !is_local {
-        return effects.emit_event(&service, notices::announcing_routed(node, ip, interface));
+        return effects.emit_event(&service, event_messages::announcing_routed(node, ip, interface));
     }
 
     let cached = ctx.cluster.managed_services().get(key);
@@ -368,11 +368,11 @@ fn emit_announcing_events(
         ctx.metrics.record_steal(label, node);
     }
 
-    let reason = takeover.map(|takeover| TakeoverReason {
+    let reason = takeover.map(|takeover| TakeoverDetails {
         cause: takeover.cause,
         silence: takeover.owner_silent_for(ctx),
     });
-    for notice in notices::announcing_local(node, ip, interface, previous_owner.map(|owner| (owner, reason))) {
+    for notice in event_messages::announcing_local(node, ip, interface, previous_owner.map(|owner| (owner, reason))) {
         effects.emit_event(&service, notice);
     }
 }

@@ -8,7 +8,7 @@ use decisions::placement::config::NodeConfig;
 
 use super::Agent;
 use super::effect::Effect;
-use super::host::Host;
+use super::host_operations::HostOperations;
 use super::job_scheduler::lbnode_write_job;
 use crate::vips::kernel::{AddressChange, AddressLifetime, KernelAddress, KernelSnapshot, VipAddress};
 
@@ -20,7 +20,7 @@ const RETAINED_ADDRESS_LIFETIME: AddressLifetime = AddressLifetime::Seconds(15 *
 
 impl Agent {
     /// Notifies the other nodes, gives them time to take over, and withdraws this node's addresses. No step may follow.
-    pub async fn shut_down(&mut self, host: &mut impl Host, has_peers: bool) {
+    pub async fn shut_down(&mut self, host: &mut impl HostOperations, has_peers: bool) {
         self.participation.announce_leaving(&mut self.effects);
         // Only the successor announces from now on. Announcements of this node would undo the move.
         self.vips.announcements_mut().stop_local(&mut self.effects);
@@ -42,7 +42,7 @@ impl Agent {
     ///
     /// Routed addresses go first: the other nodes have them already. This node still forwards packets for them, and the
     /// last pause gives routers the time to send these elsewhere: the node itself may be about to stop.
-    async fn hand_over_addresses(&mut self, host: &mut impl Host, kernel: &KernelSnapshot, has_peers: bool) {
+    async fn hand_over_addresses(&mut self, host: &mut impl HostOperations, kernel: &KernelSnapshot, has_peers: bool) {
         let dummy = self.config_selector.dummy_link(kernel).map(|link| link.index);
         let managed = kernel.managed_addresses();
         let (routed, local): (Vec<_>, Vec<_>) = managed.partition(|address| dummy == Some(address.link));
@@ -66,7 +66,7 @@ impl Agent {
     /// Removes addresses, except those that only the next agent of this node can announce. Returns how many stay.
     async fn release_addresses(
         &mut self,
-        host: &mut impl Host,
+        host: &mut impl HostOperations,
         kernel: &KernelSnapshot,
         managed: &[KernelAddress],
         has_peers: bool,
@@ -127,7 +127,7 @@ impl Agent {
 
     /// Removes the port filter, because the next agent may be of a version that does not maintain it. If addresses stay
     /// on this node, it is renewed instead, and lasts as long as they do.
-    async fn release_port_filter(&mut self, host: &mut impl Host) {
+    async fn release_port_filter(&mut self, host: &mut impl HostOperations) {
         if self.port_filter.fingerprint().is_none() {
             return;
         }

@@ -15,7 +15,7 @@ use super::context::Context;
 use super::effect::Effect;
 use super::effect_queue::EffectQueue;
 use crate::vips::kernel::{KernelAddress, KernelSnapshot};
-use crate::vips::routers::LinkPrefix;
+use crate::vips::router_solicitation::LinkPrefix;
 
 /// Time between solicitations while the prefixes stay the same.
 const SOLICIT_INTERVAL: Duration = Duration::from_mins(1);

@@ -6,7 +6,7 @@
 
 mod bird;
 mod frr;
-mod node_routes;
+mod kernel_routes;
 pub mod sidecar;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,9 +19,9 @@ use crds::lbnodeagent::DUMMY_INTERFACE;
 use crds::servicegroup::Group;
 use crds::{Family, LBNodeAgent, ServiceGroup};
 use decisions::placement::config;
+use kernel_routes::GatewaysAndSubnets;
 use kube::ResourceExt;
 use kube::core::SelectorExt;
-use node_routes::NodeRoutes;
 use sha2::{Digest, Sha256};
 
 use crate::bgp::status::DaemonKind;
@@ -41,7 +41,7 @@ struct BgpNode {
     name: String,
     labels: BTreeMap<String, String>,
     addresses: Vec<IpAddr>,
-    routes: NodeRoutes,
+    routes: GatewaysAndSubnets,
 }
 
 impl BgpNode {
@@ -65,15 +65,15 @@ impl BgpNode {
 
 /// The inputs of sessions besides the node and its LBNodeAgent.
 #[derive(Clone, Copy)]
-struct RenderContext<'a> {
+struct SessionInputs<'a> {
     kind: DaemonKind,
     /// Returns a password, or why it cannot be read.
     read_password: &'a dyn Fn(&SecretKey) -> Result<String, String>,
-    groups: &'a [GroupRoutes],
+    groups: &'a [GroupRoutePolicy],
 }
 
 /// Returns the routes of all ServiceGroups that have any, and their problems.
-fn parse_group_routes(groups: &[&ServiceGroup]) -> (Vec<GroupRoutes>, Vec<String>) {
+fn parse_group_routes(groups: &[&ServiceGroup]) -> (Vec<GroupRoutePolicy>, Vec<String>) {
     let mut problems = Vec::new();
     let mut group_routes = Vec::new();
     // The allocator reports groups that do not parse.
@@ -99,11 +99,11 @@ fn parse_group_routes(groups: &[&ServiceGroup]) -> (Vec<GroupRoutes>, Vec<String
                 prepend: route.prepend.unwrap_or_default(),
             };
             let neighbors = route.neighbors.clone();
-            entries.push(RouteEntry { neighbors, attributes });
+            entries.push(RoutePolicyEntry { neighbors, attributes });
         }
 
         let prefixes = group.pools().iter().flat_map(routed_prefixes).collect();
-        group_routes.push(GroupRoutes { prefixes, entries });
+        group_routes.push(GroupRoutePolicy { prefixes, entries });
     }
     (group_routes, problems)
 }
@@ -116,7 +116,7 @@ fn parse_communities(texts: Option<&[String]>, field: &str, problems: &mut Vec<S
 }
 
 /// The rules for a neighbor of this name.
-fn export_rules(groups: &[GroupRoutes], neighbor: &str) -> Vec<ExportRule> {
+fn export_rules(groups: &[GroupRoutePolicy], neighbor: &str) -> Vec<ExportRule> {
     let rules = groups.iter().map(|group| {
         let mut entries = group.entries.iter();
         let entry = entries.find(|entry| {
@@ -146,14 +146,14 @@ struct DaemonSettings {
 
 /// Routes of a ServiceGroup that has attributes for them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct GroupRoutes {
+struct GroupRoutePolicy {
     prefixes: BTreeSet<RoutedPrefixes>,
-    entries: Vec<RouteEntry>,
+    entries: Vec<RoutePolicyEntry>,
 }
 
 /// An entry of `routes`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct RouteEntry {
+struct RoutePolicyEntry {
     /// `None` selects all neighbors.
     neighbors: Option<Vec<String>>,
     attributes: RouteAttributes,
@@ -292,7 +292,7 @@ struct SessionPlan {
     problems: Vec<String>,
 }
 
-fn plan_sessions(agents: &[&LBNodeAgent], node: &BgpNode, ctx: RenderContext<'_>) -> SessionPlan {
+fn plan_sessions(agents: &[&LBNodeAgent], node: &BgpNode, ctx: SessionInputs<'_>) -> SessionPlan {
     let (local, _) = config::select_agent(agents.iter().copied(), &node.labels);
     let local = local.and_then(|agent| agent.spec.local.as_ref());
     let interface = local.map_or(DUMMY_INTERFACE, |local| local.dummy_interface());
@@ -358,7 +358,7 @@ fn apply_bgp_config(
     settings: &mut DaemonSettings,
     bgp: &BgpConfig,
     node: &BgpNode,
-    ctx: RenderContext<'_>,
+    ctx: SessionInputs<'_>,
 ) -> Vec<String> {
     let mut problems = Vec::new();
     let timers = bgp.bfd.clone().unwrap_or_default();
@@ -398,7 +398,7 @@ fn neighbor_sessions(
     bgp: &BgpConfig,
     neighbor: &BgpNeighbor,
     node: &BgpNode,
-    ctx: RenderContext<'_>,
+    ctx: SessionInputs<'_>,
 ) -> Result<Vec<BgpSession>, String> {
     if !selects_node(neighbor, node)? {
         return Ok(Vec::new());
@@ -441,7 +441,7 @@ fn neighbor_sessions(
     Ok(sessions.collect())
 }
 
-fn load_password(secret: &SecretKey, ctx: RenderContext<'_>) -> Result<String, String> {
+fn load_password(secret: &SecretKey, ctx: SessionInputs<'_>) -> Result<String, String> {
     let password = (ctx.read_password)(secret).and_then(|text| check_password(&text, ctx.kind).map(|()| text));
     password.map_err(|error| format!("the password (key {} of Secret {}) {error}", secret.key, secret.name))
 }
@@ -531,7 +531,7 @@ mod tests {
             name: "n1".into(),
             labels: BTreeMap::from([("rack".into(), "1".into())]),
             addresses: ["10.0.0.11", "fd00::11"].map(|ip| ip.parse().unwrap()).into(),
-            routes: NodeRoutes::parse(
+            routes: GatewaysAndSubnets::parse(
                 "eth0 00000000 0100000A 3 0 0 100 00000000\neth0 0000000A 00000000 1 0 0 0 00FFFFFF\n",
                 "00000000000000000000000000000000 00 0 0 fe800000000000000000000000000001 00000400 0 0 0 eth0\n",
             ),
@@ -549,12 +549,12 @@ mod tests {
         plan_with_groups(kind, agents, &[])
     }
 
-    fn plan_with_groups(kind: DaemonKind, agents: &[LBNodeAgent], groups: &[GroupRoutes]) -> SessionPlan {
+    fn plan_with_groups(kind: DaemonKind, agents: &[LBNodeAgent], groups: &[GroupRoutePolicy]) -> SessionPlan {
         let password = |secret: &SecretKey| match secret.key.as_str() {
             "none" => Err("is missing".to_owned()),
             key => Ok(key.to_owned()),
         };
-        let ctx = RenderContext {
+        let ctx = SessionInputs {
             kind,
             read_password: &password,
             groups,

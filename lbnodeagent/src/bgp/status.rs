@@ -60,13 +60,13 @@ pub(crate) fn problem_file(socket: &Path) -> PathBuf {
     "{0:?} names no routing daemon: write bird=PATH with the path of BIRD's control socket, or frr=PATH with that of \
      bgpd.vty"
 )]
-pub struct ParseDaemonError(String);
+pub struct InvalidDaemonSocket(String);
 
 impl FromStr for DaemonSocket {
-    type Err = ParseDaemonError;
+    type Err = InvalidDaemonSocket;
 
-    fn from_str(text: &str) -> Result<Self, ParseDaemonError> {
-        let invalid = || ParseDaemonError(text.to_owned());
+    fn from_str(text: &str) -> Result<Self, InvalidDaemonSocket> {
+        let invalid = || InvalidDaemonSocket(text.to_owned());
         let (kind, socket) = text.split_once('=').ok_or_else(invalid)?;
         let kind = match kind {
             "bird" => DaemonKind::Bird,
@@ -96,9 +96,9 @@ pub struct SessionState {
 }
 
 /// The sessions of a daemon, or why it did not return them.
-pub type QueryResult = Result<Vec<SessionState>, String>;
+pub type SessionQueryResult = Result<Vec<SessionState>, String>;
 /// The number of prefixes sent to each neighbor; `None` while it has no established session.
-pub type PrefixCounts = BTreeMap<String, Option<usize>>;
+pub type SentPrefixCounts = BTreeMap<String, Option<usize>>;
 
 /// Times that differ by less are the same: some are computed from the daemon's clock.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
@@ -129,7 +129,7 @@ fn neighbor_status(sessions: &[SessionState], neighbor: &str, state: &str, previ
 }
 
 /// Status of a daemon and its sessions. A problem that lasts keeps its text from `previous`.
-pub fn daemon_status(kind: DaemonKind, result: &QueryResult, previous: Option<&RoutingDaemon>) -> RoutingDaemon {
+pub fn daemon_status(kind: DaemonKind, result: &SessionQueryResult, previous: Option<&RoutingDaemon>) -> RoutingDaemon {
     let mut status = RoutingDaemon {
         name: kind.to_string(),
         ..RoutingDaemon::default()
@@ -191,8 +191,8 @@ pub fn count_peers_by_state(sessions: &[SessionState]) -> BTreeMap<&'static str,
     counts
 }
 
-pub(crate) fn count_prefixes_sent(sessions: &[SessionState]) -> PrefixCounts {
-    let mut counts = PrefixCounts::new();
+pub(crate) fn count_prefixes_sent(sessions: &[SessionState]) -> SentPrefixCounts {
+    let mut counts = SentPrefixCounts::new();
     for session in sessions {
         let count = counts.entry(session.neighbor.clone()).or_default();
         if let Ok(prefixes) = &session.exported {
@@ -270,12 +270,12 @@ fn join_truncated(items: impl Iterator<Item = String>) -> String {
 /// Why each address is not advertised; `None` if an exported prefix covers it. A default route does not count.
 pub fn unadvertised_causes(
     vips: &BTreeSet<IpAddr>,
-    result: &QueryResult,
+    result: &SessionQueryResult,
 ) -> BTreeMap<IpAddr, Option<UnadvertisedCause>> {
     vips.iter().map(|ip| (*ip, unadvertised_cause(*ip, result))).collect()
 }
 
-fn unadvertised_cause(ip: IpAddr, result: &QueryResult) -> Option<UnadvertisedCause> {
+fn unadvertised_cause(ip: IpAddr, result: &SessionQueryResult) -> Option<UnadvertisedCause> {
     let sessions = match result {
         Ok(sessions) => sessions.iter().filter(|session| session.family == Family::of(ip)),
         Err(error) => return Some(UnadvertisedCause::NoAnswer(error.clone())),
@@ -307,13 +307,13 @@ fn has_covering_prefix(prefixes: &BTreeSet<IpNet>, ip: IpAddr) -> bool {
 
 /// Causes that have lasted for [`REPORT_DELAY`].
 #[derive(Debug, Default)]
-pub struct CauseDebouncer {
+pub struct UnadvertisedDebouncer {
     causes: BTreeMap<IpAddr, UnadvertisedCause>,
     /// Changed causes, each with the time of the change.
     pending: BTreeMap<IpAddr, (Option<&'static str>, Duration)>,
 }
 
-impl CauseDebouncer {
+impl UnadvertisedDebouncer {
     /// Records the current causes, and returns the reported ones if they have changed. A cause keeps the details of its
     /// first report, since sessions that are down cycle through their states.
     pub fn update(
@@ -568,7 +568,7 @@ mod tests {
             ))
         };
         let ip: IpAddr = "10.0.0.1".parse().unwrap();
-        let mut debouncer = CauseDebouncer::default();
+        let mut debouncer = UnadvertisedDebouncer::default();
 
         for (second, current, expected) in [
             (0, None, None),
@@ -595,7 +595,7 @@ mod tests {
 
     #[test]
     fn removed_vip_loses_its_cause() {
-        let mut debouncer = CauseDebouncer::default();
+        let mut debouncer = UnadvertisedDebouncer::default();
         let current = || unadvertised_causes(&ips("10.0.0.1 10.0.0.2"), &Err("no such file".into()));
         assert!(debouncer.update(Duration::ZERO, current()).is_none());
         assert_eq!(debouncer.update(REPORT_DELAY, current()).unwrap().len(), 2);

@@ -6,20 +6,20 @@
 //! next hop. If every node served what it receives, each of these changes would break connections. With forwarding, a
 //! dead node breaks only the connections that it served itself.
 //!
-//! The kernel alone handles packets, also without an agent; see `rules`. [`Forwarder`] decides the content of the
+//! The kernel alone handles packets, also without an agent; see `rules`. [`ForwardingPlanner`] decides the content of the
 //! table, with time as a parameter, and [`nft`] writes it.
 
 pub mod backend_ids;
 pub mod counters;
 pub mod health;
+pub mod hop_probe;
 pub mod nft;
 pub mod peers;
-pub mod ports;
-pub mod probe;
+pub mod port_backends;
 mod rules;
 pub mod sets;
 pub mod slots;
-mod vips;
+mod vip_table;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -28,16 +28,16 @@ use std::time::Duration;
 
 use crds::Family;
 use decisions::placement::plan::{ForwardingMode, Placement};
-use decisions::placement::scope::ReconcileScope;
+use decisions::placement::reconcile_scope::ReconcileScope;
 
 use self::backend_ids::BackendsId;
 use self::counters::{CounterValues, FlowCounter};
 use self::health::{ForwardingFailure, ForwardingHealth, HopProbe, PeerHop, ProbeFault};
 use self::peers::{ForwardingNodes, ForwardingPeer, MAX_PEERS, PeerList};
-use self::ports::ServedPort;
+use self::port_backends::PortWithBackends;
 use self::slots::BackendNodes;
-use self::vips::VipTable;
-pub use self::vips::{ForwardedPort, ForwardedVip};
+use self::vip_table::VipTable;
+pub use self::vip_table::{ForwardedPort, ForwardedVip};
 
 /// Lifetime of the kernel's elements unless the agent renews them.
 pub const ELEMENT_TIMEOUT: Duration = Duration::from_mins(15);
@@ -72,7 +72,7 @@ pub struct TableUpdate {
     /// The nodes to exchange packets with.
     pub nodes: Arc<ForwardingNodes>,
     /// The results of probes of these nodes.
-    pub paths: PeerPaths,
+    pub paths: PeerReachability,
     /// Whether `nodes` or `paths` have changed.
     pub have_peers_changed: bool,
     /// Backends that are new; all of them if `replaces_backends`.
@@ -87,7 +87,7 @@ pub struct TableUpdate {
 
 /// The state of the paths to peers, according to probes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PeerPaths {
+pub struct PeerReachability {
     /// The hops that have passed their last probe.
     pub verified: BTreeSet<PeerHop>,
     /// The peers whose probes do not come back.
@@ -99,7 +99,7 @@ pub struct PeerPaths {
 
 /// The result of a periodic check.
 #[derive(Debug, Default)]
-pub struct ForwardingCheck {
+pub struct ForwardingCheckResult {
     /// The counters of each family whose table is in the kernel.
     pub counters: BTreeMap<Family, CounterValues>,
     /// The probes that were run.
@@ -107,17 +107,17 @@ pub struct ForwardingCheck {
 }
 
 #[derive(Debug)]
-struct LastApplied {
+struct AppliedTableState {
     /// When all elements have to be renewed.
     renew_at: Duration,
     families: BTreeSet<Family>,
     nodes: Arc<ForwardingNodes>,
-    paths: PeerPaths,
+    paths: PeerReachability,
 }
 
 /// Decides on the kernel's table.
 #[derive(Debug, Default)]
-pub struct Forwarder {
+pub struct ForwardingPlanner {
     /// This node and its peers.
     pub peers: PeerList,
     vips: VipTable,
@@ -134,7 +134,7 @@ pub struct Forwarder {
     is_synced: bool,
     /// Whether the peers or their paths may have changed since the last update.
     are_peers_stale: bool,
-    last_applied: Option<LastApplied>,
+    last_applied: Option<AppliedTableState>,
     has_table: bool,
     /// The time until the next renewal, if it is not the usual one.
     early_renewal: Option<Duration>,
@@ -143,14 +143,14 @@ pub struct Forwarder {
     paused_until: Option<Duration>,
 }
 
-impl Forwarder {
+impl ForwardingPlanner {
     /// Updates the VIPs in `scope` from their placements and their ports.
     pub fn update_vips<'a>(
         &mut self,
         now: Duration,
         scope: &ReconcileScope,
         placements: &BTreeMap<IpAddr, Placement>,
-        ports: impl FnMut(&PeerList, IpAddr) -> Vec<ServedPort<'a>>,
+        ports: impl FnMut(&PeerList, IpAddr) -> Vec<PortWithBackends<'a>>,
     ) {
         self.is_synced = true;
         self.vips.update(now, scope, placements, &self.peers, ports);
@@ -212,7 +212,7 @@ impl Forwarder {
     }
 
     /// Whether any hop has passed its last probe.
-    pub(crate) fn is_verified(&self) -> bool {
+    pub(crate) fn has_verified_hop(&self) -> bool {
         self.health.verified_hops().next().is_some()
     }
 
@@ -251,7 +251,7 @@ impl Forwarder {
     }
 
     /// Records the result of a check. Returns the increase of the counters since the last one.
-    pub(crate) fn finish_check(&mut self, now: Duration, check: &ForwardingCheck) -> CounterValues {
+    pub(crate) fn finish_check(&mut self, now: Duration, check: &ForwardingCheckResult) -> CounterValues {
         let mut expected = self.expected_families.iter();
         if expected.any(|family| !check.counters.contains_key(family)) && self.last_applied.take().is_some() {
             tracing::warn!("another program has removed the table purelb-flows: writing it again");
@@ -337,7 +337,7 @@ impl Forwarder {
 
         let interval = self.early_renewal.take().unwrap_or(RENEW_INTERVAL);
         let unexpired = previous.filter(|previous| !is_full_sync && !previous.families.is_empty());
-        self.last_applied = Some(LastApplied {
+        self.last_applied = Some(AppliedTableState {
             renew_at: unexpired.map_or(now + interval, |previous| previous.renew_at),
             families: update.families.clone(),
             nodes: update.nodes.clone(),
@@ -349,14 +349,14 @@ impl Forwarder {
         (has_vips || has_backends || have_peers_changed).then_some(update)
     }
 
-    fn compute_paths(&self, nodes: &ForwardingNodes) -> PeerPaths {
+    fn compute_paths(&self, nodes: &ForwardingNodes) -> PeerReachability {
         let verified: BTreeSet<PeerHop> = self.health.verified_hops().collect();
         let unresponsive = self.peers_with_fault(&[ProbeFault::Dropped, ProbeFault::DscpRewritten]);
 
         let mut queried: Vec<&ForwardingPeer> = nodes.peers.iter().collect();
         queried.retain(|peer| peer.has_table && !unresponsive.contains(&peer.number));
         queried.sort_by_key(|peer| (peer.seems_dead, !peer_hops(peer).any(|hop| verified.contains(&hop))));
-        PeerPaths {
+        PeerReachability {
             search_order: queried.iter().map(|peer| peer.number).collect(),
             unreachable: self.peers_with_fault(&[ProbeFault::Dropped]),
             verified,

@@ -3,7 +3,7 @@
 //!
 //! The agent probes the health port (`healthzBindAddress` of kube-proxy, `kubeProxyReplacementHealthzBindAddr` of
 //! Cilium). kube-proxy's rules outlive it in the kernel, and show that the node should have one. A node has no problem
-//! if it has no rules and the port has never answered. [`ProxyHealth`] decides this, with time as a parameter.
+//! if it has no rules and the port has never answered. [`ProxyHealthTracker`] decides this, with time as a parameter.
 //!
 //! The same rules show whether the node can pass connections on at all: after a reboot there are none until kube-proxy
 //! has started. [`ProxyRulesTracker`] follows them, and the agent takes part in elections accordingly.
@@ -13,7 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use crds::Family;
-pub use decisions::placement::problem::KubeProxyFault;
+pub use decisions::placement::node_problem::KubeProxyFault;
 use nix::net::if_::if_nametoindex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -68,7 +68,7 @@ impl ProxyProbeResult {
 }
 
 #[derive(Debug, Default)]
-pub struct ProxyHealth {
+pub struct ProxyHealthTracker {
     /// Its rules were in the kernel when the agent started.
     had_rules_at_start: bool,
     has_answered: bool,
@@ -76,7 +76,7 @@ pub struct ProxyHealth {
     failing_since: Option<Duration>,
 }
 
-impl ProxyHealth {
+impl ProxyHealthTracker {
     pub fn new(had_rules_at_start: bool) -> Self {
         Self {
             had_rules_at_start,
@@ -301,9 +301,9 @@ mod tests {
         had_rules_at_start: bool,
         changes: &[(u64, ProxyProbeResult)],
     ) -> Vec<(u64, Option<KubeProxyFault>)> {
-        let mut health = ProxyHealth {
+        let mut health = ProxyHealthTracker {
             had_rules_at_start,
-            ..ProxyHealth::default()
+            ..ProxyHealthTracker::default()
         };
         let (mut result, mut previous) = (ProxyProbeResult::NoResponse, None);
         let mut reported = Vec::new();

@@ -1,7 +1,7 @@
 //! The port filter: a VIP opens the ports of its Services, and no other port of the node.
 //!
 //! A VIP is an address of the node. Without a filter, daemons that listen on all addresses answer on it, and so do node
-//! ports. [`PortFilter`] decides the content of the kernel's table and when to write it. [`nft`] has the rules.
+//! ports. [`PortFilterPlanner`] decides the content of the kernel's table and when to write it. [`nft`] has the rules.
 //!
 //! Every node filters all VIPs, also those of other nodes. So a failover does not wait for a change of the table.
 
@@ -16,7 +16,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::Family;
-use decisions::placement::problem::{OPEN_PORTS_MARKER, join_or_none};
+use decisions::placement::node_problem::{OPEN_PORTS_MARKER, join_or_none};
 
 use super::vip_families;
 
@@ -84,7 +84,7 @@ enum TableState {
 
 /// The desired content of the table, and its difference from the kernel's.
 #[derive(Debug, Default)]
-pub struct PortFilter {
+pub struct PortFilterPlanner {
     /// Open ports of each filtered VIP, sorted.
     vips: BTreeMap<IpAddr, Box<[OpenPort]>>,
     nodes: BTreeSet<IpAddr>,
@@ -99,7 +99,7 @@ pub struct PortFilter {
     table: TableState,
 }
 
-impl PortFilter {
+impl PortFilterPlanner {
     /// Closes all ports of a VIP except these. `service_ports` is None if its Services have too many ports to read.
     ///
     /// If `service_ports` do not fit into the table, all ports stay open. `external_ports` get the remaining room:

@@ -24,7 +24,7 @@ const FIRST_PROBE_GRACE: Duration = Duration::from_secs(1);
 
 /// The last metadata of current and departed members.
 #[derive(Debug, Default)]
-pub struct DepartedMembers {
+pub struct MemberHistory {
     members: BTreeMap<String, MemberRecord>,
 }
 
@@ -35,7 +35,7 @@ struct MemberRecord {
     departed_at: Option<Duration>,
 }
 
-impl DepartedMembers {
+impl MemberHistory {
     /// Returns the candidates other than this node. For a newcomer, other starting nodes are candidates too, so that
     /// not every node takes every VIP when a cluster starts. Running nodes treat a starting node as before its restart,
     /// or ignore it if it is unknown. They release a VIP only once the other node has it.
@@ -145,7 +145,7 @@ mod tests {
 
     /// Updates the candidates of node "me", without results of the failure detector.
     fn update(
-        departed: &mut DepartedMembers,
+        departed: &mut MemberHistory,
         now: Duration,
         is_newcomer: bool,
         metas: &[(&str, u64, bool)],
@@ -155,7 +155,7 @@ mod tests {
 
     #[test]
     fn dead_member_is_retained_but_leaver_is_not() {
-        let mut departed = DepartedMembers::default();
+        let mut departed = MemberHistory::default();
         update(
             &mut departed,
             NOW,
@@ -188,7 +188,7 @@ mod tests {
             (PeerState::Agent, true),
             (PeerState::Silent, false),
         ] {
-            let mut departed = DepartedMembers::default();
+            let mut departed = MemberHistory::default();
             update(&mut departed, NOW, false, &[("dead", 1, false)]);
             let peer_states = PeerStates::from([(target.clone(), state)]);
             departed.update_candidates(later, "me", false, &live_members(&[]), &peer_states);
@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn restarted_agent_keeps_old_meta_until_update() {
-        let mut departed = DepartedMembers::default();
+        let mut departed = MemberHistory::default();
         update(&mut departed, NOW, false, &[("w11", 1, false), ("new", 0, false)]);
 
         let later = NOW + Duration::from_secs(1);
@@ -243,7 +243,7 @@ mod tests {
         ] {
             let live_members = LiveMembers::from([member("me", local.clone()), member("other", other.clone())]);
             let candidates =
-                DepartedMembers::default().update_candidates(NOW, "me", true, &live_members, &PeerStates::new());
+                MemberHistory::default().update_candidates(NOW, "me", true, &live_members, &PeerStates::new());
             assert_eq!(candidates["other"].lacks_forwarding, expected, "{name}");
         }
     }
@@ -263,7 +263,7 @@ mod tests {
             (false, MemberState::Departed(DepartureAge::JustNow), 0),
             (true, MemberState::Member, 1),
         ] {
-            let mut departed = DepartedMembers::default();
+            let mut departed = MemberHistory::default();
             update(&mut departed, NOW, is_newcomer, &[("back", 1, false)]);
             let candidates = departed.update_candidates(later, "me", is_newcomer, &starting(), &PeerStates::new());
             assert_eq!(candidates["back"].state, expected_state, "{is_newcomer}");

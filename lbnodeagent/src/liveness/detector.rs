@@ -30,19 +30,19 @@
 //!   after their [`ProbeConfig::alert_delay`].
 //! - While a node is silent at one address, it is probed slowly at its other addresses.
 
+mod adaptive_timeout;
 mod counters;
-mod gap_stats;
 mod heartbeat;
-mod monitor;
 pub mod packet;
 mod replay_window;
 mod state_machine;
+mod target_monitor;
 mod thread;
 
 pub use counters::DetectorCounters;
 pub use decisions::placement::peer_state::*;
 pub use heartbeat::{HEARTBEAT_INTERVAL, IncomingProbe};
-pub use monitor::{OutgoingMessage, ProbeAssignment, ProbeConfig, ProbeMode};
 pub use packet::DETECTOR_PORT;
 pub use state_machine::FailureDetector;
+pub use target_monitor::{OutgoingMessage, ProbeAssignment, ProbeConfig, ProbeMode};
 pub use thread::{DetectorConfig, DetectorError, DetectorHandle, TargetTiming};

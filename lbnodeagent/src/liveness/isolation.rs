@@ -58,7 +58,7 @@ pub enum IsolationAction {
 
 impl IsolationTracker {
     /// Decides whether to release the local VIPs of a family, and if not, when to check again.
-    pub fn evaluate(&mut self, now: Duration, family: Family, evidence: ContactEvidence) -> IsolationAction {
+    pub fn decide_release(&mut self, now: Duration, family: Family, evidence: ContactEvidence) -> IsolationAction {
         if evidence.has_peer_traffic {
             self.families_with_traffic.insert(family);
         }
@@ -88,12 +88,12 @@ pub(crate) async fn probe_api_server(client: &Client) -> bool {
 /// Detects that no gossip arrives at all. If the kernel rejects the packets that this node sends, as an output filter
 /// does, memberlist considers that a local fault and no member dead: it keeps members from which nothing arrives.
 #[derive(Debug, Default)]
-pub struct GossipRxMonitor {
+pub struct GossipSilenceDetector {
     bytes: Option<u64>,
     is_silent: bool,
 }
 
-impl GossipRxMonitor {
+impl GossipSilenceDetector {
     /// Called every few seconds with the bytes received so far. Returns whether gossip has stopped or resumed.
     pub const fn record_bytes(&mut self, bytes: u64) -> bool {
         let is_silent = matches!(self.bytes, Some(before) if before == bytes);
@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn gossip_is_silent_until_bytes_arrive() {
-        let mut monitor = GossipRxMonitor::default();
+        let mut monitor = GossipSilenceDetector::default();
         let results = [0, 150, 150, 150, 151, 151].map(|bytes| (monitor.record_bytes(bytes), monitor.is_silent()));
         let expected = [
             (false, false),
@@ -136,8 +136,9 @@ mod tests {
             ("neither", false, false, IsolationAction::Release),
         ] {
             let mut isolation = IsolationTracker::default();
-            let _ = isolation.evaluate(second, Family::V4, evidence(has_peer_traffic, api));
-            let action = isolation.evaluate(second + ISOLATION_TIMEOUT, Family::V4, evidence(has_peer_traffic, api));
+            let _ = isolation.decide_release(second, Family::V4, evidence(has_peer_traffic, api));
+            let action =
+                isolation.decide_release(second + ISOLATION_TIMEOUT, Family::V4, evidence(has_peer_traffic, api));
             assert_eq!(action, expected, "{name}");
         }
     }
@@ -161,8 +162,8 @@ mod tests {
         let mut isolation = IsolationTracker::default();
         let mut evaluate = |now, v4: bool, v6: bool| {
             let action = [
-                isolation.evaluate(now, Family::V4, evidence(v4, false)),
-                isolation.evaluate(now, Family::V6, v6_evidence(v6)),
+                isolation.decide_release(now, Family::V4, evidence(v4, false)),
+                isolation.decide_release(now, Family::V6, v6_evidence(v6)),
             ];
             action.map(|action| action == IsolationAction::Release)
         };
@@ -183,7 +184,7 @@ mod tests {
     fn any_contact_restarts_timeout() {
         let second = Duration::from_secs(1);
         let mut isolation = IsolationTracker::default();
-        let mut evaluate = |now, api| isolation.evaluate(now, Family::V4, evidence(false, api));
+        let mut evaluate = |now, api| isolation.decide_release(now, Family::V4, evidence(false, api));
         assert_eq!(evaluate(second, false), IsolationAction::KeepFor(ISOLATION_TIMEOUT));
         assert_eq!(
             evaluate(2 * second, false),

@@ -26,22 +26,22 @@ const LOSS_PROPAGATION_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub struct LinkDamper {
-    links: BTreeMap<u32, LinkState>,
-    subnets: BTreeMap<(u32, IpNet), SubnetState>,
+    links: BTreeMap<u32, LinkDampingState>,
+    subnets: BTreeMap<(u32, IpNet), SubnetDampingState>,
     is_initialized: bool,
     /// Since when there has been another member.
     first_peer_at: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LinkState {
+enum LinkDampingState {
     Unusable,
     UpSince(Duration),
     Stable,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum SubnetState {
+enum SubnetDampingState {
     GoneSince(Duration),
     AddedAt(Duration),
     Stable,
@@ -74,24 +74,24 @@ impl LinkDamper {
         let mut stable_links = BTreeSet::new();
         for link in &mut snapshot.links {
             let state = match self.links.get(&link.index) {
-                _ if !link.is_usable() => LinkState::Unusable,
-                Some(LinkState::Unusable) => LinkState::UpSince(now),
+                _ if !link.is_usable() => LinkDampingState::Unusable,
+                Some(LinkDampingState::Unusable) => LinkDampingState::UpSince(now),
                 Some(previous) => *previous,
-                None if self.is_initialized => LinkState::UpSince(now),
-                None => LinkState::Stable,
+                None if self.is_initialized => LinkDampingState::UpSince(now),
+                None => LinkDampingState::Stable,
             };
-            if state == LinkState::Stable && self.links.get(&link.index) == Some(&LinkState::Stable) {
+            if state == LinkDampingState::Stable && self.links.get(&link.index) == Some(&LinkDampingState::Stable) {
                 stable_links.insert(link.index);
             }
 
             let state = match state {
-                LinkState::UpSince(since) if hold_down_end(since) > now => {
+                LinkDampingState::UpSince(since) if hold_down_end(since) > now => {
                     let remaining = hold_down_end(since).saturating_sub(now);
                     recheck_in = Some(recheck_in.map_or(remaining, |earlier| earlier.min(remaining)));
                     link.has_carrier = false;
                     state
                 }
-                LinkState::UpSince(_) => LinkState::Stable,
+                LinkDampingState::UpSince(_) => LinkDampingState::Stable,
                 _ => state,
             };
             self.links.insert(link.index, state);
@@ -123,11 +123,14 @@ impl LinkDamper {
 
         let is_old = |at: Duration| peers == PeerPresence::Connected && now.saturating_sub(at) >= LOSS_PROPAGATION_TIME;
         self.subnets.retain(|(link, _), state| {
-            self.links.contains_key(link) && !matches!(state, SubnetState::GoneSince(at) if is_old(*at))
+            self.links.contains_key(link) && !matches!(state, SubnetDampingState::GoneSince(at) if is_old(*at))
         });
         for (key, state) in &mut self.subnets {
-            if !offered.contains(key) && stable_links.contains(&key.0) && !matches!(state, SubnetState::GoneSince(_)) {
-                *state = SubnetState::GoneSince(now);
+            if !offered.contains(key)
+                && stable_links.contains(&key.0)
+                && !matches!(state, SubnetDampingState::GoneSince(_))
+            {
+                *state = SubnetDampingState::GoneSince(now);
             }
         }
 
@@ -135,16 +138,18 @@ impl LinkDamper {
         for key in offered {
             // Subnets that come with a link are damped with the link.
             let state = match self.subnets.get(&key) {
-                _ if !stable_links.contains(&key.0) => SubnetState::Stable,
-                None => SubnetState::AddedAt(now),
-                Some(SubnetState::GoneSince(at)) if now.saturating_sub(*at) >= ADDRESS_SWAP_WINDOW => {
-                    SubnetState::AddedAt(now)
+                _ if !stable_links.contains(&key.0) => SubnetDampingState::Stable,
+                None => SubnetDampingState::AddedAt(now),
+                Some(SubnetDampingState::GoneSince(at)) if now.saturating_sub(*at) >= ADDRESS_SWAP_WINDOW => {
+                    SubnetDampingState::AddedAt(now)
                 }
-                Some(SubnetState::AddedAt(since)) if hold_down_end(*since) > now => SubnetState::AddedAt(*since),
-                Some(_) => SubnetState::Stable,
+                Some(SubnetDampingState::AddedAt(since)) if hold_down_end(*since) > now => {
+                    SubnetDampingState::AddedAt(*since)
+                }
+                Some(_) => SubnetDampingState::Stable,
             };
 
-            if let SubnetState::AddedAt(since) = state
+            if let SubnetDampingState::AddedAt(since) = state
                 && hold_down_end(since) > now
             {
                 let remaining = hold_down_end(since).saturating_sub(now);
@@ -156,7 +161,7 @@ impl LinkDamper {
 
         if peers == PeerPresence::Disconnected {
             let subnets = self.subnets.iter();
-            let gone = subnets.filter(|(_, state)| matches!(state, SubnetState::GoneSince(_)));
+            let gone = subnets.filter(|(_, state)| matches!(state, SubnetDampingState::GoneSince(_)));
             snapshot.damped_subnets.extend(gone.map(|(key, _)| *key));
         }
         recheck_in

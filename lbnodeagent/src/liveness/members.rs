@@ -3,13 +3,13 @@
 //! This module owns the memberlist, its settings and its keys. It turns memberlist's events into one value, the live
 //! members, and publishes that through a `watch` channel.
 
-mod addresses;
-pub mod admission;
+mod allowed_addresses;
 mod counters;
 mod joining;
 mod keys;
 mod member;
-mod meta;
+mod node_meta;
+pub mod stream_limits;
 mod transport;
 
 use std::borrow::Cow;
@@ -19,8 +19,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-pub use addresses::KnownAddresses;
-use admission::StreamLimiter;
+pub use allowed_addresses::AllowedNodeAddresses;
 pub use counters::GossipMetrics;
 pub use decisions::placement::api_cache::PeerAddresses;
 use futures::future::BoxFuture;
@@ -30,10 +29,11 @@ use memberlist::delegate::{CompositeDelegate, EventDelegate, NodeDelegate, VoidD
 use memberlist::error::Error;
 use memberlist::proto::{EncryptionAlgorithm, MaybeResolvedAddress, Meta as RawMeta, NodeState};
 use memberlist::{Memberlist, Options};
-pub(crate) use meta::ForwardingFlags;
-pub use meta::{EncodedMeta, MAX_META_LEN, MetaError, NodeMeta};
+pub(crate) use node_meta::ForwardingFlags;
+pub use node_meta::{EncodedMeta, MAX_META_LEN, MetaError, NodeMeta};
 use prometheus_client::metrics::counter::Counter;
 use smol_str::SmolStr;
+use stream_limits::StreamLimiter;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
@@ -42,7 +42,7 @@ pub use transport::GOSSIP_PORT;
 use transport::{AddressBook, GossipTransport, SocketError};
 
 use crate::liveness::allowlist::PeerAllowlist;
-use crate::liveness::sockets::wildcard_addresses;
+use crate::liveness::listen_sockets::wildcard_addresses;
 
 /// Turns memberlist's own log off. It logs an error for every unreadable packet, so anybody who can reach the port
 /// could fill the log. This module logs what matters.
@@ -63,9 +63,9 @@ type GossipDelegate = CompositeDelegate<
     SocketAddr,
     NoopDelegate,
     NoopDelegate,
-    ChangeNotifier,
+    MemberEventNotifier,
     NoopDelegate,
-    LocalDelegate,
+    LocalNodeDelegate,
     NoopDelegate,
 >;
 
@@ -81,7 +81,7 @@ pub struct GossipConfig {
     pub keys: GossipKeys,
     /// The first metadata of this node.
     pub meta: NodeMeta,
-    /// Addresses that may open a stream: see [`admission`].
+    /// Addresses that may open a stream: see [`stream_limits`].
     pub allowlist: PeerAllowlist,
     pub refused_streams: Counter,
 }
@@ -147,7 +147,7 @@ pub enum JoinRefusal {
 /// This node's part in the gossip. Dropping it without [`Membership::leave`] looks to the others like a crash.
 pub struct Membership {
     list: GossipMemberlist,
-    local: LocalDelegate,
+    local: LocalNodeDelegate,
     address_book: AddressBook,
     live_members: watch::Receiver<LiveMembers>,
     publisher: JoinHandle<()>,
@@ -195,8 +195,8 @@ impl Membership {
             return Err(GossipError::Unspecified(address));
         }
 
-        let notifier = ChangeNotifier::default();
-        let local = LocalDelegate {
+        let notifier = MemberEventNotifier::default();
+        let local = LocalNodeDelegate {
             limiter: StreamLimiter::new(config.allowlist),
             meta: Arc::default(),
         };
@@ -406,9 +406,9 @@ async fn read_live_members(list: &GossipMemberlist, address_book: &AddressBook) 
 /// Publishes the live members whenever memberlist reports a change.
 async fn publish_members(
     list: GossipMemberlist,
-    local: LocalDelegate,
+    local: LocalNodeDelegate,
     address_book: AddressBook,
-    notifier: ChangeNotifier,
+    notifier: MemberEventNotifier,
     sender: watch::Sender<LiveMembers>,
 ) {
     loop {
@@ -424,7 +424,7 @@ async fn publish_members(
         });
 
         let members = list.online_members().await;
-        let with_legacy_macs = members.iter().any(|node| meta::needs_legacy_macs(node.meta()));
+        let with_legacy_macs = members.iter().any(|node| node_meta::needs_legacy_macs(node.meta()));
         if local.update_meta(|state| state.with_legacy_macs = with_legacy_macs).1 {
             let list = list.clone();
             tokio::spawn(async move { broadcast_meta(&list).await });
@@ -449,9 +449,9 @@ fn log_member_changes(before: &LiveMembers, current: &LiveMembers) {
 /// Signals that memberlist had an event. Memberlist holds its locks during the call, so it must not be called from
 /// here.
 #[derive(Clone, Default)]
-struct ChangeNotifier(Arc<Notify>);
+struct MemberEventNotifier(Arc<Notify>);
 
-impl EventDelegate for ChangeNotifier {
+impl EventDelegate for MemberEventNotifier {
     type Id = SmolStr;
     type Address = SocketAddr;
 
@@ -470,7 +470,7 @@ impl EventDelegate for ChangeNotifier {
 
 /// Gives memberlist this node's metadata, and receives its user messages. Clones share their state.
 #[derive(Clone)]
-struct LocalDelegate {
+struct LocalNodeDelegate {
     meta: Arc<RwLock<LocalMeta>>,
     limiter: StreamLimiter,
 }
@@ -483,7 +483,7 @@ struct LocalMeta {
     encoded: RawMeta,
 }
 
-impl LocalDelegate {
+impl LocalNodeDelegate {
     fn meta(&self) -> NodeMeta {
         self.meta.read().unwrap_or_else(PoisonError::into_inner).meta.clone()
     }
@@ -500,7 +500,7 @@ impl LocalDelegate {
     }
 }
 
-impl NodeDelegate for LocalDelegate {
+impl NodeDelegate for LocalNodeDelegate {
     async fn node_meta(&self, _limit: usize) -> RawMeta {
         let state = self.meta.read().unwrap_or_else(PoisonError::into_inner);
         state.encoded.clone()

@@ -9,13 +9,13 @@ use std::time::Duration;
 use crds::lbnode::RoutingDaemon;
 use tokio::time::timeout;
 
-use crate::bgp::client::query_daemon;
+use crate::bgp::daemon_client::query_daemon;
 use crate::bgp::status::{
-    CauseDebouncer, DaemonKind, DaemonSocket, PrefixCounts, QueryResult, UnadvertisedCause, count_peers_by_state,
-    count_prefixes_sent, daemon_status, problem_file, unadvertised_causes,
+    DaemonKind, DaemonSocket, SentPrefixCounts, SessionQueryResult, UnadvertisedCause, UnadvertisedDebouncer,
+    count_peers_by_state, count_prefixes_sent, daemon_status, problem_file, unadvertised_causes,
 };
+use crate::job_timer::JobTimer;
 use crate::report::metrics::AgentMetrics;
-use crate::timer::JobTimer;
 
 /// Time between queries while there are addresses to advertise.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -30,7 +30,7 @@ pub struct DaemonSnapshot {
     kind: DaemonKind,
     is_expected: bool,
     configuration_problem: Option<String>,
-    sessions: QueryResult,
+    sessions: SessionQueryResult,
     /// The VIPs, each with the cause if it is not advertised.
     causes: BTreeMap<IpAddr, Option<UnadvertisedCause>>,
 }
@@ -59,10 +59,10 @@ impl DaemonSnapshot {
 pub struct DaemonMonitor {
     timer: JobTimer,
     next_poll: Duration,
-    debouncer: CauseDebouncer,
+    debouncer: UnadvertisedDebouncer,
     has_answered: bool,
     /// The prefixes sent to each neighbor, as the metrics have them.
-    prefix_counts: PrefixCounts,
+    prefix_counts: SentPrefixCounts,
 }
 
 impl DaemonMonitor {

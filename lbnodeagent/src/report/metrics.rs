@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::ServiceKey;
-use daemon::ClientMetrics;
-use decisions::placement::problem::NodeProblem;
+use daemon::ApiClientMetrics;
+use decisions::placement::node_problem::NodeProblem;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -14,7 +14,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-use crate::bgp::status::PrefixCounts;
+use crate::bgp::status::SentPrefixCounts;
 use crate::liveness::detector::DetectorCounters;
 use crate::liveness::members::GossipMetrics;
 use crate::vips::neighbor::AnnouncementCounters;
@@ -27,7 +27,7 @@ struct AnnouncedLabels {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct FromToLabels {
+struct StealLabels {
     from: String,
     to: String,
 }
@@ -84,7 +84,7 @@ impl TakeoverCause {
 
 /// Which LBNodeAgent applies to this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SelectorState {
+pub enum ConfigSelectionState {
     /// No LBNodeAgent configures announcements, so this node uses the defaults.
     Default,
     /// One applies.
@@ -95,7 +95,7 @@ pub enum SelectorState {
     Invalid,
 }
 
-impl SelectorState {
+impl ConfigSelectionState {
     const LABELS: [(Self, &str); 4] = [
         (Self::Default, "default"),
         (Self::Configured, "configured"),
@@ -111,7 +111,7 @@ pub const UNKNOWN_NODE_LABEL: &str = "<unknown>";
 #[derive(Clone, Debug, Default)]
 pub struct AgentMetrics {
     /// Metrics that both processes have.
-    pub client: ClientMetrics,
+    pub client: ApiClientMetrics,
     /// Announcements sent to neighbors.
     pub announcements: AnnouncementCounters,
     /// Packets of the failure detector.
@@ -140,7 +140,7 @@ pub struct AgentMetrics {
     /// Addresses of nodes that are probed continuously.
     pub probe_targets: Gauge,
     announced: Family<AnnouncedLabels, Gauge>,
-    steals: Family<FromToLabels, Counter>,
+    steals: Family<StealLabels, Counter>,
     winner_changes: Family<ServiceLabel, Counter>,
     selector: Family<StateLabel, Gauge>,
     configuration_problem: Gauge,
@@ -255,13 +255,13 @@ impl AgentMetrics {
     /// Counts an address that another node announced according to its Service.
     pub(crate) fn record_steal(&self, from: &str, to: &str) {
         let (from, to) = (from.to_owned(), to.to_owned());
-        self.steals.get_or_create(&FromToLabels { from, to }).inc();
+        self.steals.get_or_create(&StealLabels { from, to }).inc();
     }
 
     /// Removes the series that name a deleted node.
     pub(crate) fn remove_node_series(&self, node: &str, local_node: &str) {
         let (from, to) = (node.to_owned(), local_node.to_owned());
-        self.steals.remove(&FromToLabels { from, to });
+        self.steals.remove(&StealLabels { from, to });
     }
 
     /// Removes the series of a Service that has no managed address.
@@ -313,7 +313,7 @@ impl AgentMetrics {
 
     /// Sets the number of prefixes sent to each neighbor, which is `None` without an established session. Removes the
     /// series that only `previous` has.
-    pub fn set_bgp_sessions(&self, current: &PrefixCounts, previous: &PrefixCounts) {
+    pub fn set_bgp_sessions(&self, current: &SentPrefixCounts, previous: &SentPrefixCounts) {
         for (neighbor, prefixes) in current.clone() {
             let label = NeighborLabel { neighbor };
             self.session_up.get_or_create(&label).set(prefixes.is_some().into());
@@ -346,8 +346,8 @@ impl AgentMetrics {
         }
     }
 
-    pub fn set_selector_state(&self, current: SelectorState) {
-        for (selector, state) in SelectorState::LABELS {
+    pub fn set_selector_state(&self, current: ConfigSelectionState) {
+        for (selector, state) in ConfigSelectionState::LABELS {
             let gauge = self.selector.get_or_create(&StateLabel { state });
             gauge.set(i64::from(selector == current));
         }
@@ -371,7 +371,7 @@ mod tests {
         }
 
         metrics.record_takeover(TakeoverCause::Silent, Duration::from_millis(104));
-        metrics.set_selector_state(SelectorState::Default);
+        metrics.set_selector_state(ConfigSelectionState::Default);
         metrics.record_steal("m", "w11");
         metrics.set_bgp_peers(&BTreeMap::from([("established", 1), ("active", 1)]));
         let first = BTreeMap::from([

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
+use crate::vips::neighbor::claim_listener::ClaimListener;
 use crate::vips::neighbor::frame::{Mac, arp_probe, dad_solicitation, format_mac};
-use crate::vips::neighbor::listen::ClaimListener;
 use crate::vips::neighbor::{AnnounceTarget, NeighborAnnouncer};
 
 /// The wait after each probe of an address: a second in all. RFC 5227 waits up to seven, for rooms of computers that
@@ -33,7 +33,7 @@ const MAX_FRAMES_PER_POLL: usize = 4096;
 
 /// Addresses to probe.
 #[derive(Clone, Debug, Default)]
-pub struct ConflictProbe {
+pub struct ConflictProbeParams {
     /// The addresses, each with the link on whose segment it is to be and that link's Ethernet address.
     pub targets: Vec<AnnounceTarget>,
     /// Unsolicited claims to some of the targets. If there are any, only these hosts are identified.
@@ -51,7 +51,7 @@ pub struct ConflictProbe {
 /// Without `NET_RAW`. A probe that could not be sent, as while a link is down, counts as unanswered.
 pub async fn find_foreign_hosts(
     announcer: &NeighborAnnouncer,
-    probe: &ConflictProbe,
+    probe: &ConflictProbeParams,
 ) -> io::Result<BTreeMap<IpAddr, Mac>> {
     let mut collector = ClaimCollector::open(probe)?;
     let claims = if probe.claims.is_empty() {
@@ -129,7 +129,7 @@ struct ClaimCollector {
 }
 
 impl ClaimCollector {
-    fn open(probe: &ConflictProbe) -> io::Result<Self> {
+    fn open(probe: &ConflictProbeParams) -> io::Result<Self> {
         let has_family = |is_v4: bool| probe.targets.iter().any(|target| target.ip.is_ipv4() == is_v4);
         let families = [true, false].into_iter().filter(|is_v4| has_family(*is_v4));
         let targets = probe.targets.iter();

@@ -8,4 +8,4 @@ pub use self::announcer::{AnnounceError, AnnouncementCounters, NeighborAnnouncer
 pub use decisions::placement::neighbor::*;
 
 mod announcer;
-pub mod listen;
+pub mod claim_listener;

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::process::{Child, Command};
 
-use lbnodeagent::vips::kernel::{AddOutcome, AddressChange, KernelClient, KernelError, Link, VipAddress};
+use lbnodeagent::vips::kernel::{AddAddressOutcome, AddressChange, KernelClient, KernelError, Link, VipAddress};
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::socket::{AddressFamily, LinkAddr, SockFlag, SockProtocol, SockType, recvfrom, socket};
@@ -142,7 +142,7 @@ impl Drop for NeighborHost {
     }
 }
 
-pub(crate) async fn add_vip(kernel: &KernelClient, vip: &VipAddress) -> Result<AddOutcome, KernelError> {
+pub(crate) async fn add_vip(kernel: &KernelClient, vip: &VipAddress) -> Result<AddAddressOutcome, KernelError> {
     kernel
         .apply(&[AddressChange::Add(*vip)])
         .await

@@ -85,7 +85,7 @@ impl LargeSegment {
     }
 
     /// Probers after [`WARMUP_TIME`], and the probes and answers per node in its last second.
-    fn warmed_up_probers(&self) -> (Vec<Prober>, usize) {
+    fn warmed_up_probers(&self) -> (Vec<SimProber>, usize) {
         // Only nodes near it in the ring, since each assignment visits all nodes.
         let names: Vec<&str> = self.ring().into_iter().skip(1).rev().take(MAX_SAMPLED_NODES).collect();
         let no_states = PeerStates::new();
@@ -107,7 +107,7 @@ impl LargeSegment {
         });
 
         let sampled = probers.into_iter().chain(successors);
-        let (probers, sent): (Vec<Prober>, Vec<usize>) = sampled.map(|assignment| warm_up(&assignment)).unzip();
+        let (probers, sent): (Vec<SimProber>, Vec<usize>) = sampled.map(|assignment| warm_up(&assignment)).unzip();
         let packets_per_node = sent.iter().sum::<usize>() / probers.len();
         (probers, packets_per_node)
     }
@@ -115,12 +115,12 @@ impl LargeSegment {
 
 /// A failure detector, and the agents that it probes.
 #[derive(Clone, Default)]
-struct Prober {
+struct SimProber {
     detector: FailureDetector,
     peers: BTreeMap<String, FailureDetector>,
 }
 
-impl Prober {
+impl SimProber {
     /// Sends the due packets. Live nodes answer the probes.
     fn poll(&mut self, now: Duration, is_alive: impl Fn(&str) -> bool) -> (Vec<OutgoingMessage>, Vec<u64>) {
         let sent = self.detector.poll(now);
@@ -161,8 +161,8 @@ impl Prober {
 }
 
 /// Returns a prober after [`WARMUP_TIME`], and the number of probes and answers in its last second.
-fn warm_up(assignment: &ProbeAssignment) -> (Prober, usize) {
-    let (mut prober, mut now, mut packets) = (Prober::default(), Duration::ZERO, 0);
+fn warm_up(assignment: &ProbeAssignment) -> (SimProber, usize) {
+    let (mut prober, mut now, mut packets) = (SimProber::default(), Duration::ZERO, 0);
     prober.detector.set_targets(now, assignment);
 
     while now < WARMUP_TIME {
@@ -181,7 +181,7 @@ fn warm_up(assignment: &ProbeAssignment) -> (Prober, usize) {
 /// The time until each node has detected all `dead` ones, which die at once. After a change of its states, a node
 /// probes what `assign` returns, if anything. `loss_percent` applies to alerts.
 fn detection_times(
-    mut nodes: Vec<Prober>,
+    mut nodes: Vec<SimProber>,
     dead: &[&str],
     assign: impl Fn(usize, &PeerStates) -> Option<ProbeAssignment>,
     loss_percent: u64,
@@ -298,7 +298,7 @@ fn rack_failure_is_detected_in_waves() {
     for row in 1..=6 {
         let ring = segment.ring();
         let (dead, alive) = ring.split_at(row);
-        let nodes: Vec<Prober> = alive
+        let nodes: Vec<SimProber> = alive
             .iter()
             .map(|name| warm_up(&segment.assign(name, &PeerStates::new())).0)
             .collect();

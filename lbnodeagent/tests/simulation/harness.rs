@@ -1,11 +1,11 @@
 //! The simulation: its state, its event loop, and the runner for many seeds.
 
-mod api;
-mod checks;
+mod agent_runner;
+mod api_server;
 mod event;
 mod faults;
 mod gossip;
-mod host;
+mod invariants;
 mod network;
 pub(crate) mod node;
 pub(crate) mod rng;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::controller::context::Context;
-use crate::controller::timer::{ProviderCall, ProviderMethod, Timer};
+use crate::controller::timer_key::{ProviderCallKey, ProviderMethod, TimerKey};
 use crate::ipam::IpamError;
 
 /// First and longest delay after a transient error.
@@ -20,14 +20,14 @@ struct CallBackoff {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct ProviderBackoffs(BTreeMap<ProviderCall, CallBackoff>);
+pub(super) struct ProviderBackoffs(BTreeMap<ProviderCallKey, CallBackoff>);
 
 impl ProviderBackoffs {
-    pub(super) fn is_delayed(&self, ctx: &Context, call: &ProviderCall) -> bool {
+    pub(super) fn is_delayed(&self, ctx: &Context, call: &ProviderCallKey) -> bool {
         self.0.get(call).is_some_and(|backoff| backoff.until > ctx.now.uptime)
     }
 
-    pub(super) fn record_failure(&mut self, ctx: &mut Context, call: ProviderCall, error: Option<IpamError>) {
+    pub(super) fn record_failure(&mut self, ctx: &mut Context, call: ProviderCallKey, error: Option<IpamError>) {
         let (first, longest) = match &error {
             Some(error) if error.is_transient() => TRANSIENT_BACKOFF,
             _ => PERSISTENT_BACKOFF,
@@ -35,14 +35,14 @@ impl ProviderBackoffs {
         let failures = self.0.get(&call).map_or(0, |backoff| backoff.failures);
         let until = ctx.now.uptime + first.saturating_mul(1 << failures.min(10)).min(longest);
 
-        ctx.timers.set(Timer::RetryProviderCall(call.clone()), until);
+        ctx.timers.set(TimerKey::RetryProviderCall(call.clone()), until);
         let failures = failures + 1;
         self.0.insert(call, CallBackoff { failures, until, error });
     }
 
     /// Also retries other calls to the group at once: those that got no response, and after a release those that found
     /// the pool exhausted.
-    pub(super) fn record_success(&mut self, ctx: &mut Context, succeeded: &ProviderCall) {
+    pub(super) fn record_success(&mut self, ctx: &mut Context, succeeded: &ProviderCallKey) {
         self.cancel(ctx, succeeded.clone());
 
         for (call, backoff) in self.0.iter_mut().filter(|(call, _)| call.group == succeeded.group) {
@@ -50,7 +50,7 @@ impl ProviderBackoffs {
                 Some(IpamError::Exhausted(_)) => succeeded.method == ProviderMethod::Release,
                 error => error.as_ref().is_some_and(IpamError::is_unanswered),
             };
-            let timer = Timer::RetryProviderCall(call.clone());
+            let timer = TimerKey::RetryProviderCall(call.clone());
             if is_resolved && ctx.timers.is_set(&timer) {
                 backoff.until = ctx.now.uptime;
                 ctx.timers.set(timer, backoff.until);
@@ -58,9 +58,9 @@ impl ProviderBackoffs {
         }
     }
 
-    pub(super) fn cancel(&mut self, ctx: &mut Context, call: ProviderCall) {
+    pub(super) fn cancel(&mut self, ctx: &mut Context, call: ProviderCallKey) {
         self.0.remove(&call);
-        ctx.timers.cancel(&Timer::RetryProviderCall(call));
+        ctx.timers.cancel(&TimerKey::RetryProviderCall(call));
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use crds::{Family, ServiceKey};
 
 use crate::allocation::claim::AddressClaim;
-use crate::allocation::ipam::{IpamError, IpamQuery, RequestedAddresses};
+use crate::allocation::ipam_query::{IpamError, IpamQuery, RequestedAddresses};
 use crate::allocation::ledger::Ledger;
 use crate::allocation::refusal::Refusal;
 use crate::allocation::request::AddressRequest;

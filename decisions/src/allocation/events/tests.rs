@@ -2,8 +2,8 @@ use crds::event::Kind;
 use serde_json::json;
 
 use super::*;
-use crate::allocation::refusal::AmbiguousDefault;
-use crate::allocation::text::RedactedServices;
+use crate::allocation::message_parts::RedactedServices;
+use crate::allocation::refusal::AmbiguousDefaultGroup;
 use crate::fixtures::{ip, request};
 
 fn service_with_ingress(addresses: &[&str]) -> Service {
@@ -126,7 +126,7 @@ fn assignment_events_have_purelb_text() {
         selection: Some(GroupSelection {
             rule: SelectionRule::Default,
             skipped: Vec::new(),
-            ambiguity: Some(AmbiguousDefault::NoDefault {
+            ambiguity: Some(AmbiguousDefaultGroup::NoDefault {
                 namespace: "default".into(),
                 groups: vec!["g".into(), "h".into()],
             }),

@@ -10,13 +10,13 @@ fn timestamp(minutes: i64) -> Timestamp {
 }
 
 /// Expired entries, which the controller removes one by one.
-fn expired_addresses(hosts: &ForeignHosts, now: Timestamp) -> Vec<IpAddr> {
+fn expired_addresses(hosts: &QuarantineTable, now: Timestamp) -> Vec<IpAddr> {
     let entries = hosts.by_address().iter().filter(|(_, host)| host.until <= now);
     entries.map(|(ip, _)| *ip).collect()
 }
 
 fn quarantine(
-    hosts: &mut ForeignHosts,
+    hosts: &mut QuarantineTable,
     service_id: u8,
     host: u8,
     last: u8,
@@ -53,7 +53,7 @@ fn quarantine_limit_scales_with_pool_size() {
 
 #[test]
 fn service_moves_twice_per_ten_minutes() {
-    let mut hosts = ForeignHosts::default();
+    let mut hosts = QuarantineTable::default();
     for (host, minutes, expected) in [
         (1, 0, Ok(())),
         (2, 1, Ok(())),
@@ -76,7 +76,7 @@ fn service_moves_twice_per_ten_minutes() {
 
 #[test]
 fn host_and_subnet_limits_are_enforced() {
-    let mut hosts = ForeignHosts::default();
+    let mut hosts = QuarantineTable::default();
     let one_host = (0..6).map(|n| quarantine(&mut hosts, n, 1, n, 0)).collect::<Vec<_>>();
     assert_eq!(
         one_host,
@@ -90,7 +90,7 @@ fn host_and_subnet_limits_are_enforced() {
         ]
     );
 
-    let mut hosts = ForeignHosts::default();
+    let mut hosts = QuarantineTable::default();
     let many_hosts = (0..5).map(|n| quarantine(&mut hosts, n, n, n, 0)).collect::<Vec<_>>();
     assert_eq!(
         many_hosts,
@@ -106,7 +106,7 @@ fn host_and_subnet_limits_are_enforced() {
 
 #[test]
 fn external_pool_uses_base_limit() {
-    let mut hosts = ForeignHosts::default();
+    let mut hosts = QuarantineTable::default();
     let results = (0..8u8).map(|n| {
         let (service, mac) = (ServiceKey::new("ns", n.to_string()), Mac([2, 0, 0, 0, 0, n]));
         hosts
@@ -120,7 +120,7 @@ proptest! {
     /// For any reports, no Service moves more than twice in ten minutes, and the pool's limit holds.
     #[test]
     fn limits_hold_for_any_reports(reports in prop::collection::vec((0u8..6, 0u8..4, 0u8..32, 0i64..4), 0..200)) {
-        let mut hosts = ForeignHosts::default();
+        let mut hosts = QuarantineTable::default();
         let (mut minutes, mut moves) = (0, Vec::new());
         for (service_id, host, last, pause) in reports {
             minutes += pause;

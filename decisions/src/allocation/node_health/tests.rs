@@ -31,7 +31,7 @@ fn report_with_sessions(states: &[&str]) -> HealthReport {
 
 /// Feeds reports in at their seconds, and returns second, node and reason of each event.
 fn simulate_reports(reports: &[(u64, &str, HealthReport)], until: u64) -> Vec<(u64, String, &'static str)> {
-    let mut monitor = NodeHealth::default();
+    let mut monitor = NodeProblemTracker::default();
     let mut events = Vec::new();
     let mut deadline = None;
 
@@ -146,7 +146,7 @@ fn isolated_agent_is_reported_if_peers_run() {
 
 #[test]
 fn listed_lbnode_does_not_prove_liveness() {
-    let mut monitor = NodeHealth::default();
+    let mut monitor = NodeProblemTracker::default();
     for (node, members) in [("a", 1), ("b", 2), ("c", 3)] {
         monitor.apply_report(secs(0), node, report_with_members(members), true);
     }
@@ -237,7 +237,7 @@ fn silent_agent_is_reported_if_others_write() {
 
 #[test]
 fn message_names_node_fault_and_fix() {
-    let mut monitor = NodeHealth::default();
+    let mut monitor = NodeProblemTracker::default();
     monitor.apply_report(secs(0), "a", report_with_sessions(&["Established", "Active"]), false);
     monitor.due_events(secs(0));
     let [(_, half_down)] = monitor.due_events(secs(10)).try_into().unwrap();
@@ -264,7 +264,7 @@ fn message_names_node_fault_and_fix() {
 
 #[test]
 fn removed_node_is_forgotten() {
-    let mut monitor = NodeHealth::default();
+    let mut monitor = NodeProblemTracker::default();
     monitor.apply_report(secs(0), "a", report_with_sessions(&["Active"]), false);
     monitor.due_events(secs(0));
     monitor.remove_node("a");

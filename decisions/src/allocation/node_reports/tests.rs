@@ -453,7 +453,7 @@ fn initial_sync_orders_reports_by_renewal() {
 
 #[test]
 fn annotations_have_purelb_format() {
-    let reports_for = |ips: &[&str]| ServiceReports {
+    let reports_for = |ips: &[&str]| AnnouncementReports {
         announced: Announced(
             ips.iter()
                 .map(|text| {

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 
 use crate::placement::kernel::KernelSnapshot;
 use crate::placement::neighbor::{AnnounceTarget, Mac};
-use crate::placement::peer_state::{NeighborProbe, PeerState, PeerStates};
+use crate::placement::peer_state::{NeighborProbeParams, PeerState, PeerStates};
 
 /// Metadata of a node: the subnets it can announce, and whether it wants to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -100,13 +100,13 @@ impl CandidateNode {
         link: u32,
         address: IpAddr,
         ip: IpAddr,
-    ) -> Option<NeighborProbe> {
+    ) -> Option<NeighborProbeParams> {
         let mac = *self.macs.get(&address)?;
         let own_mac = AnnounceTarget::new(kernel.link(link)?, ip)?.mac;
 
         let mut unmanaged = kernel.addresses_on(link).filter(|own| !own.is_managed);
         let own = unmanaged.find(|own| own.subnet().is_some_and(|net| net.contains(&address)))?;
-        Some(NeighborProbe {
+        Some(NeighborProbeParams {
             ip,
             mac,
             own_mac,

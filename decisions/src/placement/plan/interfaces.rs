@@ -7,7 +7,7 @@ use crds::Family;
 use ipnet::IpNet;
 use smol_str::SmolStr;
 
-use super::InterfaceAddress;
+use super::InterfaceVip;
 use crate::placement::config::{InterfaceSelector, NodeConfig};
 use crate::placement::kernel::{KernelSnapshot, Link, VipAddress};
 use crate::placement::neighbor::AnnounceTarget;
@@ -58,7 +58,7 @@ impl LocalSubnets {
     }
 
     /// Where this node puts a local VIP: the first of its interfaces with the VIP's subnet, with that mask.
-    pub(super) fn address_for(&self, config: &NodeConfig, vip: IpAddr) -> Option<InterfaceAddress> {
+    pub(super) fn address_for(&self, config: &NodeConfig, vip: IpAddr) -> Option<InterfaceVip> {
         let family = Family::of(vip);
         let mut interfaces = self.interfaces.iter().filter(|interface| interface.family == family);
         interfaces.find_map(|interface| {
@@ -66,7 +66,7 @@ impl LocalSubnets {
             let containing = interface.subnets.iter().filter(|net| net.contains(&vip));
             let subnet = containing.max_by_key(|net| net.prefix_len())?;
             let address = VipAddress::local(interface.link, vip, subnet.prefix_len());
-            Some(InterfaceAddress {
+            Some(InterfaceVip {
                 address: config.local_addresses.apply_to_local(address),
                 interface: interface.name.clone(),
             })
@@ -76,9 +76,9 @@ impl LocalSubnets {
 
 /// The last interface of each family's default route, so that VIPs stay when a router disappears.
 #[derive(Clone, Debug, Default)]
-pub struct DefaultRouteHistory(BTreeMap<Family, u32>);
+pub struct LastDefaultInterfaces(BTreeMap<Family, u32>);
 
-impl DefaultRouteHistory {
+impl LastDefaultInterfaces {
     /// Adds the fallback interfaces, which count like those of default routes. These are the interfaces with one of
     /// `node_ips`, which excludes bridges and tunnels of Pods, and the last interface of a default route that is gone.
     /// So a new default route, as of a VPN or a second network, moves no VIPs.

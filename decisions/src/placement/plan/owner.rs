@@ -4,7 +4,7 @@ use crds::Family;
 use smol_str::SmolStr;
 
 use super::{
-    CandidateNode, InterfaceAddress, LocalSubnets, ManagedService, MemberState, Placement, PlanInput, SharedVip,
+    CandidateNode, InterfaceVip, LocalSubnets, ManagedService, MemberState, Placement, PlanInput, SharedVip,
     UnannouncedReason, fits_forwarding_table, group_ranking, recorded_selector, skips_dad,
 };
 use crate::placement::conflict::ProbeResult;
@@ -157,7 +157,7 @@ fn is_preferred(input: &PlanInput<'_>, node: &str, labels: &[(SmolStr, SmolStr)]
 }
 
 /// The placement of a VIP that this node owns. An address that was never announced waits for a conflict probe.
-fn place_owned(input: &PlanInput<'_>, shared: &SharedVip<'_>, placed: InterfaceAddress) -> Placement {
+fn place_owned(input: &PlanInput<'_>, shared: &SharedVip<'_>, placed: InterfaceVip) -> Placement {
     let VipAddress { link, ip, .. } = placed.address;
     if let Some(mac) = input.conflicts.late_conflict_mac(link, ip) {
         return Placement::Conflict(placed, mac);

@@ -864,7 +864,7 @@ fn lost_default_route_uses_fallback_interfaces() {
             .join(" ")
     };
 
-    let without_routes = |history: &mut DefaultRouteHistory, own: &str| {
+    let without_routes = |history: &mut LastDefaultInterfaces, own: &str| {
         let mut kernel = kernel_snapshot();
         kernel.default_routes.clear();
         history.add_fallback_interfaces(&mut kernel, &[own.parse().unwrap()]);
@@ -872,7 +872,7 @@ fn lost_default_route_uses_fallback_interfaces() {
     };
 
     let unknown_ip = "192.0.2.1";
-    let mut history = DefaultRouteHistory::default();
+    let mut history = LastDefaultInterfaces::default();
     assert_eq!(without_routes(&mut history, unknown_ip), "");
     assert_eq!(
         without_routes(&mut history, "10.31.188.11"),
@@ -909,8 +909,8 @@ fn new_default_route_keeps_existing_subnets() {
         ("in its place", vec![route(3, 50)]),
     ] {
         // The agent may have started since.
-        for mut history in [DefaultRouteHistory::default(), {
-            let mut history = DefaultRouteHistory::default();
+        for mut history in [LastDefaultInterfaces::default(), {
+            let mut history = LastDefaultInterfaces::default();
             history.add_fallback_interfaces(&mut before.clone(), &own);
             history
         }] {
@@ -934,7 +934,7 @@ fn new_default_route_keeps_existing_subnets() {
     // That of a second network that has no address of the Node counts as long as it is there.
     let mut kernel = before.clone();
     kernel.default_routes = vec![route(2, 50), route(3, 100)];
-    DefaultRouteHistory::default().add_fallback_interfaces(&mut kernel, &[]);
+    LastDefaultInterfaces::default().add_fallback_interfaces(&mut kernel, &[]);
     assert_eq!(subnets_by_interface(&kernel, &PlannedCluster::new().config).len(), 2);
 }
 

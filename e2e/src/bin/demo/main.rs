@@ -1,11 +1,11 @@
 //! `make demo` and `make lab`: the product at work on a real cluster, for people to watch and to play with.
 //!
 //! The demo checks everything that it shows, and fails if a check fails. [`screen`] formats the output, [`tour`] has
-//! the steps, [`failover`] the unplugged cable, [`vips`] the Services, and [`interactive`] the shell.
+//! the steps, [`failover_step`] the unplugged cable, [`vips`] the Services, and [`lab_shell`] the shell.
 
-mod failover;
-mod interactive;
-mod screen;
+mod failover_step;
+mod lab_shell;
+mod printer;
 mod tour;
 mod vips;
 
@@ -18,7 +18,7 @@ use clap::builder::FalseyValueParser;
 use e2e::{Lab, LabOptions};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::screen::DemoScreen;
+use crate::printer::DemoPrinter;
 
 /// Shows Services of type LoadBalancer on a real three-node Kubernetes cluster in network namespaces, and a failover.
 #[derive(Parser)]
@@ -40,7 +40,7 @@ enum DemoOutcome {
 
 fn main() -> ExitCode {
     let flags = Flags::parse();
-    let mut screen = DemoScreen::new();
+    let mut screen = DemoPrinter::new();
     let outcome = if flags.shell {
         run_shell(&screen)
     } else {
@@ -69,7 +69,7 @@ fn lab_options(name: &str) -> LabOptions {
 }
 
 /// The whole tour, and with `keep` the wait for Ctrl-C.
-fn run_demo(keep: bool, screen: &mut DemoScreen) -> Result<DemoOutcome> {
+fn run_demo(keep: bool, screen: &mut DemoPrinter) -> Result<DemoOutcome> {
     // Built where they are missing, which takes minutes and is no part of the show.
     e2e::kubernetes_dir()?;
     tour::print_intro(screen);
@@ -81,7 +81,7 @@ fn run_demo(keep: bool, screen: &mut DemoScreen) -> Result<DemoOutcome> {
         }
 
         if keep {
-            interactive::print_hints(&lab, screen)?;
+            lab_shell::print_hints(&lab, screen)?;
             signals.recv().await;
             screen.print_line("");
         }
@@ -91,7 +91,7 @@ fn run_demo(keep: bool, screen: &mut DemoScreen) -> Result<DemoOutcome> {
 }
 
 /// A lab with the product and a shell in it.
-fn run_shell(screen: &DemoScreen) -> Result<DemoOutcome> {
+fn run_shell(screen: &DemoPrinter) -> Result<DemoOutcome> {
     e2e::kubernetes_dir()?;
     screen.print_line("A cluster of three nodes comes up, with allocator and node agents …");
 
@@ -101,7 +101,7 @@ fn run_shell(screen: &DemoScreen) -> Result<DemoOutcome> {
         let session = async {
             lab.install().await.context("installing")?;
             let _product = lab.start_product().await.context("starting the product")?;
-            code = interactive::run_shell(&lab).await?;
+            code = lab_shell::run_shell(&lab).await?;
             Ok(())
         };
 

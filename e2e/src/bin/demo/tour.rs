@@ -9,10 +9,10 @@ use anyhow::{Context, Result, ensure};
 use crds::annotations;
 use e2e::{FrrRouter, Lab, LabNode, wait_until};
 
-use crate::failover;
-use crate::screen::{AnsiStyle, DemoScreen};
+use crate::failover_step;
+use crate::printer::{AnsiStyle, DemoPrinter};
 use crate::vips::{
-    BACKENDS, LOCAL_VIP, NAMESPACE, ROUTED_VIP, ServiceDescription, VIPS, curl, format_neighbor, get_service,
+    BACKENDS, DescribeOutput, LOCAL_VIP, NAMESPACE, ROUTED_VIP, VIPS, curl, format_neighbor, get_service,
     ingress_node_for, local_vips, neighbor_table, owner_node, routed_vips,
 };
 
@@ -35,7 +35,7 @@ const CLUSTER_STEP: (&str, &str) = (
 );
 
 /// The words before the first step, and its heading: what follows takes seconds.
-pub(crate) fn print_intro(screen: &mut DemoScreen) {
+pub(crate) fn print_intro(screen: &mut DemoPrinter) {
     for vip in &VIPS {
         screen.highlight(vip.address, AnsiStyle::Green);
     }
@@ -47,7 +47,7 @@ pub(crate) fn print_intro(screen: &mut DemoScreen) {
 }
 
 /// Everything, from the cluster that has just come up to the summary.
-pub(crate) async fn run(lab: &Lab, screen: &mut DemoScreen) -> Result<()> {
+pub(crate) async fn run(lab: &Lab, screen: &mut DemoPrinter) -> Result<()> {
     show_cluster(lab, screen).await.context(CLUSTER_STEP.0)?;
     screen
         .run_step(
@@ -110,16 +110,16 @@ pub(crate) async fn run(lab: &Lab, screen: &mut DemoScreen) -> Result<()> {
         .run_step(
             "Requests spread over the nodes",
             "Every request below has a source port of its own, which selects the node that serves it.",
-            async |screen| show_spread(lab, screen).await,
+            async |screen| show_request_spread(lab, screen).await,
         )
         .await?;
 
-    failover::show_failover(lab, screen).await?;
+    failover_step::show_failover(lab, screen).await?;
     screen.print_summary();
     Ok(())
 }
 
-async fn show_cluster(lab: &Lab, screen: &mut DemoScreen) -> Result<()> {
+async fn show_cluster(lab: &Lab, screen: &mut DemoPrinter) -> Result<()> {
     screen.print_output(NETWORK_DIAGRAM.lines());
     screen.print_command("root", "kubectl get nodes");
     screen.print_output(lab.kubectl(["get", "nodes"]).await?.lines());
@@ -129,7 +129,7 @@ async fn show_cluster(lab: &Lab, screen: &mut DemoScreen) -> Result<()> {
     Ok(())
 }
 
-async fn show_install(lab: &Lab, screen: &mut DemoScreen) -> Result<String> {
+async fn show_install(lab: &Lab, screen: &mut DemoPrinter) -> Result<String> {
     screen.print_command("root", "kubectl apply -f install.yaml");
     let applied = lab.install_with_kubectl().await?;
     let created = applied.lines().filter(|line| line.ends_with(" created")).count();
@@ -157,7 +157,7 @@ async fn show_install(lab: &Lab, screen: &mut DemoScreen) -> Result<String> {
     ))
 }
 
-async fn show_services(lab: &Lab, screen: &mut DemoScreen) -> Result<String> {
+async fn show_services(lab: &Lab, screen: &mut DemoPrinter) -> Result<String> {
     for file in [
         "backends.yaml",
         "layer2-ippool.yaml",
@@ -211,11 +211,11 @@ async fn show_services(lab: &Lab, screen: &mut DemoScreen) -> Result<String> {
     Ok(format!("{} Services have the addresses they should", VIPS.len()))
 }
 
-async fn show_descriptions(lab: &Lab, screen: &mut DemoScreen) -> Result<String> {
+async fn show_descriptions(lab: &Lab, screen: &mut DemoPrinter) -> Result<String> {
     let local = wait_until("the local Service is announced", SETTLE_TIMEOUT, async || {
         let owner = owner_node(lab, LOCAL_VIP).await?;
         let message = format!("Node {} announcing {} on interface eth0", owner.name, LOCAL_VIP.address);
-        ServiceDescription::fetch_with_events(
+        DescribeOutput::fetch_with_events(
             lab,
             LOCAL_VIP,
             &[("AddressAssigned", LOCAL_VIP.address), ("AnnouncingLocal", &message)],
@@ -237,7 +237,7 @@ async fn show_descriptions(lab: &Lab, screen: &mut DemoScreen) -> Result<String>
             .collect::<Vec<_>>();
         let mut expected = vec![("AddressAssigned", ROUTED_VIP.address)];
         expected.extend(messages.iter().map(|message| ("AnnouncingNonLocal", message.as_str())));
-        ServiceDescription::fetch_with_events(lab, ROUTED_VIP, &expected).await
+        DescribeOutput::fetch_with_events(lab, ROUTED_VIP, &expected).await
     })
     .await?;
 
@@ -258,7 +258,7 @@ async fn show_descriptions(lab: &Lab, screen: &mut DemoScreen) -> Result<String>
 }
 
 /// BGP, from which the router learns the way to the routed VIPs.
-async fn show_routing(lab: &Lab, screen: &mut DemoScreen) -> Result<()> {
+async fn show_routing(lab: &Lab, screen: &mut DemoPrinter) -> Result<()> {
     screen
         .run_step(
             "Routed VIPs: the router's next hops",
@@ -276,7 +276,7 @@ async fn show_routing(lab: &Lab, screen: &mut DemoScreen) -> Result<()> {
         .await
 }
 
-async fn show_next_hops(lab: &Lab, frr: &FrrRouter, screen: &mut DemoScreen) -> Result<String> {
+async fn show_next_hops(lab: &Lab, frr: &FrrRouter, screen: &mut DemoPrinter) -> Result<String> {
     let expected = [lab.node("w11")?.ipv4, lab.node("w12")?.ipv4].map(IpAddr::from);
     for vip in routed_vips() {
         let destination = format!("{}/32", vip.address);
@@ -318,7 +318,7 @@ async fn show_next_hops(lab: &Lab, frr: &FrrRouter, screen: &mut DemoScreen) -> 
     ))
 }
 
-async fn show_responses(lab: &Lab, screen: &mut DemoScreen) -> Result<String> {
+async fn show_responses(lab: &Lab, screen: &mut DemoPrinter) -> Result<String> {
     for vip in &VIPS {
         let description = format!("{} answers to curl", vip.address);
         // kube-proxy may still be on its way.
@@ -337,7 +337,7 @@ async fn show_responses(lab: &Lab, screen: &mut DemoScreen) -> Result<String> {
     Ok(format!("{} of {} answer", VIPS.len(), VIPS.len()))
 }
 
-async fn show_neighbors(lab: &Lab, screen: &mut DemoScreen) -> Result<String> {
+async fn show_neighbors(lab: &Lab, screen: &mut DemoPrinter) -> Result<String> {
     screen.print_command("client", "ip neigh show dev eth0");
     let table = neighbor_table(lab).await?;
     let mut counts = BTreeMap::<_, usize>::new();
@@ -353,7 +353,7 @@ async fn show_neighbors(lab: &Lab, screen: &mut DemoScreen) -> Result<String> {
     Ok(format!("VIPs: {}", counts.join(", ")))
 }
 
-async fn show_addresses(lab: &Lab, screen: &mut DemoScreen) -> Result<String> {
+async fn show_addresses(lab: &Lab, screen: &mut DemoPrinter) -> Result<String> {
     let owner = owner_node(lab, LOCAL_VIP).await?;
     for node in lab.nodes() {
         let lines = ipv4_lines(lab, node, "eth0").await?;
@@ -396,7 +396,7 @@ async fn ipv4_lines(lab: &Lab, node: &LabNode, interface: &str) -> Result<Vec<St
     Ok(lines.map(str::to_owned).collect())
 }
 
-async fn show_spread(lab: &Lab, screen: &mut DemoScreen) -> Result<String> {
+async fn show_request_spread(lab: &Lab, screen: &mut DemoPrinter) -> Result<String> {
     let mut counts = BTreeMap::<String, usize>::new();
     screen.print_command(
         ROUTED_VIP.client_ns(),

@@ -8,7 +8,7 @@ use e2e::{Lab, LabNode};
 use k8s_openapi::api::core::v1::Service;
 use kube::{Api, ResourceExt};
 
-use crate::screen::DemoScreen;
+use crate::printer::DemoPrinter;
 
 /// The namespace of the walkthrough's Services.
 pub(crate) const NAMESPACE: &str = "nginx-quic";
@@ -71,13 +71,13 @@ pub(crate) async fn get_service(lab: &Lab, vip: &DemoVip) -> Result<Service> {
 }
 
 /// The interesting part of `kubectl describe` for a Service.
-pub(crate) struct ServiceDescription {
+pub(crate) struct DescribeOutput {
     pub(crate) annotations: Vec<String>,
     /// Reason and message of each event.
     pub(crate) events: Vec<(String, String)>,
 }
 
-impl ServiceDescription {
+impl DescribeOutput {
     /// Describes a Service. Fails unless it has these events, each given as a reason and a part of the message.
     pub(crate) async fn fetch_with_events(lab: &Lab, vip: &DemoVip, expected: &[(&str, &str)]) -> Result<Self> {
         let output = lab.kubectl(["describe", "svc", "-n", NAMESPACE, vip.service]).await?;
@@ -117,7 +117,7 @@ impl ServiceDescription {
         }
     }
 
-    pub(crate) fn print(&self, screen: &DemoScreen) {
+    pub(crate) fn print(&self, screen: &DemoPrinter) {
         for annotation in &self.annotations {
             screen.print_note(annotation);
         }

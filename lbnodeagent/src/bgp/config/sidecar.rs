@@ -20,15 +20,15 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use super::node_routes::NodeRoutes;
-use super::{BgpNode, DaemonSettings, RenderContext, bird, frr, parse_group_routes, plan_sessions};
-use crate::bgp::client::{BirdClient, FrrClient, connect_to_daemon};
+use super::kernel_routes::GatewaysAndSubnets;
+use super::{BgpNode, DaemonSettings, SessionInputs, bird, frr, parse_group_routes, plan_sessions};
+use crate::bgp::daemon_client::{BirdClient, FrrClient, connect_to_daemon};
 use crate::bgp::status::{DaemonKind, DaemonSocket, problem_file};
 
 /// Writes the configuration of BIRD or FRR from spec.bgp of the LBNodeAgents, and has the daemon load it.
 #[derive(Parser)]
 #[command(name = "lbnodeagent bgp", version)]
-struct BgpFlags {
+struct SidecarFlags {
     #[command(flatten)]
     common: daemon::CommonFlags,
     /// Name of this node, as the API server knows it.
@@ -52,7 +52,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "events are few")]
-enum WatchedObject {
+enum SidecarWatchEvent {
     Agent(Event<LBNodeAgent>),
     Group(Event<ServiceGroup>),
     Node(Event<Node>),
@@ -63,7 +63,7 @@ enum WatchedObject {
 /// # Errors
 /// If the flags are invalid or there is no API server.
 pub async fn run(arguments: impl Iterator<Item = std::ffi::OsString>) -> anyhow::Result<()> {
-    let flags = BgpFlags::parse_from(arguments);
+    let flags = SidecarFlags::parse_from(arguments);
     flags.common.init_logging()?;
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
@@ -87,9 +87,9 @@ pub async fn run(arguments: impl Iterator<Item = std::ffi::OsString>) -> anyhow:
                 let mut input = Some(input);
                 while let Some(next) = input {
                     match next {
-                        WatchedObject::Agent(event) => drop(agents.apply_event(event)),
-                        WatchedObject::Group(event) => drop(groups.apply_event(event)),
-                        WatchedObject::Node(event) => drop(nodes.apply_event(event)),
+                        SidecarWatchEvent::Agent(event) => drop(agents.apply_event(event)),
+                        SidecarWatchEvent::Group(event) => drop(groups.apply_event(event)),
+                        SidecarWatchEvent::Node(event) => drop(nodes.apply_event(event)),
                     }
                     input = inputs.try_recv().ok();
                 }
@@ -111,19 +111,19 @@ pub async fn run(arguments: impl Iterator<Item = std::ffi::OsString>) -> anyhow:
     }
 }
 
-fn spawn_watches(client: Client, flags: &BgpFlags) -> mpsc::UnboundedReceiver<WatchedObject> {
+fn spawn_watches(client: Client, flags: &SidecarFlags) -> mpsc::UnboundedReceiver<SidecarWatchEvent> {
     let (tx, rx) = mpsc::unbounded_channel();
     let agents = Api::namespaced(client.clone(), &flags.common.namespace);
-    daemon::spawn_watch(agents, WatchSelector::default(), &tx, WatchedObject::Agent);
+    daemon::spawn_watch(agents, WatchSelector::default(), &tx, SidecarWatchEvent::Agent);
     let groups = Api::namespaced(client.clone(), &flags.common.namespace);
-    daemon::spawn_watch(groups, WatchSelector::default(), &tx, WatchedObject::Group);
+    daemon::spawn_watch(groups, WatchSelector::default(), &tx, SidecarWatchEvent::Group);
 
     let local_node = WatchSelector {
         // Needed as long as the process runs.
         fields: Some(format!("metadata.name={}", flags.node_name).leak()),
         labels: None,
     };
-    daemon::spawn_watch(Api::all(client), local_node, &tx, WatchedObject::Node);
+    daemon::spawn_watch(Api::all(client), local_node, &tx, SidecarWatchEvent::Node);
     rx
 }
 
@@ -134,7 +134,7 @@ fn parse_node(object: &Node) -> BgpNode {
         name: object.metadata.name.clone().unwrap_or_default(),
         labels: object.metadata.labels.clone().unwrap_or_default(),
         addresses: internal.filter_map(|address| address.address.parse().ok()).collect(),
-        routes: NodeRoutes::read(),
+        routes: GatewaysAndSubnets::read(),
     }
 }
 
@@ -159,7 +159,7 @@ struct SavedFrrState {
 }
 
 impl ConfigLoader {
-    fn new(flags: &BgpFlags) -> Self {
+    fn new(flags: &SidecarFlags) -> Self {
         Self {
             daemon: flags.routing_daemon.clone(),
             directory: flags.directory.clone(),
@@ -173,7 +173,7 @@ impl ConfigLoader {
     /// Computes the sessions, and loads them if they differ from those of the daemon.
     async fn reconcile(&mut self, agents: &[&LBNodeAgent], groups: &[&ServiceGroup], node: &BgpNode) {
         let (groups, mut problems) = parse_group_routes(groups);
-        let ctx = RenderContext {
+        let ctx = SessionInputs {
             kind: self.daemon.kind,
             groups: &groups,
             read_password: &|secret| read_password(&self.passwords, secret),
@@ -203,24 +203,24 @@ impl ConfigLoader {
             DaemonKind::Bird if !is_new => {}
             DaemonKind::Bird => match self.load_bird(&bird::render_config(&settings)).await {
                 // BIRD is starting: it reads the file by itself, perhaps before it was replaced.
-                LoadOutcome::DaemonAbsent => return Ok(()),
-                LoadOutcome::Done(result) => self.loaded = Some((settings, result)),
+                ConfigLoadOutcome::DaemonAbsent => return Ok(()),
+                ConfigLoadOutcome::Done(result) => self.loaded = Some((settings, result)),
             },
             DaemonKind::Frr => match self.load_frr(&settings, is_new).await {
-                LoadOutcome::DaemonAbsent => return Ok(()),
-                LoadOutcome::Done(result) if is_new || result.is_err() => self.loaded = Some((settings, result)),
-                LoadOutcome::Done(_) => {}
+                ConfigLoadOutcome::DaemonAbsent => return Ok(()),
+                ConfigLoadOutcome::Done(result) if is_new || result.is_err() => self.loaded = Some((settings, result)),
+                ConfigLoadOutcome::Done(_) => {}
             },
         }
 
         self.loaded.as_ref().map_or(Ok(()), |(_, result)| result.clone())
     }
 
-    async fn load_bird(&self, text: &str) -> LoadOutcome {
+    async fn load_bird(&self, text: &str) -> ConfigLoadOutcome {
         let path = self.directory.join("bird.conf");
         let next_path = self.directory.join("bird.conf.next");
         if let Err(error) = write_private_file(&next_path, text.as_bytes()) {
-            return LoadOutcome::Done(Err(describe_write_error(&next_path, &error)));
+            return ConfigLoadOutcome::Done(Err(describe_write_error(&next_path, &error)));
         }
 
         let install = || std::fs::rename(&next_path, &path).map_err(|error| describe_write_error(&path, &error));
@@ -241,16 +241,19 @@ impl ConfigLoader {
         match configured.await {
             Ok(Some(result)) => {
                 tracing::info!(?result, "BIRD has another configuration");
-                LoadOutcome::Done(result)
+                ConfigLoadOutcome::Done(result)
             }
-            _ => install().map_or_else(|error| LoadOutcome::Done(Err(error)), |()| LoadOutcome::DaemonAbsent),
+            _ => install().map_or_else(
+                |error| ConfigLoadOutcome::Done(Err(error)),
+                |()| ConfigLoadOutcome::DaemonAbsent,
+            ),
         }
     }
 
-    async fn load_frr(&self, settings: &DaemonSettings, is_new: bool) -> LoadOutcome {
+    async fn load_frr(&self, settings: &DaemonSettings, is_new: bool) -> ConfigLoadOutcome {
         let bfdd = self.daemon.socket.with_file_name("bfdd.vty");
         let (Ok(bgpd_id), Ok(bfdd_id)) = (socket_identity(&self.daemon.socket), socket_identity(&bfdd)) else {
-            return LoadOutcome::DaemonAbsent;
+            return ConfigLoadOutcome::DaemonAbsent;
         };
         let sockets = [bgpd_id, bfdd_id];
 
@@ -259,12 +262,12 @@ impl ConfigLoader {
         let saved = saved.and_then(|json| serde_json::from_slice::<SavedFrrState>(&json).ok());
         let saved = saved.filter(|saved| saved.sockets == sockets);
         if !is_new && saved.is_some() {
-            return LoadOutcome::Done(Ok(()));
+            return ConfigLoadOutcome::Done(Ok(()));
         }
 
         let config = match frr::FrrConfig::new(settings) {
             Ok(config) => config,
-            Err(error) => return LoadOutcome::Done(Err(error)),
+            Err(error) => return ConfigLoadOutcome::Done(Err(error)),
         };
 
         let commands = config.commands_since(saved.as_ref().map(|saved| &saved.config));
@@ -281,7 +284,7 @@ impl ConfigLoader {
                 // A daemon that restarts has another socket.
                 Err(error) => {
                     tracing::warn!(error, "FRR is not configured, will try again");
-                    return LoadOutcome::DaemonAbsent;
+                    return ConfigLoadOutcome::DaemonAbsent;
                 }
             }
         }
@@ -294,7 +297,7 @@ impl ConfigLoader {
             None => written,
         };
         tracing::info!(?result, "FRR has another configuration");
-        LoadOutcome::Done(result)
+        ConfigLoadOutcome::Done(result)
     }
 
     /// Writes the problems for the node agent.
@@ -323,7 +326,7 @@ impl ConfigLoader {
 }
 
 /// Result of an attempt to load a configuration.
-enum LoadOutcome {
+enum ConfigLoadOutcome {
     /// The daemon is not there yet.
     DaemonAbsent,
     /// The daemon has loaded or rejected it.

@@ -32,7 +32,7 @@ pub(crate) fn parse_reply_end(line: &str) -> Option<Result<(), String>> {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct BgpProtocol {
+pub(crate) struct ProtocolStatus {
     pub(crate) name: String,
     pub(crate) neighbor: String,
     /// The state of BGP's state machine, with the last error if it is not established.
@@ -71,8 +71,8 @@ pub(crate) fn parse_age(clock: DateTime, since: &str) -> Option<Duration> {
 }
 
 /// The BGP protocols in a reply to [`SHOW_PROTOCOLS`].
-pub(crate) fn parse_protocols(reply: &str) -> Vec<BgpProtocol> {
-    let mut protocols: Vec<BgpProtocol> = Vec::new();
+pub(crate) fn parse_protocols(reply: &str) -> Vec<ProtocolStatus> {
+    let mut protocols: Vec<ProtocolStatus> = Vec::new();
     let mut is_bgp = false;
     for line in reply.lines() {
         if let Some(summary) = line.strip_prefix("1002-") {
@@ -83,10 +83,10 @@ pub(crate) fn parse_protocols(reply: &str) -> Vec<BgpProtocol> {
             let is_time = |word: &&str| word.starts_with(|first: char| first.is_ascii_digit());
             let since: Vec<&str> = words.skip(2).take_while(is_time).collect();
             if let Some(name) = name.filter(|_| is_bgp) {
-                protocols.push(BgpProtocol {
+                protocols.push(ProtocolStatus {
                     name: name.to_owned(),
                     since: since.join(" "),
-                    ..BgpProtocol::default()
+                    ..ProtocolStatus::default()
                 });
             }
             continue;
@@ -155,7 +155,7 @@ mod tests {
                 refused,
             ),
         ] {
-            let expected = |protocol: &str, neighbor: &str, family, since: &str| BgpProtocol {
+            let expected = |protocol: &str, neighbor: &str, family, since: &str| ProtocolStatus {
                 name: protocol.into(),
                 neighbor: neighbor.into(),
                 state: state.into(),

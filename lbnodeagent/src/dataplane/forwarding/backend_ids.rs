@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::ports::MAX_BACKEND_NODES;
+use super::port_backends::MAX_BACKEND_NODES;
 use super::slots::{BackendNodes, FULL_TABLE_SLOTS};
 
 /// Backends with a full table. Further ones get a compact table.
@@ -56,7 +56,7 @@ impl BackendsId {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct BackendsRegistry {
+pub(super) struct BackendsIdAllocator {
     ids: BTreeMap<BackendNodes, BackendsId>,
     in_use: BTreeSet<BackendsId>,
     /// The backends that the kernel does not have yet.
@@ -71,7 +71,7 @@ pub(super) struct BackendsRegistry {
     has_overflowed: bool,
 }
 
-impl BackendsRegistry {
+impl BackendsIdAllocator {
     pub(super) fn get_or_allocate(&mut self, backends: BackendNodes) -> BackendsId {
         if let Some(id) = self.ids.get(&backends) {
             return *id;

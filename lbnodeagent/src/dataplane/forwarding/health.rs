@@ -83,7 +83,7 @@ pub enum ForwardingFailure {
 }
 
 #[derive(Debug, Default)]
-struct HopState {
+struct HopProbeState {
     /// Failed probes in a row, and the last of them.
     misses: u32,
     last_miss: Option<(SocketAddr, ProbeFault)>,
@@ -92,7 +92,7 @@ struct HopState {
     has_passed: bool,
 }
 
-impl HopState {
+impl HopProbeState {
     fn fault(&self) -> Option<(SocketAddr, ProbeFault)> {
         self.last_miss.filter(|_| self.misses >= MAX_MISSED_PROBES)
     }
@@ -163,7 +163,7 @@ impl ConnectionSamples {
 /// Evidence from probes and connections on whether forwarding works on this node.
 #[derive(Debug, Default)]
 pub struct ForwardingHealth {
-    hops: BTreeMap<PeerHop, HopState>,
+    hops: BTreeMap<PeerHop, HopProbeState>,
     next_round: Duration,
     /// Connections that completed on this node after their forwarded SYN got no answer.
     rescued: FailureScore,
@@ -204,7 +204,7 @@ impl ForwardingHealth {
             due.extend(others.into_iter().take(PROBES_PER_ROUND));
         }
 
-        let with_target = |(hop, state): (&PeerHop, &HopState)| (*hop, state.last_miss.map(|(target, _)| target));
+        let with_target = |(hop, state): (&PeerHop, &HopProbeState)| (*hop, state.last_miss.map(|(target, _)| target));
         due.into_iter().map(with_target).collect()
     }
 
@@ -213,7 +213,7 @@ impl ForwardingHealth {
             return;
         };
         let (had_passed, had_failed) = (state.has_passed, state.fault().is_some());
-        *state = HopState {
+        *state = HopProbeState {
             misses: result.map_or(state.misses.saturating_add(1), |()| 0),
             last_miss: result.err().map(|fault| (probe.target, fault)),
             probed_at: Some(now),

@@ -23,7 +23,7 @@ use crds::Family;
 
 use super::backend_ids::BackendsId;
 use super::counters::FlowCounter;
-use super::probe;
+use super::hop_probe;
 use super::sets::*;
 use crate::dataplane::netfilter::NftBatch;
 use crate::dataplane::netfilter::expr::CmpOp::{AtMost, Equal, Greater, NotEqual};
@@ -180,7 +180,7 @@ impl<'a> ChainWriter<'a> {
     }
 
     fn write_classify_chains(&mut self) {
-        let probe_source = address_bytes(probe::source_address(self.table.family));
+        let probe_source = address_bytes(hop_probe::source_address(self.table.family));
         rules! { self, PREROUTING;
             self.table.load_source(KEY_REG), compare(KEY_REG, Equal, &probe_source), go_to(PROBES);
             self.load_backends(), go_to(PACKETS);
@@ -517,8 +517,8 @@ impl<'a> ChainWriter<'a> {
             drop_packet();
         }
 
-        let is_request = self.compare_ttl(Equal, probe::PROBE_TTL - 1);
-        let is_echo = self.compare_ttl(Equal, probe::PROBE_TTL - 2);
+        let is_request = self.compare_ttl(Equal, hop_probe::PROBE_TTL - 1);
+        let is_echo = self.compare_ttl(Equal, hop_probe::PROBE_TTL - 2);
         let window = load_payload(KEY_REG + 2, Transport, 14, 2);
         let echo = sequence([is_protocol(IPPROTO_TCP), hop, window, load_priority(VALUE_REG)]);
         self.write_rate_limit(PROBES_FROM_PEERS, 1);

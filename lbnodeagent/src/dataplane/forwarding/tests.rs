@@ -1,13 +1,13 @@
 use std::sync::LazyLock;
 
 use decisions::placement::endpoint_slice::{self, NodeNameHash, TCP, UDP};
-use decisions::placement::plan::{InterfaceAddress, ReservedBy, UnannouncedReason};
+use decisions::placement::plan::{InterfaceVip, ReservedBy, UnannouncedReason};
 
 use super::backend_ids::{MAX_FULL_SLOT_TABLES, MAX_SLOTS};
 use super::peers::{ABSENCE_TIMEOUT, BackendNode, LocalNode};
-use super::ports::{MAX_LOCAL_PODS, MAX_PORTS_PER_VIP};
+use super::port_backends::{MAX_LOCAL_PODS, MAX_PORTS_PER_VIP};
 use super::slots::FULL_TABLE_SLOTS;
-use super::vips::{MAX_LOCAL_TARGETS, MAX_LOCAL_TARGETS_PER_VIP, MAX_PORTS, MOVE_TIMEOUT, SHORT_MOVE_TIMEOUT};
+use super::vip_table::{MAX_LOCAL_TARGETS, MAX_LOCAL_TARGETS_PER_VIP, MAX_PORTS, MOVE_TIMEOUT, SHORT_MOVE_TIMEOUT};
 use super::*;
 use crate::liveness::members::{Member, NodeMeta};
 use crate::vips::kernel::VipAddress;
@@ -57,8 +57,8 @@ fn with_meta(mut member: Member, change: impl FnOnce(&mut NodeMeta)) -> Member {
     member
 }
 
-fn routed_placement() -> InterfaceAddress {
-    InterfaceAddress {
+fn routed_placement() -> InterfaceVip {
+    InterfaceVip {
         address: VipAddress::routed(9, ip(ROUTED_VIP), 32),
         interface: "kube-lb0".into(),
     }
@@ -74,8 +74,8 @@ fn backends_on_nodes(numbers: impl IntoIterator<Item = usize>) -> BackendNodes {
     }
 }
 
-fn served_port(port: &endpoint_slice::NamedPort, backends: BackendNodes) -> ServedPort<'_> {
-    ServedPort {
+fn served_port(port: &endpoint_slice::NamedPort, backends: BackendNodes) -> PortWithBackends<'_> {
+    PortWithBackends {
         port,
         mode: ForwardingMode::Auto,
         backends: Some(backends),
@@ -83,18 +83,18 @@ fn served_port(port: &endpoint_slice::NamedPort, backends: BackendNodes) -> Serv
     }
 }
 
-fn http_ports() -> Vec<ServedPort<'static>> {
+fn http_ports() -> Vec<PortWithBackends<'static>> {
     vec![served_port(&HTTP_PORT, backends_on_nodes([1, 2]))]
 }
 
 /// A forwarder in virtual time.
 #[derive(Default)]
-struct ForwarderFixture {
-    forwarder: Forwarder,
+struct PlannerFixture {
+    forwarder: ForwardingPlanner,
     now: Duration,
 }
 
-impl ForwarderFixture {
+impl PlannerFixture {
     /// The kernel has one routed address and one peer.
     fn new() -> Self {
         let mut fixture = Self::default();
@@ -123,7 +123,7 @@ impl ForwarderFixture {
         self.forwarder.peers.update(self.now, local, &by_name.collect());
     }
 
-    fn update_vip(&mut self, vip: &str, placement: Placement, ports: &[ServedPort<'_>]) {
+    fn update_vip(&mut self, vip: &str, placement: Placement, ports: &[PortWithBackends<'_>]) {
         let scope = ReconcileScope::Vips([ip(vip)].into());
         let placements = [(ip(vip), placement)].into();
         self.forwarder
@@ -149,7 +149,7 @@ impl ForwarderFixture {
     fn run_check(&mut self, result: Result<(), ProbeFault>, counters: &[(FlowCounter, u64)]) -> Vec<HopProbe> {
         self.now += SECOND;
         let probes = self.forwarder.begin_check(self.now, true);
-        let check = ForwardingCheck {
+        let check = ForwardingCheckResult {
             counters: [(Family::V4, counters.iter().copied().collect())].into(),
             probes: probes.iter().map(|probe| (*probe, result)).collect(),
         };
@@ -158,7 +158,7 @@ impl ForwarderFixture {
     }
 
     /// Moves a local address from the peer to this node.
-    fn take_over_vip(&mut self, ports: &[ServedPort<'_>]) -> ForwardedVip {
+    fn take_over_vip(&mut self, ports: &[PortWithBackends<'_>]) -> ForwardedVip {
         self.update_vip(LOCAL_VIP, Placement::Local(routed_placement()), ports);
         self.forwarder.record_takeover(self.now, ip(LOCAL_VIP), Some("beside"));
         self.next_vip_update(LOCAL_VIP).unwrap()
@@ -172,7 +172,7 @@ impl ForwarderFixture {
 
 #[test]
 fn peers_have_address_on_each_shared_link() {
-    let mut fixture = ForwarderFixture::new();
+    let mut fixture = PlannerFixture::new();
     fixture.set_members([
         member("this", 1, &["10.0.0.1/24"]),
         on_link_member(),
@@ -196,13 +196,13 @@ fn peers_have_address_on_each_shared_link() {
     );
     assert_eq!(
         peer.number,
-        ForwarderFixture::new().forwarder.peers.get("beside").unwrap().number
+        PlannerFixture::new().forwarder.peers.get("beside").unwrap().number
     );
 }
 
 #[test]
 fn peer_survives_restart_until_absence_timeout() {
-    let mut fixture = ForwarderFixture::new();
+    let mut fixture = PlannerFixture::new();
     let restarted = |is_starting, generation| {
         let restart = |meta: &mut NodeMeta| {
             (meta.is_starting, meta.generation, meta.has_forwarding_table) = (is_starting, generation, false);
@@ -234,7 +234,7 @@ fn peer_survives_restart_until_absence_timeout() {
 
 #[test]
 fn large_segment_has_limited_peers() {
-    let mut fixture = ForwarderFixture::new();
+    let mut fixture = PlannerFixture::new();
     fixture.set_members(
         (3..=200).map(|number| member(&format!("node{number}"), number, &[&format!("10.0.0.{number}/24")])),
     );
@@ -251,7 +251,7 @@ fn large_segment_has_limited_peers() {
 
 #[test]
 fn dead_peer_is_queried_last_and_then_removed() {
-    let mut fixture = ForwarderFixture::new();
+    let mut fixture = PlannerFixture::new();
     let members = [on_link_member(), member("other", 3, &["10.0.0.3/24"])];
     fixture.set_members(members.clone());
     let number = |name| fixture.forwarder.peers.get(name).unwrap().number;
@@ -289,7 +289,7 @@ fn update_has_only_changed_vips() {
         port("of another Service", UDP, 8445),
     ];
 
-    let mut fixture = ForwarderFixture::new();
+    let mut fixture = PlannerFixture::new();
     fixture.update_vip(
         LOCAL_VIP,
         Placement::OtherNode("beside".into()),
@@ -331,13 +331,13 @@ fn update_has_only_changed_vips() {
 #[test]
 fn ports_and_local_pods_are_limited() {
     let ports: Vec<endpoint_slice::NamedPort> = (1..=2_000).map(|number| port("", TCP, number)).collect();
-    let with_local_pods = |port| ServedPort {
+    let with_local_pods = |port| PortWithBackends {
         local_pods: vec![(ip("10.244.0.1"), 80); MAX_LOCAL_PODS],
         ..served_port(port, BackendNodes::default())
     };
     let ports: Vec<_> = ports.iter().map(with_local_pods).collect();
 
-    let mut fixture = ForwarderFixture::new();
+    let mut fixture = PlannerFixture::new();
     for number in 1..=70 {
         fixture.update_vip(
             &format!("10.200.0.{number}"),
@@ -362,7 +362,7 @@ fn ports_and_local_pods_are_limited() {
 
 #[test]
 fn ten_thousand_distinct_backends_fit() {
-    let mut fixture = ForwarderFixture::new();
+    let mut fixture = PlannerFixture::new();
     let (mut slots, mut rewrites) = (BTreeMap::new(), 0);
     for number in 0..10_000 {
         let backends = backends_on_nodes([number % 100, number / 100, number * 7 % 97, number * 11 % 89]);
@@ -390,7 +390,7 @@ fn ten_thousand_distinct_backends_fit() {
 
 #[test]
 fn unused_backends_are_pruned() {
-    let mut fixture = ForwarderFixture::new();
+    let mut fixture = PlannerFixture::new();
     let mut written_ids = BTreeSet::new();
     for round in 0..1_000 {
         fixture.update_vip(
@@ -426,13 +426,13 @@ fn unused_backends_are_pruned() {
 
 #[test]
 fn previous_owner_is_tried_while_reachable() {
-    let changes: [fn(&mut ForwarderFixture); 3] = [
+    let changes: [fn(&mut PlannerFixture); 3] = [
         |fixture| fixture.update_vip(LOCAL_VIP, Placement::OtherNode("another".into()), &http_ports()),
         |fixture| fixture.forwarder.peers.mark_dead(fixture.now, Duration::ZERO, |_| true),
         |fixture| (0..3).for_each(|_| _ = fixture.run_check(Err(ProbeFault::Dropped), &[])),
     ];
     for change in changes {
-        let mut fixture = ForwarderFixture::new();
+        let mut fixture = PlannerFixture::new();
         let number = fixture.forwarder.peers.get("beside").unwrap().number;
         assert_eq!(fixture.take_over_vip(&http_ports()).previous_owner, Some(number));
         fixture.update_vip(LOCAL_VIP, Placement::Local(routed_placement()), &http_ports());
@@ -446,7 +446,7 @@ fn previous_owner_is_tried_while_reachable() {
 #[test]
 fn udp_search_after_move_ends_without_replies() {
     let dns = [served_port(&DNS_PORT, backends_on_nodes([1, 2]))];
-    let mut fixture = ForwarderFixture::new();
+    let mut fixture = PlannerFixture::new();
     assert!(fixture.take_over_vip(&dns).has_moved);
     fixture.now += MOVE_TIMEOUT;
     fixture.run_check(Ok(()), &[]);
@@ -462,7 +462,7 @@ fn udp_search_after_move_ends_without_replies() {
     // Routers choose other next hops when a node comes.
     fixture.update_vip(ROUTED_VIP, Placement::Routed(routed_placement()), &dns);
     assert!(!fixture.next_vip_update(ROUTED_VIP).unwrap().has_moved);
-    let forced = dns.map(|port| ServedPort {
+    let forced = dns.map(|port| PortWithBackends {
         mode: ForwardingMode::Always,
         ..port
     });
@@ -476,7 +476,7 @@ fn udp_search_after_move_ends_without_replies() {
 
 #[test]
 fn probes_use_vip_link_and_skip_mode_never() {
-    let never = [ServedPort {
+    let never = [PortWithBackends {
         mode: ForwardingMode::Never,
         ..served_port(&HTTP_PORT, BackendNodes::default())
     }];
@@ -487,14 +487,14 @@ fn probes_use_vip_link_and_skip_mode_never() {
             .collect::<Vec<_>>()
     };
 
-    let mut fixture = ForwarderFixture::new();
+    let mut fixture = PlannerFixture::new();
     assert_eq!(
         links(fixture.run_check(Ok(()), &[])),
         [(2, ip(ROUTED_VIP)), (3, ip(ROUTED_VIP))]
     );
     assert_eq!(fixture.apply_next_update().unwrap().paths.verified.len(), 2);
 
-    let mut fixture = ForwarderFixture::new();
+    let mut fixture = PlannerFixture::new();
     fixture.update_vip(ROUTED_VIP, Placement::Routed(routed_placement()), &never);
     fixture.update_vip(LOCAL_VIP, Placement::Local(routed_placement()), &never);
     assert_eq!(fixture.run_check(Ok(()), &[]), []);
@@ -502,14 +502,14 @@ fn probes_use_vip_link_and_skip_mode_never() {
     assert_eq!(links(fixture.run_check(Ok(()), &[])), [(2, ip(LOCAL_VIP))]);
 
     // The table of an earlier release would pass them on to Pods.
-    let mut fixture = ForwarderFixture::new();
+    let mut fixture = PlannerFixture::new();
     fixture.set_members([with_meta(on_link_member(), |meta| meta.answers_probes = false)]);
     assert_eq!(fixture.run_check(Ok(()), &[]), []);
 }
 
 #[test]
 fn failed_probes_of_live_peer_stop_forwarding() {
-    let mut fixture = ForwarderFixture::new();
+    let mut fixture = PlannerFixture::new();
     for _ in 0..3 {
         assert_eq!(fixture.forwarder.failure(), None);
         fixture.run_check(Err(ProbeFault::DscpRewritten), &[]);
@@ -526,7 +526,7 @@ fn failed_probes_of_live_peer_stop_forwarding() {
 
 #[test]
 fn table_is_renewed_despite_constant_changes() {
-    let mut fixture = ForwarderFixture::new();
+    let mut fixture = PlannerFixture::new();
     assert_eq!(fixture.forwarder.next_deadline(DEAD_TIMEOUT), Some(RENEW_INTERVAL));
     let mut renewed = fixture.now;
     for minute in 1..60 {
@@ -550,9 +550,11 @@ fn table_is_renewed_despite_constant_changes() {
 #[test]
 fn lost_table_is_rewritten_rejected_is_delayed() {
     let is_rewritten = |update: Option<TableUpdate>| update.is_some_and(|update| update.previous_families.is_none());
-    let mut fixture = ForwarderFixture::new();
+    let mut fixture = PlannerFixture::new();
     fixture.forwarder.begin_check(fixture.now, true);
-    fixture.forwarder.finish_check(fixture.now, &ForwardingCheck::default());
+    fixture
+        .forwarder
+        .finish_check(fixture.now, &ForwardingCheckResult::default());
     assert!(is_rewritten(fixture.apply_next_update()));
 
     assert!(fixture.forwarder.record_rejected(fixture.now, "changed".into()));

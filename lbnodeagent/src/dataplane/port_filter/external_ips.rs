@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crds::slim::{MAX_PORTS, parse_truncated};
+use crds::slim_service::{MAX_PORTS, parse_truncated};
 use crds::{ServiceKey, SlimService};
 use decisions::placement::endpoint_slice;
 use k8s_openapi::api::core::v1::Service;
@@ -24,17 +24,17 @@ const MAX_EXTERNAL_IPS: usize = 64;
 #[serde(from = "WireService")]
 pub struct ExternalIpService {
     metadata: ObjectMeta,
-    ports: ExternalPorts,
+    ports: ExternalIpPorts,
 }
 
 /// Ports that a Service opens on each of some addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct ExternalPorts {
+struct ExternalIpPorts {
     ips: Box<[IpAddr]>,
     ports: Box<[OpenPort]>,
 }
 
-impl ExternalPorts {
+impl ExternalIpPorts {
     fn new<'a>(ips: &[String], ports: impl Iterator<Item = (Option<&'a str>, i32)>) -> Self {
         let ips: Box<[IpAddr]> = ips.iter().filter_map(|ip| ip.parse().ok()).collect();
         if ips.is_empty() {
@@ -96,7 +96,7 @@ impl From<WireService> for ExternalIpService {
                 resource_version: wire.metadata.resource_version,
                 ..ObjectMeta::default()
             },
-            ports: ExternalPorts::new(spec.external_ips.as_deref().unwrap_or_default(), ports),
+            ports: ExternalIpPorts::new(spec.external_ips.as_deref().unwrap_or_default(), ports),
         }
     }
 }
@@ -104,7 +104,7 @@ impl From<WireService> for ExternalIpService {
 /// The `externalIPs` of the Services of one watch.
 #[derive(Debug, Default)]
 pub struct ExternalIpIndex {
-    services: BTreeMap<ServiceKey, ExternalPorts>,
+    services: BTreeMap<ServiceKey, ExternalIpPorts>,
     services_by_ip: BTreeMap<IpAddr, BTreeSet<ServiceKey>>,
     /// Services that the relist in progress has not returned yet.
     pending_relist: BTreeSet<ServiceKey>,
@@ -133,15 +133,19 @@ impl ExternalIpIndex {
     pub fn apply_load_balancer_event(&mut self, event: &Event<SlimService>) -> Vec<IpAddr> {
         self.apply_event(event, |SlimService(service)| {
             let Some(spec) = &service.spec else {
-                return ExternalPorts::default();
+                return ExternalIpPorts::default();
             };
             let ports = spec.ports.iter().flatten();
             let ports = ports.map(|port| (port.protocol.as_deref(), port.port));
-            ExternalPorts::new(spec.external_ips.as_deref().unwrap_or_default(), ports)
+            ExternalIpPorts::new(spec.external_ips.as_deref().unwrap_or_default(), ports)
         })
     }
 
-    fn apply_event<K: Resource>(&mut self, event: &Event<K>, read_ports: impl Fn(&K) -> ExternalPorts) -> Vec<IpAddr> {
+    fn apply_event<K: Resource>(
+        &mut self,
+        event: &Event<K>,
+        read_ports: impl Fn(&K) -> ExternalIpPorts,
+    ) -> Vec<IpAddr> {
         let key = |service: &K| ServiceKey::new(service.namespace().unwrap_or_default(), service.name_any());
         match event {
             Event::Init => {
@@ -149,18 +153,18 @@ impl ExternalIpIndex {
                 Vec::new()
             }
             Event::Apply(service) | Event::InitApply(service) => self.set_ports(key(service), read_ports(service)),
-            Event::Delete(service) => self.set_ports(key(service), ExternalPorts::default()),
+            Event::Delete(service) => self.set_ports(key(service), ExternalIpPorts::default()),
             Event::InitDone => {
                 self.is_synced = true;
                 let deleted = std::mem::take(&mut self.pending_relist).into_iter();
                 deleted
-                    .flat_map(|key| self.set_ports(key, ExternalPorts::default()))
+                    .flat_map(|key| self.set_ports(key, ExternalIpPorts::default()))
                     .collect()
             }
         }
     }
 
-    fn set_ports(&mut self, key: ServiceKey, current: ExternalPorts) -> Vec<IpAddr> {
+    fn set_ports(&mut self, key: ServiceKey, current: ExternalIpPorts) -> Vec<IpAddr> {
         self.pending_relist.remove(&key);
         let previous = self.services.remove(&key).unwrap_or_default();
         for ip in &previous.ips {

@@ -17,7 +17,7 @@ fn tcp_ports(ports: impl IntoIterator<Item = u16>) -> impl Iterator<Item = OpenP
 }
 
 /// Takes the next change, and records that the kernel has made it.
-fn write_next_change(filter: &mut PortFilter, now: Duration) -> Option<FilterChange> {
+fn write_next_change(filter: &mut PortFilterPlanner, now: Duration) -> Option<FilterChange> {
     let change = filter.next_change(now)?;
     let is_replacement = matches!(change, FilterChange::Replace(_));
     filter.record_result(now, is_replacement, Ok(TableFingerprint::default()));
@@ -26,8 +26,8 @@ fn write_next_change(filter: &mut PortFilter, now: Duration) -> Option<FilterCha
 
 #[test]
 fn changed_port_updates_only_two_elements() {
-    let mut filter = PortFilter::default();
-    let filter_all = |filter: &mut PortFilter| {
+    let mut filter = PortFilterPlanner::default();
+    let filter_all = |filter: &mut PortFilterPlanner| {
         (0..10_000).for_each(|n| filter.filter_vip(vip(n), Some(tcp_ports([80, 443])), tcp_ports([])));
     };
     filter_all(&mut filter);
@@ -53,7 +53,7 @@ fn changed_port_updates_only_two_elements() {
 
 #[test]
 fn table_is_renewed_before_its_vips_expire() {
-    let mut filter = PortFilter::default();
+    let mut filter = PortFilterPlanner::default();
     filter.filter_vip(vip(1), Some(tcp_ports([80])), tcp_ports([]));
     write_next_change(&mut filter, NOW);
 
@@ -69,7 +69,7 @@ fn table_is_renewed_before_its_vips_expire() {
 #[test]
 fn rejected_table_is_reported_and_retried() {
     let rejection = || Err(io::ErrorKind::Unsupported.into());
-    let mut filter = PortFilter::default();
+    let mut filter = PortFilterPlanner::default();
     filter.filter_vip(vip(1), Some(tcp_ports([80])), tcp_ports([]));
     write_next_change(&mut filter, NOW);
 
@@ -89,7 +89,7 @@ fn rejected_table_is_reported_and_retried() {
 
 #[test]
 fn full_table_filters_only_small_vips() {
-    let mut filter = PortFilter::default();
+    let mut filter = PortFilterPlanner::default();
     for number in 0..70 {
         filter.filter_vip(vip(number), Some(tcp_ports(1..=1_000)), tcp_ports([]));
     }
@@ -157,7 +157,7 @@ proptest! {
         steps in prop::collection::vec((0..4_u8, 0..4_usize, prop::collection::vec(1..5_u16, 0..4)), 0..60),
     ) {
         let addresses = ["10.0.0.1", "10.0.0.2", "fd00::1", "fd00::2"].map(|ip| ip.parse::<IpAddr>().unwrap());
-        let (mut filter, mut kernel) = (PortFilter::default(), FilterElements::default());
+        let (mut filter, mut kernel) = (PortFilterPlanner::default(), FilterElements::default());
 
         for (action, index, ports) in steps {
             match action {

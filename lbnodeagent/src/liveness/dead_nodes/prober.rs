@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::{SuspectNode, SuspectNodes, SuspectProbeResults};
-use crate::timer::JobTimer;
+use crate::job_timer::JobTimer;
 
 /// How long a suspect has to answer each probe. Its kernel needs a fraction of a millisecond, but a probe may get lost,
 /// and on busy machines packets wait for half a second. A wrong result would end connections.

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use decisions::placement::peer_state::{PeerState, PeerStates, ProbeTarget};
 
-use super::gap_stats::min_timeout;
+use super::adaptive_timeout::min_timeout;
 use super::heartbeat::{HEARTBEAT_INTERVAL, HeartbeatSender, IncomingProbe, answer_count};
-use super::monitor::{
-    FALSE_ALARM_WINDOW, MAX_ANSWER_AGE, OutgoingMessage, PeerMonitor, ProbeAssignment, ProbeMode, ProbeTiming,
-};
 use super::packet::node_id;
+use super::target_monitor::{
+    FALSE_ALARM_WINDOW, MAX_ANSWER_AGE, OutgoingMessage, ProbeAssignment, ProbeIntervals, ProbeMode, TargetMonitor,
+};
 use crate::vips::neighbor::frame::Mac;
 
 /// Limit per family for all targets together, except suspect ones. With more than twenty targets the intervals grow and
@@ -31,7 +31,7 @@ const MAX_LAG_INTERVAL: Duration = Duration::from_millis(400);
 #[derive(Clone, Debug, Default)]
 pub struct FailureDetector {
     /// Sorted by target. Indexes are valid until the next [`FailureDetector::set_targets`].
-    monitors: Vec<(ProbeTarget, PeerMonitor)>,
+    monitors: Vec<(ProbeTarget, TargetMonitor)>,
     /// Indexes of monitors with pending work. Nearly always few.
     active: BTreeSet<usize>,
     /// By the node's id in packets.
@@ -47,7 +47,7 @@ pub struct FailureDetector {
     /// The greatest delay behind `poll_deadline` since the last poll.
     lag: Duration,
     mean_lag: Duration,
-    timing: ProbeTiming,
+    timing: ProbeIntervals,
     revision: u64,
     false_alarms: u64,
 }
@@ -68,7 +68,7 @@ impl FailureDetector {
         self.timing.slow_interval = SLOW_PROBE_INTERVAL.max(2 * answer_spacing * count_per_family(ProbeMode::Slow));
 
         let previous = std::mem::take(&mut self.monitors).into_iter().enumerate();
-        let mut previous: BTreeMap<ProbeTarget, (usize, PeerMonitor)> = previous
+        let mut previous: BTreeMap<ProbeTarget, (usize, TargetMonitor)> = previous
             .map(|(index, (target, monitor))| (target, (index, monitor)))
             .collect();
         let added = assignment.keys().filter(|target| !previous.contains_key(target));
@@ -83,7 +83,7 @@ impl FailureDetector {
                     new_indexes.insert(old_index, index);
                     monitor
                 }
-                None => PeerMonitor::new(start_times.next().unwrap_or(now), *config),
+                None => TargetMonitor::new(start_times.next().unwrap_or(now), *config),
             };
             monitor.configure(now, *config);
             self.monitors.push((target.clone(), monitor));

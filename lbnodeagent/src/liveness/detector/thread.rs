@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, Once, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
 use crds::Family;
-use decisions::placement::peer_state::{NeighborProbe, PeerState, PeerStates, ProbeTarget};
+use decisions::placement::peer_state::{NeighborProbeParams, PeerState, PeerStates, ProbeTarget};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, ppoll};
 use socket2::Type;
@@ -20,16 +20,16 @@ use tokio::time::Instant;
 
 use super::counters::DetectorCounters;
 use super::heartbeat::IncomingProbe;
-use super::monitor::{OutgoingMessage, ProbeAssignment, SUSPECT_PROBE_INTERVAL};
 use super::packet::{DETECTOR_PORT, DetectorPacket, PACKET_LEN, PacketKeys, PacketKind, node_id};
 use super::replay_window::ReplayWindow;
 use super::state_machine::FailureDetector;
+use super::target_monitor::{OutgoingMessage, ProbeAssignment, SUSPECT_PROBE_INTERVAL};
 use crate::liveness::allowlist::PeerAllowlist;
+use crate::liveness::listen_sockets;
 use crate::liveness::members::GossipKeys;
-use crate::liveness::sockets;
 use crate::vips::neighbor::NeighborAnnouncer;
+use crate::vips::neighbor::claim_listener::ClaimListener;
 use crate::vips::neighbor::frame::{arp_probe, dad_solicitation, unicast_solicitation};
-use crate::vips::neighbor::listen::ClaimListener;
 
 /// The packet sockets for kernel probes are closed this long after the last probe.
 const PACKET_SOCKET_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -59,7 +59,7 @@ impl DetectorConfig {
             keys,
             counters: DetectorCounters::default(),
             allowlist: PeerAllowlist::default(),
-            bind: sockets::wildcard_addresses(DETECTOR_PORT),
+            bind: listen_sockets::wildcard_addresses(DETECTOR_PORT),
         }
     }
 }
@@ -125,9 +125,9 @@ impl DetectorHandle {
     pub fn start(config: &DetectorConfig) -> Result<Self, DetectorError> {
         let mut udp_sockets = Vec::new();
         for bind in &config.bind {
-            match sockets::bind(*bind, Type::DGRAM) {
+            match listen_sockets::bind(*bind, Type::DGRAM) {
                 Ok(socket) => udp_sockets.push((Family::of(bind.ip()), socket.into())),
-                Err(error) if sockets::is_ipv6_unavailable(*bind, &error) => {}
+                Err(error) if listen_sockets::is_ipv6_unavailable(*bind, &error) => {}
                 Err(source) => return Err(DetectorError::Bind { bind: *bind, source }),
             }
         }
@@ -158,7 +158,7 @@ impl DetectorHandle {
             sockets: udp_sockets,
             detector: FailureDetector::default(),
             replay_window: ReplayWindow::default(),
-            kernel_prober: KernelProber::default(),
+            kernel_prober: ArpNdProber::default(),
             alert_recipients: Vec::new(),
         };
         std::thread::Builder::new()
@@ -207,7 +207,7 @@ impl DetectorHandle {
     }
 
     /// Resolves when another node reports that it has announced this node's VIPs. Cancel-safe; for one waiter.
-    pub async fn wait_for_takeover(&self) {
+    pub async fn wait_for_takeover_notice(&self) {
         self.taken_over.notified().await;
     }
 
@@ -246,7 +246,7 @@ struct DetectorThread {
     sockets: Vec<(Family, UdpSocket)>,
     detector: FailureDetector,
     replay_window: ReplayWindow,
-    kernel_prober: KernelProber,
+    kernel_prober: ArpNdProber,
     alert_recipients: Vec<IpAddr>,
 }
 
@@ -491,15 +491,15 @@ fn log_state_changes(before: &PeerStates, current: &PeerStates) {
 
 /// Probes kernels by ARP and neighbour discovery. Its sockets are open only while a target is suspect.
 #[derive(Default)]
-struct KernelProber {
+struct ArpNdProber {
     announcer: Option<NeighborAnnouncer>,
     v4: Option<ClaimListener>,
     v6: Option<ClaimListener>,
     last_used: Duration,
 }
 
-impl KernelProber {
-    fn send_probe(&mut self, link: u32, probe: &NeighborProbe, now: Duration) {
+impl ArpNdProber {
+    fn send_probe(&mut self, link: u32, probe: &NeighborProbeParams, now: Duration) {
         self.last_used = now;
         let is_v4 = probe.ip.is_ipv4();
         let listener = if is_v4 { &mut self.v4 } else { &mut self.v6 };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use super::meta::NodeMeta;
+use super::node_meta::NodeMeta;
 
 /// By node name, this node included.
 pub type LiveMembers = BTreeMap<String, Member>;

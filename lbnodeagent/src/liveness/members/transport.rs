@@ -25,9 +25,9 @@ use tokio::net::{TcpListener, TcpSocket, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout_at};
 
-use super::admission::{AdmissionError, GossipStream, StreamLimiter};
 use super::member::{LiveMembers, Member};
-use crate::liveness::sockets::{bind, is_ipv6_unavailable};
+use super::stream_limits::{GossipStream, StreamLimiter, StreamRefusal};
+use crate::liveness::listen_sockets::{bind, is_ipv6_unavailable};
 
 /// Port for gossip, TCP and UDP, as `PureLB` uses it.
 pub const GOSSIP_PORT: u16 = 7934;
@@ -70,10 +70,10 @@ impl TransportError for SocketError {
 
 /// The addresses of members, and the source addresses of this node. Clones share their state.
 #[derive(Clone, Debug, Default)]
-pub(super) struct AddressBook(Arc<RwLock<AddressTable>>);
+pub(super) struct AddressBook(Arc<RwLock<AddressBookEntries>>);
 
 #[derive(Debug, Default)]
-struct AddressTable {
+struct AddressBookEntries {
     /// This node's addresses. Streams come from the first one of their family, by which peers know this node.
     local: Vec<IpAddr>,
     /// By the address that memberlist knows: for each member that started with it, the addresses to try, in this order.
@@ -401,15 +401,15 @@ async fn accept_streams(
     }
 }
 
-fn log_refused_stream(from: IpAddr, reason: AdmissionError) {
+fn log_refused_stream(from: IpAddr, reason: StreamRefusal) {
     match reason {
-        AdmissionError::UnknownAddress => {
+        StreamRefusal::UnknownAddress => {
             tracing::warn!(
                 %from,
                 "refused a gossip stream: its address belongs to no Node; further ones are not logged"
             );
         }
-        AdmissionError::TooManyStreams => {
+        StreamRefusal::TooManyStreams => {
             tracing::warn!(%from, "refused a gossip stream: too many are open; further ones are not logged");
         }
     }

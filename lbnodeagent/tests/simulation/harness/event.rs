@@ -14,13 +14,13 @@ pub(crate) enum SimEvent {
         by: usize,
         at: usize,
         family: Family,
-        kind: ProbeKind,
+        kind: SimProbe,
     },
     AnswerArrives {
         to: usize,
         by: usize,
         family: Family,
-        kind: AnswerKind,
+        kind: SimAnswer,
     },
     AlertArrives {
         to: usize,
@@ -84,14 +84,14 @@ pub(crate) enum SimEvent {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ProbeKind {
+pub(crate) enum SimProbe {
     /// The probe, and whether the sender has taken over VIPs.
     Agent(IncomingProbe, bool),
     Kernel(IpAddr),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum AnswerKind {
+pub(crate) enum SimAnswer {
     Agent { session: u64, sequence: u64 },
     Kernel(IpAddr),
 }

@@ -7,7 +7,7 @@ use crds::Family;
 use lbnodeagent::agent::AgentInput;
 use lbnodeagent::liveness::detector::{DETECTOR_PORT, IncomingProbe, OutgoingMessage};
 
-use super::event::{AnswerKind, ProbeKind, SimEvent};
+use super::event::{SimAnswer, SimEvent, SimProbe};
 use super::node::{ETH_LINK, mac};
 use super::{MS, Simulation};
 
@@ -44,20 +44,20 @@ impl Simulation {
         wait.is_zero()
     }
 
-    pub(crate) fn receive_probe(&mut self, by: usize, at: usize, family: Family, kind: ProbeKind) {
+    pub(crate) fn receive_probe(&mut self, by: usize, at: usize, family: Family, kind: SimProbe) {
         let target = &self.nodes[at];
         if !target.is_reachable_by(family) {
             return;
         }
 
         match kind {
-            ProbeKind::Kernel(ip) => {
+            SimProbe::Kernel(ip) => {
                 let is_firewalled = target.is_firewalled && ip.is_ipv4();
                 if !is_firewalled && (target.node_addresses().any(|net| net.addr() == ip) || target.holds(ip)) {
-                    self.send_answer(at, by, family, AnswerKind::Kernel(ip));
+                    self.send_answer(at, by, family, SimAnswer::Kernel(ip));
                 }
             }
-            ProbeKind::Agent(probe, has_taken_over) => {
+            SimProbe::Agent(probe, has_taken_over) => {
                 let event = SimEvent::ProbeArrives { by, at, family, kind };
                 if target.is_firewalled || !self.can_receive(at, family, event) {
                     return;
@@ -72,21 +72,21 @@ impl Simulation {
         }
     }
 
-    pub(crate) fn receive_answer(&mut self, to: usize, by: usize, kind: AnswerKind) {
+    pub(crate) fn receive_answer(&mut self, to: usize, by: usize, kind: SimAnswer) {
         let (now, mac) = (self.now, mac(by));
         let sim_node = &mut self.nodes[to];
         match kind {
-            AnswerKind::Kernel(ip) => sim_node.detector.handle_kernel_answer(now, ETH_LINK, ip, mac),
-            AnswerKind::Agent { session, sequence } if session == sim_node.generation => {
+            SimAnswer::Kernel(ip) => sim_node.detector.handle_kernel_answer(now, ETH_LINK, ip, mac),
+            SimAnswer::Agent { session, sequence } if session == sim_node.generation => {
                 sim_node.detector.handle_agent_answer(now, sequence);
             }
             // An answer for the previous process.
-            AnswerKind::Agent { .. } => {}
+            SimAnswer::Agent { .. } => {}
         }
         self.poll_detector(to);
     }
 
-    fn send_answer(&mut self, by: usize, to: usize, family: Family, kind: AnswerKind) {
+    fn send_answer(&mut self, by: usize, to: usize, family: Family, kind: SimAnswer) {
         let event = SimEvent::AnswerArrives { to, by, family, kind };
         self.send(by, to, family, event);
     }
@@ -115,7 +115,7 @@ impl Simulation {
                         node,
                         prober.unwrap(),
                         Family::of(to.ip()),
-                        AnswerKind::Agent { session, sequence },
+                        SimAnswer::Agent { session, sequence },
                     );
                     continue;
                 }
@@ -149,11 +149,11 @@ impl Simulation {
                         sequence,
                         answer_interval,
                     };
-                    (at.unwrap(), address, ProbeKind::Agent(probe, has_taken_over))
+                    (at.unwrap(), address, SimProbe::Agent(probe, has_taken_over))
                 }
                 OutgoingMessage::KernelProbe { neighbor_probe, .. } => {
                     let at = (0..self.nodes.len()).find(|index| mac(*index) == neighbor_probe.mac);
-                    (at.unwrap(), neighbor_probe.ip, ProbeKind::Kernel(neighbor_probe.ip))
+                    (at.unwrap(), neighbor_probe.ip, SimProbe::Kernel(neighbor_probe.ip))
                 }
             };
 

@@ -1,11 +1,11 @@
 //! The state machine with time driven by hand.
 
-use decisions::placement::peer_state::NeighborProbe;
+use decisions::placement::peer_state::NeighborProbeParams;
 
 use super::*;
-use crate::liveness::detector::gap_stats::MAX_EXTRA_TIMEOUT;
-use crate::liveness::detector::monitor::{ProbeConfig, TAKEOVER_NOTICE_PERIOD};
+use crate::liveness::detector::adaptive_timeout::MAX_EXTRA_TIMEOUT;
 use crate::liveness::detector::packet::DETECTOR_PORT;
+use crate::liveness::detector::target_monitor::{ProbeConfig, TAKEOVER_NOTICE_PERIOD};
 
 const MS: Duration = Duration::from_millis(1);
 
@@ -17,8 +17,8 @@ fn owner_target() -> ProbeTarget {
     }
 }
 
-fn neighbor_probe() -> NeighborProbe {
-    NeighborProbe {
+fn neighbor_probe() -> NeighborProbeParams {
+    NeighborProbeParams {
         ip: IpAddr::from([10, 0, 0, 9]),
         mac: [2, 0, 0, 0, 0, 1],
         own_mac: [2, 0, 0, 0, 0, 2],
@@ -26,7 +26,9 @@ fn neighbor_probe() -> NeighborProbe {
     }
 }
 
-fn continuous_targets(targets: impl IntoIterator<Item = (ProbeTarget, Option<NeighborProbe>)>) -> ProbeAssignment {
+fn continuous_targets(
+    targets: impl IntoIterator<Item = (ProbeTarget, Option<NeighborProbeParams>)>,
+) -> ProbeAssignment {
     crate::liveness::probe_assignment::add_owner_targets(&ProbeAssignment::new(), &targets.into_iter().collect())
 }
 
@@ -130,7 +132,7 @@ impl ContinuousFixture {
                     OutgoingMessage::KernelProbe { link, neighbor_probe } => {
                         // A foreign host claims the address, and the target answers for another address and on another
                         // link.
-                        let NeighborProbe { ip, mac, own_ip, .. } = *neighbor_probe;
+                        let NeighborProbeParams { ip, mac, own_ip, .. } = *neighbor_probe;
                         for (link, ip, mac) in [(*link, ip, [6; 6]), (*link, own_ip, mac), (link + 1, ip, mac)] {
                             self.detector.handle_kernel_answer(self.now, link, ip, mac);
                         }
@@ -434,7 +436,7 @@ fn families_fail_independently() {
         address: "fd00::1".parse().unwrap(),
         ..owner_target()
     };
-    let v6_probe = NeighborProbe {
+    let v6_probe = NeighborProbeParams {
         ip: "fd00::9".parse().unwrap(),
         ..neighbor_probe()
     };
@@ -539,7 +541,7 @@ impl OnAlertFixture {
     fn set_mode(&mut self, mode: ProbeMode) {
         let to_entry = |address: IpAddr| {
             let config = ProbeConfig {
-                neighbor_probe: Some(NeighborProbe {
+                neighbor_probe: Some(NeighborProbeParams {
                     ip: address,
                     ..neighbor_probe()
                 }),

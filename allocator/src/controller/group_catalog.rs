@@ -1,0 +1,194 @@
+//! Watches and validates ServiceGroups, and gives the valid ones to the ledger.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crds::event::{LONGEST, cut};
+use crds::servicegroup::{Group, LocalPools, RemotePools};
+use crds::store::{Store, StoreChange};
+use crds::{ServiceGroup, ServiceGroupSpec, ServiceGroupStatus};
+use decisions::allocation::group_validation::{GroupKey, GroupValidity, validate_groups};
+use kube::runtime::watcher;
+
+use super::context::Context;
+use super::packed_service::strip_metadata;
+
+type ValidityByGroup = BTreeMap<GroupKey, GroupValidity>;
+
+/// Which groups a validation found changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum GroupChangeScope {
+    None,
+    /// Only groups of other namespaces. These assign nothing, and users may create any number of them.
+    OutOfScope,
+    /// Groups of the install namespace.
+    InScope,
+}
+
+#[derive(Default)]
+pub(super) struct GroupCatalog {
+    store: Store<ServiceGroup>,
+    validity: ValidityByGroup,
+}
+
+impl GroupCatalog {
+    pub(super) const fn store(&self) -> &Store<ServiceGroup> {
+        &self.store
+    }
+
+    pub(super) const fn validity_by_group(&self) -> &ValidityByGroup {
+        &self.validity
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&GroupKey, &ServiceGroup, &GroupValidity)> {
+        let groups = self.validity.iter();
+        groups.filter_map(|(key, validity)| Some((key, self.store.get(key)?.as_ref(), validity)))
+    }
+
+    pub(super) fn valid_groups(&self) -> impl Iterator<Item = (&str, &Group)> {
+        self.validity.iter().filter_map(|((_, name), validity)| match validity {
+            GroupValidity::Valid(group) => Some((name.as_str(), group)),
+            _ => None,
+        })
+    }
+
+    /// Whether the install namespace has a group of this name that is invalid or overlaps another.
+    pub(super) fn is_rejected(&self, ctx: &Context, name: &str) -> bool {
+        let validity = self.validity.get(&(ctx.config.namespace.as_str().into(), name.into()));
+        matches!(
+            validity,
+            Some(GroupValidity::Invalid(_) | GroupValidity::Overlaps { .. })
+        )
+    }
+
+    pub(super) fn apply_event(
+        &mut self,
+        ctx: &Context,
+        event: watcher::Event<ServiceGroup>,
+    ) -> Vec<StoreChange<Arc<ServiceGroup>>> {
+        self.store.apply_event(event.modify(|group| {
+            strip_metadata(&mut group.metadata);
+            if group.metadata.namespace.as_ref() != Some(&ctx.config.namespace) {
+                strip_out_of_scope(group);
+            }
+        }))
+    }
+
+    /// Validates all groups, reports the results that changed, and updates the ledger and the metrics.
+    pub(super) fn validate(&mut self, ctx: &mut Context) -> GroupChangeScope {
+        let check_netbox = |url: &str| ctx.config.netbox.validate_for_url(url);
+        let validity = validate_groups(self.store.objects(), &ctx.config.namespace, check_netbox);
+        if validity == self.validity {
+            return GroupChangeScope::None;
+        }
+        let previous = std::mem::replace(&mut self.validity, validity);
+        self.emit_validity_events(ctx, &previous);
+
+        let out_of_scope = self.iter().filter(|(_, _, validity)| is_out_of_scope(validity));
+        let types = out_of_scope.map(|(key, object, _)| (key, object.spec.kind()));
+        ctx.metrics.reset_groups(types);
+        ctx.ledger.set_rejected_groups(rejection_reasons(&self.validity));
+        let mut change = GroupChangeScope::OutOfScope;
+        if in_scope(&previous).ne(in_scope(&self.validity)) {
+            let valid = self
+                .valid_groups()
+                .map(|(name, group)| (name.to_owned(), group.clone()));
+            ctx.ledger.set_groups(valid.collect());
+            change = GroupChangeScope::InScope;
+        }
+        self.update_usage_metrics(ctx);
+        change
+    }
+
+    fn emit_validity_events(&self, ctx: &mut Context, previous: &ValidityByGroup) {
+        for (key, object, validity) in self.iter() {
+            // After a restart, a valid group needs no event if its status shows that it was parsed.
+            let was_parsed = object.status.as_ref().is_some_and(|status| status.ipam.is_some());
+            let is_reported = match previous.get(key) {
+                Some(previous) => previous == validity,
+                None => was_parsed && matches!(validity, GroupValidity::Valid(_)),
+            };
+            if !is_reported {
+                let notice = validity.to_event(key);
+                tracing::info!(group = %key.1, namespace = %key.0, verdict = %notice.message, "ServiceGroup read");
+                ctx.emit_event(object, notice);
+            }
+        }
+    }
+
+    pub(super) fn update_usage_metrics(&self, ctx: &Context) {
+        for (name, group) in self.valid_groups() {
+            ctx.metrics.set_group_usage(name, group, &ctx.ledger);
+        }
+    }
+}
+
+/// Keeps only what the event and the status of a group in another namespace need. Its author controls the number and
+/// the size of such groups.
+fn strip_out_of_scope(group: &mut ServiceGroup) {
+    let spec = std::mem::take(&mut group.spec);
+    group.spec = ServiceGroupSpec {
+        local: spec.local.map(|_| LocalPools::default()),
+        remote: spec.remote.map(|_| RemotePools::default()),
+        external: spec.external,
+        netbox: spec.netbox,
+        ..ServiceGroupSpec::default()
+    };
+    group.status = group.status.take().map(|status| ServiceGroupStatus {
+        problem: status.problem.map(|problem| cut(&problem, LONGEST)),
+        ..ServiceGroupStatus::default()
+    });
+}
+
+/// Why groups assign nothing, by name. A group of the install namespace takes precedence over its namesakes.
+fn rejection_reasons(groups: &ValidityByGroup) -> BTreeMap<String, String> {
+    let groups = groups.iter().chain(in_scope(groups));
+    groups
+        .filter_map(|((namespace, name), validity)| Some((name.to_string(), validity.problem(namespace)?)))
+        .collect()
+}
+
+/// The groups of the install namespace.
+fn in_scope(groups: &ValidityByGroup) -> impl Iterator<Item = (&GroupKey, &GroupValidity)> {
+    groups.iter().filter(|(_, validity)| !is_out_of_scope(validity))
+}
+
+const fn is_out_of_scope(validity: &GroupValidity) -> bool {
+    matches!(validity, GroupValidity::OutOfScope { .. })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn out_of_scope_group_is_stripped() {
+        let long = "x".repeat(200_000);
+        let pool = json!({"pool": "10.0.0.0/24", "subnet": "10.0.0.0/24"});
+        let object = json!({
+            "apiVersion": "purelb.io/v2", "kind": "ServiceGroup",
+            "metadata": {
+                "namespace": "team", "name": "a", "uid": "u",
+                "annotations": {"a": long}, "labels": {"a": long}, "finalizers": [long],
+            },
+            "spec": {
+                "namespaces": vec![&long; 9], "remote": {"v4pools": vec![pool; 64]},
+                "nodeSelector": {"matchLabels": {"a": long}},
+            },
+            "status": {"allocatedIPv4": 0, "allocatedIPv6": 0, "problem": long, "addresses": [long]},
+        });
+        let mut group: ServiceGroup = serde_json::from_value(object).unwrap();
+
+        strip_metadata(&mut group.metadata);
+        strip_out_of_scope(&mut group);
+
+        let length = serde_json::to_vec(&group).unwrap().len();
+        assert!(length < 1_500, "{length}");
+        assert_eq!(
+            (group.spec.kind(), group.metadata.uid.as_deref()),
+            ("remote", Some("u"))
+        );
+    }
+}

@@ -1,0 +1,116 @@
+//! Decides when the address history of [`decisions::allocation::history`] is read and written.
+
+use std::time::Duration;
+
+use crds::ServiceKey;
+use crds::record::{self, Granted};
+use daemon::ApiError;
+use decisions::allocation::history::{AddressHistory, StoredSegment};
+use decisions::allocation::node_reports::NodeReport;
+use k8s_openapi::api::core::v1::Service;
+
+use super::context::Context;
+use super::effects::{Effect, SegmentWriteResult};
+use super::timer_key::TimerKey;
+
+/// Changes are batched for this long.
+const WRITE_DELAY: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(30);
+
+#[derive(Default)]
+pub(super) struct HistoryRecorder {
+    pub(super) entries: AddressHistory,
+    /// Segments that were read before the initial sync.
+    unloaded: Option<Vec<StoredSegment>>,
+    is_writing: bool,
+    is_failure_logged: bool,
+}
+
+impl HistoryRecorder {
+    pub(super) fn finish_read(&mut self, ctx: &mut Context, result: Result<Vec<StoredSegment>, ApiError>) {
+        match result {
+            Ok(segments) => {
+                self.unloaded = Some(segments);
+                self.load_if_synced(ctx);
+            }
+            Err(error) => {
+                self.log_failure(&error);
+                ctx.set_timer_if_earlier(TimerKey::ReadHistory, RETRY_DELAY);
+            }
+        }
+    }
+
+    /// Loads the segments that were read, once the addresses of all Services are known.
+    pub(super) fn load_if_synced(&mut self, ctx: &mut Context) {
+        if let Some(segments) = self.unloaded.take_if(|_| ctx.is_synced)
+            && self.entries.load(segments, ctx.now.wall_clock)
+        {
+            schedule_write(ctx);
+        }
+    }
+
+    /// Records the addresses in a Service's record. `service` is `None` for a deleted Service.
+    pub(super) fn record_addresses(&mut self, ctx: &mut Context, key: &ServiceKey, service: Option<&Service>) {
+        let granted = service.and_then(Granted::read);
+        let addresses = granted.map(|granted| granted.addresses).unwrap_or_default();
+        let condition = service.and_then(|service| record::condition(service, record::GRANTED));
+        let since = condition.map(|condition| condition.last_transition_time.0);
+        let now = ctx.now.wall_clock;
+        if self.entries.record_addresses(key, &addresses, since, now) {
+            schedule_write(ctx);
+        }
+    }
+
+    pub(super) fn record_moves(&mut self, ctx: &mut Context, node: &str, report: &NodeReport) {
+        if self.entries.record_moves(node, report.moves(), ctx.now.wall_clock) {
+            schedule_write(ctx);
+        }
+    }
+
+    pub(super) fn write_unsaved(&mut self, ctx: &mut Context) {
+        if self.is_writing {
+            return schedule_write(ctx);
+        }
+        let writes = self.entries.take_unsaved();
+        if !writes.is_empty() {
+            self.is_writing = true;
+            ctx.effects.push(Effect::WriteHistory(writes));
+        }
+    }
+
+    pub(super) fn finish_write(&mut self, ctx: &mut Context, results: Vec<SegmentWriteResult>) {
+        self.is_writing = false;
+        let mut last_error = None;
+        for (slot, result) in results {
+            self.entries.finish_write(slot, result.clone().unwrap_or_default());
+            last_error = result.err().or(last_error);
+        }
+
+        match last_error {
+            None => {
+                self.is_failure_logged = false;
+                if !self.entries.is_saved() {
+                    schedule_write(ctx);
+                }
+            }
+            // Another allocator wrote the segment, or it was deleted. Loading it again adds what it lacks.
+            Some(error) if matches!(error.code(), Some(404 | 409)) => {
+                ctx.set_timer_if_earlier(TimerKey::ReadHistory, WRITE_DELAY);
+            }
+            Some(error) => {
+                self.log_failure(&error);
+                ctx.set_timer_if_unset(TimerKey::WriteHistory, RETRY_DELAY);
+            }
+        }
+    }
+
+    fn log_failure(&mut self, error: &ApiError) {
+        if !std::mem::replace(&mut self.is_failure_logged, true) {
+            tracing::warn!(%error, "cannot read or write the address history, will try again");
+        }
+    }
+}
+
+fn schedule_write(ctx: &mut Context) {
+    ctx.set_timer_if_unset(TimerKey::WriteHistory, WRITE_DELAY);
+}

@@ -1,0 +1,103 @@
+//! The labels of Nodes, and what their agents report in LBNodes: announcements, subnets and configuration.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crds::ServiceKey;
+use crds::servicegroup::Group;
+use decisions::allocation::lbnodeagent_status::{AgentConfigReport, NodeLabels, unmatched_selector_problem};
+use decisions::allocation::node_reports::{AffectedAddresses, NodeReport, NodeReports};
+use decisions::allocation::subnet_detection::{NodeSubnetReports, NodeSubnets};
+use kube::core::SelectorExt;
+
+use super::context::Context;
+use super::name_tracker::ObjectNameTracker;
+use super::timer_key::TimerKey;
+
+/// Limits how often changed subnets reconcile all Services. A node may report other subnets at any rate.
+const MIN_RECONCILE_ALL_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(super) struct NodeTracker {
+    pub(super) lbnodes: ObjectNameTracker,
+    pub(super) reports: NodeReports,
+    /// Has an entry for each Node.
+    pub(super) labels: BTreeMap<String, NodeLabels>,
+    pub(super) agent_usage: BTreeMap<String, AgentConfigReport>,
+    subnet_votes: NodeSubnetReports,
+    reconcile_all_not_before: Duration,
+}
+
+impl NodeTracker {
+    /// `labels` is `None` for a deleted Node.
+    pub(super) fn set_labels(&mut self, ctx: &mut Context, node: &str, labels: Option<NodeLabels>) {
+        if update_entry(&mut self.labels, node, labels) {
+            ctx.schedule_status_writes();
+        }
+    }
+
+    /// Returns the Services to reconcile. `report` is `None` for a deleted LBNode.
+    pub(super) fn apply_report(
+        &mut self,
+        ctx: &mut Context,
+        node: &str,
+        report: Option<NodeReport>,
+    ) -> BTreeSet<ServiceKey> {
+        let now = ctx.now.uptime;
+        let usage = report.as_ref().map(|report| report.config_report().clone());
+        let subnets = report.as_ref().map(NodeReport::subnets).unwrap_or_default();
+        let has_new_subnets = self.subnet_votes.record_report(now, node, subnets);
+        if update_entry(&mut self.agent_usage, node, usage) || has_new_subnets {
+            ctx.schedule_status_writes();
+        }
+
+        let addresses = report.as_ref().map(NodeReport::interface_addresses).unwrap_or_default();
+        ctx.ledger.set_interface_addresses(now, node, addresses);
+
+        let is_allocated = |ip| ctx.ledger.holder_count(ip) > 0;
+        let affected = match report {
+            Some(report) => self.reports.apply_report(node, report, is_allocated),
+            None => self.reports.remove_node(node),
+        };
+        let AffectedAddresses::Only(ips) = affected else {
+            let deadline = self.reconcile_all_not_before.max(now);
+            ctx.timers.set_if_earlier(TimerKey::ReconcileAll, deadline);
+            return BTreeSet::new();
+        };
+        let services = ips.iter().flat_map(|ip| ctx.ledger.services_holding(*ip));
+        services.cloned().collect()
+    }
+
+    pub(super) fn throttle_reconcile_all(&mut self, ctx: &Context) {
+        self.reconcile_all_not_before = ctx.now.uptime + MIN_RECONCILE_ALL_INTERVAL;
+    }
+
+    /// Starts to use the reports once all LBNodes and the addresses of all Services are known. Returns `true` once.
+    pub(super) fn try_finish_initial_sync(&mut self, ctx: &Context) -> bool {
+        let is_due = ctx.is_synced && self.lbnodes.is_synced && !self.reports.is_synced();
+        if is_due {
+            self.reports.finish_initial_sync(|ip| ctx.ledger.holder_count(ip) > 0);
+        }
+        is_due
+    }
+
+    /// The subnets of the nodes that may announce a group's addresses. None before the initial sync, because a part of
+    /// the LBNodes is no majority.
+    pub(super) fn subnet_votes(&self, group: &Group) -> Vec<&NodeSubnets> {
+        let is_selected = |labels| group.nodes.selector.iter().all(|selector| selector.matches(labels));
+        self.subnet_votes
+            .subnets_of_selected(|node| self.reports.is_synced() && self.labels.get(node).is_some_and(is_selected))
+    }
+
+    pub(super) fn no_node_selected_warning(&self, group: &Group) -> Option<String> {
+        let selector = group.nodes.selector.as_ref()?;
+        unmatched_selector_problem(selector, &self.labels, "no node announces its addresses")
+    }
+}
+
+/// Sets or removes an entry. Returns whether that changed the map.
+fn update_entry<V: PartialEq>(map: &mut BTreeMap<String, V>, node: &str, value: Option<V>) -> bool {
+    let is_changed = map.remove(node) != value;
+    map.extend(value.map(|value| (node.to_owned(), value)));
+    is_changed
+}

@@ -1,0 +1,89 @@
+//! Compares a Service with its accounts in the ledger: what each provider has allocated to it.
+
+use std::net::IpAddr;
+
+use crds::record::Granted;
+use crds::service::{allocated_from, has_made_up_finalizers, ingress, reserved_in};
+use crds::servicegroup::Group;
+use decisions::allocation::ipam_offers::IpamReservation;
+use decisions::allocation::ledger::Ledger;
+
+use crate::controller::service_cache::KeyedService;
+use crate::ipam::ReleaseTarget;
+
+/// The next step that brings an account in line with its Service.
+pub(super) enum AllocationAccountAction<'a> {
+    None,
+    Release(ReleaseTarget),
+    AddFinalizer,
+    /// Have the provider confirm adopted addresses of this Service.
+    Confirm(&'a KeyedService),
+    RemoveFinalizer,
+    Close,
+}
+
+/// `in_use` are the addresses of the Service in the ledger and in its status. `is_awaited`: it waits for this group.
+pub(super) fn next_account_action<'a>(
+    account: &IpamReservation,
+    group: &str,
+    service: Option<&'a KeyedService>,
+    in_use: &[IpAddr],
+    is_awaited: bool,
+) -> AllocationAccountAction<'a> {
+    let has_finalizer = service.is_some_and(|service| has_finalizer(service, group));
+    let is_used = account.addresses.iter().any(|ip| in_use.contains(ip));
+    if !is_used && !is_awaited {
+        return match (account.is_clear, has_finalizer) {
+            (false, _) => AllocationAccountAction::Release(ReleaseTarget::All),
+            (true, true) => AllocationAccountAction::RemoveFinalizer,
+            (true, false) => AllocationAccountAction::Close,
+        };
+    }
+
+    let mut allocated = account.releasing.iter().chain(&account.addresses);
+    if let Some(surplus) = allocated.find(|ip| !in_use.contains(ip)) {
+        return AllocationAccountAction::Release(ReleaseTarget::One(surplus.to_string()));
+    }
+
+    match service.filter(|_| is_used) {
+        Some(service) if !has_finalizer && can_add_finalizer(service) => AllocationAccountAction::AddFinalizer,
+        Some(service) if account.is_unconfirmed => AllocationAccountAction::Confirm(service),
+        _ => AllocationAccountAction::None,
+    }
+}
+
+/// Enters a Service's addresses from providers into its accounts. Without a record they are adopted from the status,
+/// unless another controller wrote that (`is_foreign`).
+pub(super) fn adopt_into_accounts(ledger: &mut Ledger, service: &KeyedService, is_foreign: bool) {
+    let granted = Granted::read(service);
+    let (addresses, groups): (Vec<IpAddr>, Vec<&str>) = match &granted {
+        Some(granted) => (granted.addresses.iter().map(|(ip, _)| *ip).collect(), granted.groups()),
+        None if is_foreign => return,
+        None => (ingress(service), allocated_from(service).collect()),
+    };
+    // The finalizer also identifies groups that were deleted or rejected since.
+    let has_provider =
+        |name: &&&str| has_finalizer(service, name) || ledger.group(name).is_some_and(Group::is_elsewhere);
+    let Some(group) = groups.iter().find(has_provider) else {
+        return;
+    };
+
+    for ip in addresses {
+        let is_from_pool = ledger.pool_of(ip).is_some_and(|(group, _)| groups.contains(&group));
+        if !is_from_pool && ledger.offers().group_of(&service.key, ip).is_none() {
+            let account = ledger.offers_mut().reservation_mut(&service.key, group);
+            account.addresses.push(ip);
+            account.releasing.retain(|releasing| *releasing != ip);
+            account.is_clear = false;
+        }
+    }
+}
+
+pub(super) fn has_finalizer(service: &KeyedService, group: &str) -> bool {
+    reserved_in(service).any(|name| name == group)
+}
+
+/// Whether a new finalizer would be accepted, and would show in the cached Service.
+fn can_add_finalizer(service: &KeyedService) -> bool {
+    service.metadata.deletion_timestamp.is_none() && !has_made_up_finalizers(service)
+}

@@ -1,0 +1,906 @@
+//! Long random histories of groups, Services, releases, lost writes and restarts, checked against a model that
+//! knows nothing of the ledger.
+//!
+//! The real controller runs against a fake API server, in virtual time. After every action the model is recomputed from
+//! the Services' status: a map of address to Service, sharing key and ports. The usage of a group is counted address by
+//! address.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use allocator::controller::{Effect, Now};
+use crds::annotations::WRITTEN_BY_US;
+use crds::event::Reason;
+use crds::record::{self, Granted};
+use crds::service::{ingress, is_load_balancer, is_of_another_class};
+use crds::{Classes, Family, ServiceKey, class, conflict};
+use decisions::allocation::condition;
+use decisions::allocation::decide::decide_addresses;
+use decisions::allocation::refusal::Refusal;
+use decisions::allocation::request::{self, AddressRequest, ParsedService};
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::jiff::Timestamp;
+use proptest::prelude::*;
+use serde_json::{Value, json};
+
+use crate::fake_cluster::{FakeCluster, WriteFault, merge_patch};
+use crate::fixtures::{clear_ingress, numbered_key, proptest_settings};
+
+#[derive(Clone, Debug)]
+enum ClusterAction {
+    /// A Service is created, or changed if it is there.
+    PutService {
+        index: u8,
+        spec: ServiceParams,
+    },
+    DeleteService {
+        index: u8,
+    },
+    /// A Service becomes a `ClusterIP` Service, or a load balancer again.
+    ChangeType {
+        index: u8,
+    },
+    /// The Service gets another class, or a served class again. The other controller leaves it without an address.
+    ChangeClass {
+        index: u8,
+    },
+    ReEvaluate {
+        index: u8,
+    },
+    /// The Service is replaced by its manifest, which lacks the allocator's annotations.
+    ReplaceManifest {
+        index: u8,
+    },
+    /// A user sets the annotations that only the allocator should write.
+    ForgeAnnotations {
+        index: u8,
+    },
+    /// Another client removes the address from the status.
+    ClearStatus {
+        index: u8,
+    },
+    /// A group is created or changed.
+    PutGroup {
+        name: u8,
+        pools: GroupParams,
+    },
+    DeleteGroup {
+        name: u8,
+    },
+    /// The process is killed and started again.
+    Restart,
+    /// Writes or their responses are lost, until `Restart` or `Recover`.
+    LoseWrites {
+        is_response_lost: bool,
+    },
+    Recover,
+    /// Another client changes all Services just before the next write arrives.
+    RaceNextWrite,
+}
+
+/// How an action's watch events reach the controller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WatchDelivery {
+    /// All in one step, or one in each step.
+    Immediate { is_one_per_step: bool },
+    /// Together with those of the next action.
+    Delayed,
+    /// The watch is interrupted, and lists again after the next action.
+    ByRelist,
+}
+
+#[derive(Clone, Debug)]
+struct ServiceParams {
+    group: u8,
+    families: u8,
+    sharing_key: u8,
+    ports: u8,
+    pin: Option<u8>,
+    multi_pool: bool,
+}
+
+/// Each range is its first last byte, and its length minus one.
+#[derive(Clone, Debug)]
+struct GroupParams {
+    v4: Vec<(u8, u8)>,
+    v6: Option<(u8, u8)>,
+    mode: u8,
+}
+
+fn arbitrary_actions() -> impl Strategy<Value = Vec<(ClusterAction, WatchDelivery)>> {
+    let spec = (
+        0..3u8,
+        0..4u8,
+        0..5u8,
+        1..4u8,
+        prop::option::weighted(0.15, 0..24u8),
+        prop::bool::weighted(0.1),
+    );
+
+    let spec = spec.prop_map(|(group, families, sharing_key, ports, pin, multi_pool)| ServiceParams {
+        group,
+        families,
+        sharing_key,
+        ports,
+        pin,
+        multi_pool,
+    });
+
+    let pools = (
+        prop::collection::vec((0..22u8, 0..3u8), 0..3),
+        prop::option::of((0..6u8, 0..3u8)),
+        0..6u8,
+    );
+    let pools = pools.prop_map(|(v4, v6, mode)| GroupParams { v4, v6, mode });
+
+    let action = prop_oneof![
+        8 => (0..8u8, spec).prop_map(|(index, spec)| ClusterAction::PutService { index, spec }),
+        3 => (0..8u8).prop_map(|index| ClusterAction::DeleteService { index }),
+        1 => (0..8u8).prop_map(|index| ClusterAction::ChangeType { index }),
+        1 => (0..8u8).prop_map(|index| ClusterAction::ChangeClass { index }),
+        1 => (0..8u8).prop_map(|index| ClusterAction::ReEvaluate { index }),
+        1 => (0..8u8).prop_map(|index| ClusterAction::ReplaceManifest { index }),
+        1 => (0..8u8).prop_map(|index| ClusterAction::ForgeAnnotations { index }),
+        1 => (0..8u8).prop_map(|index| ClusterAction::ClearStatus { index }),
+        3 => (0..3u8, pools).prop_map(|(name, pools)| ClusterAction::PutGroup { name, pools }),
+        1 => (0..3u8).prop_map(|name| ClusterAction::DeleteGroup { name }),
+        2 => Just(ClusterAction::Restart),
+        1 => any::<bool>().prop_map(|is_response_lost| ClusterAction::LoseWrites { is_response_lost }),
+        1 => Just(ClusterAction::Recover),
+        1 => Just(ClusterAction::RaceNextWrite),
+    ];
+
+    let delivery = prop_oneof![
+        10 => any::<bool>().prop_map(|is_one_per_step| WatchDelivery::Immediate { is_one_per_step }),
+        2 => Just(WatchDelivery::Delayed),
+        1 => Just(WatchDelivery::ByRelist),
+    ];
+    prop::collection::vec((action, delivery), 1..80)
+}
+
+/// Annotations that the allocator writes for people.
+const INFO_ANNOTATIONS: [&str; 3] = [
+    "purelb.io/allocated-by",
+    "purelb.io/allocated-from",
+    "purelb.io/pool-type",
+];
+const GROUP_NAMES: [&str; 3] = ["default", "a", "b"];
+
+fn ipv4_address(last: u8) -> IpAddr {
+    IpAddr::from([10, 0, 0, last])
+}
+
+fn ipv6_address(last: u8) -> IpAddr {
+    IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, u16::from(last)])
+}
+
+/// A pool of the addresses `first` to `first + extra`.
+fn pool_spec(ip: fn(u8) -> IpAddr, (first, extra): (u8, u8), subnet: &str) -> Value {
+    json!({"pool": format!("{}-{}", ip(first), ip(first + extra)), "subnet": subnet})
+}
+
+/// Whether a lasting event is due to be repeated: every 45 minutes from its start.
+fn is_event_repeat_due(service: &Service, now: Timestamp) -> bool {
+    let since = [record::ALLOCATED, record::ANNOUNCED].map(|type_| {
+        record::condition(service, type_)
+            .map(|condition| now.duration_since(condition.last_transition_time.0).as_secs())
+    });
+    since.into_iter().flatten().any(|age| age >= 2_700 && age % 2_700 <= 1)
+}
+
+/// Time after each action, in which failed writes are retried and the statuses of groups are written.
+const SETTLE_TIME: Duration = Duration::from_secs(40);
+
+/// The API server, and what its users see.
+#[derive(Default)]
+struct ClusterSimulation {
+    cluster: FakeCluster,
+    /// Events of each object, by its uid.
+    events: BTreeMap<String, Vec<(&'static str, String)>>,
+    /// Number of actions that the controller has not received yet.
+    undelivered: usize,
+    /// The controller has all changes, so each decision can be checked on its own.
+    is_in_sync: bool,
+}
+
+impl ClusterSimulation {
+    fn has_write_fault(&self) -> bool {
+        self.cluster.write_fault != WriteFault::None
+    }
+
+    fn services(&self) -> &BTreeMap<ServiceKey, Service> {
+        &self.cluster.services
+    }
+
+    fn put_service(&mut self, key: &ServiceKey, spec: &ServiceParams) {
+        let (families, policy): (&[&str], _) = match spec.families {
+            0 => (&["IPv4"], "SingleStack"),
+            1 => (&["IPv6"], "SingleStack"),
+            2 => (&["IPv4", "IPv6"], "PreferDualStack"),
+            _ => (&["IPv6", "IPv4"], "RequireDualStack"),
+        };
+        let ports: Vec<Value> = [80, 81]
+            .into_iter()
+            .filter(|port| (spec.ports >> (port - 80)) & 1 == 1)
+            .map(|port| json!({"port": port, "protocol": "TCP"}))
+            .collect();
+
+        let sharing_key = ["", "", "", "k", "l"][usize::from(spec.sharing_key)];
+        let pinned = spec.pin.map(|pin| match spec.families {
+            1 => ipv6_address(pin % 9),
+            _ => ipv4_address(pin),
+        });
+        let annotations = json!({
+            "purelb.io/service-group": GROUP_NAMES[usize::from(spec.group)],
+            "purelb.io/allow-shared-ip": if sharing_key.is_empty() { Value::Null } else { sharing_key.into() },
+            "purelb.io/addresses": pinned,
+            "purelb.io/multi-pool": spec.multi_pool.then_some("true"),
+        });
+
+        let existing = self.services().get(key);
+        let mut object = existing.map_or_else(|| json!({}), |existing| serde_json::to_value(existing).unwrap());
+        let class = object["spec"]["loadBalancerClass"].clone();
+        object["spec"] = Value::Null;
+        merge_patch(
+            &mut object,
+            &json!({
+                "metadata": {"annotations": annotations},
+                "spec": {
+                    "type": "LoadBalancer", "clusterIP": "10.96.0.1", "ipFamilies": families,
+                    "ipFamilyPolicy": policy, "ports": ports, "loadBalancerClass": class,
+                },
+            }),
+        );
+        self.cluster.put_service(key, object);
+    }
+
+    fn set_group(&mut self, name: &str, pools: &GroupParams) {
+        let ranges: Vec<Value> = pools
+            .v4
+            .iter()
+            .map(|range| pool_spec(ipv4_address, *range, "10.0.0.0/24"))
+            .collect();
+        let spec = json!({"remote": {
+            "v4pools": ranges, "v6pool": pools.v6.map(|range| pool_spec(ipv6_address, range, "fd00::/64")),
+            "multiPool": pools.mode == 1, "balancePools": pools.mode == 2,
+        }});
+        self.cluster.put_group(name, &spec);
+    }
+
+    fn run_until_settled(&mut self) -> Result<(), TestCaseError> {
+        let until = self.cluster.uptime() + SETTLE_TIME;
+        while let Some(effects) = self.cluster.step(until) {
+            for effect in effects {
+                self.check_effect(&effect)?;
+                self.cluster.execute_effect(effect);
+            }
+        }
+        self.cluster.advance_time(until.saturating_sub(self.cluster.uptime()));
+        Ok(())
+    }
+
+    /// Checks that an effect is right when it is carried out.
+    fn check_effect(&mut self, effect: &Effect) -> Result<(), TestCaseError> {
+        match effect {
+            Effect::WriteService {
+                service: key, patch, ..
+            } if self.cluster.is_patch_current(key, patch) => {
+                let before = &self.services()[key];
+                let after = self.cluster.patched_service(key, patch).unwrap();
+                prop_assert!(*before != after, "{key} has this already: {patch}");
+                if self.is_in_sync
+                    && let ParsedService::Request(request) = request::parse_service(before, &Classes::default())
+                {
+                    self.check_grant(before, &request, &after)?;
+                }
+            }
+            Effect::EmitEvent(object, notice) => {
+                let uid = object.uid.clone().unwrap_or_default();
+                let service = self
+                    .services()
+                    .values()
+                    .find(|existing| existing.metadata.uid == object.uid);
+
+                if self.is_in_sync
+                    && let Some(service) = service
+                {
+                    let failure = condition::allocated_condition(service).filter(|existing| existing.status == "False");
+                    prop_assert!(
+                        notice.reason != Reason::AllocationFailed
+                            || failure.is_none_or(|existing| !notice.message.contains(&existing.message))
+                            || is_event_repeat_due(service, self.cluster.wall_clock()),
+                        "event emitted twice: {}",
+                        notice.message
+                    );
+                    prop_assert!(
+                        notice.reason != Reason::AddressAssigned || !ingress(service).is_empty(),
+                        "event before the write: {}",
+                        notice.message
+                    );
+                }
+
+                self.events
+                    .entry(uid)
+                    .or_default()
+                    .push((notice.reason.name(), notice.message.clone()));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    // ---- the model --------------------------------------------------------------------------------
+
+    /// Holders of each address, by the Services' status, or by their record if the status was cleared.
+    fn holders_by_address(&self) -> BTreeMap<IpAddr, Vec<ExpectedHolder>> {
+        let mut model: BTreeMap<IpAddr, Vec<ExpectedHolder>> = BTreeMap::new();
+        for (key, service) in self.services().iter().filter(|(_, service)| is_load_balancer(service)) {
+            let granted = Granted::read(service).into_iter().flat_map(|granted| granted.addresses);
+            let addresses: BTreeSet<IpAddr> = granted.map(|(ip, _)| ip).chain(ingress(service)).collect();
+            for ip in addresses {
+                model.entry(ip).or_default().push(ExpectedHolder::new(key, service));
+            }
+        }
+        model
+    }
+
+    /// Whether the Service's condition says that its request is not fully met.
+    fn is_waiting(service: &Service) -> bool {
+        condition::allocated_condition(service)
+            .is_some_and(|condition| condition.status == "False" || condition.reason == "Incomplete")
+    }
+
+    /// The addresses of a group in a family, range by range, unless an older group has some of them.
+    fn group_ranges(&self, name: &str, family: Family) -> Option<Vec<Vec<IpAddr>>> {
+        let ranges_of = |name: &str| -> Option<Vec<Vec<IpAddr>>> {
+            let group = self.cluster.groups.get(&("purelb".into(), name.into()))?;
+            let pools = group.spec.remote.as_ref()?;
+            let written = pools.pools.v4pools.iter().flatten().chain(&pools.pools.v6pool);
+            Some(written.map(|pool| expand_range(&pool.pool)).collect())
+        };
+
+        let mut by_age: Vec<&str> = GROUP_NAMES
+            .into_iter()
+            .filter(|name| ranges_of(name).is_some())
+            .collect();
+        by_age.sort_by_key(|name| {
+            let group = &self.cluster.groups[&("purelb".into(), (*name).into())];
+            (group.metadata.creation_timestamp.as_ref().map(|time| time.0), *name)
+        });
+
+        let mut taken: BTreeSet<IpAddr> = BTreeSet::new();
+        for other in by_age {
+            let ranges = ranges_of(other).unwrap();
+            let addresses: Vec<IpAddr> = ranges.iter().flatten().copied().collect();
+            let own: BTreeSet<IpAddr> = addresses.iter().copied().collect();
+            let is_valid = !own.is_empty() && own.len() == addresses.len() && own.is_disjoint(&taken);
+            if other == name {
+                let is_in_family = |range: &Vec<IpAddr>| range.first().is_some_and(|ip| Family::of(*ip) == family);
+                return is_valid.then(|| ranges.into_iter().filter(is_in_family).collect());
+            }
+            if is_valid {
+                taken.extend(own);
+            }
+        }
+        None
+    }
+
+    /// Checks that each new address is exclusive or validly shared, and comes from the right range.
+    fn check_grant(&self, service: &Service, request: &AddressRequest, after: &Service) -> Result<(), TestCaseError> {
+        let model = self.holders_by_address();
+        let holder = ExpectedHolder::new(&request.service, service);
+        let recorded = Granted::read(service).into_iter().flat_map(|granted| granted.addresses);
+        let current: BTreeSet<IpAddr> = recorded.map(|(ip, _)| ip).chain(ingress(service)).collect();
+
+        for ip in ingress(after).into_iter().filter(|ip| !current.contains(ip)) {
+            let family = Family::of(ip);
+            let others = model
+                .get(&ip)
+                .into_iter()
+                .flatten()
+                .filter(|other| other.key != holder.key);
+            for other in others {
+                prop_assert!(
+                    holder.may_share(other),
+                    "{ip} given to {holder:?}, but it is on {other:?}"
+                );
+            }
+
+            if request.pinned.contains(&ip) {
+                let is_in_a_group = |name: &&str| {
+                    self.group_ranges(name, family)
+                        .into_iter()
+                        .flatten()
+                        .flatten()
+                        .any(|a| a == ip)
+                };
+                prop_assert!(GROUP_NAMES.iter().any(is_in_a_group), "pinned {ip} is in no group");
+                continue;
+            }
+
+            let mut shared_addresses = model
+                .iter()
+                .filter(|(ip, _)| Family::of(**ip) == family)
+                .filter(|(_, holders)| {
+                    let shares_key =
+                        |other: &ExpectedHolder| other.key != holder.key && other.sharing_key == holder.sharing_key;
+                    holder.sharing_key.is_some() && holders.iter().any(shares_key)
+                })
+                .map(|(ip, _)| *ip)
+                .peekable();
+            if shared_addresses.peek().is_some() {
+                prop_assert!(
+                    shared_addresses.any(|shared| shared == ip),
+                    "{ip} is not where its key is"
+                );
+                continue;
+            }
+
+            let group = request.pinned.iter().find_map(|pin| {
+                let family = Family::of(*pin);
+                let contains_pin = |name: &&&str| {
+                    self.group_ranges(name, family)
+                        .into_iter()
+                        .flatten()
+                        .flatten()
+                        .any(|ip| ip == *pin)
+                };
+                GROUP_NAMES.iter().find(contains_pin).copied()
+            });
+            let group = group.or(request.groups.first().map(String::as_str)).unwrap();
+            let ranges = self.group_ranges(group, family).unwrap_or_default();
+
+            // A Service's own addresses count as free when it moves: it could have kept them.
+            let is_free = |ip: &&IpAddr| {
+                model
+                    .get(*ip)
+                    .is_none_or(|holders| holders.iter().all(|h| h.key == holder.key))
+            };
+            let free: Vec<Option<IpAddr>> = ranges.iter().map(|range| range.iter().find(is_free).copied()).collect();
+            let is_allocated = |ip: &IpAddr| model.contains_key(ip);
+
+            let mode = &self.cluster.groups[&("purelb".into(), group.into())]
+                .spec
+                .remote
+                .as_ref()
+                .unwrap();
+            let is_multi_pool = request.multi_pool.unwrap_or(mode.pools.multi_pool == Some(true));
+            if is_multi_pool && request.pinned.is_empty() {
+                prop_assert!(
+                    free.contains(&Some(ip)),
+                    "{ip} is not the first free of any range: {free:?}"
+                );
+            } else if mode.pools.balance_pools == Some(true) {
+                let used = |range: &&Vec<IpAddr>| range.iter().filter(|ip| is_allocated(ip)).count();
+                let emptiest = ranges.iter().filter(|range| used(range) < range.len()).min_by_key(used);
+                prop_assert!(
+                    emptiest.is_some_and(|range| range.contains(&ip)),
+                    "{ip} is not of {emptiest:?}"
+                );
+            } else {
+                let first = ranges.iter().flatten().find(|ip| !is_allocated(ip));
+                prop_assert_eq!(first, Some(&ip), "not the first free address of {}", group);
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the reason of a refusal is true.
+    fn check_refusal(&self, request: &AddressRequest, refusal: &Refusal) -> Result<(), TestCaseError> {
+        let model = self.holders_by_address();
+        let find_holder = |ip: &IpAddr, key: &ServiceKey| {
+            let mut holders = model.get(ip).into_iter().flatten();
+            holders.find(|holder| holder.key == *key).cloned()
+        };
+        let ports: BTreeSet<i32> = request.claim.ports.iter().map(|port| port.number).collect();
+
+        match refusal {
+            Refusal::Exhausted { group, family, .. } => {
+                let ranges = self.group_ranges(group, *family).unwrap_or_default();
+                let free = ranges.iter().flatten().find(|ip| !model.contains_key(ip));
+                prop_assert_eq!(free, None, "{} is not exhausted", group);
+            }
+            Refusal::NoFamily { group, family, .. } => {
+                prop_assert_eq!(
+                    self.group_ranges(group, *family),
+                    Some(Vec::new()),
+                    "{} has some",
+                    group
+                );
+            }
+            Refusal::UnknownGroup { group, .. } => {
+                prop_assert_eq!(self.group_ranges(group, Family::V4), None, "{} is there", group);
+            }
+            Refusal::PortInUse { ip, holder, .. } => {
+                for named in holder.named() {
+                    let other = find_holder(ip, named).unwrap();
+                    prop_assert!(!other.ports.is_disjoint(&ports), "{named} has none of the ports");
+                }
+            }
+            Refusal::NotShared { ip, holders, .. } => {
+                for holder in holders.named() {
+                    prop_assert!(find_holder(ip, holder).is_some(), "{holder} is not on {ip}");
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Checks everything that must be true at rest.
+    fn check_invariants(&self) -> Result<(), TestCaseError> {
+        let (model, ledger) = (self.holders_by_address(), self.cluster.controller.ledger());
+
+        for (ip, holders) in &model {
+            for (i, holder) in holders.iter().enumerate() {
+                for other in &holders[i + 1..] {
+                    if holder.may_share(other) {
+                        continue;
+                    }
+                    // If a Service changed its sharing key and no other address is free, it may stay as long as no
+                    // ports collide.
+                    let is_waiting = [holder, other]
+                        .into_iter()
+                        .any(|holder| Self::is_waiting(&self.services()[&holder.key]));
+                    prop_assert!(
+                        is_waiting && holder.ports.is_disjoint(&other.ports),
+                        "{ip} is on {holder:?} and {other:?}"
+                    );
+                }
+            }
+        }
+
+        for (key, service) in self.services() {
+            self.check_service(key, service)?;
+        }
+
+        for name in GROUP_NAMES {
+            for family in [Family::V4, Family::V6] {
+                let Some(ranges) = self.group_ranges(name, family) else {
+                    prop_assert!(ledger.group(name).is_none(), "{name} counts, but overlaps or is empty");
+                    continue;
+                };
+                let addresses = ranges.iter().flatten();
+                let used = addresses.clone().filter(|ip| model.contains_key(ip)).count() as u64;
+                let usage = ledger.usage(name, family);
+                prop_assert_eq!(
+                    (usage.used, usage.free),
+                    (used, addresses.count() as u64 - used),
+                    "{} {}",
+                    name,
+                    family
+                );
+                let status = self.cluster.groups[&("purelb".into(), name.into())].status.as_ref();
+                let reported = status.map(|status| match family {
+                    Family::V4 => status.allocated_ipv4,
+                    Family::V6 => status.allocated_ipv6,
+                });
+                prop_assert_eq!(reported, i64::try_from(used).ok(), "the status of {}", name);
+            }
+        }
+
+        self.check_reported_state(model.len())
+    }
+
+    /// Checks the reported state: waiting Services, their reasons, and the number of addresses in use.
+    fn check_reported_state(&self, used: usize) -> Result<(), TestCaseError> {
+        let state = self.cluster.controller.state(Now::START);
+        let waiting = self
+            .services()
+            .iter()
+            .filter(|(_, service)| is_load_balancer(service) && Self::is_waiting(service));
+        let waiting: BTreeSet<String> = waiting.map(|(key, _)| key.to_string()).collect();
+        let reported: BTreeSet<String> = state.waiting.iter().map(|waiting| waiting.service.clone()).collect();
+        prop_assert_eq!(reported, waiting);
+
+        for waiting in &state.waiting {
+            let is_explained = !waiting.reason.is_empty() && !waiting.message.is_empty() && waiting.since.is_some();
+            prop_assert!(is_explained, "{waiting:?}");
+        }
+
+        let reported: u64 = state.groups.iter().map(|group| group.used).sum();
+        prop_assert!(
+            state.leads && reported <= used as u64,
+            "{reported} of {used} are in use: {state:?}"
+        );
+        Ok(())
+    }
+
+    /// Checks a Service at rest.
+    fn check_service(&self, key: &ServiceKey, service: &Service) -> Result<(), TestCaseError> {
+        let ledger = self.cluster.controller.ledger();
+        let is_balancer = is_load_balancer(service);
+        let addresses = if is_balancer { ingress(service) } else { Vec::new() };
+        prop_assert_eq!(ledger.addresses_of(key), &addresses[..], "{}", key);
+
+        if !is_balancer || is_of_another_class(service) {
+            let annotations = service
+                .metadata
+                .annotations
+                .iter()
+                .flatten()
+                .map(|(key, _)| key.as_str());
+            let mut managed = annotations.filter(|key| WRITTEN_BY_US.contains(key));
+            prop_assert_eq!(managed.next(), None, "{} is not managed", key);
+
+            for type_ in [
+                condition::CONDITION_TYPE,
+                record::GRANTED,
+                record::ANNOUNCED,
+                conflict::CONDITION,
+                class::SERVED,
+            ] {
+                prop_assert!(
+                    record::condition(service, type_).is_none(),
+                    "{key} is not managed, and has {type_}"
+                );
+            }
+            return Ok(());
+        }
+
+        let recorded = Granted::read(service)
+            .map(|granted| granted.addresses)
+            .unwrap_or_default();
+        let recorded: Vec<IpAddr> = recorded.into_iter().map(|(ip, _)| ip).collect();
+        prop_assert_eq!(&recorded, &addresses, "the record of {}", key);
+        let allocated_by = crds::service::annotation(service, "purelb.io/allocated-by");
+        prop_assert_eq!(allocated_by, (!addresses.is_empty()).then_some("PureLB"), "{}", key);
+
+        if condition::allocated_condition(service).is_some_and(|condition| condition.status == "False") {
+            let events = self.events.get(service.metadata.uid.as_deref().unwrap_or_default());
+            let has_event = events.is_some_and(|events| events.iter().any(|(reason, _)| *reason == "AllocationFailed"));
+            prop_assert!(
+                has_event,
+                "{key} waits without an event: {:?}",
+                condition::allocated_condition(service)
+            );
+        }
+
+        let ParsedService::Request(request) = request::parse_service(service, &Classes::default()) else {
+            return Ok(());
+        };
+        let has_family = |family: &Family| addresses.iter().any(|ip| Family::of(*ip) == *family);
+        let is_served = request.families.iter().all(has_family);
+        prop_assert!(is_served || Self::is_waiting(service), "{key} is forgotten");
+
+        // A waiting Service shows its true reason.
+        let contested = ledger.contested_addresses(key, &request.claim);
+        let current: Vec<IpAddr> = addresses.into_iter().filter(|ip| !contested.contains_key(ip)).collect();
+        let refusal = match decide_addresses(ledger, &request, &current) {
+            Ok(grant) => {
+                let before: BTreeSet<IpAddr> = recorded.into_iter().collect();
+                let now = grant.addresses.into_iter().collect();
+                prop_assert_eq!(before, now, "{} could have others", key);
+                grant.shortfall
+            }
+            Err(refusal) => Some(refusal),
+        };
+        prop_assert_eq!(refusal.is_some(), Self::is_waiting(service), "{}: {:?}", key, refusal);
+        refusal.map_or(Ok(()), |refusal| self.check_refusal(&request, &refusal))
+    }
+
+    /// Checks that a relist has no effects in a settled cluster. Only a Service with two reasons to wait may switch to
+    /// the other, once.
+    fn check_idle_after_relist(&mut self) -> Result<(), TestCaseError> {
+        for is_first in [true, false] {
+            self.cluster.relist();
+            let until = self.cluster.uptime() + SETTLE_TIME;
+            let mut is_quiet = true;
+            while let Some(effects) = self.cluster.step(until) {
+                is_quiet &= effects.is_empty();
+                for effect in effects {
+                    let is_waiting = match &effect {
+                        Effect::WriteService { service, .. } => Self::is_waiting(&self.services()[service]),
+                        Effect::EmitEvent(_, notice) => notice.reason == Reason::AllocationFailed,
+                        _ => false,
+                    };
+                    prop_assert!(is_first && is_waiting, "at rest: {effect:?}");
+                    self.check_effect(&effect)?;
+                    self.cluster.execute_effect(effect);
+                }
+            }
+            if is_quiet {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// The Services without versions and false conditions, since either of two reasons to wait may be shown.
+    fn comparable_services(&self) -> BTreeMap<ServiceKey, Service> {
+        let mut services = self.services().clone();
+        for service in services.values_mut() {
+            service.metadata.resource_version = None;
+            let conditions = service.status.as_mut().and_then(|status| status.conditions.as_mut());
+            if let Some(conditions) = conditions {
+                conditions.retain(|condition| condition.status == "True");
+            }
+        }
+        services
+    }
+
+    /// Returns the Service that the action tampered with, which must not lose its address.
+    fn apply_action(&mut self, action: &ClusterAction) -> Option<ServiceKey> {
+        let annotations = |service: &mut Service, edit: fn(&mut BTreeMap<String, String>)| {
+            edit(service.metadata.annotations.get_or_insert_default());
+        };
+
+        match action {
+            ClusterAction::PutService { index, spec } => self.put_service(&numbered_key(*index), spec),
+            ClusterAction::DeleteService { index } => self.cluster.delete_service(&numbered_key(*index)),
+            ClusterAction::ChangeType { index } => self.cluster.edit_service(&numbered_key(*index), |service| {
+                let is_balancer = is_load_balancer(service);
+                let type_ = if is_balancer { "ClusterIP" } else { "LoadBalancer" };
+                service.spec.as_mut().unwrap().type_ = Some(type_.into());
+            }),
+            ClusterAction::ChangeClass { index } => self.cluster.edit_service(&numbered_key(*index), |service| {
+                let spec = service.spec.as_mut().unwrap();
+                if spec.load_balancer_class.take().is_none() {
+                    spec.load_balancer_class = Some("example.org/lb".into());
+                } else if let Some(status) = &mut service.status {
+                    status.load_balancer = None;
+                }
+            }),
+            ClusterAction::ReEvaluate { index } => self.cluster.edit_service(&numbered_key(*index), |service| {
+                annotations(service, |map| {
+                    _ = map.insert("purelb.io/re-evaluate".into(), "true".into());
+                });
+            }),
+            ClusterAction::ReplaceManifest { index } => {
+                self.cluster.edit_service(&numbered_key(*index), |service| {
+                    annotations(service, |map| {
+                        map.retain(|key, _| !INFO_ANNOTATIONS.contains(&key.as_str()));
+                    });
+                });
+                return Some(numbered_key(*index));
+            }
+            ClusterAction::ForgeAnnotations { index } => {
+                self.cluster.edit_service(&numbered_key(*index), |service| {
+                    annotations(service, |map| {
+                        map.extend(INFO_ANNOTATIONS.map(|key| (key.to_owned(), "PureLB".to_owned())));
+                    });
+                });
+                return Some(numbered_key(*index));
+            }
+            ClusterAction::ClearStatus { index } => {
+                let key = numbered_key(*index);
+                if self.services().get(&key).is_some_and(is_of_another_class) {
+                    return None;
+                }
+                self.cluster.edit_service(&key, clear_ingress);
+                return Some(key);
+            }
+            ClusterAction::PutGroup { name, pools } => self.set_group(GROUP_NAMES[usize::from(*name)], pools),
+            ClusterAction::DeleteGroup { name } => self.cluster.delete_group(GROUP_NAMES[usize::from(*name)]),
+            ClusterAction::Restart => {
+                self.cluster.write_fault = WriteFault::None;
+                self.cluster.restart();
+            }
+            ClusterAction::LoseWrites { is_response_lost } => {
+                let fault = if *is_response_lost {
+                    WriteFault::ResponseLost
+                } else {
+                    WriteFault::RequestLost
+                };
+                self.cluster.write_fault = fault;
+            }
+            ClusterAction::Recover => self.cluster.write_fault = WriteFault::None,
+            ClusterAction::RaceNextWrite => self.cluster.has_racing_writer = true,
+        }
+        None
+    }
+
+    fn run_action(&mut self, action: &ClusterAction, delivery: WatchDelivery) -> Result<(), TestCaseError> {
+        let is_restart = matches!(action, ClusterAction::Restart);
+        let had_write_fault = self.has_write_fault();
+        let was_at_rest = !had_write_fault && self.undelivered == 0;
+        self.cluster.advance_time(Duration::from_secs(1));
+        let before = self.comparable_services();
+
+        self.cluster.is_watch_down |= delivery == WatchDelivery::ByRelist;
+        let tampered = self.apply_action(action);
+        self.undelivered += 1;
+
+        match delivery {
+            WatchDelivery::Immediate { is_one_per_step } => self.cluster.is_one_input_per_step = is_one_per_step,
+            _ if !is_restart => return Ok(()),
+            _ => {}
+        }
+        if self.cluster.is_watch_down {
+            self.cluster.relist();
+        }
+
+        let is_disturbed = self.has_write_fault() || self.cluster.has_racing_writer || (had_write_fault && !is_restart);
+        self.is_in_sync = !is_disturbed && (is_restart || self.undelivered == 1);
+        self.run_until_settled()?;
+
+        if self.is_in_sync
+            && let Some(key) = tampered
+            && let (Some(before), Some(after)) = (before.get(&key), self.services().get(&key))
+            && is_load_balancer(after)
+            && !is_of_another_class(after)
+        {
+            prop_assert_eq!(ingress(before), ingress(after));
+        }
+
+        if is_restart && was_at_rest {
+            // Settled Services do not change.
+            prop_assert_eq!(before, self.comparable_services());
+        }
+
+        self.undelivered = 0;
+        if !self.has_write_fault() {
+            self.check_invariants()?;
+            self.check_idle_after_relist()?;
+        }
+        Ok(())
+    }
+}
+
+/// One Service on an address.
+#[derive(Clone, Debug)]
+struct ExpectedHolder {
+    key: ServiceKey,
+    sharing_key: Option<String>,
+    ports: BTreeSet<i32>,
+}
+
+impl ExpectedHolder {
+    fn new(key: &ServiceKey, service: &Service) -> Self {
+        let annotations = service.metadata.annotations.as_ref();
+        let sharing_key = annotations.and_then(|map| map.get("purelb.io/allow-shared-ip").cloned());
+        let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+        Self {
+            key: key.clone(),
+            sharing_key: sharing_key.filter(|sharing_key| !sharing_key.is_empty()),
+            ports: ports.map(|port| port.port).collect(),
+        }
+    }
+
+    fn may_share(&self, other: &Self) -> bool {
+        self.sharing_key.is_some() && self.sharing_key == other.sharing_key && self.ports.is_disjoint(&other.ports)
+    }
+}
+
+/// The addresses of a range as this test writes it.
+fn expand_range(range: &str) -> Vec<IpAddr> {
+    let (first, last) = range.split_once('-').unwrap();
+    let ip: fn(u8) -> IpAddr = if first.contains('.') {
+        ipv4_address
+    } else {
+        ipv6_address
+    };
+    let number = |text: &str| match text.parse().unwrap() {
+        IpAddr::V4(ip) => ip.octets()[3],
+        IpAddr::V6(ip) => ip.octets()[15],
+    };
+    (number(first)..=number(last)).map(ip).collect()
+}
+
+proptest! {
+    #![proptest_config(proptest_settings())]
+
+    /// No address is allocated twice or lost. No Service waits needlessly or without an event. Nothing is written
+    /// twice, and no state of deleted Services remains.
+    #[test]
+    fn random_actions_keep_invariants(history in arbitrary_actions()) {
+        const IMMEDIATE: WatchDelivery = WatchDelivery::Immediate { is_one_per_step: false };
+        let mut simulation = ClusterSimulation::default();
+        simulation.set_group("default", &GroupParams { v4: vec![(0, 2)], v6: Some((0, 1)), mode: 0 });
+
+        for (action, delivery) in &history {
+            simulation.run_action(action, *delivery)?;
+        }
+
+        simulation.run_action(&ClusterAction::Recover, IMMEDIATE)?;
+        simulation.run_action(&ClusterAction::Restart, IMMEDIATE)?;
+        // In the end all addresses are released.
+        for key in simulation.services().keys().cloned().collect::<Vec<_>>() {
+            simulation.run_action(&ClusterAction::DeleteService { index: key.name[1..].parse().unwrap() }, IMMEDIATE)?;
+        }
+
+        prop_assert!(simulation.holders_by_address().is_empty());
+        prop_assert!(simulation.cluster.controller.is_idle(), "something is remembered of Services that are gone");
+    }
+}

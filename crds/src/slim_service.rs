@@ -1,0 +1,597 @@
+//! A Service that is reduced, during parsing, to the fields that the two programs need.
+//!
+//! Users control the number and the size of Services. Unused fields must cost no memory, neither while a page of a
+//! listing is parsed nor afterwards.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
+
+use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec, ServiceStatus};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use kube::Resource;
+use serde::de::{DeserializeSeed, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+
+use crate::annotations::{self, ADDRESSES, cut};
+use crate::service::{MOST_RESERVED, RESERVED, is_load_balancer};
+
+/// Limit of unsupported annotations whose keys are stored for a warning.
+const MAX_REPORTED_KEYS: usize = 8;
+/// Limit of unknown annotation keys that are checked for typos and other products' names.
+const MAX_INSPECTED_KEYS: usize = 64;
+/// Length to which annotations are truncated if the Service is no load balancer.
+const MAX_SHRUNK_VALUE_BYTES: usize = 64;
+const MAX_EXTERNAL_IPS: usize = 8;
+/// A selector with more labels is treated as empty.
+const MAX_SELECTOR_LABELS: usize = 32;
+/// Limit of a Service's labels. The first ones by name are stored.
+pub const MAX_LABELS: usize = 64;
+/// Limit for the name and the value of a label together.
+const MAX_LABEL_BYTES: usize = 512;
+
+/// A Service with only the fields that decisions need. Never write it back: patches name the fields that they change,
+/// so the others are not lost.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(from = "WireService")]
+pub struct SlimService(pub Service);
+
+/// The needed fields of the response. The managed fields alone would be ten times as large.
+#[derive(Deserialize)]
+struct WireService {
+    #[serde(default)]
+    metadata: WireMetadata,
+    spec: Option<WireSpec>,
+    status: Option<ServiceStatus>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct WireMetadata {
+    name: Option<String>,
+    namespace: Option<String>,
+    uid: Option<String>,
+    resource_version: Option<String>,
+    creation_timestamp: Option<Time>,
+    deletion_timestamp: Option<Time>,
+    #[serde(default, deserialize_with = "parse_finalizers")]
+    finalizers: Option<Vec<String>>,
+    #[serde(default, deserialize_with = "parse_labels")]
+    labels: Option<BTreeMap<String, String>>,
+    #[serde(deserialize_with = "parse_annotations")]
+    annotations: BTreeMap<String, String>,
+}
+
+impl From<WireService> for SlimService {
+    fn from(wire: WireService) -> Self {
+        let mut service = Service {
+            metadata: ObjectMeta {
+                name: wire.metadata.name,
+                namespace: wire.metadata.namespace,
+                uid: wire.metadata.uid,
+                resource_version: wire.metadata.resource_version,
+                creation_timestamp: wire.metadata.creation_timestamp,
+                deletion_timestamp: wire.metadata.deletion_timestamp,
+                finalizers: wire.metadata.finalizers.filter(|finalizers| !finalizers.is_empty()),
+                labels: wire.metadata.labels.filter(|labels| !labels.is_empty()),
+                annotations: Some(wire.metadata.annotations).filter(|annotations| !annotations.is_empty()),
+                ..ObjectMeta::default()
+            },
+            spec: wire.spec.map(ServiceSpec::from),
+            status: wire.status,
+        };
+
+        if !is_load_balancer(&service) {
+            shrink_non_load_balancer(&mut service);
+        }
+        Self(service)
+    }
+}
+
+/// Reduces a Service of another type to the fields that show whether it still has an address to release. Users can
+/// create any number of such Services.
+fn shrink_non_load_balancer(service: &mut Service) {
+    service.metadata.labels = None;
+    for value in service.metadata.annotations.iter_mut().flat_map(BTreeMap::values_mut) {
+        value.truncate(value.floor_char_boundary(MAX_SHRUNK_VALUE_BYTES));
+        value.shrink_to_fit();
+    }
+
+    service.spec = service.spec.take().map(|spec| ServiceSpec {
+        type_: spec.type_,
+        cluster_ip: spec.cluster_ip,
+        cluster_ips: spec.cluster_ips,
+        external_ips: spec.external_ips,
+        ..ServiceSpec::default()
+    });
+}
+
+/// Parses the first `limit` elements of a list that `filter` accepts, and skips the rest.
+struct BoundedListVisitor<T> {
+    limit: usize,
+    filter: fn(&T) -> bool,
+}
+
+impl<'de, T: Deserialize<'de>> Visitor<'de> for BoundedListVisitor<T> {
+    type Value = Option<Vec<T>>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a list")
+    }
+
+    fn visit_unit<E>(self) -> Result<Self::Value, E> {
+        Ok(None)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Self::Value, A::Error> {
+        let mut elements = Vec::new();
+        while elements.len() < self.limit
+            && let Some(element) = seq.next_element()?
+        {
+            elements.extend(Some(element).filter(self.filter));
+        }
+
+        while seq.next_element::<IgnoredAny>()?.is_some() {}
+        Ok(Some(elements))
+    }
+}
+
+/// Parses at most this number of labels, and skips the rest.
+struct BoundedLabelsVisitor(usize);
+
+impl<'de> Visitor<'de> for BoundedLabelsVisitor {
+    type Value = Option<BTreeMap<String, String>>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("labels")
+    }
+
+    fn visit_unit<E>(self) -> Result<Self::Value, E> {
+        Ok(None)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+        let mut labels = BTreeMap::new();
+        while labels.len() < self.0
+            && let Some((name, value)) = map.next_entry::<String, String>()?
+        {
+            if name.len() + value.len() <= MAX_LABEL_BYTES {
+                labels.insert(name, value);
+            }
+        }
+
+        while map.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {}
+        Ok(Some(labels))
+    }
+}
+
+/// Parses the allocator's finalizers. One more than the limit shows that a user added some.
+fn parse_finalizers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
+    deserializer.deserialize_any(BoundedListVisitor {
+        limit: MOST_RESERVED + 1,
+        filter: |name: &String| name.starts_with(RESERVED),
+    })
+}
+
+fn parse_external_ips<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
+    deserializer.deserialize_any(BoundedListVisitor {
+        limit: MAX_EXTERNAL_IPS,
+        filter: |text: &String| text.parse::<IpAddr>().is_ok(),
+    })
+}
+
+/// Parses the first `MAX` elements of a list, and skips the rest.
+pub fn parse_truncated<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(
+    deserializer: D,
+) -> Result<Option<Vec<T>>, D::Error> {
+    deserializer.deserialize_any(BoundedListVisitor::<T> {
+        limit: MAX,
+        filter: |_| true,
+    })
+}
+
+/// Parses the first labels of a Service, by which ServiceGroups select it.
+fn parse_labels<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<BTreeMap<String, String>>, D::Error> {
+    deserializer.deserialize_any(BoundedLabelsVisitor(MAX_LABELS))
+}
+
+/// Parses a selector. With more than [`MAX_SELECTOR_LABELS`] it is empty and selects nothing.
+fn parse_selector<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<BTreeMap<String, String>>, D::Error> {
+    let labels = deserializer.deserialize_any(BoundedLabelsVisitor(MAX_SELECTOR_LABELS + 1))?;
+    Ok(labels.map(|labels| {
+        if labels.len() > MAX_SELECTOR_LABELS {
+            BTreeMap::new()
+        } else {
+            labels
+        }
+    }))
+}
+
+/// The part of a Service's spec that is read.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct WireSpec {
+    r#type: Option<String>,
+    #[serde(rename = "clusterIP")]
+    cluster_ip: Option<String>,
+    #[serde(rename = "clusterIPs")]
+    cluster_ips: Option<Vec<String>>,
+    #[serde(rename = "externalIPs", default, deserialize_with = "parse_external_ips")]
+    external_ips: Option<Vec<String>>,
+    #[serde(default, deserialize_with = "parse_selector")]
+    selector: Option<BTreeMap<String, String>>,
+    external_traffic_policy: Option<String>,
+    ip_families: Option<Vec<String>>,
+    ip_family_policy: Option<String>,
+    load_balancer_class: Option<String>,
+    /// The API server accepts any length. It is truncated like `purelb.io/addresses`.
+    #[serde(rename = "loadBalancerIP")]
+    load_balancer_ip: Option<String>,
+    /// One more than [`MAX_PORTS`] shows that the Service has too many.
+    #[serde(default, deserialize_with = "parse_truncated::<_, _, { MAX_PORTS + 1 }>")]
+    ports: Option<Vec<WirePort>>,
+    session_affinity: Option<String>,
+    /// Only counted: the elements take no memory.
+    load_balancer_source_ranges: Option<Vec<IgnoredAny>>,
+}
+
+/// Services with more ports share no address: comparing them, and keeping them, takes too long.
+pub const MAX_PORTS: usize = 1_000;
+
+const MAX_PORT_NAME_BYTES: usize = 63;
+
+#[derive(Deserialize)]
+struct WirePort {
+    name: Option<String>,
+    #[serde(rename = "port")]
+    number: i32,
+    protocol: Option<String>,
+}
+
+impl From<WirePort> for ServicePort {
+    fn from(port: WirePort) -> Self {
+        Self {
+            name: port.name.filter(|name| name.len() <= MAX_PORT_NAME_BYTES),
+            port: port.number,
+            protocol: port.protocol,
+            ..Self::default()
+        }
+    }
+}
+
+impl From<WireSpec> for ServiceSpec {
+    fn from(spec: WireSpec) -> Self {
+        Self {
+            type_: spec.r#type,
+            cluster_ip: spec.cluster_ip,
+            cluster_ips: spec.cluster_ips,
+            external_ips: spec.external_ips,
+            // Needed only to find the nodes with endpoints, for the policy Local.
+            selector: spec
+                .selector
+                .filter(|_| spec.external_traffic_policy.as_deref() == Some("Local")),
+            external_traffic_policy: spec.external_traffic_policy,
+            ip_families: spec.ip_families,
+            ip_family_policy: spec.ip_family_policy,
+            load_balancer_class: spec.load_balancer_class,
+            load_balancer_ip: spec.load_balancer_ip.map(|text| cut(ADDRESSES, &text)),
+            ports: spec
+                .ports
+                .map(|ports| ports.into_iter().map(ServicePort::from).collect()),
+            session_affinity: spec.session_affinity.filter(|affinity| affinity == "ClientIP"),
+            load_balancer_source_ranges: spec
+                .load_balancer_source_ranges
+                .and_then(|ranges| (!ranges.is_empty()).then(|| vec![String::new()])),
+            ..Self::default()
+        }
+    }
+}
+
+impl Resource for SlimService {
+    type DynamicType = ();
+    type Scope = NamespaceResourceScope;
+
+    fn kind((): &()) -> Cow<'_, str> {
+        Service::kind(&())
+    }
+
+    fn group((): &()) -> Cow<'_, str> {
+        Service::group(&())
+    }
+
+    fn version((): &()) -> Cow<'_, str> {
+        Service::version(&())
+    }
+
+    fn plural((): &()) -> Cow<'_, str> {
+        Service::plural(&())
+    }
+
+    fn meta(&self) -> &ObjectMeta {
+        &self.0.metadata
+    }
+
+    fn meta_mut(&mut self) -> &mut ObjectMeta {
+        &mut self.0.metadata
+    }
+}
+
+/// Parses the [known](annotations::known) annotations, each [truncated](annotations::cut) to its limit. Of unsupported
+/// annotations, it stores some keys for a warning.
+fn parse_annotations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<String, String>, D::Error> {
+    struct AnnotationsVisitor;
+
+    impl<'de> Visitor<'de> for AnnotationsVisitor {
+        type Value = BTreeMap<String, String>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("annotations")
+        }
+
+        fn visit_unit<E>(self) -> Result<Self::Value, E> {
+            Ok(BTreeMap::new())
+        }
+
+        fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+            let mut stored = BTreeMap::new();
+            let (mut reported, mut skipped) = (0, 0);
+
+            while let Some(key) = map.next_key_seed(AnnotationKeySeed {
+                should_inspect: skipped < MAX_INSPECTED_KEYS,
+            })? {
+                if let AnnotationKeyKind::Known(key) = key {
+                    stored.insert(key.to_owned(), map.next_value_seed(AnnotationValueSeed(key))?);
+                    continue;
+                }
+
+                map.next_value::<IgnoredAny>()?;
+                skipped += 1;
+                if let AnnotationKeyKind::Unsupported(key) = key
+                    && reported < MAX_REPORTED_KEYS
+                {
+                    reported += 1;
+                    stored.insert(key, String::new());
+                }
+            }
+            Ok(stored)
+        }
+    }
+
+    deserializer.deserialize_any(AnnotationsVisitor)
+}
+
+enum AnnotationKeyKind {
+    /// Its value is read.
+    Known(&'static str),
+    /// A warning reports the key to the Service's author.
+    Unsupported(String),
+    /// Neither program reads it.
+    Other,
+}
+
+struct AnnotationKeySeed {
+    should_inspect: bool,
+}
+
+impl<'de> DeserializeSeed<'de> for AnnotationKeySeed {
+    type Value = AnnotationKeyKind;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
+        deserializer.deserialize_str(self)
+    }
+}
+
+impl Visitor<'_> for AnnotationKeySeed {
+    type Value = AnnotationKeyKind;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the key of an annotation")
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<Self::Value, E> {
+        Ok(match annotations::known(text) {
+            Some(known) => AnnotationKeyKind::Known(known),
+            None if self.should_inspect && annotations::unread(text).is_some() => {
+                AnnotationKeyKind::Unsupported(text.to_owned())
+            }
+            None => AnnotationKeyKind::Other,
+        })
+    }
+}
+
+/// Parses the value of the annotation with this key.
+struct AnnotationValueSeed(&'static str);
+
+impl<'de> DeserializeSeed<'de> for AnnotationValueSeed {
+    type Value = String;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<String, D::Error> {
+        deserializer.deserialize_str(self)
+    }
+}
+
+impl Visitor<'_> for AnnotationValueSeed {
+    type Value = String;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the value of an annotation")
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<String, E> {
+        Ok(cut(self.0, text))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::annotations::OURS;
+    use crate::service::{annotation, reserved_in};
+    use serde_json::json;
+
+    fn parse_service(value: serde_json::Value) -> Service {
+        let SlimService(service) = serde_json::from_value(value).unwrap();
+        service
+    }
+
+    #[test]
+    fn annotations_are_filtered_and_truncated() {
+        let long = "x".repeat(200_000);
+        let service = parse_service(json!({
+            "metadata": {"name": "web", "labels": {"a": long}, "annotations": {
+                "other.io/any": long,
+                annotations::SERVICE_GROUP: long,
+                annotations::ALLOW_SHARED_IP: "key",
+                annotations::ANNOUNCING_IPV4: long,
+            }},
+            "spec": {"type": "LoadBalancer", "loadBalancerIP": long, "externalIPs": [long], "selector": {"a": long},
+                "ports": [{"port": 80, "name": long}]},
+        }));
+
+        assert_eq!(annotation(&service, "other.io/any"), None);
+        assert_eq!(annotation(&service, annotations::ALLOW_SHARED_IP), Some("key"));
+        let group = annotation(&service, annotations::SERVICE_GROUP).unwrap();
+        assert!(annotations::is_too_long(group) && group.len() < annotations::LONGEST + 10);
+        let announced = annotation(&service, annotations::ANNOUNCING_IPV4).unwrap();
+        assert!(announced.len() < annotations::LONGEST_WRITTEN + 10);
+        assert!(serde_json::to_vec(&service).unwrap().len() < 12_000);
+    }
+
+    #[test]
+    fn external_ips_and_selector_are_bounded() {
+        let labels = |count: usize| -> serde_json::Map<_, _> {
+            let entries = (0..count).map(|n| (n.to_string(), json!("x")));
+            entries.collect()
+        };
+
+        for (type_, policy, count, expected) in [
+            ("LoadBalancer", "Local", MAX_SELECTOR_LABELS, Some(MAX_SELECTOR_LABELS)),
+            ("LoadBalancer", "Local", MAX_SELECTOR_LABELS + 1, Some(0)),
+            ("LoadBalancer", "Local", 10_000, Some(0)),
+            ("LoadBalancer", "Cluster", 1, None),
+            ("ClusterIP", "Local", 1, None),
+        ] {
+            let addresses: Vec<String> = (0..=255).map(|last| format!("10.0.0.{last}")).collect();
+            let spec = parse_service(json!({"metadata": {}, "spec": {
+                "type": type_, "externalTrafficPolicy": policy, "externalIPs": addresses, "selector": labels(count),
+            }}))
+            .spec
+            .unwrap();
+            assert_eq!(spec.external_ips.unwrap(), addresses[..MAX_EXTERNAL_IPS]);
+            assert_eq!(
+                spec.selector.map(|selector| selector.len()),
+                expected,
+                "{type_}, {policy}, {count}"
+            );
+        }
+    }
+
+    #[test]
+    fn load_balancer_labels_are_bounded() {
+        let labels = |count: usize, length: usize| -> serde_json::Map<_, _> {
+            let entries = (0..count).map(|n| (format!("{n:05}"), json!("x".repeat(length))));
+            entries.collect()
+        };
+
+        for (type_, labels, expected) in [
+            ("LoadBalancer", labels(0, 1), None),
+            ("LoadBalancer", labels(3, 63), Some(3)),
+            ("LoadBalancer", labels(10_000, 1), Some(MAX_LABELS)),
+            ("LoadBalancer", labels(1, 10_000), None),
+            ("ClusterIP", labels(3, 1), None),
+        ] {
+            let service = parse_service(json!({"metadata": {"labels": labels}, "spec": {"type": type_}}));
+            let stored = service.metadata.labels;
+            assert_eq!(stored.as_ref().map(BTreeMap::len), expected);
+            assert!(
+                stored
+                    .iter()
+                    .flatten()
+                    .all(|(name, value)| labels[name] == json!(value))
+            );
+        }
+
+        assert_eq!(
+            parse_service(json!({"metadata": {"labels": null}})).metadata.labels,
+            None
+        );
+    }
+
+    #[test]
+    fn unsupported_annotations_keep_only_keys() {
+        let unknown = |n: usize| (format!("{OURS}unknown-{n}"), json!("x".repeat(1000)));
+        let foreign = ("metallb.io/address-pool".to_owned(), json!("x"));
+        let many: serde_json::Map<_, _> = (0..1000).map(unknown).collect();
+        let few: serde_json::Map<_, _> = [unknown(1), foreign].into_iter().collect();
+        let other = |n: usize| (format!("example.org/{n}"), json!("x"));
+        let late: serde_json::Map<_, _> = (0..MAX_INSPECTED_KEYS - 1)
+            .map(other)
+            .chain([unknown(1), unknown(2)])
+            .collect();
+
+        for (annotations, expected) in [(many, MAX_REPORTED_KEYS), (few, 2), (late, 1)] {
+            let service =
+                parse_service(json!({"metadata": {"annotations": annotations}, "spec": {"type": "LoadBalancer"}}));
+            let remaining = service.metadata.annotations.unwrap();
+            assert_eq!(remaining.len(), expected);
+            assert!(remaining.values().all(String::is_empty));
+        }
+    }
+
+    #[test]
+    fn large_cluster_ip_service_is_shrunk() {
+        let long = "x".repeat(20_000);
+        let annotations: serde_json::Map<_, _> = annotations::WRITTEN_BY_AUTHORS
+            .iter()
+            .chain(&annotations::WRITTEN_BY_US)
+            .map(|key| ((*key).to_owned(), json!(long)))
+            .collect();
+        let ports: Vec<_> = (1..10_000)
+            .map(|port| json!({"port": port, "protocol": "TCP"}))
+            .collect();
+        let service_json = |finalizers: &[&str]| {
+            json!({
+                "metadata": {"annotations": annotations, "finalizers": finalizers},
+                "spec": {"type": "ClusterIP", "clusterIP": "None", "loadBalancerIP": long, "ports": ports},
+            })
+        };
+
+        let service = parse_service(service_json(&["example.org/a", "example.org/b"]));
+
+        let length = serde_json::to_vec(&service).unwrap().len();
+        assert!(length < 2_000, "{length}");
+        assert_eq!(service.metadata.finalizers, None);
+        assert!(annotation(&service, annotations::ALLOCATED_BY).is_some());
+    }
+
+    #[test]
+    fn finalizers_are_filtered_and_bounded() {
+        let finalizer_names = |name: &str| (0..60_000).map(|n| format!("{name}{n}")).collect::<Vec<_>>();
+        for (finalizers, expected) in [
+            (finalizer_names("example.org/"), 0),
+            (finalizer_names(RESERVED), MOST_RESERVED + 1),
+            (
+                [finalizer_names("example.org/"), vec![format!("{RESERVED}e")]].concat(),
+                1,
+            ),
+        ] {
+            for type_ in ["ClusterIP", "LoadBalancer"] {
+                let service = parse_service(json!({"metadata": {"finalizers": finalizers}, "spec": {"type": type_}}));
+                let remaining = service.metadata.finalizers.as_deref().unwrap_or_default();
+                assert_eq!(remaining.len(), expected);
+                assert!(remaining.iter().all(|name| name.starts_with(RESERVED)));
+                let is_forged = expected > MOST_RESERVED;
+                assert_eq!(reserved_in(&service).count(), if is_forged { 0 } else { expected });
+            }
+        }
+    }
+
+    #[test]
+    fn service_without_annotations_parses() {
+        for metadata in [json!({}), json!({"annotations": null}), json!({"annotations": {}})] {
+            assert_eq!(parse_service(json!({"metadata": metadata})).metadata.annotations, None);
+        }
+    }
+}

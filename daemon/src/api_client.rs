@@ -1,0 +1,238 @@
+//! Clients of the API server that notice when the other end of a connection has vanished.
+//!
+//! A server that loses power closes no connection, and a watch only receives, so it would wait for five minutes. Two
+//! mechanisms prevent that:
+//!
+//! - TCP keepalive closes a connection whose peer does not acknowledge ([`KEEPALIVE_IDLE_TIME`], [`TCP_USER_TIMEOUT`]).
+//! - Responses and watches have timeouts ([`ClientTimeouts`]), because a proxy acknowledges packets for a dead server.
+
+use std::time::Duration;
+
+use futures::stream;
+use http::Request;
+use http_body_util::{BodyExt, StreamBody, combinators::UnsyncBoxBody};
+use hyper::body::{Bytes, Frame};
+use hyper_util::client::legacy::{Client as HttpClient, connect::HttpConnector};
+use hyper_util::rt::TokioExecutor;
+use kube::client::{Body, ConfigExt, retry::RetryPolicy};
+use kube::{Client, Config};
+use tokio::time::{Instant, timeout};
+use tower::retry::RetryLayer;
+use tower::{BoxError, ServiceBuilder};
+
+use crate::api_request::read_rejection;
+use crate::paging::AdaptivePager;
+
+const KEEPALIVE_IDLE_TIME: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// Time without an acknowledgement after which a connection is closed. On an idle connection, two probes are lost by
+/// then.
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Timeouts for servers that acknowledge packets but send nothing.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ClientTimeouts {
+    /// Longest wait for the head of a response, or for a whole page of a listing.
+    pub(crate) response: Duration,
+    /// Idle time after which a watch restarts with a listing. A watch is also silent if etcd was restored from a
+    /// snapshot that is older than the watch's resourceVersion.
+    pub(crate) watch_idle: Duration,
+}
+
+impl ClientTimeouts {
+    /// The API server ends requests after a minute, and sends a bookmark every minute. `watch_idle` allows for one late
+    /// bookmark.
+    pub(crate) const DEFAULT: Self = Self {
+        response: Duration::from_mins(1),
+        watch_idle: Duration::from_secs(150),
+    };
+
+    async fn limit_response_time<T>(self, response: impl Future<Output = Result<T, BoxError>>) -> Result<T, BoxError> {
+        let response = timeout(self.response, response).await;
+        response.unwrap_or_else(|_| Err(format!("the API server did not answer within {:?}", self.response).into()))
+    }
+}
+
+/// A watch that ends sooner without any data has failed.
+const MIN_WATCH_DURATION: Duration = Duration::from_secs(1);
+/// The API server's event that makes a watcher list again. The first line break ends an unfinished event.
+const WATCH_EXPIRED_EVENT: &[u8] = concat!(
+    "\n",
+    r#"{"type":"ERROR","object":{"kind":"Status","status":"Failure","reason":"Expired","code":410,"#,
+    r#""message":"the watch was silent for too long"}}"#,
+    "\n",
+)
+.as_bytes();
+
+/// Creates a client with keepalive and timeouts.
+///
+/// # Errors
+/// When the configuration has certificates or credentials that cannot be read, or names a proxy.
+pub fn connect(config: Config) -> kube::Result<Client> {
+    connect_with_timeouts(config, ClientTimeouts::DEFAULT)
+}
+
+fn connect_with_timeouts(config: Config, timeouts: ClientTimeouts) -> kube::Result<Client> {
+    if config.proxy_url.is_some() {
+        // Leave proxies to kube, which reports what it does not support.
+        return Client::try_from(config);
+    }
+
+    let mut tcp = HttpConnector::new();
+    tcp.enforce_http(false);
+    tcp.set_keepalive(Some(KEEPALIVE_IDLE_TIME));
+    tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
+    tcp.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
+    tcp.set_connect_timeout(Some(TCP_USER_TIMEOUT));
+
+    let connector = config.rustls_https_connector_with_connector(tcp)?;
+    let http: HttpClient<_, Body> = HttpClient::builder(TokioExecutor::new()).build(connector);
+    let send = tower::service_fn(move |request| {
+        let response = http.request(request);
+        async move { timeouts.limit_response_time(async { Ok(response.await?) }).await }
+    });
+
+    let retry = config.default_retry.then(RetryPolicy::server_retry);
+    let service = ServiceBuilder::new()
+        .layer(config.base_uri_layer())
+        .option_layer(retry.map(RetryLayer::new))
+        .option_layer(config.auth_layer()?)
+        .layer(config.extra_headers_layer()?)
+        .map_err(BoxError::from)
+        .service(send);
+    Ok(Client::new(service, config.default_namespace))
+}
+
+/// Adds adaptive paging ([`AdaptivePager`]), a timeout for each page, and an idle timeout for watches. A rejected
+/// listing or watch fails with a [`crate::ApiError`], which carries `Retry-After`.
+pub(crate) fn wrap_for_watches(client: Client, timeouts: ClientTimeouts) -> Client {
+    let namespace = client.default_namespace().to_owned();
+    let pager = AdaptivePager::default();
+
+    let service = tower::service_fn(move |request: Request<Body>| {
+        let (client, pager) = (client.clone(), pager.clone());
+        async move {
+            let is_page = AdaptivePager::is_paged_listing(request.uri());
+            let is_watch = request.uri().query().is_some_and(|query| query.contains("watch=true"));
+
+            let response = if is_page {
+                timeouts.limit_response_time(pager.fetch_page(&client, request)).await?
+            } else {
+                client.send(request).await?
+            };
+
+            if (is_page || is_watch) && !response.status().is_success() {
+                return Err(timeouts.limit_response_time(read_rejection(response)).await?.into());
+            }
+
+            Ok::<_, BoxError>(if is_watch {
+                response.map(|body| with_idle_timeout(body, timeouts.watch_idle))
+            } else {
+                response.map(|body| body.map_err(BoxError::from).boxed_unsync())
+            })
+        }
+    });
+    Client::new(service, namespace)
+}
+
+/// Forwards the frames of a watch, and ends it after `idle_timeout` without data.
+fn with_idle_timeout(body: Body, idle_timeout: Duration) -> UnsyncBoxBody<Bytes, BoxError> {
+    #[derive(PartialEq)]
+    enum WatchPhase {
+        New,
+        Streaming,
+        Ended,
+    }
+
+    let started_at = Instant::now();
+    let frames = stream::unfold((body, WatchPhase::New), move |(mut body, phase)| async move {
+        if phase == WatchPhase::Ended {
+            return None;
+        }
+
+        let (frame, phase) = match timeout(idle_timeout, body.frame()).await {
+            Ok(Some(Ok(frame))) => (Ok(frame), WatchPhase::Streaming),
+            Ok(Some(Err(error))) => (Err(error.into()), WatchPhase::Ended),
+            // Without an error the watcher would restart in a tight loop.
+            Ok(None) if phase == WatchPhase::New && started_at.elapsed() < MIN_WATCH_DURATION => {
+                (Err("the API server ended a watch at once".into()), WatchPhase::Ended)
+            }
+            Ok(None) => return None,
+            Err(_) => (
+                Ok(Frame::data(Bytes::from_static(WATCH_EXPIRED_EVENT))),
+                WatchPhase::Ended,
+            ),
+        };
+        Some((frame, (body, phase)))
+    });
+    StreamBody::new(frames).boxed_unsync()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// `/proc/net/tcp` shows the running timer of each connection. 02 is keepalive, in hundredths of a second.
+    #[tokio::test]
+    async fn idle_connection_has_keepalive_timer() {
+        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = format!("http://{}", server.local_addr().unwrap());
+        let client = connect(Config::new(address.parse().unwrap())).unwrap();
+        let watch = tokio::spawn(async move {
+            let response = client
+                .send(Request::get("/api").body(Body::empty()).unwrap())
+                .await
+                .unwrap();
+            response.into_body().collect().await
+        });
+
+        let (mut connection, peer) = server.accept().await.unwrap();
+        let _ = connection.read(&mut [0; 4096]).await.unwrap();
+        connection
+            .write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
+            .await
+            .unwrap();
+
+        let port = format!(":{:04X}", peer.port());
+        let keepalive_timer = async {
+            loop {
+                let table = std::fs::read_to_string("/proc/self/net/tcp").unwrap();
+                let timer = table.lines().find_map(|line| {
+                    let fields: Vec<&str> = line.split_whitespace().collect();
+                    fields.get(1)?.ends_with(&port).then(|| fields.get(5).copied())?
+                });
+                if let Some(remaining) = timer.and_then(|timer| timer.strip_prefix("02:")) {
+                    return u64::from_str_radix(remaining, 16).unwrap();
+                }
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+
+        let remaining = timeout(TCP_USER_TIMEOUT, keepalive_timer)
+            .await
+            .expect("no timer for probes runs");
+        assert!(
+            remaining <= 100 * KEEPALIVE_IDLE_TIME.as_secs(),
+            "{remaining} hundredths of a second"
+        );
+        watch.abort();
+    }
+
+    #[tokio::test]
+    async fn request_to_silent_server_times_out() {
+        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = format!("http://{}", server.local_addr().unwrap());
+        let timeouts = ClientTimeouts {
+            response: Duration::from_millis(100),
+            ..ClientTimeouts::DEFAULT
+        };
+        let client = connect_with_timeouts(Config::new(address.parse().unwrap()), timeouts).unwrap();
+
+        let response = client.request_text(Request::get("/api").body(Vec::new()).unwrap());
+        let error = response.await.unwrap_err().to_string();
+        assert!(error.contains("did not answer"), "{error}");
+    }
+}

@@ -1,0 +1,288 @@
+//! Which ServiceGroups a namespace may use, and which ones its Services use that name none.
+//!
+//! A group *serves* the namespaces it lists. Where one of the groups that serve a namespace enforces that,
+//! the namespace is *confined*: it may use only groups that serve it; and these are *closed* to namespaces
+//! they do not serve. These rules do not affect addresses that are assigned already.
+//!
+//! A Service that names no group gets its address from the first of these that can serve it:
+//!
+//! 1. groups with a `serviceSelector` for it,
+//! 2. groups that serve its namespace,
+//! 3. groups that are open to all, as they have an `order`,
+//! 4. the group `default`.
+//!
+//! Within each of these the lowest `order` is first. A group without an `order` is the last that is tried: it has no
+//! fallback.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use crds::servicegroup::{Group, Serves};
+use kube::core::SelectorExt;
+
+use crate::allocation::message_parts::join_limited;
+use crate::allocation::refusal::{AmbiguousDefaultGroup, Refusal};
+use crate::allocation::request::{AddressRequest, DEFAULT_GROUP};
+
+#[derive(Debug, Default)]
+pub struct NamespaceRules {
+    by_name: BTreeMap<String, NamespaceBinding>,
+    /// Groups closed to namespaces they do not serve.
+    closed_groups: BTreeSet<String>,
+    /// Candidates for Services that name no group.
+    rules: Vec<SelectableGroup>,
+    /// Whether the group `default` has a selector, and so serves only some Services.
+    is_default_selective: bool,
+}
+
+/// A namespace that at least one group serves.
+#[derive(Debug, Default)]
+struct NamespaceBinding {
+    groups: Vec<String>,
+    is_confined: bool,
+}
+
+/// A candidate for Services that name no group.
+#[derive(Debug)]
+struct SelectableGroup {
+    group: String,
+    serves: Serves,
+    is_disabled: bool,
+}
+
+/// Why a Service that names no group uses a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SelectionRule {
+    /// Its `serviceSelector` selects the Service.
+    Selector,
+    /// The group serves the namespace.
+    Namespace,
+    /// The group is open to all.
+    Order(u32),
+    /// The group is `default`.
+    Default,
+}
+
+/// The groups of a Service that names none, in the order in which they are tried.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GroupCandidates<'a> {
+    /// Their names, at least one.
+    pub groups: Vec<(&'a str, SelectionRule)>,
+    /// Set where the namespace should have had a group of its own.
+    pub ambiguity: Option<AmbiguousDefaultGroup>,
+}
+
+impl<'a> GroupCandidates<'a> {
+    /// Adds groups by their order. Returns whether no further groups may be tried.
+    fn add_in_order(&mut self, mut rules: Vec<&'a SelectableGroup>, selected_by: fn(&Serves) -> SelectionRule) -> bool {
+        rules.sort_by_key(|rule| (rule.serves.order.is_none(), rule.serves.order));
+        for rule in rules {
+            self.groups.push((&rule.group, selected_by(&rule.serves)));
+            if rule.serves.order.is_none() {
+                return true;
+            }
+        }
+        false
+    }
+}
+
+/// Leaves out disabled groups, unless there is no other.
+fn without_disabled<'a>(rules: impl Iterator<Item = &'a SelectableGroup>) -> Vec<&'a SelectableGroup> {
+    let (enabled, disabled): (Vec<_>, Vec<_>) = rules.partition(|rule| !rule.is_disabled);
+    if enabled.is_empty() { disabled } else { enabled }
+}
+
+/// Why a namespace with several `unordered` groups has no group of its own; `None` if it has exactly one default.
+fn find_ambiguity(
+    namespace: &str,
+    defaults: &[&SelectableGroup],
+    unordered: &[&SelectableGroup],
+) -> Option<AmbiguousDefaultGroup> {
+    let rules = if defaults.is_empty() { unordered } else { defaults };
+    let groups = rules.iter().map(|rule| rule.group.clone()).collect();
+    let namespace = namespace.to_owned();
+    match defaults {
+        [] => Some(AmbiguousDefaultGroup::NoDefault { namespace, groups }),
+        [_] => None,
+        _ => Some(AmbiguousDefaultGroup::SeveralDefaults { namespace, groups }),
+    }
+}
+
+impl NamespaceRules {
+    pub fn new(groups: &BTreeMap<String, Group>) -> Self {
+        let mut by_name: BTreeMap<String, NamespaceBinding> = BTreeMap::new();
+        for (name, group) in groups {
+            for served in &group.serves.namespaces {
+                let namespace = by_name.entry(served.clone()).or_default();
+                namespace.groups.push(name.clone());
+                namespace.is_confined |= group.serves.is_enforced;
+            }
+        }
+
+        let confined = by_name.values().filter(|namespace| namespace.is_confined);
+        let closed_groups = confined
+            .flat_map(|namespace| namespace.groups.iter().cloned())
+            .collect();
+
+        let rules = groups.iter().filter(|(_, group)| {
+            let serves = &group.serves;
+            serves.selector.is_some() || serves.order.is_some() || !serves.namespaces.is_empty()
+        });
+        let rules = rules.map(|(name, group)| SelectableGroup {
+            group: name.clone(),
+            serves: group.serves.clone(),
+            is_disabled: group.is_disabled,
+        });
+
+        let default = groups.get(DEFAULT_GROUP);
+        Self {
+            rules: rules.collect(),
+            is_default_selective: default.is_some_and(|group| group.serves.selector.is_some()),
+            by_name,
+            closed_groups,
+        }
+    }
+
+    /// The groups of a Service that names none, by its namespace and its labels.
+    ///
+    /// # Errors
+    /// If the namespace is confined to several groups and has no single default, or if no group is open to the Service.
+    pub fn candidate_groups(
+        &self,
+        namespace_name: &str,
+        labels: &BTreeMap<String, String>,
+    ) -> Result<GroupCandidates<'_>, Refusal> {
+        let mut candidates = GroupCandidates::default();
+        let binding = self.by_name.get(namespace_name);
+        let is_confined = binding.is_some_and(|namespace| namespace.is_confined);
+        let is_served = |rule: &&SelectableGroup| rule.serves.namespaces.contains(namespace_name);
+        let is_open = |rule: &&SelectableGroup| rule.serves.namespaces.is_empty() && !is_confined;
+
+        let selective = self.rules.iter().filter(|rule| is_served(rule) || is_open(rule));
+        let selective = selective.filter(|rule| {
+            let selector = rule.serves.selector.as_ref();
+            selector.is_some_and(|selector| selector.matches(labels))
+        });
+        if candidates.add_in_order(without_disabled(selective), |_| SelectionRule::Selector) {
+            return Ok(candidates);
+        }
+
+        let without_selector = || self.rules.iter().filter(|rule| rule.serves.selector.is_none());
+        let mut serving = without_disabled(without_selector().filter(is_served));
+        let defaults: Vec<&SelectableGroup> = serving.iter().copied().filter(|rule| rule.serves.is_default).collect();
+        if let ([default], [_, _, ..]) = (defaults.as_slice(), serving.as_slice()) {
+            serving.retain(|rule| rule.group != default.group);
+            if candidates.add_in_order(vec![default], |_| SelectionRule::Namespace) {
+                return Ok(candidates);
+            }
+        }
+
+        let (ordered, unordered): (Vec<&SelectableGroup>, Vec<&SelectableGroup>) =
+            serving.into_iter().partition(|rule| rule.serves.order.is_some());
+        candidates.add_in_order(ordered, |_| SelectionRule::Namespace);
+        if unordered.len() > 1 {
+            let ambiguity = find_ambiguity(namespace_name, &defaults, &unordered);
+
+            match ambiguity {
+                Some(ambiguity) if is_confined && candidates.groups.is_empty() => {
+                    return Err(Refusal::Ambiguous(ambiguity));
+                }
+                ambiguity => candidates.ambiguity = ambiguity.filter(|_| !is_confined),
+            }
+        } else if candidates.add_in_order(unordered, |_| SelectionRule::Namespace) {
+            return Ok(candidates);
+        }
+
+        if is_confined && !candidates.groups.is_empty() {
+            return Ok(candidates);
+        }
+
+        let open = without_selector().filter(is_open);
+        let open = without_disabled(open.filter(|rule| rule.serves.order.is_some()));
+        candidates.add_in_order(open, |serves| {
+            serves.order.map_or(SelectionRule::Default, SelectionRule::Order)
+        });
+
+        let has_default = candidates.groups.iter().any(|(group, _)| *group == DEFAULT_GROUP);
+        if !has_default && !self.is_default_selective {
+            candidates.groups.push((DEFAULT_GROUP, SelectionRule::Default));
+        }
+
+        if candidates.groups.is_empty() {
+            return Err(Refusal::NotSelected(DEFAULT_GROUP.to_owned()));
+        }
+        Ok(candidates)
+    }
+
+    /// The groups of a Service: those that it names, else those that are tried.
+    pub fn group_names_for(&self, request: &AddressRequest) -> Vec<String> {
+        if !request.groups.is_empty() {
+            return request.groups.clone();
+        }
+        let candidates = self.candidate_groups(&request.service.namespace, &request.labels);
+        let groups = candidates.map(|candidates| candidates.groups).unwrap_or_default();
+        groups.into_iter().map(|(group, _)| group.to_owned()).collect()
+    }
+
+    /// Explains in a few words which groups a Service uses, and why.
+    pub fn explain_selection(&self, request: &AddressRequest) -> String {
+        if !request.pinned.is_empty() {
+            return format!("for {}", join_limited(&request.pinned, ", "));
+        }
+        if !request.groups.is_empty() {
+            return format!("group {}, by its annotation", join_limited(&request.groups, " and "));
+        }
+
+        let namespace = &request.service.namespace;
+        let candidates = match self.candidate_groups(namespace, &request.labels) {
+            Ok(candidates) => candidates,
+            Err(refusal) => return refusal.to_string(),
+        };
+
+        match candidates.groups.as_slice() {
+            [(group, SelectionRule::Selector)] => format!("no group named, group {group} selects its labels"),
+            [(group, SelectionRule::Namespace)] => {
+                format!("no group named, namespace {namespace} is bound to group {group}")
+            }
+            [(group, _)] => format!("no group named → group {group}"),
+            several => {
+                let names: Vec<&str> = several.iter().map(|(group, _)| *group).collect();
+                let names = join_limited(&names, ", ");
+                format!("no group named → the first that can serve it of {names}")
+            }
+        }
+    }
+
+    /// Checks that a namespace may use a group. `pinned` is the address that selected the group, for the refusal.
+    ///
+    /// # Errors
+    /// If the namespace is confined to other groups, or the group is closed to it.
+    pub fn check_access(&self, namespace_name: &str, group: &str, pinned: Option<IpAddr>) -> Result<(), Refusal> {
+        let namespace = self.by_name.get(namespace_name);
+        if namespace.is_some_and(|namespace| namespace.groups.iter().any(|name| name == group)) {
+            return Ok(());
+        }
+
+        if let Some(namespace) = namespace.filter(|namespace| namespace.is_confined) {
+            return Err(Refusal::NamespaceConfined {
+                namespace: namespace_name.to_owned(),
+                allowed_groups: namespace.groups.clone(),
+                group: group.to_owned(),
+                pinned,
+            });
+        }
+
+        if self.closed_groups.contains(group) {
+            return Err(Refusal::GroupClosed {
+                group: group.to_owned(),
+                namespace: namespace_name.to_owned(),
+                pinned,
+            });
+        }
+
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests;

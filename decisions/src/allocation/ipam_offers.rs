@@ -1,0 +1,115 @@
+//! Addresses that external providers reserve for Services.
+//!
+//! A group with `spec.external` or `spec.netbox` has no addresses of its own. Its provider is queried outside the loop
+//! (see [`crate::allocation::ipam_query`]), and the response is stored here as an offer. So the decision
+//! ([`crate::allocation::decide::offered`]) stays a pure function: it takes an offer, or waits for one
+//! ([`Refusal::Awaited`]). An offer that no Service uses is released.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
+
+use crds::{Family, ServiceKey};
+
+use crate::allocation::ipam_query::IpamStats;
+use crate::allocation::pool_usage::PoolUsage;
+use crate::allocation::refusal::Refusal;
+
+/// Addresses that one provider reserves for one Service.
+#[derive(Debug, Default)]
+pub struct IpamReservation {
+    /// The reserved addresses, in the provider's order.
+    pub addresses: Vec<IpAddr>,
+    /// Addresses whose release the provider has not confirmed. It may have assigned them to another client by now, so
+    /// the Service does not use them, and the release is repeated.
+    pub releasing: Vec<IpAddr>,
+    /// The provider's last error. No query is sent while it is set.
+    pub error: Option<Refusal>,
+    /// The Service had its addresses before it had a finalizer, as PureLB leaves it: the provider is to confirm them.
+    pub is_unconfirmed: bool,
+    /// The provider has confirmed that it reserves nothing for the Service, and was not queried since.
+    pub is_clear: bool,
+}
+
+/// Accounts of all Services with all providers.
+#[derive(Debug, Default)]
+pub struct IpamOffers {
+    reservations: HashMap<ServiceKey, BTreeMap<String, IpamReservation>>,
+    /// Last statistics of each group's provider.
+    stats: BTreeMap<String, IpamStats>,
+}
+
+impl IpamOffers {
+    /// Account of a Service with a group's provider.
+    pub fn reservation(&self, service: &ServiceKey, group: &str) -> Option<&IpamReservation> {
+        self.reservations.get(service)?.get(group)
+    }
+
+    /// The account, created if it does not exist.
+    pub fn reservation_mut(&mut self, service: &ServiceKey, group: &str) -> &mut IpamReservation {
+        let reservations = self.reservations.entry(service.clone()).or_default();
+        reservations.entry(group.to_owned()).or_default()
+    }
+
+    /// Forgets what a group's provider has for a Service.
+    pub fn remove_reservation(&mut self, service: &ServiceKey, group: &str) {
+        if let Some(reservations) = self.reservations.get_mut(service) {
+            reservations.remove(group);
+            if reservations.is_empty() {
+                self.reservations.remove(service);
+            }
+        }
+    }
+
+    /// The groups whose providers have, or had, something for a Service.
+    pub fn groups(&self, service: &ServiceKey) -> impl Iterator<Item = &str> {
+        let reservations = self.reservations.get(service).into_iter().flatten();
+        reservations.map(|(group, _)| group.as_str())
+    }
+
+    /// The group whose provider reserves this address for a Service.
+    pub fn group_of(&self, service: &ServiceKey, ip: IpAddr) -> Option<&str> {
+        let mut reservations = self.reservations.get(service)?.iter();
+        reservations.find_map(|(group, reservation)| reservation.addresses.contains(&ip).then_some(group.as_str()))
+    }
+
+    /// Addresses that a group's provider reserves for a Service.
+    pub fn offered_addresses(&self, service: &ServiceKey, group: &str) -> &[IpAddr] {
+        self.reservation(service, group)
+            .map_or(&[], |reservation| reservation.addresses.as_slice())
+    }
+
+    /// How full a group is in a family: by its provider's statistics, or else by its reservations for Services.
+    pub fn usage(&self, group: &str, family: Family) -> PoolUsage {
+        let for_family = |[v4, v6]: [u64; 2]| if family == Family::V4 { v4 } else { v6 };
+        let stats = self.stats.get(group);
+        let used = stats.map_or_else(|| self.reserved_count(group, family), |stats| for_family(stats.in_use));
+        let size = stats.and_then(|stats| stats.size).map_or(0, for_family);
+        PoolUsage {
+            used,
+            free: size.saturating_sub(used),
+            excluded: 0,
+        }
+    }
+
+    fn reserved_count(&self, group: &str, family: Family) -> u64 {
+        let reservations = self
+            .reservations
+            .values()
+            .filter_map(|reservations| reservations.get(group));
+        let addresses: BTreeSet<IpAddr> = reservations
+            .flat_map(|reservation| reservation.addresses.iter().chain(&reservation.releasing).copied())
+            .filter(|ip| Family::of(*ip) == family)
+            .collect();
+        addresses.len().try_into().unwrap_or(u64::MAX)
+    }
+
+    /// Last statistics of a group's provider.
+    pub fn stats(&self, group: &str) -> Option<&IpamStats> {
+        self.stats.get(group)
+    }
+
+    /// Stores a provider's statistics. Returns whether they changed.
+    pub fn set_stats(&mut self, group: &str, stats: IpamStats) -> bool {
+        self.stats.insert(group.to_owned(), stats.clone()) != Some(stats)
+    }
+}

@@ -1,0 +1,365 @@
+//! Queries to external IPAM providers, their responses, and their errors.
+//!
+//! No provider is trusted. A response is accepted once [`IpamQuery::validate_response`] and `decide::offered` have
+//! checked it. Addresses of a bad response are released.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crds::servicegroup::Source;
+use crds::{Family, ServiceKey};
+
+use crate::allocation::foreign_hosts::ForeignHost;
+use crate::allocation::message_parts::RedactedServices;
+
+/// How long a provider may take for one answer.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Most addresses in an answer.
+pub const MAX_RESPONSE_ADDRESSES: usize = 16;
+
+/// A request to a provider for a Service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct IpamQuery {
+    /// Name of the ServiceGroup.
+    pub pool: String,
+    pub service: ServiceKey,
+    /// The key with which the Service shares addresses.
+    pub sharing_key: Option<String>,
+    /// The addresses that other Services of that key have from this provider.
+    pub shared: Vec<IpAddr>,
+    pub requested: RequestedAddresses,
+    /// Whether the Service has these addresses already, from a previous PureLB installation.
+    pub is_held: bool,
+    /// Whether a partial result is accepted.
+    pub may_degrade: bool,
+    /// Addresses that foreign hosts have. The provider must choose others.
+    pub avoid: BTreeSet<IpAddr>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RequestedAddresses {
+    /// These and no others.
+    Explicit(Vec<IpAddr>),
+    /// At least one of each of these families.
+    Families(Vec<Family>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct IpamResponse {
+    /// The addresses, in the order of the answer.
+    pub addresses: Vec<IpAddr>,
+    /// Why a partial result is incomplete.
+    pub missing: Option<IpamError>,
+}
+
+/// Addresses to release at a provider.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ReleaseTarget {
+    /// All that the Service has.
+    All,
+    /// One address, as the provider wrote it.
+    One(String),
+}
+
+impl ReleaseTarget {
+    /// Whether an address is among those to release.
+    pub fn includes(&self, ip: IpAddr) -> bool {
+        match self {
+            Self::All => true,
+            Self::One(text) => ip.to_string() == *text,
+        }
+    }
+}
+
+/// Usage that a provider reports.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct IpamStats {
+    /// Addresses in use by any client, IPv4 and IPv6.
+    pub in_use: [u64; 2],
+    /// The number of all addresses, if it is known.
+    pub size: Option<[u64; 2]>,
+    /// The ranges, for display.
+    pub ranges: Vec<String>,
+}
+
+/// A fault of a provider or of its answer. Messages put the provider's name before this text.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum IpamError {
+    /// The connection failed.
+    #[error("cannot be reached at {endpoint} ({cause}); start it, or correct {field}")]
+    Unreachable {
+        /// The socket or URL.
+        endpoint: String,
+        /// Error of the connection.
+        cause: String,
+        /// The field with that address.
+        field: &'static str,
+    },
+    /// The certificate is not trusted.
+    #[error(
+        "has a certificate at {endpoint} that is not trusted ({cause}); put the certificate of its authority into the \
+         Secret netbox-client, key ca.crt, and restart the allocator"
+    )]
+    Untrusted {
+        /// The URL.
+        endpoint: String,
+        /// Fault of the certificate.
+        cause: String,
+    },
+    /// The provider takes too long.
+    #[error("did not answer within {} s; the allocator will try again", REQUEST_TIMEOUT.as_secs())]
+    Timeout,
+    /// Another client changed an address at the same time.
+    #[error("reports that another client changed {0} at the same time; the allocator will try again")]
+    ConcurrentChange(String),
+    /// The provider has no free address.
+    #[error("has no address left ({0}); add some there or delete a Service")]
+    Exhausted(String),
+    /// The provider refuses.
+    #[error("refused ({0}); see its log")]
+    Refused(String),
+    /// The answer is malformed.
+    #[error("gave an answer that cannot be read ({0}); check its version")]
+    MalformedResponse(String),
+    /// No address, or more than a Service can have.
+    #[error("answered with {0} addresses, but only 1 to {max} are allowed", max = MAX_RESPONSE_ADDRESSES)]
+    BadAddressCount(usize),
+    /// Something that is no address.
+    #[error("answered with \"{0}\", which is not an IP address")]
+    InvalidAddress(String),
+    /// The same address more than once.
+    #[error("answered with {0} twice")]
+    DuplicateAddress(IpAddr),
+    /// An address of a family that was not requested.
+    #[error("answered with {ip}, an {family} address, which was not requested", ip = .0, family = Family::of(*.0))]
+    WrongFamily(IpAddr),
+    /// An address that was not requested.
+    #[error("answered with {0}, which is not one of the requested addresses")]
+    UnrequestedAddress(IpAddr),
+    /// A requested address is missing.
+    #[error("did not assign the requested address {0}")]
+    MissingAddress(IpAddr),
+    /// A requested family is missing.
+    #[error("gave no {0} address; change spec.ipFamilyPolicy or spec.ipFamilies, or add some there")]
+    MissingFamily(Family),
+    /// An address another Service has.
+    #[error("gave {0}, which is in use by {1}; correct its records")]
+    UsedByService(IpAddr, RedactedServices),
+    /// An address that a host outside the cluster has.
+    #[error("gave {0}, which is in use by {1}; take it off that host, or correct its records")]
+    UsedByForeignHost(IpAddr, ForeignHost),
+    /// An address in a range of another group.
+    #[error("gave {0}, which is in a range of ServiceGroup \"{1}\"; take it out of one of them")]
+    InOtherGroup(IpAddr, String),
+}
+
+impl IpamError {
+    /// Whether the provider did not answer.
+    pub const fn is_unanswered(&self) -> bool {
+        matches!(self, Self::Unreachable { .. } | Self::Timeout)
+    }
+
+    /// Whether it may end soon without intervention.
+    pub const fn is_transient(&self) -> bool {
+        self.is_unanswered() || matches!(self, Self::Exhausted(_) | Self::ConcurrentChange(_))
+    }
+
+    /// The stable beginning of the message, which identifies the error. The rest may change without a new event.
+    pub fn message_prefix(&self) -> String {
+        match self {
+            Self::Unreachable { endpoint, .. } => format!("cannot be reached at {endpoint}"),
+            Self::Untrusted { endpoint, .. } => format!("has a certificate at {endpoint} that is not trusted"),
+            Self::Exhausted(_) => "has no address left".to_owned(),
+            Self::Refused(_) => "refused".to_owned(),
+            Self::UsedByForeignHost(ip, ForeignHost { mac, .. }) => {
+                format!("gave {ip}, which is in use by a host outside the cluster, MAC {mac}")
+            }
+            Self::MalformedResponse(_) => "gave an answer that cannot be read".to_owned(),
+            other => other.to_string(),
+        }
+    }
+}
+
+impl IpamQuery {
+    /// Parses a response, and checks that it matches this query.
+    ///
+    /// # Errors
+    /// The first fault of the response.
+    pub fn validate_response(&self, texts: &[String]) -> Result<IpamResponse, IpamError> {
+        if texts.is_empty() || texts.len() > MAX_RESPONSE_ADDRESSES {
+            return Err(IpamError::BadAddressCount(texts.len()));
+        }
+
+        let mut addresses: Vec<IpAddr> = Vec::new();
+        for text in texts {
+            let ip: IpAddr = text
+                .parse()
+                .map_err(|_| IpamError::InvalidAddress(sanitize_provider_text(text)))?;
+            if ip.is_unspecified() || ip.is_multicast() || ip.is_loopback() {
+                return Err(IpamError::InvalidAddress(sanitize_provider_text(text)));
+            }
+            if addresses.contains(&ip) {
+                return Err(IpamError::DuplicateAddress(ip));
+            }
+            match &self.requested {
+                RequestedAddresses::Explicit(wanted) if !wanted.contains(&ip) => {
+                    return Err(IpamError::UnrequestedAddress(ip));
+                }
+                RequestedAddresses::Families(wanted) if !wanted.contains(&Family::of(ip)) => {
+                    return Err(IpamError::WrongFamily(ip));
+                }
+                _ => addresses.push(ip),
+            }
+        }
+
+        let missing = match &self.requested {
+            RequestedAddresses::Explicit(wanted) => wanted
+                .iter()
+                .find(|ip| !addresses.contains(ip))
+                .map(|ip| IpamError::MissingAddress(*ip)),
+            RequestedAddresses::Families(wanted) => wanted
+                .iter()
+                .find(|family| !addresses.iter().any(|ip| Family::of(*ip) == **family))
+                .map(|family| IpamError::MissingFamily(*family)),
+        };
+
+        match missing {
+            Some(error) if !self.may_degrade => Err(error),
+            missing => Ok(IpamResponse { addresses, missing }),
+        }
+    }
+}
+
+/// Shortens a provider's text for a message, and removes control characters.
+pub fn sanitize_provider_text(text: &str) -> String {
+    text.chars().filter(|c| !c.is_control()).take(64).collect()
+}
+
+/// The provider's name in messages.
+pub fn provider_name(source: &Source) -> &str {
+    match source {
+        Source::External(external) => &external.provider,
+        Source::Netbox(_) => "Netbox",
+        Source::Pools(_) => "its provider",
+    }
+}
+
+/// Whether two groups have one provider.
+pub fn is_same_provider(source: &Source, other: &Source) -> bool {
+    match (source, other) {
+        (Source::External(source), Source::External(other)) => {
+            source.socket == other.socket && source.provider == other.provider
+        }
+        (Source::Netbox(source), Source::Netbox(other)) => source.url == other.url && source.tenant == other.tenant,
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use Family::{V4, V6};
+
+    use super::*;
+    use crate::fixtures::{ip, service_key};
+
+    fn query_for(requested: RequestedAddresses) -> IpamQuery {
+        IpamQuery {
+            pool: "ext".into(),
+            service: service_key("a"),
+            sharing_key: None,
+            shared: Vec::new(),
+            requested,
+            is_held: false,
+            may_degrade: false,
+            avoid: BTreeSet::new(),
+        }
+    }
+
+    fn validate_addresses(query: &IpamQuery, texts: &[&str]) -> Result<Vec<String>, String> {
+        let texts: Vec<String> = texts.iter().map(ToString::to_string).collect();
+        let response = query.validate_response(&texts).map_err(|error| error.to_string())?;
+        Ok(response.addresses.iter().map(ToString::to_string).collect())
+    }
+
+    #[test]
+    fn response_must_match_the_query() {
+        let ipv4 = RequestedAddresses::Families(vec![V4]);
+        let dual_stack = RequestedAddresses::Families(vec![V4, V6]);
+        let explicit = RequestedAddresses::Explicit(vec![ip("10.0.0.1")]);
+        let many: Vec<String> = (1..=17).map(|n| format!("10.0.0.{n}")).collect();
+        let many: Vec<&str> = many.iter().map(String::as_str).collect();
+
+        for (name, requested, texts, expected) in [
+            ("one", &ipv4, &["10.0.0.1"][..], Ok(1)),
+            ("sixteen", &ipv4, &many[..16], Ok(16)),
+            ("both", &dual_stack, &["fd00::1", "10.0.0.1"], Ok(2)),
+            ("the one", &explicit, &["10.0.0.1"], Ok(1)),
+            (
+                "none",
+                &ipv4,
+                &[],
+                Err("answered with 0 addresses, but only 1 to 16 are allowed"),
+            ),
+            (
+                "seventeen",
+                &ipv4,
+                &many,
+                Err("answered with 17 addresses, but only 1 to 16 are allowed"),
+            ),
+            (
+                "no address",
+                &ipv4,
+                &["10.0.0.1/24"],
+                Err("answered with \"10.0.0.1/24\", which is not an IP address"),
+            ),
+            (
+                "nowhere",
+                &ipv4,
+                &["0.0.0.0"],
+                Err("answered with \"0.0.0.0\", which is not an IP address"),
+            ),
+            (
+                "twice",
+                &ipv4,
+                &["10.0.0.1", "10.0.0.1"],
+                Err("answered with 10.0.0.1 twice"),
+            ),
+            (
+                "other family",
+                &ipv4,
+                &["fd00::1"],
+                Err("answered with fd00::1, an IPv6 address, which was not requested"),
+            ),
+            (
+                "half",
+                &dual_stack,
+                &["10.0.0.1"],
+                Err("gave no IPv6 address; change spec.ipFamilyPolicy or spec.ipFamilies, or add some there"),
+            ),
+            (
+                "other address",
+                &explicit,
+                &["10.0.0.2"],
+                Err("answered with 10.0.0.2, which is not one of the requested addresses"),
+            ),
+        ] {
+            let result = validate_addresses(&query_for(requested.clone()), texts).map(|ips| ips.len());
+            assert_eq!(result, expected.map_err(str::to_owned), "{name}");
+        }
+    }
+
+    #[test]
+    fn partial_response_is_accepted_if_allowed() {
+        let query = IpamQuery {
+            may_degrade: true,
+            ..query_for(RequestedAddresses::Families(vec![V4, V6]))
+        };
+        let response = query.validate_response(&["fd00::1".into()]).unwrap();
+        assert_eq!(
+            (response.addresses.len(), response.missing),
+            (1, Some(IpamError::MissingFamily(V4)))
+        );
+    }
+}

@@ -1,0 +1,147 @@
+//! Status of each LBNodeAgent: its nodes, their interfaces, and its problems.
+//!
+//! Each node selects its LBNodeAgent ([`crate::placement::config`]) and reports it in its LBNode. This module adds the
+//! problems that no node can see: the LBNodeAgent is in another namespace, or selects no node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crds::LBNodeAgent;
+use crds::event::{LONGEST, Notice, Reason, cut};
+use crds::lbnodeagent::LBNodeAgentStatus;
+use kube::ResourceExt;
+use kube::core::{Selector, SelectorExt};
+
+use crate::allocation::message_parts;
+
+pub type NodeLabels = BTreeMap<String, String>;
+
+/// Report of a node about the LBNodeAgent that it uses.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AgentConfigReport {
+    /// Namespace and name, `purelb/default`.
+    pub configuration: Option<String>,
+    /// The interfaces whose subnets it can announce.
+    pub interfaces: Vec<String>,
+    /// Why the node announces less than it could.
+    pub problem: Option<String>,
+    /// Whether its agent has found a routing daemon.
+    pub has_routing_daemon: bool,
+}
+
+/// The status of an LBNodeAgent, and a warning if it has a problem that no node reports.
+pub fn build_agent_status(
+    agent: &LBNodeAgent,
+    install_namespace: &str,
+    nodes: &BTreeMap<String, NodeLabels>,
+    usages: &BTreeMap<String, AgentConfigReport>,
+) -> (LBNodeAgentStatus, Option<Notice>) {
+    let (namespace, name) = (agent.namespace().unwrap_or_default(), agent.name_any());
+    if namespace != install_namespace {
+        let problem = format!("it is in namespace \"{namespace}\", and only those in \"{install_namespace}\" count");
+        let message = format!(
+            "Ignored: LBNodeAgents are read only from the PureLB install namespace, and {namespace} is not it. Move \
+             it: kubectl get lbnodeagent {name} -n {namespace} -o yaml | sed 's/namespace: {namespace}/namespace: \
+             {install_namespace}/' | kubectl apply -f -"
+        );
+        let status = LBNodeAgentStatus {
+            problem: Some(cut(&problem, LONGEST)),
+            ..LBNodeAgentStatus::default()
+        };
+        return (status, Some(Notice::warning(Reason::LBNodeAgentOutOfScope, message)));
+    }
+
+    let full_name = format!("{namespace}/{name}");
+    let users: BTreeMap<&String, &AgentConfigReport> = usages
+        .iter()
+        .filter(|(_, usage)| usage.configuration.as_ref() == Some(&full_name))
+        .collect();
+
+    let interfaces: BTreeSet<&String> = users.values().flat_map(|usage| &usage.interfaces).collect();
+    let (problem, warning) = find_problem(agent, nodes, usages, &users).unzip();
+
+    let status = LBNodeAgentStatus {
+        nodes: i64::try_from(users.len()).unwrap_or(i64::MAX),
+        interfaces: Some(
+            interfaces
+                .into_iter()
+                .take(message_parts::MAX_LISTED)
+                .cloned()
+                .collect(),
+        )
+        .filter(|names: &Vec<String>| !names.is_empty()),
+        problem: problem.map(|problem| cut(&problem, LONGEST)),
+    };
+    (status, warning.flatten())
+}
+
+/// Problem of an LBNodeAgent in the install namespace.
+fn find_problem(
+    agent: &LBNodeAgent,
+    nodes: &BTreeMap<String, NodeLabels>,
+    usages: &BTreeMap<String, AgentConfigReport>,
+    users: &BTreeMap<&String, &AgentConfigReport>,
+) -> Option<(String, Option<Notice>)> {
+    if agent.spec.local.is_none() && agent.spec.bgp.is_some() {
+        // Nodes use it for their BGP sessions, and report its problems in their LBNodes.
+        return None;
+    }
+    if agent.spec.local.is_none() {
+        let problem = "it has neither spec.local nor spec.bgp, so it applies to no node: add local: {}";
+        return Some((problem.to_owned(), None));
+    }
+
+    let selector = match agent.spec.selector() {
+        Ok(Some(selector)) => selector,
+        Ok(None) => return problem_from_nodes(users),
+        // The nodes emit events about it.
+        Err(error) => return Some((format!("nodeSelector could not be evaluated ({error})"), None)),
+    };
+
+    if let Some(problem) = unmatched_selector_problem(&selector, nodes, "it applies nowhere") {
+        return Some((problem.clone(), Some(Notice::warning(Reason::NoNodeSelected, problem))));
+    }
+
+    if users.is_empty() {
+        let selected = nodes.iter().filter(|(_, labels)| selector.matches(labels));
+        let others = selected.filter_map(|(node, _)| usages.get(node)?.configuration.clone());
+        let others: Vec<String> = others.collect::<BTreeSet<_>>().into_iter().collect();
+        if !others.is_empty() {
+            let others = message_parts::join_limited(&others, ", ");
+            let problem = format!("the nodes that it selects use another: {others}, which takes precedence");
+            return Some((problem, None));
+        }
+    }
+
+    problem_from_nodes(users)
+}
+
+/// Problem of a `nodeSelector` that selects no node, and its effect. `None` if it selects one, or there are no nodes.
+pub fn unmatched_selector_problem(
+    selector: &Selector,
+    nodes: &BTreeMap<String, NodeLabels>,
+    effect: &str,
+) -> Option<String> {
+    let is_unmatched = !nodes.is_empty() && !nodes.values().any(|labels| selector.matches(labels));
+    is_unmatched.then(|| {
+        format!(
+            "its nodeSelector matches none of the {} nodes, so {effect}: no node has {selector}. List their labels \
+             with kubectl get nodes --show-labels",
+            nodes.len()
+        )
+    })
+}
+
+/// Problem that the nodes of an LBNodeAgent report. They have emitted events about it.
+fn problem_from_nodes(users: &BTreeMap<&String, &AgentConfigReport>) -> Option<(String, Option<Notice>)> {
+    let problems: Vec<&str> = users.values().filter_map(|usage| usage.problem.as_deref()).collect();
+    let problem = (*problems.first()?).to_owned();
+    let node_count = users.len();
+    let problem = match problems.len() - 1 {
+        0 => problem,
+        more => format!("{problem} (and on {more} more of {node_count} nodes)"),
+    };
+    Some((problem, None))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,133 @@
+//! Whether an address with the policy Local may be on a node without its Pods, because that node forwards its packets.
+
+use super::{CandidateNode, GroupIndex, ManagedService};
+use crate::placement::endpoint_slice::{NamedPort, TCP, UDP};
+
+/// The setting `directServerReturn` for the addresses of a Service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ForwardingMode {
+    /// `false`.
+    Never,
+    /// Not set: evidence decides.
+    Auto,
+    /// `true`.
+    Always,
+}
+
+impl ForwardingMode {
+    /// The most cautious setting among the groups of a Service.
+    pub fn for_service(groups: &GroupIndex, service: &ManagedService) -> Self {
+        let service_groups = service.groups.iter().filter_map(|name| groups.get(name.as_str()));
+        let modes = service_groups.map(|group| match (group.returns_directly, group.forces_forwarding) {
+            (false, _) => Self::Never,
+            (true, false) => Self::Auto,
+            (true, true) => Self::Always,
+        });
+        modes.min().unwrap_or(Self::Auto)
+    }
+
+    /// Whether forwarding cannot break a port unnoticed. UDP has no handshake that shows a failure; clients of QUIC
+    /// fall back to TCP, which has.
+    pub fn is_safe_for(self, port: &NamedPort) -> bool {
+        match port.protocol {
+            _ if port.needs_conntrack_helper() => false,
+            UDP => self != Self::Auto || port.is_quic(),
+            protocol => protocol == TCP,
+        }
+    }
+}
+
+/// The state of forwarding on all nodes. Every agent derives the same from the gossip.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ClusterForwardingState {
+    /// A node does not forward all packets to nodes with Pods.
+    Incomplete,
+    /// All nodes forward, and an agent of an earlier release elects without regard to evidence. The others do the same,
+    /// or an address would be on two nodes or on none.
+    Unconditional,
+    /// All nodes can forward, but one has evidence that it fails.
+    Suspect,
+    /// All nodes can forward, and nothing shows that it fails.
+    Working,
+}
+
+impl ClusterForwardingState {
+    /// The state, from the other nodes that may have VIPs.
+    pub(super) fn from_peers<'a>(peers: &(impl Iterator<Item = &'a CandidateNode> + Clone)) -> Self {
+        let any = |predicate: fn(&CandidateNode) -> bool| peers.clone().any(predicate);
+        if any(|node| node.lacks_forwarding) {
+            Self::Incomplete
+        } else if any(|node| node.ignores_evidence) {
+            Self::Unconditional
+        } else if any(|node| node.lacks_evidence) {
+            Self::Suspect
+        } else {
+            Self::Working
+        }
+    }
+
+    /// Whether a node without Pods of a Service forwards its packets.
+    pub(super) fn forwards(self, groups: &GroupIndex, service: &ManagedService) -> bool {
+        self != Self::Incomplete
+            && ForwardingMode::for_service(groups, service) != ForwardingMode::Never
+            && service.ports.iter().all(|port| matches!(port.protocol, TCP | UDP))
+    }
+
+    /// Whether elections rely on forwarding. Without a setting they do so only for traffic whose failure agents would
+    /// notice.
+    pub(super) fn is_reliable(self, groups: &GroupIndex, service: &ManagedService) -> bool {
+        let is_observable = !service.is_sticky && service.ports.iter().all(|port| port.protocol == TCP);
+        let is_trusted = match ForwardingMode::for_service(groups, service) {
+            ForwardingMode::Always => true,
+            ForwardingMode::Auto | ForwardingMode::Never => self == Self::Working && is_observable,
+        };
+        let needs_endpoint_node =
+            service.has_other_proxy || service.ports.iter().any(NamedPort::needs_conntrack_helper);
+
+        self.forwards(groups, service) && (self == Self::Unconditional || (is_trusted && !needs_endpoint_node))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use crds::servicegroup::ServiceGroupSpec;
+    use serde_json::json;
+
+    use super::ClusterForwardingState::{Incomplete, Suspect, Unconditional, Working};
+    use super::*;
+
+    #[test]
+    fn forwarding_is_trusted_if_working_or_forced() {
+        // (directServerReturn, the port, sticky, the states in which elections rely on forwarding)
+        let rows: [(_, _, _, &[ClusterForwardingState]); 8] = [
+            (None, (TCP, 80), false, &[Unconditional, Working]),
+            (None, (UDP, 53), false, &[Unconditional]),
+            (None, (TCP, 80), true, &[Unconditional]),
+            (None, (132, 80), false, &[]),
+            (Some(true), (UDP, 53), true, &[Unconditional, Suspect, Working]),
+            (Some(true), (TCP, 21), false, &[Unconditional]),
+            (Some(true), (UDP, 69), false, &[Unconditional]),
+            (Some(false), (TCP, 80), false, &[]),
+        ];
+
+        for (setting, (protocol, port), is_sticky, expected) in rows {
+            let pool = json!({"v4pool": {"pool": "10.0.0.0/28", "subnet": "10.0.0.0/24"}});
+            let spec: ServiceGroupSpec =
+                serde_json::from_value(json!({"local": pool, "directServerReturn": setting})).unwrap();
+            let groups = GroupIndex::new([("group".to_owned(), spec.parse().unwrap())].into(), BTreeMap::new());
+            let name = "".into();
+            let service = ManagedService {
+                groups: ["group".into()].into(),
+                ports: [NamedPort { name, protocol, port }].into(),
+                is_sticky,
+                ..ManagedService::default()
+            };
+
+            let mut states = vec![Incomplete, Unconditional, Suspect, Working];
+            states.retain(|state| state.is_reliable(&groups, &service));
+            assert_eq!(states, expected, "{setting:?}, port {port}");
+        }
+    }
+}

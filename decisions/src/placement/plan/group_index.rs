@@ -1,0 +1,116 @@
+//! ServiceGroups, with the nodes that announce the addresses of each.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::ops::Deref;
+
+use crds::servicegroup::{Group, NodeRules};
+use kube::core::Selector;
+
+use super::label_digests::LabelDigests;
+use crate::placement::election::ElectionCache;
+
+/// Valid groups by name.
+#[derive(Debug, Default)]
+pub struct GroupIndex {
+    by_name: BTreeMap<String, Group>,
+    /// Only for groups with a selector or preferences.
+    rankings: BTreeMap<String, NodeRanking>,
+    /// Labels of all nodes.
+    labels: BTreeMap<String, LabelDigests>,
+}
+
+/// The nodes that a group selects, in the order of its preferences.
+#[derive(Debug, Default)]
+pub struct NodeRanking {
+    /// Nodes of equal weight are elected together, those of the highest weight first.
+    tiers: Vec<ElectionCache>,
+    /// The tier of each node.
+    tier_by_node: HashMap<String, usize>,
+}
+
+impl NodeRanking {
+    fn new(rules: &NodeRules, labels: &BTreeMap<String, LabelDigests>) -> Self {
+        let mut by_weight: BTreeMap<u32, Vec<&String>> = BTreeMap::new();
+        for (node, labels) in labels {
+            if let Some(weight) = rules.weight(|selector| labels.match_selector(selector)) {
+                by_weight.entry(weight).or_default().push(node);
+            }
+        }
+
+        let mut ranking = Self::default();
+        for (tier, nodes) in by_weight.into_values().rev().enumerate() {
+            ranking.tiers.push(ElectionCache::for_nodes(nodes.iter().copied()));
+            ranking
+                .tier_by_node
+                .extend(nodes.into_iter().map(|node| (node.clone(), tier)));
+        }
+        ranking
+    }
+
+    /// The selected nodes in their order for a VIP.
+    pub fn ranked_nodes(&self, ip: IpAddr) -> impl Iterator<Item = &str> {
+        self.tiers.iter().flat_map(move |nodes| nodes.ranked_nodes(ip))
+    }
+
+    /// The tier of a node, 0 for the most preferred ones; `None` if it is not selected.
+    pub fn tier_of(&self, node: &str) -> Option<usize> {
+        self.tier_by_node.get(node).copied()
+    }
+}
+
+impl GroupIndex {
+    pub fn new(by_name: BTreeMap<String, Group>, labels: BTreeMap<String, LabelDigests>) -> Self {
+        let ranked = by_name.iter().filter(|(_, group)| !group.nodes.is_empty());
+        let rankings = ranked.map(|(name, group)| (name.clone(), NodeRanking::new(&group.nodes, &labels)));
+        Self {
+            rankings: rankings.collect(),
+            by_name,
+            labels,
+        }
+    }
+
+    /// The nodes that a group selects; `None` if it treats all alike.
+    pub fn ranking(&self, group: &str) -> Option<&NodeRanking> {
+        self.rankings.get(group)
+    }
+
+    /// Whether each group selects and prefers the same nodes as before.
+    pub(crate) fn has_same_rankings(&self, other: &Self) -> bool {
+        let mut pairs = self.rankings.values().zip(other.rankings.values());
+        self.rankings.keys().eq(other.rankings.keys()) && pairs.all(|(new, old)| new.tier_by_node == old.tier_by_node)
+    }
+
+    /// Whether a selector selects a node.
+    pub fn selects(&self, selector: &Selector, node: &str) -> bool {
+        self.labels
+            .get(node)
+            .is_some_and(|labels| labels.match_selector(selector))
+    }
+
+    /// Whether a node has all of these labels.
+    pub(crate) fn has_labels(&self, node: &str, labels: &[(impl AsRef<str>, impl AsRef<str>)]) -> bool {
+        let digests = self.labels.get(node);
+        digests.is_some_and(|digests| {
+            let mut labels = labels.iter();
+            labels.all(|(name, value)| digests.has_label(name.as_ref(), Some(value.as_ref())))
+        })
+    }
+
+    /// The nodes that have all of these labels.
+    pub(crate) fn nodes_with_labels(
+        &self,
+        labels: &[(impl AsRef<str>, impl AsRef<str>)],
+    ) -> impl Iterator<Item = &str> {
+        let nodes = self.labels.keys().map(String::as_str);
+        nodes.filter(move |node| self.has_labels(node, labels))
+    }
+}
+
+impl Deref for GroupIndex {
+    type Target = BTreeMap<String, Group>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.by_name
+    }
+}

@@ -1,0 +1,91 @@
+//! A VIP, and what the Services that share it require of the nodes.
+
+use std::net::IpAddr;
+
+use crds::Pool;
+use crds::servicegroup::Group;
+use smol_str::SmolStr;
+
+use super::{ClusterForwardingState, GroupIndex, ManagedService, find_pool};
+
+/// A VIP and the Services that share it. They have one placement.
+pub(super) struct SharedVip<'a> {
+    pub(super) ip: IpAddr,
+    pub(super) services: Vec<&'a ManagedService>,
+    /// Whether the election uses the labels of nodes.
+    pub(super) uses_selectors: bool,
+    pub(super) forwarding: ClusterForwardingState,
+}
+
+impl SharedVip<'_> {
+    /// The group that contains the VIP, with its name, and the pool.
+    pub(super) fn find_pool<'g>(&self, groups: &'g GroupIndex) -> Option<(&'g str, &'g Group, &'g Pool)> {
+        let mut services = self.services.iter();
+        services.find_map(|service| find_pool(groups, service, self.ip))
+    }
+
+    /// The first group of its Services that has an external provider, with its name.
+    pub(super) fn external_group<'g>(&self, groups: &'g GroupIndex) -> Option<(&'g String, &'g Group)> {
+        let names = self.services.iter().flat_map(|service| &service.groups);
+        let mut existing = names.filter_map(|name| groups.get_key_value(name.as_str()));
+        existing.find(|(_, group)| group.is_elsewhere())
+    }
+
+    /// Whether all its Services want it announced only while they have endpoints, and none has.
+    pub(super) fn lacks_required_endpoints(&self) -> bool {
+        self.services
+            .iter()
+            .all(|service| service.needs_endpoints && !service.has_endpoints)
+    }
+
+    /// Node that announces the VIP, according to its Services.
+    pub(super) fn recorded_owner(&self) -> Option<&str> {
+        self.services.iter().find_map(|service| service.recorded_owner(self.ip))
+    }
+
+    /// Keeps the nodes that have endpoints of all Services that need them, or else of any. If no node has any, all
+    /// stay. Services without endpoints are ignored.
+    pub(super) fn retain_endpoint_nodes<T>(
+        &self,
+        nodes: &mut Vec<T>,
+        name: impl Fn(&T) -> &str,
+        needs_endpoint: impl Fn(&ManagedService) -> bool,
+    ) {
+        let services = self.services.iter().copied();
+        let demanding: Vec<&ManagedService> = services
+            .filter(|service| needs_endpoint(service) && !service.endpoint_nodes.is_empty())
+            .collect();
+        if demanding.is_empty() {
+            return;
+        }
+
+        let serves_all = |node: &T| demanding.iter().all(|service| service.has_endpoint_on(name(node)));
+        let serves_any = |node: &T| demanding.iter().any(|service| service.has_endpoint_on(name(node)));
+        if nodes.iter().any(serves_all) {
+            nodes.retain(serves_all);
+        } else if nodes.iter().any(serves_any) {
+            nodes.retain(serves_any);
+        }
+    }
+
+    /// Whether a node may route it: one with a ready endpoint where the traffic policy is Local. Endpoints without a
+    /// node exclude no node.
+    pub(super) fn is_routed_by(&self, node: &str) -> bool {
+        let needs_endpoint = |service: &&&ManagedService| service.is_traffic_local && !service.are_endpoints_nodeless;
+        let local_services = || self.services.iter().filter(needs_endpoint);
+        if local_services().next().is_none() {
+            return true;
+        }
+
+        let mut nodes: Vec<&str> = local_services()
+            .flat_map(|service| &service.endpoint_nodes)
+            .map(SmolStr::as_str)
+            .collect();
+        if nodes.is_empty() {
+            return local_services().count() < self.services.len();
+        }
+
+        self.retain_endpoint_nodes(&mut nodes, |name| name, |service| service.is_traffic_local);
+        nodes.contains(&node)
+    }
+}

@@ -1,0 +1,262 @@
+//! Snapshot of a cluster's objects.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
+
+use crds::event::line;
+use crds::lbnode::Move;
+use crds::parsed::ParseFault;
+use crds::state::{AgentState, AllocatorState, Vip, Watch};
+use crds::{LBNode, LBNodeAgent, ServiceGroup, ServiceKey};
+use decisions::allocation::history::HistoryEntry;
+use decisions::placement::endpoint_slice;
+use ipnet::IpNet;
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::{Node, Pod, PodSpec, Service};
+use k8s_openapi::api::events::v1::Event;
+use k8s_openapi::jiff::Timestamp;
+use kube::{Resource, ResourceExt};
+
+use crate::render::join_first;
+
+/// Default namespace of the allocator and the agents.
+pub const DEFAULT_NAMESPACE: &str = "purelb";
+
+/// Objects of the API server, read once.
+#[derive(Clone, Debug, Default)]
+pub struct ClusterSnapshot {
+    /// The API server's time of the read, so that a wrong local clock makes nothing look stale.
+    pub now: Timestamp,
+    /// Such as `v1.34.1`.
+    pub kubernetes_version: Option<String>,
+    /// The namespace that the programs run in.
+    pub namespace: String,
+    /// Whether the custom resource definitions are installed.
+    pub has_crds: bool,
+    /// All Services, reduced to what the programs read of them.
+    pub services: Vec<Service>,
+    /// EndpointSlices, reduced to the nodes with endpoints.
+    pub slices: Vec<endpoint_slice::SlimEndpointSlice>,
+    pub api_server_ips: Vec<IpAddr>,
+    /// The networks of cluster IPs, by the name of their `ServiceCIDR`.
+    pub service_networks: BTreeMap<String, Vec<IpNet>>,
+    pub nodes: Vec<Node>,
+    /// The ServiceGroups of all namespaces.
+    pub groups: Vec<ServiceGroup>,
+    /// The LBNodeAgents of all namespaces.
+    pub agent_configs: Vec<LBNodeAgent>,
+    /// Reports of the node agents.
+    pub lbnodes: Vec<LBNode>,
+    /// The Pods of the programs.
+    pub pods: Vec<Pod>,
+    pub allocator_deployment: Option<Deployment>,
+    pub agent_daemonset: Option<DaemonSet>,
+    /// The Lease of the allocators' leader election.
+    pub lease: Option<Lease>,
+    /// The programs' events.
+    pub events: Vec<Event>,
+    pub history: Vec<HistoryEntry>,
+    pub foreign_balancers: Vec<ForeignBalancer>,
+    /// The workload in which PureLB's BGP speaker runs, if that is configured.
+    pub purelb_speaker: Option<String>,
+    pub kube_proxy: Option<KubeProxyConfig>,
+    /// State of the programs, if it was requested.
+    pub program_states: StateResponses,
+    pub failed_reads: Vec<FailedRead>,
+    /// Objects with an unreadable field, such as `Service shop/web`.
+    pub parse_faults: Vec<(String, ParseFault)>,
+}
+
+/// Responses of the allocators and agents to `GET /state`.
+#[derive(Clone, Debug, Default)]
+pub struct StateResponses {
+    /// The agents, by their nodes.
+    pub agents: BTreeMap<String, AgentState>,
+    /// The allocators, by their Pods.
+    pub allocators: BTreeMap<String, AllocatorState>,
+    /// Pods whose state could not be read, by the reason.
+    pub failures: BTreeMap<String, Vec<String>>,
+}
+
+impl StateResponses {
+    pub fn leader(&self) -> Option<&AllocatorState> {
+        self.allocators.values().find(|allocator| allocator.leads)
+    }
+
+    /// State of an address on a node.
+    pub fn vip_state(&self, node: &str, ip: IpAddr) -> Option<&Vip> {
+        let ip = ip.to_string();
+        self.agents.get(node)?.vips.iter().find(|vip| vip.ip == ip)
+    }
+
+    /// The state of one node's probe of another node at an address.
+    pub fn probe_state(&self, prober: &str, target: &str, address: IpAddr) -> Option<&Watch> {
+        let address = address.to_string();
+        let mut watches = self.agents.get(prober)?.watches.iter();
+        watches.find(|watch| watch.node == target && watch.address == address)
+    }
+
+    pub fn recent_moves(&self, node: &str) -> Option<&[Move]> {
+        Some(&self.agents.get(node)?.moves)
+    }
+}
+
+/// Another load balancer for Services.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ForeignBalancer {
+    /// Its name, such as MetalLB.
+    pub name: &'static str,
+    /// Object that identifies it, such as `DaemonSet metallb-system/speaker`.
+    pub workload: String,
+    /// Advice on keeping it away from Bellwether's Services.
+    pub advice: &'static str,
+    /// The load-balancer class that it is configured to serve.
+    pub class: Option<String>,
+}
+
+/// Settings from kube-proxy's `ConfigMap`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KubeProxyConfig {
+    /// `iptables`, `ipvs`, `nftables`, or empty.
+    pub mode: String,
+    /// Whether nodes answer ARP only for addresses of the receiving interface.
+    pub strict_arp: bool,
+}
+
+/// A request to the API server that failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FailedRead {
+    /// Such as `nodes`.
+    pub resource: String,
+    /// The API server's message.
+    pub reason: String,
+}
+
+impl FailedRead {
+    pub(crate) fn new(resource: &str, error: &kube::Error) -> Self {
+        let (resource, reason) = (resource.to_owned(), line(&error_message(error)).into_owned());
+        Self { resource, reason }
+    }
+}
+
+impl fmt::Display for FailedRead {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.resource, self.reason)
+    }
+}
+
+/// The Lease of the leading allocator.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LeaderLease<'a> {
+    pub(crate) holder: &'a str,
+    /// Since its last renewal.
+    pub(crate) age_seconds: i64,
+    pub(crate) is_valid: bool,
+}
+
+impl ClusterSnapshot {
+    pub fn was_read(&self, resource: &str) -> bool {
+        self.failed_reads.iter().all(|failed| failed.resource != resource)
+    }
+
+    /// Records a failed request, and returns the default value in its place.
+    pub(crate) fn or_record_failure<T: Default>(&mut self, resource: &str, result: kube::Result<T>) -> T {
+        result.unwrap_or_else(|error| {
+            self.failed_reads.push(FailedRead::new(resource, &error));
+            T::default()
+        })
+    }
+
+    pub(crate) fn failed_read_messages(&self) -> Vec<String> {
+        let states = self.program_states.failures.iter();
+        let states = states.map(|(reason, pods)| format!("the state of {}: {reason}", join_first(pods, 3, ", ")));
+        self.failed_reads
+            .iter()
+            .map(ToString::to_string)
+            .chain(states)
+            .collect()
+    }
+
+    pub(crate) fn find_service(&self, key: &ServiceKey) -> Option<&Service> {
+        let mut services = self.services.iter();
+        services.find(|service| has_name(*service, &key.namespace, &key.name))
+    }
+
+    /// Whether an object is in the install namespace.
+    pub(crate) fn in_install_namespace(&self, object: &impl Resource) -> bool {
+        object.meta().namespace.as_ref() == Some(&self.namespace)
+    }
+
+    pub(crate) fn component_pods(&self, component: &str) -> impl Iterator<Item = &Pod> {
+        let pods = self.pods.iter();
+        pods.filter(move |pod| component_label(pod) == Some(component))
+    }
+
+    /// The Pod template of the allocator's Deployment.
+    pub(crate) fn allocator_template(&self) -> Option<&PodSpec> {
+        let spec = self.allocator_deployment.as_ref()?.spec.as_ref()?;
+        spec.template.spec.as_ref()
+    }
+
+    /// `None` if no allocator holds the Lease.
+    pub(crate) fn leader_lease(&self) -> Option<LeaderLease<'_>> {
+        let spec = self.lease.as_ref()?.spec.as_ref()?;
+        let age_seconds = self.now.duration_since(spec.renew_time.as_ref()?.0).as_secs();
+        let duration = i64::from(spec.lease_duration_seconds.unwrap_or(10));
+        Some(LeaderLease {
+            holder: spec.holder_identity.as_deref().filter(|holder| !holder.is_empty())?,
+            age_seconds,
+            is_valid: age_seconds <= duration + LEASE_GRACE_SECONDS,
+        })
+    }
+
+    /// An environment variable of the allocator, from its Deployment or one of its Pods.
+    pub(crate) fn allocator_env(&self, name: &str) -> Option<&str> {
+        let pod_specs = self.component_pods("allocator").filter_map(|pod| pod.spec.as_ref());
+        let specs = self.allocator_template().into_iter().chain(pod_specs);
+        let containers = specs.flat_map(|spec| &spec.containers);
+        let variables = containers.flat_map(|container| container.env.iter().flatten());
+        let mut values = variables.filter(|variable| variable.name == name);
+        values.find_map(|variable| variable.value.as_deref())
+    }
+}
+
+/// The program that a Pod runs, such as `allocator`.
+pub fn component_label(pod: &Pod) -> Option<&str> {
+    let labels = pod.labels();
+    let component = labels.get("component").or(labels.get("app.kubernetes.io/component"));
+    component.map(String::as_str)
+}
+
+pub(crate) fn pod_node(pod: &Pod) -> Option<&str> {
+    pod.spec.as_ref()?.node_name.as_deref()
+}
+
+pub(crate) fn has_name(object: &impl Resource, namespace: &str, name: &str) -> bool {
+    object.meta().namespace.as_deref() == Some(namespace) && object.meta().name.as_deref() == Some(name)
+}
+
+/// Parses `NAMESPACE/NAME`, or a name in `namespace`.
+pub(crate) fn parse_service_key(text: &str, namespace: &str) -> ServiceKey {
+    let (namespace, name) = text.split_once('/').unwrap_or((namespace, text));
+    ServiceKey::new(namespace, name)
+}
+
+pub(crate) fn tcp_ports(service: &Service) -> impl Iterator<Item = u16> {
+    let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+    let tcp = ports.filter(|port| port.protocol.as_deref().is_none_or(|protocol| protocol == "TCP"));
+    tcp.filter_map(|port| u16::try_from(port.port).ok())
+}
+
+/// The message of the API server, or that of the client.
+pub(crate) fn error_message(error: &kube::Error) -> String {
+    match error {
+        kube::Error::Api(status) => status.message.clone(),
+        other => other.to_string(),
+    }
+}
+
+/// A Lease may be overdue by this much, which allows for the time that the read takes.
+const LEASE_GRACE_SECONDS: i64 = 5;

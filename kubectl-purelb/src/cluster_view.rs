@@ -1,0 +1,277 @@
+//! Evaluates a snapshot of the cluster with the allocator's and the agents' own code.
+
+mod agents;
+mod election;
+mod services;
+
+pub use self::agents::{AgentLiveness, AgentView};
+pub use self::services::{AnnouncementState, AssignedVip, PendingReason, ServiceView};
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crds::lbnode::{ForwardingStatus, LBNodeStatus};
+use crds::servicegroup::Group;
+use crds::state::Watch;
+use crds::store::object_key;
+use crds::{Classes, Pool, ServiceKey, annotations};
+use decisions::allocation::cluster_addresses::{from_node, from_service};
+use decisions::allocation::group_validation::{GroupKey, GroupValidity, validate_groups};
+use decisions::allocation::ledger::Ledger;
+use decisions::allocation::node_reports::parse_addresses;
+use decisions::placement::api_cache::{ApiCache, WatchEvent, node};
+use decisions::placement::plan::{ManagedService, UnannouncedReason};
+use ipnet::IpNet;
+use k8s_openapi::jiff::Timestamp;
+use kube::ResourceExt;
+use kube::runtime::watcher::Event;
+
+use crate::cluster_snapshot::ClusterSnapshot;
+use crate::render::format_age;
+
+/// A snapshot of the cluster, with the decisions that the allocator and the agents would make on it.
+#[expect(missing_debug_implementations, reason = "it is shown as reports")]
+pub struct ClusterView<'a> {
+    pub cluster: &'a ClusterSnapshot,
+    /// The load-balancer classes that the allocator serves.
+    pub classes: Classes,
+    pub group_validity: BTreeMap<GroupKey, GroupValidity>,
+    /// Used and free addresses.
+    pub ledger: Ledger,
+    /// Services that the allocator serves.
+    pub services: BTreeMap<ServiceKey, ServiceView<'a>>,
+    /// By node name, including agents whose Node is gone.
+    pub agents: BTreeMap<String, AgentView<'a>>,
+    pub(crate) api_cache: ApiCache,
+}
+
+/// Result of the election for an address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ElectionResult {
+    Node(String),
+    /// All eligible nodes.
+    Routed,
+    Nobody(UnannouncedReason),
+}
+
+pub(crate) type ServicesByAddress<'a> = BTreeMap<IpAddr, Vec<(&'a ServiceKey, &'a AssignedVip)>>;
+
+impl<'a> ClusterView<'a> {
+    /// Runs the allocator's decisions, in the order of its start.
+    pub fn new(cluster: &'a ClusterSnapshot) -> Self {
+        let announcer = cluster.allocator_env("DEFAULT_ANNOUNCER");
+        let is_default = announcer.is_none_or(|announcer| announcer == annotations::BRAND);
+        let classes = cluster.allocator_env("PURELB_LOAD_BALANCER_CLASSES");
+        let classes: Classes = classes.and_then(|names| names.parse().ok()).unwrap_or_default();
+        let classes = classes.with_default(is_default);
+
+        let groups = cluster.groups.iter();
+        let groups = groups.map(|group| (object_key(group), Arc::new(group.clone())));
+        // The plugin cannot check for Netbox's token, which is in a Secret of the allocator.
+        let group_validity = validate_groups(&groups.collect(), &cluster.namespace, |_| None);
+        let mut ledger = build_ledger(cluster, &group_validity);
+
+        let api_cache = build_api_cache(cluster);
+        let agents = agents::collect_agents(cluster, &api_cache);
+        let mut services = services::adopt_services(cluster, &classes, &mut ledger);
+        services::apply_node_reports(cluster, &agents, &mut ledger, &mut services);
+        for (key, managed) in &mut services {
+            managed.pending = services::pending_reason(key, managed, &ledger);
+        }
+
+        Self {
+            cluster,
+            classes,
+            group_validity,
+            ledger,
+            services,
+            agents,
+            api_cache,
+        }
+    }
+
+    /// The agents that report, by node name.
+    pub(crate) fn reporting_agents(&self) -> impl Iterator<Item = (&str, &AgentView<'a>)> {
+        let agents = self.agents.iter().map(|(name, agent)| (name.as_str(), agent));
+        agents.filter(|(_, agent)| agent.liveness == AgentLiveness::Reporting)
+    }
+
+    /// The statuses of the agents that report.
+    pub(crate) fn agent_reports(&self) -> impl Iterator<Item = (&str, &'a LBNodeStatus)> {
+        let agents = self.reporting_agents();
+        agents.filter_map(|(name, agent)| Some((name, agent.status?)))
+    }
+
+    /// The agents that announce addresses, or would.
+    pub(crate) fn active_agents(&self) -> impl Iterator<Item = (&str, &AgentView<'a>)> {
+        self.reporting_agents().filter(|(_, agent)| agent.can_announce())
+    }
+
+    /// The agents that hold routed addresses.
+    pub(crate) fn routing_agents(&self) -> impl Iterator<Item = (&str, &AgentView<'a>)> {
+        let active = self.active_agents();
+        active.filter(|(_, agent)| agent.status.is_some_and(|status| status.routed > 0))
+    }
+
+    /// Whether a node could announce all of a pool on an interface of its own.
+    pub(crate) fn is_pool_on_link(&self, pool: &Pool) -> bool {
+        let mut nets = self.active_agents().flat_map(|(_, agent)| agent.subnets());
+        nets.any(|(_, net)| net.contains(&pool.range.first()) && net.contains(&pool.range.last()))
+    }
+
+    /// Addresses that their group no longer contains, by group, each with its Service.
+    pub(crate) fn out_of_range_vips(&self) -> BTreeMap<&str, Vec<(IpAddr, &ServiceKey)>> {
+        let mut by_group: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+        for (key, managed) in &self.services {
+            for vip in &managed.vips {
+                let Some(name) = &vip.group else { continue };
+                let group = self.ledger.group(name).filter(|group| !group.is_elsewhere());
+                let is_outside =
+                    group.is_some_and(|group| !group.pools().iter().any(|pool| pool.range.contains(vip.ip)));
+                let retired = self.ledger.old_prefix_address(vip.ip);
+                if is_outside && !retired.is_some_and(|retired| retired.keeps_old) {
+                    by_group.entry(name).or_default().push((vip.ip, key));
+                }
+            }
+        }
+        by_group
+    }
+
+    /// The valid ServiceGroups of the install namespace.
+    pub fn valid_groups(&self) -> impl Iterator<Item = (&str, &Group)> {
+        let groups = self.group_validity.iter();
+        groups.filter_map(|((_, name), validity)| match validity {
+            GroupValidity::Valid(group) => Some((name.as_str(), group)),
+            _ => None,
+        })
+    }
+
+    pub(crate) fn services_without_address(&self) -> impl Iterator<Item = (&ServiceKey, &ServiceView<'a>)> {
+        self.services.iter().filter(|(_, managed)| managed.vips.is_empty())
+    }
+
+    pub(crate) fn services_by_address(&self) -> ServicesByAddress<'_> {
+        let mut by_address = ServicesByAddress::new();
+        for (key, managed) in &self.services {
+            for vip in &managed.vips {
+                by_address.entry(vip.ip).or_default().push((key, vip));
+            }
+        }
+        by_address
+    }
+
+    /// The agents' view of a Service that has addresses.
+    pub fn announced_service(&self, key: &ServiceKey) -> Option<&ManagedService> {
+        self.api_cache.managed_services().get(key)
+    }
+
+    /// The subnets of the nodes that can announce addresses, each with its number of nodes.
+    pub fn node_count_by_subnet(&self) -> BTreeMap<IpNet, usize> {
+        let mut subnets: BTreeMap<IpNet, usize> = BTreeMap::new();
+        for (_, agent) in self.active_agents() {
+            let node_subnets: BTreeSet<IpNet> = agent.subnets().iter().map(|(_, net)| net.trunc()).collect();
+            for net in node_subnets {
+                *subnets.entry(net).or_default() += 1;
+            }
+        }
+        subnets
+    }
+
+    /// The nodes with running agents by their state of forwarding. Nodes with the same reason have the status of the
+    /// first.
+    pub(crate) fn nodes_by_forwarding(&self) -> Vec<(&ForwardingStatus, Vec<&str>)> {
+        let mut by_reason: BTreeMap<&str, (&ForwardingStatus, Vec<&str>)> = BTreeMap::new();
+        for (name, status) in self.agent_reports() {
+            if let Some(forwarding) = &status.forwarding {
+                let (_, nodes) = by_reason.entry(&forwarding.reason).or_insert((forwarding, Vec::new()));
+                nodes.push(name);
+            }
+        }
+        by_reason.into_values().collect()
+    }
+
+    /// The state of a node's probe of an address's owner, if the node reports it.
+    pub fn probe_of_owner(&self, prober: &str, owner: &str, ip: IpAddr) -> Option<&'a Watch> {
+        let subnets = self.agents.get(owner)?.subnets();
+        let (_, owner_net) = subnets.iter().find(|(_, net)| net.contains(&ip))?;
+        self.cluster.program_states.probe_state(prober, owner, owner_net.addr())
+    }
+
+    /// Seconds since `then`, by the API server's clock.
+    pub fn seconds_since(&self, then: Timestamp) -> i64 {
+        self.cluster.now.duration_since(then).as_secs()
+    }
+
+    pub(crate) fn age_text(&self, then: Timestamp) -> String {
+        format_age(self.seconds_since(then))
+    }
+}
+
+/// A ledger with the groups and the reserved addresses.
+fn build_ledger(cluster: &ClusterSnapshot, groups: &BTreeMap<GroupKey, GroupValidity>) -> Ledger {
+    let (mut valid, mut rejected) = (BTreeMap::new(), BTreeMap::new());
+    for ((namespace, name), validity) in groups {
+        if let GroupValidity::Valid(group) = validity {
+            valid.insert(name.to_string(), group.clone());
+        } else if let Some(problem) = validity.problem(namespace) {
+            rejected.entry(name.to_string()).or_insert(problem);
+        }
+    }
+
+    let mut ledger = Ledger::default();
+    ledger.set_groups(valid);
+    ledger.set_rejected_groups(rejected);
+
+    let reserved = ledger.reserved_mut();
+    for node in &cluster.nodes {
+        reserved.set_node(&node.name_any(), Some(from_node(node)));
+    }
+    reserved.set_api_server("kubernetes", cluster.api_server_ips.clone());
+    for (name, networks) in &cluster.service_networks {
+        reserved.set_service_network(name, networks.clone());
+    }
+    for service in &cluster.services {
+        reserved.set_service(&ServiceKey::of(service), from_service(service));
+    }
+    for node in &cluster.lbnodes {
+        let addresses = node.status.as_ref().map(parse_addresses);
+        ledger.set_interface_addresses(Duration::ZERO, &node.name_any(), &addresses.unwrap_or_default());
+    }
+
+    ledger.apply_reservations();
+    ledger
+}
+
+/// Builds the cache that an agent would have.
+fn build_api_cache(cluster: &ClusterSnapshot) -> ApiCache {
+    let mut cache = ApiCache::new("", &cluster.namespace);
+    let nodes = cluster.nodes.iter().filter_map(|node| {
+        let value = serde_json::to_value(node).ok()?;
+        serde_json::from_value::<node::SlimNode>(value).ok()
+    });
+    load_objects(&mut cache, nodes, WatchEvent::Node);
+
+    let services = cluster.services.iter().cloned().map(crds::SlimService);
+    load_objects(&mut cache, services, WatchEvent::Service);
+    load_objects(&mut cache, cluster.slices.iter().cloned(), WatchEvent::Slice);
+
+    let groups = cluster
+        .groups
+        .iter()
+        .filter(|group| cluster.in_install_namespace(*group));
+    load_objects(&mut cache, groups.cloned(), WatchEvent::Group);
+    let configs = cluster.agent_configs.iter();
+    let configs = configs.filter(|config| cluster.in_install_namespace(*config));
+    load_objects(&mut cache, configs.cloned(), WatchEvent::Agent);
+    cache
+}
+
+fn load_objects<K>(cache: &mut ApiCache, objects: impl Iterator<Item = K>, wrap_event: fn(Event<K>) -> WatchEvent) {
+    cache.apply_event(wrap_event(Event::Init));
+    for object in objects {
+        cache.apply_event(wrap_event(Event::InitApply(object)));
+    }
+    cache.apply_event(wrap_event(Event::InitDone));
+}

@@ -1,0 +1,159 @@
+//! Runs the agents' election on a snapshot. Each node's `LBNode` stands in for its kernel.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use crds::lbnode::ForwardingStatus;
+use crds::lbnodeagent::LocalConfig;
+use decisions::placement::config::NodeConfig;
+use decisions::placement::conflict::ConflictDetector;
+use decisions::placement::election::{self, ElectionCache};
+use decisions::placement::kernel::{KernelAddress, KernelSnapshot, Link};
+use decisions::placement::peer_state::PeerStates;
+use decisions::placement::plan::{self, CandidateNode, Placement, PlanInput, UnannouncedReason};
+
+use super::{AgentView, ClusterView, ElectionResult};
+
+impl ClusterView<'_> {
+    /// The nodes that could announce an address on an interface of their own, in the order of the election.
+    pub(crate) fn ranked_candidates(&self, ip: IpAddr) -> Vec<&str> {
+        let on_link = self.active_agents().filter(|(_, agent)| agent.has_subnet_for(ip));
+        let mut order = election::rank_nodes(on_link.map(|(name, _)| name), ip);
+        let group = self.ledger.group_of(ip);
+        if let Some(ranking) = group.and_then(|group| self.api_cache.groups().ranking(group)) {
+            order.retain(|node| ranking.tier_of(node).is_some());
+            order.sort_by_key(|node| ranking.tier_of(node));
+        }
+        order
+    }
+
+    /// Runs the elections without a node, if one is given: for all addresses, or for those in `only`.
+    pub(crate) fn run_elections(
+        &self,
+        without: Option<&str>,
+        only: Option<&[IpAddr]>,
+    ) -> BTreeMap<IpAddr, ElectionResult> {
+        let remaining = self.active_agents().filter(|(name, _)| without != Some(name));
+        let candidates = remaining.map(|(name, agent)| (name.to_owned(), to_candidate(agent)));
+        let candidates: BTreeMap<String, CandidateNode> = candidates.collect();
+        let services = self.api_cache.managed_services();
+        let vips: Vec<IpAddr> = match only {
+            Some(only) => only.iter().copied().filter(|ip| services.has_vip(*ip)).collect(),
+            None => services.vips().collect(),
+        };
+        let Some(first) = candidates.keys().next() else {
+            let unowned = |vip| (vip, ElectionResult::Nobody(UnannouncedReason::Withdrawn));
+            return vips.into_iter().map(unowned).collect();
+        };
+
+        let Ok(mut config) = NodeConfig::from_spec(&LocalConfig::default()) else {
+            return BTreeMap::new();
+        };
+        let (kernel, interfaces) = kernel_state_from_lbnode(self.agents.get(first), &config.dummy_interface);
+        (config.extra_interfaces, config.detects_conflicts) = (interfaces, false);
+        let election = ElectionCache::for_nodes(candidates.keys());
+        let place = |node: &str, vips: Vec<IpAddr>| {
+            let input = PlanInput {
+                local_node: node,
+                services,
+                groups: self.api_cache.groups(),
+                candidates: &candidates,
+                election: &election,
+                peer_states: &PeerStates::default(),
+                isolated_families: &BTreeSet::new(),
+                uncontested: &BTreeSet::new(),
+                kernel: &kernel,
+                config: &config,
+                conflicts: &ConflictDetector::default(),
+                reserved: &self.api_cache.reserved_addresses(),
+            };
+            plan::plan_vips(&input, vips).placements
+        };
+
+        // Plan for a node that is no candidate: it probes no peer, which halves the work, and still learns each owner.
+        // For routed and unannounced addresses, plan for one of the real nodes.
+        let mut placements = place("", vips);
+        let unresolved = placements
+            .iter()
+            .filter(|(_, placement)| !matches!(placement, Placement::OtherNode(_)));
+        let unresolved: Vec<IpAddr> = unresolved.map(|(ip, _)| *ip).collect();
+        if !unresolved.is_empty() {
+            placements.extend(place(first, unresolved));
+        }
+
+        let to_result = |(ip, placement)| (ip, election_result(placement, first));
+        placements.into_iter().map(to_result).collect()
+    }
+
+    /// For each address, the node that takes over if its owner fails.
+    pub(crate) fn standby_nodes(&self) -> BTreeMap<IpAddr, String> {
+        let mut vips_by_owner: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
+        for (ip, owner) in elected_owners(self.run_elections(None, None)) {
+            vips_by_owner.entry(owner).or_default().push(ip);
+        }
+
+        let mut standbys = BTreeMap::new();
+        for (owner, ips) in vips_by_owner {
+            standbys.extend(elected_owners(self.run_elections(Some(&owner), Some(&ips))));
+        }
+
+        // The announcing node has the better list of members.
+        let states = self.cluster.program_states.agents.values();
+        let reported = states.flat_map(|agent| &agent.vips);
+        standbys.extend(reported.filter_map(|vip| Some((vip.ip.parse().ok()?, vip.standby.clone()?))));
+        standbys
+    }
+}
+
+fn to_candidate(agent: &AgentView<'_>) -> CandidateNode {
+    let forwarding = agent.status.and_then(|status| status.forwarding.as_ref());
+    CandidateNode {
+        addresses: agent.subnets().iter().map(|(_, net)| *net).collect(),
+        lacks_evidence: forwarding.is_some_and(ForwardingStatus::is_fault),
+        ..CandidateNode::default()
+    }
+}
+
+/// Converts a placement from the plan of `node`.
+fn election_result(placement: Placement, node: &str) -> ElectionResult {
+    match placement {
+        Placement::Local(_) | Placement::PendingProbe(_) | Placement::Conflict(..) => ElectionResult::Node(node.into()),
+        Placement::OtherNode(owner) => ElectionResult::Node(owner),
+        Placement::Routed(_) | Placement::Unannounced(UnannouncedReason::EndpointElsewhere) => ElectionResult::Routed,
+        Placement::Unannounced(reason) => ElectionResult::Nobody(reason),
+    }
+}
+
+/// The addresses that one node wins, each with that node.
+fn elected_owners(results: BTreeMap<IpAddr, ElectionResult>) -> impl Iterator<Item = (IpAddr, String)> {
+    results.into_iter().filter_map(|(ip, result)| match result {
+        ElectionResult::Node(node) => Some((ip, node)),
+        _ => None,
+    })
+}
+
+/// A node's kernel state as far as its LBNode shows it, and the names of its interfaces.
+fn kernel_state_from_lbnode(agent: Option<&AgentView<'_>>, dummy: &str) -> (KernelSnapshot, Vec<String>) {
+    let mut kernel = KernelSnapshot::default();
+    let mut names: Vec<String> = Vec::new();
+    for (name, net) in agent.map(AgentView::subnets).unwrap_or_default() {
+        let position = names.iter().position(|existing| existing == name).unwrap_or_else(|| {
+            names.push(name.to_owned());
+            names.len() - 1
+        });
+        let index = u32::try_from(position + 1).unwrap_or(u32::MAX);
+        let address = KernelAddress::new(index, net.addr(), net.prefix_len());
+        kernel.addresses.push(address);
+    }
+
+    for (name, index) in names.iter().map(String::as_str).chain([dummy]).zip(1..) {
+        kernel.links.push(Link {
+            index,
+            name: name.to_owned(),
+            is_up: true,
+            has_carrier: true,
+            ..Link::default()
+        });
+    }
+    (kernel, names)
+}

@@ -1,0 +1,372 @@
+//! The Services that the allocator serves: their addresses, the announcing nodes, and why they wait.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use crds::lbnode::MOST_VIPS;
+use crds::record::{self, Granted};
+use crds::service::is_load_balancer;
+use crds::{Announce, Classes, ServiceKey};
+use decisions::allocation::decide::{decide_addresses, keep_addresses};
+use decisions::allocation::ingress_ownership::{IngressOwnership, startup_priority};
+use decisions::allocation::ledger::{AddressClaim, Ledger};
+use decisions::allocation::node_reports::{NodeReport, NodeReports};
+use decisions::allocation::refusal::Refusal;
+use decisions::allocation::request::{self, AddressRequest, ParsedService};
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use k8s_openapi::jiff::Timestamp;
+use kube::ResourceExt;
+
+use super::agents::{AgentLiveness, AgentView};
+use crate::cluster_snapshot::ClusterSnapshot;
+
+/// Addresses and pending requests of a Service.
+#[derive(Debug)]
+pub struct ServiceView<'a> {
+    pub service: &'a Service,
+    pub request_result: ParsedService,
+    /// Controller that assigned its addresses.
+    pub ownership: IngressOwnership,
+    pub vips: Vec<AssignedVip>,
+    /// Reason why the request is not met.
+    pub pending: Option<PendingReason>,
+}
+
+impl ServiceView<'_> {
+    /// Its request, if that is valid.
+    pub(crate) const fn request(&self) -> Option<&AddressRequest> {
+        match &self.request_result {
+            ParsedService::Request(request) => Some(request),
+            _ => None,
+        }
+    }
+
+    /// Why its request is refused as a whole.
+    pub(crate) fn refusal(&self) -> Option<&PendingReason> {
+        self.pending.as_ref().filter(|pending| !pending.is_partial)
+    }
+}
+
+/// An address of a Service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AssignedVip {
+    pub ip: IpAddr,
+    /// The ServiceGroup it came from.
+    pub group: Option<String>,
+    /// Announcing nodes.
+    pub announcement: AnnouncementState,
+}
+
+/// Nodes that announce an address, or the reason why none does.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AnnouncementState {
+    /// One node.
+    Local {
+        node: String,
+        interface: String,
+        /// Since when, if the node reports it.
+        since: Option<Timestamp>,
+        /// Age of the agent's last report, if that is overdue.
+        stale_seconds: Option<i64>,
+    },
+    /// All eligible nodes; the routers choose among them.
+    Routed {
+        /// Problem on one of the nodes.
+        remark: Option<String>,
+    },
+    Nobody {
+        reason: String,
+        message: String,
+    },
+    /// No node has reported the address yet.
+    Unreported,
+}
+
+impl AnnouncementState {
+    fn local(node: &str, interface: &str) -> Self {
+        Self::Local {
+            node: node.to_owned(),
+            interface: interface.to_owned(),
+            since: None,
+            stale_seconds: None,
+        }
+    }
+
+    /// The node that announces a local address.
+    pub(crate) fn owner(&self) -> Option<&str> {
+        match self {
+            Self::Local { node, .. } => Some(node),
+            _ => None,
+        }
+    }
+
+    /// Whether a node announces it, as far as recent reports show.
+    pub(crate) const fn is_announced(&self) -> bool {
+        match self {
+            Self::Local { stale_seconds, .. } => stale_seconds.is_none(),
+            Self::Routed { .. } => true,
+            Self::Nobody { .. } | Self::Unreported => false,
+        }
+    }
+}
+
+/// Why a Service lacks some or all of its addresses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PendingReason {
+    /// The reason of its condition, such as `PoolExhausted`.
+    pub reason: String,
+    pub message: String,
+    /// Last transition of the condition.
+    pub since: Option<Timestamp>,
+    pub is_partial: bool,
+    /// The group concerned, if any.
+    pub group: Option<String>,
+}
+
+pub(super) type ServiceViews<'a> = BTreeMap<ServiceKey, ServiceView<'a>>;
+
+/// Records the Services' current addresses in the ledger, as the allocator does at its start.
+pub(super) fn adopt_services<'a>(
+    cluster: &'a ClusterSnapshot,
+    classes: &Classes,
+    ledger: &mut Ledger,
+) -> ServiceViews<'a> {
+    let mut in_order: Vec<&Service> = cluster
+        .services
+        .iter()
+        .filter(|service| is_load_balancer(service))
+        .collect();
+    in_order.sort_by_cached_key(|service| {
+        let created = service.creation_timestamp().map(|time| time.0);
+        (startup_priority(service), created, ServiceKey::of(service))
+    });
+
+    let mut services = BTreeMap::new();
+    for service in in_order {
+        let key = ServiceKey::of(service);
+        let request_result = request::parse_service(service, classes);
+        let is_served = !matches!(request_result, ParsedService::Unmanaged);
+        let ownership = IngressOwnership::for_service(service, ledger, classes, is_served);
+
+        let held = ownership.addresses_in_use();
+        if !held.is_empty() {
+            let claim = AddressClaim {
+                is_foreign: ownership.has_foreign_entries(),
+                ..request::parse_claim(service)
+            };
+            ledger.hold_addresses(&key, &held, &claim);
+        }
+
+        if is_served {
+            let managed = ServiceView {
+                service,
+                request_result,
+                ownership,
+                vips: Vec::new(),
+                pending: None,
+            };
+            services.insert(key, managed);
+        }
+    }
+    ledger.finish_initial_sync();
+    services
+}
+
+/// Applies the announcements and address conflicts that the LBNodes report.
+pub(super) fn apply_node_reports(
+    cluster: &ClusterSnapshot,
+    agents: &BTreeMap<String, AgentView<'_>>,
+    ledger: &mut Ledger,
+    services: &mut ServiceViews<'_>,
+) {
+    let mut nodes = NodeReports::default();
+    let mut announced_since = BTreeMap::new();
+    for lbnode in &cluster.lbnodes {
+        let Some(name) = &lbnode.metadata.name else { continue };
+        nodes.apply_report(name, NodeReport::from_lbnode(lbnode), |_| true);
+        let announcing = lbnode.status.iter().flat_map(|status| &status.announcing);
+        for entry in announcing.flat_map(|interface| &interface.addresses) {
+            if let Ok(ip) = entry.ip.parse() {
+                announced_since.insert((ip, name.as_str()), entry.since.as_ref().map(|since| since.0));
+            }
+        }
+    }
+    nodes.finish_initial_sync(|ip| ledger.holder_count(ip) > 0);
+
+    let mut conflicts = Vec::new();
+    for (key, managed) in services {
+        let granted = granted_addresses(managed, ledger, key);
+        let reports = nodes.for_service(managed.service, &granted);
+        let mut announcements = match reports.filter(|_| cluster.was_read("lbnodes")) {
+            Some(reports) => {
+                let is_movable = |ip| managed.request().is_some_and(|request| !request.is_pinned(ip));
+                let movable = reports.conflicts.into_iter().filter(|(ip, _)| is_movable(*ip));
+                conflicts.extend(movable.map(|(ip, conflict)| (key, ip, conflict)));
+                announcements_from_reports(&reports.announced)
+            }
+            None => announcements_from_condition(managed.service),
+        };
+
+        for (ip, group) in granted.addresses {
+            let mut announcement = announcements.remove(&ip).unwrap_or(AnnouncementState::Unreported);
+            apply_owner_report(&mut announcement, ip, &announced_since, agents);
+            managed.vips.push(AssignedVip {
+                ip,
+                group,
+                announcement,
+            });
+        }
+    }
+
+    for (key, ip, conflict) in conflicts {
+        if ledger.holder_count(ip) == 1 {
+            let _ = ledger.quarantine(key, (ip, conflict.mac, &conflict.node), cluster.now);
+        }
+    }
+}
+
+/// Runs the allocator's decision for a Service that lacks a requested address.
+pub(super) fn pending_reason(key: &ServiceKey, managed: &ServiceView<'_>, ledger: &Ledger) -> Option<PendingReason> {
+    let condition = record::condition(managed.service, record::ALLOCATED);
+    let failed = condition.filter(|condition| condition.status == "False");
+    let request = match (&managed.ownership, &managed.request_result) {
+        (IngressOwnership::Overwritten { .. }, _) => return failed.map(pending_from_condition),
+        (IngressOwnership::Foreign(_), _) | (_, ParsedService::Unmanaged | ParsedService::OtherType(_)) => return None,
+        (_, ParsedService::Invalid(_, refusal)) => return Some(pending_from_refusal(refusal, failed)),
+        (_, ParsedService::Request(request)) => request,
+    };
+
+    let held = ledger.addresses_of(key);
+    let is_assigned = condition.is_some_and(|condition| condition.status == "True" && condition.reason == "Assigned");
+    if is_assigned && !held.is_empty() {
+        return None;
+    }
+
+    match decide_addresses(ledger, request, held) {
+        Ok(grant) => grant.shortfall.map(|shortfall| PendingReason {
+            is_partial: true,
+            reason: "Incomplete".to_owned(),
+            ..pending_from_refusal(&shortfall, failed)
+        }),
+        // Only the allocator knows the provider's answer.
+        Err(Refusal::Awaited { .. }) => failed.map(pending_from_condition),
+        Err(refusal) => Some(pending_from_refusal(&refusal, failed)),
+    }
+}
+
+fn granted_addresses(managed: &ServiceView<'_>, ledger: &Ledger, key: &ServiceKey) -> Granted {
+    if let Some(granted) = Granted::read(managed.service) {
+        return granted;
+    }
+
+    let ips = match &managed.ownership {
+        IngressOwnership::Managed(ips) | IngressOwnership::Adopted(ips) => ips.clone(),
+        _ => Vec::new(),
+    };
+    let retained = keep_addresses(ledger, key, ips);
+    Granted {
+        announce: retained.announce.unwrap_or(Announce::Auto),
+        addresses: retained.addresses.into_iter().zip(retained.origins).collect(),
+    }
+}
+
+/// Completes an announcement from its owner's report, or clears it if the owner no longer lists the address. The
+/// allocator keeps the last owner until another node reports the address.
+fn apply_owner_report(
+    announcement: &mut AnnouncementState,
+    ip: IpAddr,
+    announced_since: &BTreeMap<(IpAddr, &str), Option<Timestamp>>,
+    agents: &BTreeMap<String, AgentView<'_>>,
+) {
+    let AnnouncementState::Local {
+        node,
+        since,
+        stale_seconds,
+        ..
+    } = announcement
+    else {
+        return;
+    };
+    let Some(agent) = agents.get(node) else { return };
+
+    match (announced_since.get(&(ip, node.as_str())), agent.status) {
+        (Some(reported_since), _) => {
+            *since = *reported_since;
+            if let AgentLiveness::Stale(seconds) = agent.liveness {
+                *stale_seconds = Some(seconds);
+            }
+        }
+        // A longer list is truncated, so an absent address proves nothing.
+        (None, Some(status)) if usize::try_from(status.local).is_ok_and(|local| local <= MOST_VIPS) => {
+            *announcement = AnnouncementState::Nobody {
+                reason: "Unannounced".to_owned(),
+                message: format!(
+                    "no node reports that it announces it, and {node} did last. kubectl purelb check shows problems \
+                     of the nodes"
+                ),
+            };
+        }
+        (None, _) => {}
+    }
+}
+
+fn announcements_from_reports(announced: &record::Announced) -> BTreeMap<IpAddr, AnnouncementState> {
+    let convert = |reported: &record::Voice| match reported {
+        record::Voice::Local { node, interface } => AnnouncementState::local(node, interface),
+        record::Voice::Routed { remark } => AnnouncementState::Routed { remark: remark.clone() },
+        record::Voice::Nobody { reason, why: message } => AnnouncementState::Nobody {
+            reason: (*reason).to_owned(),
+            message: message.clone(),
+        },
+    };
+    let entries = announced.0.iter();
+    entries.map(|(ip, reported)| (*ip, convert(reported))).collect()
+}
+
+/// Announcing nodes according to a Service's condition, for users who may not read LBNodes.
+fn announcements_from_condition(service: &Service) -> BTreeMap<IpAddr, AnnouncementState> {
+    let Some(condition) = record::condition(service, record::ANNOUNCED) else {
+        return BTreeMap::new();
+    };
+    let owners = record::Announced::owners(service);
+
+    let entries = condition.message.split("; ").filter_map(|entry| {
+        let (ip, rest) = entry.split_once(' ')?;
+        let ip: IpAddr = ip.parse().ok()?;
+        let announcement = if let Some((node, interface)) = owners.get(&ip) {
+            AnnouncementState::local(node, interface)
+        } else if let Some(message) = rest.strip_prefix("by nobody: ") {
+            AnnouncementState::Nobody {
+                reason: condition.reason.clone(),
+                message: message.to_owned(),
+            }
+        } else {
+            let remark = rest.strip_prefix("routed: ").map(ToOwned::to_owned);
+            AnnouncementState::Routed { remark }
+        };
+        Some((ip, announcement))
+    });
+    entries.collect()
+}
+
+fn pending_from_refusal(refusal: &Refusal, failed: Option<&Condition>) -> PendingReason {
+    let condition = failed.filter(|condition| condition.reason == refusal.condition_reason());
+    PendingReason {
+        reason: refusal.condition_reason().to_owned(),
+        message: refusal.to_string(),
+        since: condition.map(|condition| condition.last_transition_time.0),
+        is_partial: false,
+        group: refusal.group().map(ToOwned::to_owned),
+    }
+}
+
+fn pending_from_condition(condition: &Condition) -> PendingReason {
+    PendingReason {
+        reason: condition.reason.clone(),
+        message: condition.message.clone(),
+        since: Some(condition.last_transition_time.0),
+        is_partial: false,
+        group: None,
+    }
+}

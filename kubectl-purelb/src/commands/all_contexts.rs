@@ -1,0 +1,115 @@
+//! `status --all-contexts`: each cluster of a kubeconfig on one line.
+
+use anyhow::Result;
+use serde::Serialize;
+
+use crate::cluster_snapshot::ClusterSnapshot;
+use crate::cluster_view::ClusterView;
+use crate::commands::status::{StatusReport, summarize_cluster};
+use crate::render::{DASH, Report, TextColor, TextStyle, TextTable, or_dash, pluralize};
+
+/// Applies unless the table is wide.
+const MAX_PROBLEM_CHARS: usize = 100;
+
+#[derive(Debug, Serialize)]
+pub struct ClustersReport {
+    clusters: Vec<ClusterRow>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ClusterRow {
+    context: String,
+    /// Whether the cluster could be read.
+    #[serde(rename = "lookedAt")]
+    was_read: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    status: Option<StatusReport>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    problem: Option<String>,
+}
+
+/// Summarizes clusters, each under the name of its context.
+pub fn summarize_clusters(snapshots: &[(String, Result<ClusterSnapshot>)]) -> ClustersReport {
+    let clusters = snapshots.iter().map(cluster_row).collect();
+    ClustersReport { clusters }
+}
+
+fn cluster_row((context, snapshot): &(String, Result<ClusterSnapshot>)) -> ClusterRow {
+    let (status, problem) = match snapshot {
+        Ok(cluster) if cluster.has_crds => (Some(summarize_cluster(&ClusterView::new(cluster))), None),
+        Ok(_) => (None, Some("nothing is installed".to_owned())),
+        Err(error) => (None, Some(format!("{error:#}"))),
+    };
+    ClusterRow {
+        context: context.clone(),
+        was_read: snapshot.is_ok(),
+        status,
+        problem,
+    }
+}
+
+impl ClustersReport {
+    /// Whether all clusters are healthy; `None` if one could not be read. A cluster without an installation counts as
+    /// healthy.
+    pub fn all_healthy(&self) -> Option<bool> {
+        let is_healthy = |row: &ClusterRow| row.status.as_ref().is_none_or(StatusReport::is_healthy);
+        let all_read = self.clusters.iter().all(|row| row.was_read);
+        all_read.then(|| self.clusters.iter().all(is_healthy))
+    }
+}
+
+/// The worst problem, shortened to fit.
+fn state_cell(status: &StatusReport, style: TextStyle) -> (String, Option<TextColor>) {
+    let (count_text, color) = match (status.errors, status.warnings) {
+        (0, 0) => return ("all is well".to_owned(), Some(TextColor::Green)),
+        (0, warnings) => (pluralize(warnings, "warning"), TextColor::Yellow),
+        (errors, _) => (pluralize(errors, "error"), TextColor::Red),
+    };
+
+    let worst = status.worst_finding.as_deref().unwrap_or_default();
+    let shortened = if style.is_wide || worst.chars().count() <= MAX_PROBLEM_CHARS {
+        worst.to_owned()
+    } else {
+        worst.chars().take(MAX_PROBLEM_CHARS - 1).chain(['…']).collect()
+    };
+    (format!("{count_text}, first {shortened}"), Some(color))
+}
+
+impl Report for ClustersReport {
+    const KIND: &'static str = "Clusters";
+
+    fn to_text(&self, style: TextStyle) -> String {
+        let mut table = TextTable::new("CONTEXT, VERSION, AGENTS, ANNOUNCED, WAIT, STATE");
+        for row in &self.clusters {
+            let context = row.context.clone();
+            if let Some(status) = &row.status {
+                let (state, color) = state_cell(status, style);
+                let cells = [
+                    context,
+                    or_dash(Some(status.versions.join(" "))),
+                    format!("{}/{}", status.agents.reporting, status.agents.expected),
+                    format!("{}/{}", status.addresses.announced, status.addresses.in_use),
+                    status.addresses.waiting.to_string(),
+                    state,
+                ];
+                table.add_colored_row(cells, color);
+            } else {
+                let dash = || DASH.to_owned();
+                let (state, color) = if row.was_read {
+                    (row.problem.clone().unwrap_or_default(), TextColor::Gray)
+                } else {
+                    let reason = row.problem.as_deref().unwrap_or_default();
+                    (format!("not reachable: {reason}"), TextColor::Red)
+                };
+                table.add_colored_row([context, dash(), dash(), dash(), dash(), state], Some(color));
+            }
+        }
+
+        table.to_text(style)
+    }
+
+    fn object_names(&self) -> Vec<String> {
+        self.clusters.iter().map(|row| row.context.clone()).collect()
+    }
+}

@@ -1,0 +1,297 @@
+//! `move`: plans the order and the way in which Services move from another load balancer, and reports the result.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use crds::annotations::{self, BRAND};
+use crds::record::Granted;
+use crds::service::{ingress, is_load_balancer};
+use crds::{Announce, ServiceKey};
+use k8s_openapi::api::core::v1::Service;
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::cluster_snapshot::tcp_ports;
+use crate::cluster_view::ClusterView;
+use crate::import::{self, ImportOptions, ImportRemark};
+use crate::render::{AnnotationMap, Report, TextColor, TextStyle, add_line, join_all, pluralize};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum MigrationStrategy {
+    /// The other load balancer keeps announcing the address while Bellwether starts to.
+    Overlap,
+    /// The other load balancer releases the address first. The Service briefly has another type, which is the only way
+    /// to change its class.
+    Release,
+}
+
+/// Services that move together, since they share an address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MigrationStep {
+    pub strategy: MigrationStrategy,
+    /// The Services, each with the annotations that it gets.
+    pub services: BTreeMap<ServiceKey, AnnotationMap>,
+    /// Their addresses; none where they get new ones.
+    pub addresses: BTreeSet<IpAddr>,
+    /// A TCP port of each address, to measure the outage.
+    pub ports: BTreeSet<(IpAddr, u16)>,
+}
+
+#[derive(Debug, Default)]
+pub struct MigrationPlan {
+    pub steps: Vec<MigrationStep>,
+    /// Services that do not move, with the reasons.
+    pub skipped: Vec<ImportRemark>,
+}
+
+/// Plans to move all Services with another load balancer's address, or those in `selected`. `objects` are those that
+/// `import` reads.
+pub fn plan_migration(view: &ClusterView<'_>, objects: &[Value], selected: &BTreeSet<ServiceKey>) -> MigrationPlan {
+    let converted = converted_annotations(view, objects);
+    let node_ips: BTreeSet<IpAddr> = view
+        .agents
+        .values()
+        .filter_map(|agent| agent.node?.status.as_ref()?.addresses.as_ref())
+        .flatten()
+        .filter_map(|address| address.address.parse().ok())
+        .collect();
+
+    let mut plan = MigrationPlan::default();
+    for service in &view.cluster.services {
+        let (key, current_ips) = (ServiceKey::of(service), ingress(service));
+        let is_selected = selected.is_empty() || selected.contains(&key);
+        if !is_load_balancer(service) || current_ips.is_empty() || Granted::read(service).is_some() || !is_selected {
+            continue;
+        }
+
+        let annotations = converted.get(&key).cloned().unwrap_or_default();
+        let step = if current_ips.iter().all(|ip| node_ips.contains(ip)) {
+            step_for_node_addresses(&key, annotations, selected.contains(&key))
+        } else {
+            step_for_pool_addresses(view, &key, service, annotations)
+        };
+        match step {
+            Ok(step) => plan.steps.push(step),
+            Err(message) => plan.skipped.push(ImportRemark::new(format!("Service {key}"), message)),
+        }
+    }
+
+    plan.steps = merge_shared_steps(plan.steps);
+    plan
+}
+
+/// Annotations that `import` would write on each Service, whatever its class.
+fn converted_annotations(view: &ClusterView<'_>, objects: &[Value]) -> BTreeMap<ServiceKey, AnnotationMap> {
+    let without_class = |object: &Value| {
+        let mut object = object.clone();
+        if let Some(spec) = object.get_mut("spec").and_then(Value::as_object_mut) {
+            spec.remove("loadBalancerClass");
+        }
+        object
+    };
+
+    let objects: Vec<Value> = objects.iter().map(without_class).collect();
+    let options = ImportOptions {
+        namespace: view.cluster.namespace.clone(),
+        ..ImportOptions::default()
+    };
+
+    let services = import::import_objects(&objects, &options).services.into_iter();
+    let entry = |service: import::ServiceAnnotations| {
+        Some((ServiceKey::new(&service.namespace?, &service.name), service.annotations))
+    };
+    services.filter_map(entry).collect()
+}
+
+/// A Service on the nodes' own addresses, as with K3s' servicelb. No group may contain these.
+fn step_for_node_addresses(
+    key: &ServiceKey,
+    annotations: AnnotationMap,
+    is_named: bool,
+) -> Result<MigrationStep, String> {
+    if !is_named {
+        return Err(format!(
+            "it uses the nodes' own addresses, which no ServiceGroup can contain, so it would get another one. To \
+             accept that: kubectl purelb move {key}"
+        ));
+    }
+
+    Ok(MigrationStep {
+        strategy: MigrationStrategy::Release,
+        services: BTreeMap::from([(key.clone(), annotations)]),
+        addresses: BTreeSet::new(),
+        ports: BTreeSet::new(),
+    })
+}
+
+/// A Service with addresses of a pool.
+fn step_for_pool_addresses(
+    view: &ClusterView<'_>,
+    key: &ServiceKey,
+    service: &Service,
+    mut annotations: AnnotationMap,
+) -> Result<MigrationStep, String> {
+    let current_ips = ingress(service);
+    for ip in &current_ips {
+        let Some((group, _)) = view.ledger.pool_of(*ip) else {
+            return Err(format!(
+                "no ServiceGroup contains {ip}. Create one with kubectl purelb import, or add a range"
+            ));
+        };
+        let is_local = view
+            .valid_groups()
+            .any(|(name, candidate)| name == group && candidate.announce == Announce::Local);
+        if is_local && view.ranked_candidates(*ip).is_empty() {
+            return Err(format!("no node can announce {ip}. kubectl purelb check says why"));
+        }
+    }
+
+    // If the other load balancer's pools are gone already, `import` has added nothing.
+    annotations
+        .entry(annotations::ALLOCATED_BY)
+        .or_insert_with(|| BRAND.to_owned());
+
+    let strategy = if view.classes.serves(crds::class::of(service)) {
+        MigrationStrategy::Overlap
+    } else {
+        annotations.insert(annotations::ADDRESSES, join_all(&current_ips, ","));
+        MigrationStrategy::Release
+    };
+    let port = tcp_ports(service).next();
+
+    Ok(MigrationStep {
+        strategy,
+        services: BTreeMap::from([(key.clone(), annotations)]),
+        ports: current_ips.iter().filter_map(|ip| Some((*ip, port?))).collect(),
+        addresses: current_ips.into_iter().collect(),
+    })
+}
+
+/// Merges the steps that share an address.
+fn merge_shared_steps(steps: Vec<MigrationStep>) -> Vec<MigrationStep> {
+    let mut merged: Vec<MigrationStep> = Vec::new();
+    for mut step in steps {
+        let (overlapping, others): (Vec<MigrationStep>, Vec<MigrationStep>) = merged
+            .into_iter()
+            .partition(|earlier| !earlier.addresses.is_disjoint(&step.addresses));
+        for earlier in overlapping {
+            step.strategy = step.strategy.max(earlier.strategy);
+            step.services.extend(earlier.services);
+            step.addresses.extend(earlier.addresses);
+            step.ports.extend(earlier.ports);
+        }
+        merged = others;
+        merged.push(step);
+    }
+
+    merged.sort_by(|a, b| a.services.keys().next().cmp(&b.services.keys().next()));
+    merged
+}
+
+impl MigrationPlan {
+    /// Describes the plan, for confirmation.
+    pub fn describe(&self) -> String {
+        let mut text = String::new();
+        for step in &self.steps {
+            let services = join_all(step.services.keys(), ", ");
+            let (addresses, class) = (join_all(&step.addresses, ", "), annotations::LOAD_BALANCER_CLASSES[0]);
+            let line = match (step.strategy, step.addresses.is_empty()) {
+                (MigrationStrategy::Overlap, _) => format!(
+                    "{services} keeps {addresses}. Both load balancers announce it until you remove the other one"
+                ),
+                (MigrationStrategy::Release, false) => format!(
+                    "{services} keeps {addresses} and gets the class {class}. It is unreachable for a moment, while \
+                     the other load balancer releases it"
+                ),
+                (MigrationStrategy::Release, true) => format!("{services} gets ANOTHER ADDRESS and the class {class}"),
+            };
+            add_line!(text, "{line}");
+        }
+
+        for remark in &self.skipped {
+            add_line!(text, "not moved: {remark}");
+        }
+        text
+    }
+}
+
+/// How long an address was unreachable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase", tag = "measured", content = "milliseconds")]
+pub enum MeasuredOutage {
+    /// The longest time between two successful TCP connections from here with a failed one between them, in
+    /// milliseconds.
+    ByConnections(u64),
+    /// The address is unreachable from here. This is the time from the change of the Service until a node reported the
+    /// address.
+    ByStatus(u64),
+    /// The address is unreachable from here, and both load balancers announced it.
+    Overlapping,
+}
+
+/// Services that have moved.
+#[derive(Clone, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MigratedServices {
+    pub services: Vec<String>,
+    /// The addresses that they have now.
+    pub addresses: Vec<IpAddr>,
+    /// Announcing nodes, according to the Services.
+    pub announced: String,
+    #[serde(rename = "gap")]
+    pub outage: MeasuredOutage,
+}
+
+impl MigratedServices {
+    pub fn describe(&self) -> String {
+        let gap = match self.outage {
+            MeasuredOutage::ByConnections(0) => "it was always reachable".to_owned(),
+            MeasuredOutage::ByConnections(milliseconds) => format!("unreachable for {milliseconds} ms"),
+            MeasuredOutage::ByStatus(milliseconds) => {
+                format!("unreachable for at most {milliseconds} ms (it does not answer here)")
+            }
+            MeasuredOutage::Overlapping => "always announced (it does not answer here)".to_owned(),
+        };
+        format!("{}: {}, {gap}", self.services.join(", "), self.announced)
+    }
+}
+
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MigrationReport {
+    pub moved: Vec<MigratedServices>,
+    /// How many steps are left.
+    #[serde(rename = "left")]
+    pub steps_left: usize,
+    /// Why it ended before all was done.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+    /// The other load balancer may still announce some of them.
+    pub overlapping: bool,
+}
+
+impl Report for MigrationReport {
+    const KIND: &'static str = "Moves";
+
+    /// Only the summary: each move was printed when it finished.
+    fn to_text(&self, style: TextStyle) -> String {
+        let services = self.moved.iter().map(|moved| moved.services.len()).sum();
+        let mut text = format!("{} moved\n", pluralize(services, "Service"));
+        if let Some(problem) = &self.problem {
+            add_line!(text, "{}", style.paint(TextColor::Red, problem));
+        }
+        if self.steps_left > 0 {
+            let steps = pluralize(self.steps_left, "step");
+            add_line!(text, "{steps} to do. Run the same command to continue");
+        } else if self.overlapping {
+            text.push_str("the other load balancer still announces them. Remove it now\n");
+        }
+        text
+    }
+
+    fn object_names(&self) -> Vec<String> {
+        let services = self.moved.iter().flat_map(|moved| &moved.services);
+        services.map(|service| format!("service/{service}")).collect()
+    }
+}

@@ -1,0 +1,662 @@
+//! Data of the dashboards `ui` and `top`: the results of the commands, combined.
+//!
+//! Nothing is decided here: the findings are those of `check`, the addresses those of [`vips`], and so on. Ages are
+//! left out, so that two values differ only if something has happened. The size is bounded for any cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use decisions::allocation::history::HistoryEvent;
+use ipnet::IpNet;
+use k8s_openapi::jiff::Timestamp;
+use serde::Serialize;
+
+use crate::cluster_view::ClusterView;
+use crate::commands::history::HistoryReport;
+use crate::commands::{bgp, history, nodes, pools, status, vips};
+use crate::finding::{self, Finding, Severity};
+
+pub(crate) const MAX_FINDINGS: usize = 200;
+pub(crate) const MAX_NODES: usize = 1_000;
+/// Addresses, and Services without one.
+pub const MAX_VIPS: usize = 5_000;
+pub(crate) const MAX_GROUPS: usize = 200;
+/// Cells of the maps of all groups together.
+pub(crate) const MAX_USAGE_CELLS: usize = 32 * 1024;
+/// Addresses with a timeline.
+pub const MAX_TIMELINES: usize = 400;
+/// Spans of all timelines together.
+pub const MAX_OWNER_SPANS: usize = 4_000;
+pub const MAX_RECENT_EVENTS: usize = 200;
+/// Names in a list, such as the Services that share an address.
+const MAX_LISTED_NAMES: usize = 8;
+/// Routers, and sessions of a node.
+const MAX_ROUTERS: usize = 64;
+const MAX_TEXT_BYTES: usize = 2_000;
+
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct DashboardData {
+    /// Raised when a field is removed or changes its meaning.
+    pub version: u32,
+    /// When the cluster was read, by the API server's clock.
+    pub time: Timestamp,
+    pub header: ClusterSummary,
+    /// Findings, the worst first.
+    pub findings: Vec<DashboardFinding>,
+    /// The subnets, with their nodes and routers.
+    pub segments: Vec<NetworkSegment>,
+    /// Neighbours of routing daemons that are in no segment.
+    pub routers: Vec<BgpRouter>,
+    pub nodes: Vec<nodes::NodeRow>,
+    /// Addresses, and Services that have none.
+    pub vips: Vec<vips::VipRow>,
+    pub groups: Vec<GroupCard>,
+    /// The owners of each address over time, the most recently changed first.
+    #[serde(rename = "tracks")]
+    pub timelines: Vec<OwnerTimeline>,
+    /// Events, the latest first.
+    #[serde(rename = "happened")]
+    pub recent_events: Vec<RecentVipEvent>,
+    /// Start of the history.
+    #[serde(rename = "remembersSince", skip_serializing_if = "Option::is_none")]
+    pub history_start: Option<Timestamp>,
+    /// Items beyond the limits.
+    pub left_out: OmittedCounts,
+    #[serde(rename = "notAsked")]
+    pub failed_reads: Vec<String>,
+}
+
+/// Number of items beyond the limit of each list.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct OmittedCounts {
+    pub findings: usize,
+    pub nodes: usize,
+    pub vips: usize,
+    pub groups: usize,
+    #[serde(rename = "tracks")]
+    pub timelines: usize,
+}
+
+/// The cluster on one line.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ClusterSummary {
+    /// Name of the cluster: the context of the kubeconfig.
+    pub cluster: String,
+    /// The API server's version.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kubernetes: Option<String>,
+    /// The namespace of the programs.
+    pub namespace: String,
+    /// Versions of the agents.
+    pub versions: Vec<String>,
+    /// Agents that report.
+    pub agents: usize,
+    /// Agents that should report.
+    pub agents_expected: usize,
+    /// The leading allocator, or the last one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub allocator: Option<String>,
+    /// Whether it still holds the Lease.
+    pub allocator_alive: bool,
+    /// Addresses in use.
+    pub addresses: usize,
+    /// Number of announced addresses.
+    pub announced: usize,
+    /// Services that wait for an address.
+    pub waiting: usize,
+    /// Findings that are errors.
+    pub errors: usize,
+    /// Findings that are warnings.
+    pub warnings: usize,
+}
+
+/// A finding of `check`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct DashboardFinding {
+    pub severity: Severity,
+    pub code: &'static str,
+    /// Meaning of the code.
+    pub title: &'static str,
+    pub object: String,
+    /// Problem and correction.
+    pub message: String,
+    /// Argument for `explain`, if the finding concerns a Service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub explain: Option<String>,
+    /// The node it is about.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+}
+
+/// Subnets that the same nodes have on the same interfaces: presumably one layer 2 network.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct NetworkSegment {
+    pub subnets: Vec<String>,
+    /// The names of the interfaces.
+    pub interfaces: Vec<String>,
+    pub nodes: Vec<String>,
+    /// Neighbours of routing daemons in one of the subnets.
+    pub routers: Vec<BgpRouter>,
+}
+
+/// A neighbour of routing daemons.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct BgpRouter {
+    /// Its address or name.
+    pub neighbor: String,
+    /// Sessions with it that are established.
+    pub established: usize,
+    /// Sessions with it.
+    pub sessions: usize,
+    /// Nodes whose session is not established.
+    pub down: Vec<DownSession>,
+}
+
+/// A session that is not established.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct DownSession {
+    pub node: String,
+    pub state: String,
+}
+
+/// A ServiceGroup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct GroupCard {
+    pub name: String,
+    /// `local`, `remote` or `auto`; absent if the group is invalid.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub announce: Option<String>,
+    /// Where its addresses come from.
+    pub source: String,
+    pub families: Vec<FamilyUsage>,
+    /// Services that wait for it.
+    pub waiting: usize,
+    /// Which nodes can announce its addresses.
+    pub served_by: String,
+    /// Problem, if there is one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+    pub maps: Vec<pools::UsageCells>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct FamilyUsage {
+    /// IPv4 or IPv6.
+    pub family: String,
+    /// Addresses that Services have.
+    pub used: u64,
+    /// Absent if there are too many to count.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub free: Option<u64>,
+    /// Reserved addresses.
+    pub left_out: u64,
+}
+
+/// Which node had an address when.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct OwnerTimeline {
+    pub address: IpAddr,
+    /// In the order of time. Between two spans, no node had the address.
+    pub spans: Vec<OwnerSpan>,
+}
+
+/// A time in which one node had an address.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct OwnerSpan {
+    /// The node; absent if it is unknown, or the address is routed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// A Service that had it then.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
+    /// Absent: since before the history begins.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub from: Option<Timestamp>,
+    /// Absent: until now.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub until: Option<Timestamp>,
+    /// Why the address moved to this node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
+    /// How long the address was unreachable before.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub milliseconds: Option<u32>,
+}
+
+/// Something that happened to an address.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct RecentVipEvent {
+    pub time: Timestamp,
+    pub address: IpAddr,
+    /// given, taken or moved.
+    pub what: &'static str,
+    /// The Services that had it.
+    pub services: Vec<String>,
+    /// The node it moved from.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub from: Option<String>,
+    /// The node it moved to.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub to: Option<String>,
+    /// Why it moved.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
+    /// How long the address was unreachable.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub milliseconds: Option<u32>,
+}
+
+pub fn build_dashboard(view: &ClusterView<'_>, cluster: &str) -> DashboardData {
+    let mut omitted = OmittedCounts::default();
+    let status = status::summarize_cluster(view);
+    let rows = vips::list_vips(view, &vips::VipFilter::default()).vips;
+    let address_history = history::list_history(view, None, "", None);
+    let (segments, routers) = build_segments(view);
+    let timelines = build_timelines(view, &address_history, &rows, &mut omitted);
+    let latest = address_history.entries.iter().rev().take(MAX_RECENT_EVENTS);
+
+    DashboardData {
+        version: 1,
+        time: view.cluster.now,
+        header: build_summary(view, &status, cluster),
+        findings: build_findings(view, &mut omitted),
+        nodes: build_node_rows(view, &mut omitted),
+        vips: build_vip_rows(rows, &segments, &mut omitted),
+        groups: build_groups(view, &mut omitted),
+        segments,
+        routers,
+        timelines,
+        recent_events: latest.map(recent_event).collect(),
+        history_start: address_history.history_start,
+        left_out: omitted,
+        failed_reads: view.cluster.failed_read_messages(),
+    }
+}
+
+fn build_summary(view: &ClusterView<'_>, status: &status::StatusReport, cluster: &str) -> ClusterSummary {
+    ClusterSummary {
+        cluster: cluster.to_owned(),
+        kubernetes: view.cluster.kubernetes_version.clone(),
+        namespace: status.namespace.clone(),
+        versions: status.versions.clone(),
+        agents: status.agents.reporting,
+        agents_expected: status.agents.expected,
+        allocator: status.allocator.leader.clone(),
+        allocator_alive: status.allocator.alive,
+        addresses: status.addresses.in_use,
+        announced: status.addresses.announced,
+        waiting: status.addresses.waiting,
+        errors: status.errors,
+        warnings: status.warnings,
+    }
+}
+
+fn truncate_text(mut text: String) -> String {
+    if text.len() > MAX_TEXT_BYTES {
+        text.truncate(text.floor_char_boundary(MAX_TEXT_BYTES));
+        text.push('…');
+    }
+    text
+}
+
+/// Keeps the first `limit` items, and returns how many were removed.
+fn truncate_list<T>(items: &mut Vec<T>, limit: usize) -> usize {
+    let omitted = items.len().saturating_sub(limit);
+    items.truncate(limit);
+    omitted
+}
+
+fn build_findings(view: &ClusterView<'_>, omitted: &mut OmittedCounts) -> Vec<DashboardFinding> {
+    let mut findings = finding::collect_findings(view);
+    findings.sort_by_key(|finding| finding.severity);
+    omitted.findings = truncate_list(&mut findings, MAX_FINDINGS);
+    findings.into_iter().map(to_dashboard_finding).collect()
+}
+
+fn to_dashboard_finding(finding: Finding) -> DashboardFinding {
+    let code = finding::CODES.iter().find(|code| code.name == finding.code);
+    let name = |kind: &str| finding.object.strip_prefix(kind).map(ToOwned::to_owned);
+    DashboardFinding {
+        severity: finding.severity,
+        code: finding.code,
+        title: code.map_or("", |code| code.title),
+        explain: name("Service "),
+        node: name("Node "),
+        message: truncate_text(finding.message),
+        object: finding.object,
+    }
+}
+
+fn build_segments(view: &ClusterView<'_>) -> (Vec<NetworkSegment>, Vec<BgpRouter>) {
+    let mut subnets: BTreeMap<IpNet, (BTreeSet<&str>, BTreeSet<&str>)> = BTreeMap::new();
+    for (name, agent) in view.agents.iter().take(MAX_NODES) {
+        for (interface, net) in agent.subnets() {
+            let (nodes, interfaces) = subnets.entry(net.trunc()).or_default();
+            nodes.insert(name);
+            interfaces.insert(interface);
+        }
+    }
+
+    let mut by_nodes: BTreeMap<_, Vec<IpNet>> = BTreeMap::new();
+    for (net, members) in subnets {
+        by_nodes.entry(members).or_default().push(net);
+    }
+    let mut segments = Vec::new();
+    for ((nodes, interfaces), nets) in by_nodes {
+        let segment = NetworkSegment {
+            subnets: nets.iter().map(ToString::to_string).collect(),
+            interfaces: interfaces.into_iter().map(ToOwned::to_owned).collect(),
+            nodes: nodes.into_iter().map(ToOwned::to_owned).collect(),
+            routers: Vec::new(),
+        };
+        segments.push((nets, segment));
+    }
+    segments.sort_by(|(nets, a), (other_nets, b)| {
+        let size = b.nodes.len().cmp(&a.nodes.len());
+        size.then_with(|| nets.cmp(other_nets))
+    });
+
+    let mut off_link = Vec::new();
+    for router in build_routers(view) {
+        let ip: Option<IpAddr> = router.neighbor.parse().ok();
+        let contains_router = |nets: &[IpNet]| ip.is_some_and(|ip| nets.iter().any(|net| net.contains(&ip)));
+        match segments.iter_mut().find(|(nets, _)| contains_router(nets)) {
+            Some((_, segment)) => segment.routers.push(router),
+            None => off_link.push(router),
+        }
+    }
+
+    (segments.into_iter().map(|(_, segment)| segment).collect(), off_link)
+}
+
+fn build_routers(view: &ClusterView<'_>) -> Vec<BgpRouter> {
+    let mut routers: BTreeMap<String, BgpRouter> = BTreeMap::new();
+    for session in bgp::list_sessions(view, None).sessions {
+        let router = routers.entry(session.neighbor.clone()).or_insert_with(|| BgpRouter {
+            neighbor: session.neighbor,
+            established: 0,
+            sessions: 0,
+            down: Vec::new(),
+        });
+
+        router.sessions += 1;
+        if session.established {
+            router.established += 1;
+        } else if router.down.len() < MAX_NODES {
+            router.down.push(DownSession {
+                node: session.node,
+                state: truncate_text(session.state),
+            });
+        }
+    }
+
+    routers.into_values().take(MAX_ROUTERS).collect()
+}
+
+fn build_node_rows(view: &ClusterView<'_>, omitted: &mut OmittedCounts) -> Vec<nodes::NodeRow> {
+    let mut rows = nodes::node_rows(view, &BTreeMap::new());
+    omitted.nodes = truncate_list(&mut rows, MAX_NODES);
+    for row in &mut rows {
+        // Remove the age, which changes with time alone.
+        row.agent.truncate(row.agent.find(' ').unwrap_or(row.agent.len()));
+        row.problem = row.problem.take().map(truncate_text);
+    }
+    rows
+}
+
+fn build_vip_rows(
+    mut rows: Vec<vips::VipRow>,
+    segments: &[NetworkSegment],
+    omitted: &mut OmittedCounts,
+) -> Vec<vips::VipRow> {
+    if rows.len() > MAX_VIPS {
+        // Rows with a problem come first; both parts stay in order.
+        rows.sort_by_key(|row| row.is_healthy);
+    }
+    omitted.vips = truncate_list(&mut rows, MAX_VIPS);
+
+    let nets: Vec<Vec<IpNet>> = segments
+        .iter()
+        .map(|segment| segment.subnets.iter().filter_map(|net| net.parse().ok()).collect())
+        .collect();
+    let segment_index = |row: &vips::VipRow| {
+        let (ip, owner) = (row.address?, row.owner.as_ref()?);
+        nets.iter().zip(segments).position(|(nets, segment)| {
+            nets.iter().any(|net| net.contains(&ip)) && segment.nodes.binary_search(owner).is_ok()
+        })
+    };
+
+    for row in &mut rows {
+        row.segment = segment_index(row);
+        row.more_services = Some(truncate_list(&mut row.services, MAX_LISTED_NAMES)).filter(|more| *more > 0);
+        row.state = truncate_text(std::mem::take(&mut row.state));
+        row.seconds = None;
+    }
+    rows
+}
+
+fn build_groups(view: &ClusterView<'_>, omitted: &mut OmittedCounts) -> Vec<GroupCard> {
+    let mut rows = pools::list_pools(view, &pools::PoolsArgs::default()).groups;
+    omitted.groups = truncate_list(&mut rows, MAX_GROUPS);
+    let services_by_address = view.services_by_address();
+    let mut cells_left = MAX_USAGE_CELLS;
+
+    let build_card = |row: pools::GroupRow| {
+        let mut maps = Vec::new();
+        let is_valid = row.announce.is_some();
+        let pools = view.valid_groups().find(|(name, _)| is_valid && *name == row.name);
+        for pool in pools.iter().flat_map(|(_, group)| group.pools()) {
+            if cells_left < pools::MAX_RANGE_CELLS {
+                break;
+            }
+            let cells = pools::build_usage_cells(view, &row.name, pool, &services_by_address);
+            cells_left = cells_left.saturating_sub(cells.cells.len());
+            maps.push(cells);
+        }
+
+        let families = row.families.into_iter().map(|usage| FamilyUsage {
+            family: usage.family,
+            used: usage.used,
+            free: (usage.free != u64::MAX).then_some(usage.free),
+            left_out: usage.left_out,
+        });
+        GroupCard {
+            families: families.collect(),
+            name: row.name,
+            announce: row.announce,
+            source: row.source,
+            waiting: row.waiting.len(),
+            served_by: row.served_by,
+            problem: row.problem.map(truncate_text),
+            maps,
+        }
+    };
+    rows.into_iter().map(build_card).collect()
+}
+
+fn build_timelines(
+    view: &ClusterView<'_>,
+    history: &HistoryReport,
+    rows: &[vips::VipRow],
+    omitted: &mut OmittedCounts,
+) -> Vec<OwnerTimeline> {
+    let mut holders: BTreeMap<IpAddr, Vec<&history::HoldingPeriod>> = BTreeMap::new();
+    for holder in &history.holders {
+        holders.entry(holder.address).or_default().push(holder);
+    }
+    let is_held = |ip: IpAddr, time: Timestamp| {
+        holders
+            .get(&ip)
+            .into_iter()
+            .flatten()
+            .any(|period| period.contains(time))
+    };
+
+    let mut timelines: BTreeMap<IpAddr, TimelineBuilder> = BTreeMap::new();
+    for row in &history.entries {
+        let timeline = timelines.entry(row.entry.ip).or_default();
+        let time = row.entry.time;
+        match &row.entry.event {
+            HistoryEvent::Given { service, .. } => timeline.record_assigned(time, service),
+            HistoryEvent::Taken { .. } if is_held(row.entry.ip, time) => {}
+            HistoryEvent::Taken { service, .. } => timeline.record_released(time, service),
+            HistoryEvent::Moved {
+                from,
+                to,
+                cause,
+                milliseconds,
+            } => timeline.record_moved(
+                from.as_ref(),
+                OwnerSpan {
+                    node: Some(to.clone()),
+                    service: row.services.first().cloned(),
+                    from: Some(time),
+                    until: None,
+                    cause: Some(cause.clone()),
+                    milliseconds: *milliseconds,
+                },
+            ),
+        }
+        timeline.last_change = Some(time);
+    }
+
+    let present: BTreeMap<IpAddr, &vips::VipRow> = rows.iter().filter_map(|row| Some((row.address?, row))).collect();
+    for (ip, timeline) in &mut timelines {
+        timeline.finish(present.get(ip).copied(), view.cluster.now);
+    }
+
+    let mut timelines: Vec<(IpAddr, TimelineBuilder)> = timelines.into_iter().collect();
+    timelines.sort_by_key(|(ip, timeline)| (std::cmp::Reverse(timeline.last_change), *ip));
+    omitted.timelines = truncate_list(&mut timelines, MAX_TIMELINES);
+
+    let spans_per_timeline = MAX_OWNER_SPANS / timelines.len().max(1);
+    let finish = |(address, builder): (IpAddr, TimelineBuilder)| {
+        let first = builder.spans.len().saturating_sub(spans_per_timeline.max(2));
+        OwnerTimeline {
+            address,
+            spans: builder.spans.into_iter().skip(first).collect(),
+        }
+    };
+    timelines.into_iter().map(finish).collect()
+}
+
+#[derive(Default)]
+struct TimelineBuilder {
+    spans: Vec<OwnerSpan>,
+    last_change: Option<Timestamp>,
+}
+
+impl TimelineBuilder {
+    fn open_span(&mut self) -> Option<&mut OwnerSpan> {
+        self.spans.last_mut().filter(|span| span.until.is_none())
+    }
+
+    fn record_assigned(&mut self, time: Timestamp, service: &str) {
+        if self.open_span().is_none() {
+            self.spans.push(OwnerSpan {
+                service: Some(service.to_owned()),
+                from: Some(time),
+                ..OwnerSpan::default()
+            });
+        }
+    }
+
+    fn record_released(&mut self, time: Timestamp, service: &str) {
+        let is_first = self.spans.is_empty();
+        match self.open_span() {
+            Some(span) => span.until = Some(time),
+            None if is_first => self.spans.push(OwnerSpan {
+                service: Some(service.to_owned()),
+                until: Some(time),
+                ..OwnerSpan::default()
+            }),
+            None => {}
+        }
+    }
+
+    fn record_moved(&mut self, from: Option<&String>, to: OwnerSpan) {
+        let is_first = self.spans.is_empty();
+        match self.open_span() {
+            Some(span) => {
+                if span.node.is_none() {
+                    span.node = from.cloned();
+                }
+                span.until = to.from;
+            }
+            None if is_first && from.is_some() => self.spans.push(OwnerSpan {
+                node: from.cloned(),
+                service: to.service.clone(),
+                until: to.from,
+                ..OwnerSpan::default()
+            }),
+            None => {}
+        }
+        self.spans.push(to);
+    }
+
+    /// Completes it with the present state of the address.
+    fn finish(&mut self, row: Option<&vips::VipRow>, now: Timestamp) {
+        let Some(row) = row else {
+            if let Some(span) = self.open_span() {
+                span.until = Some(now);
+            }
+            return;
+        };
+
+        let Some(owner) = &row.owner else { return };
+        let since: Option<Timestamp> = row.since.as_ref().and_then(|since| since.parse().ok());
+        match self.open_span() {
+            Some(span) if span.node.as_ref() == Some(owner) => return,
+            Some(span) if span.node.is_none() => {
+                span.node = Some(owner.clone());
+                return;
+            }
+            // A move that is not in the history yet.
+            Some(span) => span.until = Some(since.filter(|since| Some(*since) > span.from).unwrap_or(now)),
+            None => {}
+        }
+
+        self.spans.push(OwnerSpan {
+            node: Some(owner.clone()),
+            service: row.services.first().cloned(),
+            from: since.or(Some(now)),
+            ..OwnerSpan::default()
+        });
+    }
+}
+
+fn recent_event(row: &history::HistoryRow) -> RecentVipEvent {
+    let mut event = RecentVipEvent {
+        time: row.entry.time,
+        address: row.entry.ip,
+        what: "moved",
+        services: row.services.iter().take(MAX_LISTED_NAMES).cloned().collect(),
+        from: None,
+        to: None,
+        cause: None,
+        milliseconds: None,
+    };
+
+    match &row.entry.event {
+        HistoryEvent::Given { service, .. } => (event.what, event.services) = ("given", vec![service.clone()]),
+        HistoryEvent::Taken { service, .. } => (event.what, event.services) = ("taken", vec![service.clone()]),
+        HistoryEvent::Moved {
+            from,
+            to,
+            cause,
+            milliseconds,
+        } => {
+            event.from.clone_from(from);
+            event.to = Some(to.clone());
+            event.cause = Some(cause.clone());
+            event.milliseconds = *milliseconds;
+        }
+    }
+    event
+}

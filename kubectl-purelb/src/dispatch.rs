@@ -1,0 +1,571 @@
+//! Runs a command: reads the cluster, builds the report and prints it.
+
+use std::io::IsTerminal;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::CommandFactory;
+use kube::Client;
+use tokio::time::{Instant, sleep};
+
+use crate::cli::{self, BgpCommand, Cli, Command, GlobalOptions, ShowCommand};
+use crate::cluster_snapshot::{ClusterSnapshot, DEFAULT_NAMESPACE, parse_service_key};
+use crate::cluster_view::ClusterView;
+use crate::commands::{
+    self, all_contexts, bgp, check, drain, events, explain, history, ip, migration_plan, nodes, pin, pools, status,
+    version, vips,
+};
+use crate::import::cluster_reader;
+use crate::input_files::InputFiles;
+use crate::manifest_check::CheckedManifests;
+use crate::render::{OutputFormat, Report, TextStyle, pluralize, print_stderr, print_stdout, render_as, text_if};
+use crate::snapshot_reader::{self, SnapshotOptions};
+use crate::{api_client, import, logs, migration_executor, support_bundle, top, traffic_check, ui};
+
+/// Refresh interval of `--watch` and `--wait`.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Result of a command, which decides the exit code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CommandOutcome {
+    Healthy,
+    ProblemsFound,
+    /// A cluster could not be read.
+    Unreachable,
+}
+
+impl CommandOutcome {
+    pub const fn exit_code(self) -> u8 {
+        match self {
+            Self::Healthy => 0,
+            Self::ProblemsFound => 1,
+            Self::Unreachable => 2,
+        }
+    }
+
+    const fn from_health(is_healthy: bool) -> Self {
+        if is_healthy { Self::Healthy } else { Self::ProblemsFound }
+    }
+}
+
+/// Connection to the cluster that the options name.
+struct ClusterConnection<'a> {
+    global: &'a GlobalOptions,
+    client: Client,
+    /// The namespace of Services that are named without one.
+    namespace: String,
+}
+
+impl<'a> ClusterConnection<'a> {
+    async fn open(global: &'a GlobalOptions) -> Result<Self> {
+        let (client, namespace) = api_client::connect(global.kubeconfig.as_deref(), global.context.as_deref()).await?;
+        Ok(Self {
+            global,
+            client,
+            namespace: global.namespace.clone().unwrap_or(namespace),
+        })
+    }
+
+    async fn read_snapshot(&self, extras: SnapshotOptions) -> Result<ClusterSnapshot> {
+        let install_namespace = self.global.install_namespace.as_deref();
+        Box::pin(snapshot_reader::read_snapshot(&self.client, install_namespace, extras)).await
+    }
+
+    /// Settings of the dashboards.
+    fn dashboard_options(&self, port: u16, interval: Duration) -> ui::DashboardOptions {
+        let global = self.global;
+        ui::DashboardOptions {
+            install_namespace: global.install_namespace.clone(),
+            namespace: self.namespace.clone(),
+            cluster_name: api_client::context_name(global.kubeconfig.as_deref(), global.context.as_deref()),
+            port,
+            refresh_interval: interval,
+        }
+    }
+}
+
+/// A report in the format that the options name.
+fn render_report(global: &GlobalOptions, report: &impl Report) -> Result<String> {
+    let wants_color = !global.no_color && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+    let style = TextStyle {
+        has_colors: wants_color && std::io::stdout().is_terminal(),
+        is_wide: global.output == OutputFormat::Wide,
+    };
+    render_as(report, global.output, style)
+}
+
+/// An error means that the cluster could not be read, or the arguments are wrong.
+pub async fn run_command(cli: Cli) -> Result<CommandOutcome> {
+    let global = &cli.options;
+    let session = || ClusterConnection::open(global);
+
+    match cli.command {
+        Command::Show(command) => Box::pin(run_show(global, command)).await,
+        Command::Completion { shell } => {
+            let mut text = Vec::new();
+            clap_complete::generate(shell, &mut Cli::command(), "kubectl-purelb", &mut text);
+            print_stdout(&String::from_utf8_lossy(&text))?;
+            Ok(CommandOutcome::Healthy)
+        }
+        Command::Import(options) => Box::pin(run_import(global, &options)).await,
+        Command::Drain { node, force, timeout } => Box::pin(run_drain(&session().await?, &node, force, timeout)).await,
+        Command::Undrain { node } => Box::pin(run_undrain(&session().await?, &node)).await,
+        Command::Move(options) => Box::pin(run_move(&session().await?, &options)).await,
+        Command::Ui { port, open } => {
+            let session = session().await?;
+            let options = session.dashboard_options(port, REFRESH_INTERVAL);
+            Box::pin(run_ui(session.client, options, open)).await
+        }
+        Command::Top { interval } => {
+            let session = session().await?;
+            let options = session.dashboard_options(0, interval);
+            Box::pin(top::run_top(session.client, options)).await?;
+            Ok(CommandOutcome::Healthy)
+        }
+        Command::Logs(options) => Box::pin(run_logs(&session().await?, options)).await,
+        Command::Report { file } => Box::pin(run_support_bundle(&session().await?, file.as_deref())).await,
+    }
+}
+
+/// Reads the cluster and prints a command's report, repeatedly with `--watch`.
+async fn run_show(global: &GlobalOptions, command: ShowCommand) -> Result<CommandOutcome> {
+    match command {
+        ShowCommand::Check {
+            explain: Some(code), ..
+        } => {
+            let Some(explanation) = check::explain_code(&code) else {
+                bail!("there is no code {code}: docs/codes.md lists them");
+            };
+            print_stdout(&render_report(global, &explanation)?)?;
+            return Ok(CommandOutcome::Healthy);
+        }
+        ShowCommand::Status {
+            all_contexts: true,
+            timeout,
+            ..
+        } => return run_status_all_contexts(global, timeout).await,
+        _ => {}
+    }
+
+    let session = ClusterConnection::open(global).await?;
+    if let ShowCommand::Status {
+        wait: Some(timeout), ..
+    } = command
+    {
+        return Box::pin(wait_until_settled(&session, timeout)).await;
+    }
+
+    loop {
+        let cluster = session.read_snapshot(read_options_for(&command)).await?;
+        if let ShowCommand::Check {
+            traffic: true, strict, ..
+        } = command
+            && cluster.has_crds
+        {
+            let view = ClusterView::new(&cluster);
+            let report =
+                check::check_cluster(&view).with_traffic(traffic_check::check_traffic(&session.client, &view).await);
+            print_stdout(&render_report(global, &report)?)?;
+            return Ok(CommandOutcome::from_health(report.is_healthy(strict)));
+        }
+
+        let (text, outcome) = render_show_command(global, &command, &cluster, &session.namespace)?;
+        if !print_and_wait(global, &text).await? {
+            return Ok(outcome);
+        }
+    }
+}
+
+/// Prints a report, and returns whether `--watch` continues.
+async fn print_and_wait(global: &GlobalOptions, text: &str) -> Result<bool> {
+    if !global.watch {
+        print_stdout(text)?;
+        return Ok(false);
+    }
+
+    let is_screen = std::io::stdout().is_terminal() && global.output.is_table();
+    // Clear the screen and move the cursor to the upper left.
+    let clear = if is_screen { "\u{1b}[H\u{1b}[2J" } else { "" };
+    print_stdout(&format!("{clear}{text}"))?;
+    tokio::select! {
+        () = sleep(REFRESH_INTERVAL) => Ok(true),
+        _ = tokio::signal::ctrl_c() => Ok(false),
+    }
+}
+
+async fn run_status_all_contexts(global: &GlobalOptions, timeout: Duration) -> Result<CommandOutcome> {
+    loop {
+        let install_namespace = global.install_namespace.as_deref();
+        let snapshots =
+            snapshot_reader::read_all_contexts(global.kubeconfig.as_deref(), install_namespace, timeout).await?;
+        let clusters = all_contexts::summarize_clusters(&snapshots);
+        if !print_and_wait(global, &render_report(global, &clusters)?).await? {
+            return Ok(match clusters.all_healthy() {
+                Some(all_healthy) => CommandOutcome::from_health(all_healthy),
+                None => CommandOutcome::Unreachable,
+            });
+        }
+    }
+}
+
+const fn read_options_for(command: &ShowCommand) -> SnapshotOptions {
+    SnapshotOptions {
+        events: matches!(command, ShowCommand::Events { .. } | ShowCommand::Explain { .. }),
+        history: matches!(command, ShowCommand::History { .. }),
+        foreign_balancers: matches!(command, ShowCommand::Check { .. } | ShowCommand::Status { .. }),
+        program_states: matches!(
+            command,
+            ShowCommand::Events { .. } | ShowCommand::Explain { .. } | ShowCommand::Nodes { .. } | ShowCommand::Vips(_)
+        ),
+    }
+}
+
+/// The command's report as text, and its outcome.
+fn render_show_command(
+    global: &GlobalOptions,
+    command: &ShowCommand,
+    cluster: &ClusterSnapshot,
+    namespace: &str,
+) -> Result<(String, CommandOutcome)> {
+    let view = ClusterView::new(cluster);
+    if !cluster.has_crds && !matches!(command, ShowCommand::Check { .. } | ShowCommand::Version) {
+        bail!(
+            "the API server has no ServiceGroups, so nothing is installed. kubectl purelb check --pre checks the \
+             cluster for an installation"
+        );
+    }
+
+    let seconds = |since: &Option<Duration>| since.map(|since| i64::try_from(since.as_secs()).unwrap_or(i64::MAX));
+    let (text, is_healthy) = match command {
+        ShowCommand::Status { .. } => {
+            let status = status::summarize_cluster(&view);
+            (render_report(global, &status)?, status.is_healthy())
+        }
+        ShowCommand::Vips(filter) => {
+            let filter = vips::VipFilter {
+                namespace: global.namespace.clone(),
+                ..filter.clone()
+            };
+            (render_report(global, &vips::list_vips(&view, &filter))?, true)
+        }
+        ShowCommand::Pools(options) => (render_report(global, &pools::list_pools(&view, options))?, true),
+        ShowCommand::Nodes {
+            node,
+            check,
+            simulate_drain,
+        } => {
+            let nodes = nodes::list_nodes(&view, node.as_deref(), simulate_drain.as_deref())?;
+            (render_report(global, &nodes)?, !check || nodes.is_healthy())
+        }
+        ShowCommand::Ip { what } => {
+            let addresses = ip::list_addresses(&view, what.as_deref())?;
+            (render_report(global, &addresses)?, true)
+        }
+        ShowCommand::Explain { what } => {
+            let explanations = explain::explain_target(&view, what, namespace)?;
+            (render_report(global, &explanations)?, explanations.is_healthy())
+        }
+        ShowCommand::Check { strict, files, pre, .. } => {
+            let report = if *pre {
+                check::check_before_install(&view)
+            } else if files.is_empty() {
+                check::check_cluster(&view)
+            } else {
+                let manifests = CheckedManifests::from_documents(&InputFiles::from_paths(files)?);
+                check::check_manifests(&view, &manifests, namespace)
+            };
+            (render_report(global, &report)?, report.is_healthy(*strict))
+        }
+        ShowCommand::Events { what, since } => {
+            let events = events::list_events(&view, what.as_deref(), namespace, seconds(since));
+            (render_report(global, &events)?, true)
+        }
+        ShowCommand::History { what, since } => {
+            let history = history::list_history(&view, what.as_deref(), namespace, seconds(since));
+            (render_report(global, &history)?, true)
+        }
+        ShowCommand::Pin { all_namespaces } => {
+            let namespace = (!all_namespaces).then_some(namespace);
+            (render_report(global, &pin::list_pins(&view, namespace))?, true)
+        }
+        ShowCommand::Bgp {
+            node,
+            check,
+            what: Some(BgpCommand::Routes),
+        } => {
+            let routes = bgp::list_routes(&view, node.as_deref());
+            (render_report(global, &routes)?, !check || routes.is_healthy())
+        }
+        ShowCommand::Bgp { node, check, .. } => {
+            let sessions = bgp::list_sessions(&view, node.as_deref());
+            (render_report(global, &sessions)?, !check || sessions.is_healthy())
+        }
+        ShowCommand::Version => (render_report(global, &version::collect_versions(&view))?, true),
+    };
+    Ok((text, CommandOutcome::from_health(is_healthy)))
+}
+
+/// Reads objects of other load balancers, from files or from the cluster, and prints their conversion.
+async fn run_import(global: &GlobalOptions, options: &cli::ImportArgs) -> Result<CommandOutcome> {
+    let files = (!options.files.is_empty()).then(|| InputFiles::from_paths(&options.files));
+    let files = files.transpose()?;
+
+    // Files alone need no cluster.
+    let sources = if files.is_some() && options.dry_run.is_none() {
+        cluster_reader::FetchedObjects {
+            namespace: DEFAULT_NAMESPACE.to_owned(),
+            ..cluster_reader::FetchedObjects::default()
+        }
+    } else {
+        let session = ClusterConnection::open(global).await?;
+        Box::pin(cluster_reader::fetch_import_objects(&session.client)).await?
+    };
+    for failed in &sources.failed_reads {
+        print_stderr(format!("? not asked: {failed}"));
+    }
+
+    let import_options = import::ImportOptions {
+        balancers: options.from.clone(),
+        namespace: global.install_namespace.clone().unwrap_or(sources.namespace),
+        subnets: options.subnets.clone(),
+        skips_pinning: options.no_pin,
+    };
+    let mut conversion = match &files {
+        Some(files) => import::import_files(files, &import_options),
+        None => import::import_objects(&sources.objects, &import_options),
+    };
+    if options.without_services {
+        conversion.services.clear();
+    }
+
+    let report = commands::import::build_report(&conversion);
+    if report.is_empty() {
+        let hint = " in the files. Objects need apiVersion and kind; render charts first";
+        let hint = text_if(files.is_some(), hint);
+        bail!("there is nothing of MetalLB, kube-vip, Cilium's LB-IPAM, K3s' servicelb or PureLB's BGP{hint}");
+    }
+    for remark in &conversion.remarks {
+        print_stderr(remark);
+    }
+
+    let text = if options.dry_run.is_some() {
+        render_report(global, &commands::import::diff_with_cluster(&report, &sources.objects))?
+    } else if options.commands {
+        report.annotate_script()
+    } else if options.values {
+        let values = report.chart_values();
+        values.context("there is no BGP session that the chart has values for")?
+    } else {
+        render_report(global, &report)?
+    };
+    print_stdout(&text)?;
+
+    if options.values && conversion.groups.iter().any(|group| group.spec.routes.is_some()) {
+        print_stderr(
+            "The values have only the sessions. For the attributes of routes, apply the ServiceGroups that import \
+             prints without --values",
+        );
+    }
+    if let Some(hint) = report.services_hint().filter(|_| !options.commands) {
+        print_stderr(hint);
+    }
+    if let Some(failure) = &conversion.failure {
+        print_stderr(format!("The result is incomplete. The first cause: {failure}"));
+    }
+    Ok(CommandOutcome::from_health(conversion.failure.is_none()))
+}
+
+/// Moves Services from another load balancer to this one.
+async fn run_move(session: &ClusterConnection<'_>, options: &cli::MoveArgs) -> Result<CommandOutcome> {
+    let client = &session.client;
+    if !options.dry_run {
+        for key in migration_executor::resume_interrupted(client).await? {
+            print_stderr(format!("{key}: finished the move that an earlier call had started"));
+        }
+    }
+
+    let sources = Box::pin(cluster_reader::fetch_import_objects(client)).await?;
+    let cluster = session.read_snapshot(SnapshotOptions::default()).await?;
+    let view = ClusterView::new(&cluster);
+    if !cluster.leader_lease().is_some_and(|lease| lease.is_valid) {
+        bail!("no allocator is active, so no Service can be taken over. kubectl purelb check says why");
+    }
+
+    let find_key = |name: &String| {
+        let key = parse_service_key(name, &session.namespace);
+        ensure!(cluster.find_service(&key).is_some(), "there is no Service {key}");
+        Ok(key)
+    };
+    let selected = options.services.iter().map(find_key).collect::<Result<_>>()?;
+    let plan = migration_plan::plan_migration(&view, &sources.objects, &selected);
+
+    for line in plan.describe().lines() {
+        print_stderr(line);
+    }
+    if plan.steps.is_empty() || options.dry_run {
+        print_stderr(format!("{} to do", pluralize(plan.steps.len(), "step")));
+        return Ok(CommandOutcome::from_health(plan.skipped.is_empty()));
+    }
+
+    if !options.yes && !confirm_move()? {
+        print_stderr("nothing was changed");
+        return Ok(CommandOutcome::Healthy);
+    }
+
+    let moves = migration_executor::execute_plan(client, &plan, options.timeout, session.global.output).await;
+    print_stdout(&render_report(session.global, &moves)?)?;
+    Ok(CommandOutcome::from_health(moves.problem.is_none()))
+}
+
+fn confirm_move() -> Result<bool> {
+    if !std::io::stdin().is_terminal() {
+        bail!("standard input is no terminal: pass --yes to confirm");
+    }
+    print_stderr("Start? Ctrl-C stops after the current Service; the same command continues. [y/N]");
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer)?;
+    Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))
+}
+
+/// Drains a node, and waits until it has no address.
+async fn run_drain(
+    session: &ClusterConnection<'_>,
+    name: &str,
+    force: bool,
+    timeout: Duration,
+) -> Result<CommandOutcome> {
+    let cluster = session.read_snapshot(SnapshotOptions::default()).await?;
+    let view = ClusterView::new(&cluster);
+    let node = nodes::find_node(&view, name)?.to_owned();
+    drain::ensure_drainable(&view, &node)?;
+
+    let lost = nodes::simulate_drain(&view, &node)?.lost_addresses();
+    if !lost.is_empty() && !force {
+        bail!(
+            "no other node can announce {}, so nothing was changed. --force drains {node} anyway",
+            lost.join(", ")
+        );
+    }
+
+    let vips_before = drain::announced_count(&view, &node).unwrap_or_default();
+    let started = Instant::now();
+    drain::set_exclude_label(&session.client, &node, true).await?;
+
+    loop {
+        let cluster = session.read_snapshot(SnapshotOptions::default()).await?;
+        let vips_left = drain::announced_count(&ClusterView::new(&cluster), &node).unwrap_or_default();
+        if vips_left == 0 || started.elapsed() >= timeout {
+            let drained = drain::DrainReport::new(&node, true, (vips_before, vips_left), started.elapsed());
+            print_stdout(&render_report(session.global, &drained)?)?;
+            return Ok(CommandOutcome::from_health(drained.is_complete()));
+        }
+        sleep(REFRESH_INTERVAL / 8).await;
+    }
+}
+
+async fn run_undrain(session: &ClusterConnection<'_>, name: &str) -> Result<CommandOutcome> {
+    let cluster = session.read_snapshot(SnapshotOptions::default()).await?;
+    let view = ClusterView::new(&cluster);
+    let node = nodes::find_node(&view, name)?;
+    drain::set_exclude_label(&session.client, node, false).await?;
+    let drained = drain::DrainReport::new(node, false, (0, 0), Duration::ZERO);
+    print_stdout(&render_report(session.global, &drained)?)?;
+    Ok(CommandOutcome::Healthy)
+}
+
+async fn run_logs(session: &ClusterConnection<'_>, options: cli::LogsArgs) -> Result<CommandOutcome> {
+    let cluster = session.read_snapshot(SnapshotOptions::default()).await?;
+    let options = logs::LogOptions {
+        terms: match &options.what {
+            Some(target) => logs::search_terms(&ClusterView::new(&cluster), target, &session.namespace)?,
+            None => Vec::new(),
+        },
+        follow: options.follow,
+        since: options.since,
+    };
+
+    for failure in Box::pin(logs::print_logs(&session.client, &cluster.pods, &options, print_stdout)).await? {
+        print_stderr(format!("? not asked: {failure}"));
+    }
+    Ok(CommandOutcome::Healthy)
+}
+
+/// Writes a cluster's objects, state and logs into an archive.
+async fn run_support_bundle(session: &ClusterConnection<'_>, file: Option<&Path>) -> Result<CommandOutcome> {
+    let extras = SnapshotOptions {
+        events: true,
+        history: true,
+        foreign_balancers: true,
+        program_states: true,
+    };
+    let cluster = session.read_snapshot(extras).await?;
+    let mut files = support_bundle::collect_files(&ClusterView::new(&cluster), &session.namespace)?;
+    files.extend(support_bundle::collect_logs(&session.client, &cluster.pods).await);
+
+    let name = format!("purelb-report-{}", cluster.now.strftime("%Y%m%dT%H%M%SZ"));
+    let seconds = u64::try_from(cluster.now.as_second()).unwrap_or_default();
+    if file.is_some_and(|file| file.as_os_str() == "-") {
+        support_bundle::write_archive(&files, &name, seconds, std::io::stdout().lock())?;
+        return Ok(CommandOutcome::Healthy);
+    }
+
+    let path = file.map_or_else(|| PathBuf::from(format!("{name}.tar.gz")), Path::to_owned);
+    support_bundle::write_archive(&files, &name, seconds, support_bundle::create_archive_file(&path)?)?;
+    print_stdout(&format!("{}\n", path.display()))?;
+    print_stderr(
+        "The report contains names of Services, nodes and addresses, but no Secrets. Read it before you share it.",
+    );
+    Ok(CommandOutcome::Healthy)
+}
+
+/// Serves the page until it is interrupted.
+async fn run_ui(client: Client, options: ui::DashboardOptions, opens_browser: bool) -> Result<CommandOutcome> {
+    // The redirect file has to exist while the server runs.
+    let mut redirect_file = None;
+    let print_url = |url: &str| {
+        print_stdout(&format!("{url}\n"))?;
+        print_stderr("Everybody with this URL can see what you can read. Ctrl-C stops the server.");
+        if opens_browser {
+            match ui::open_browser(url) {
+                Ok(redirect) => redirect_file = Some(redirect),
+                Err(error) => print_stderr(format!("cannot open a browser: {error:#}")),
+            }
+        }
+        Ok(())
+    };
+
+    tokio::select! {
+        result = ui::run_dashboard(client, options, print_url) => result.map(|()| CommandOutcome::Healthy),
+        _ = tokio::signal::ctrl_c() => Ok(CommandOutcome::Healthy),
+    }
+}
+
+/// Reads the cluster until it has no problem, or the time is up.
+async fn wait_until_settled(session: &ClusterConnection<'_>, timeout: Duration) -> Result<CommandOutcome> {
+    let deadline = Instant::now() + timeout;
+    let mut last_problem = String::new();
+    loop {
+        let cluster = session.read_snapshot(SnapshotOptions::default()).await;
+        let problem = match &cluster {
+            Ok(cluster) if cluster.has_crds => {
+                let status = status::summarize_cluster(&ClusterView::new(cluster));
+                if status.is_settled() || Instant::now() >= deadline {
+                    print_stdout(&render_report(session.global, &status)?)?;
+                    return Ok(CommandOutcome::from_health(status.is_settled()));
+                }
+                status.describe_problem()
+            }
+            Ok(_) if Instant::now() >= deadline => bail!("the API server has no ServiceGroups: nothing is installed"),
+            Ok(_) => "the API server has no ServiceGroups yet".to_owned(),
+            Err(_) if Instant::now() >= deadline => return cluster.map(|_| CommandOutcome::ProblemsFound),
+            Err(error) => format!("{error:#}"),
+        };
+
+        if problem != last_problem {
+            print_stderr(format!("waiting: {problem}"));
+            last_problem = problem;
+        }
+        sleep(REFRESH_INTERVAL.min(deadline.saturating_duration_since(Instant::now()))).await;
+    }
+}

@@ -1,0 +1,109 @@
+//! Reads the objects that `import` converts from a cluster.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, Result};
+use kube::Client;
+use kube::api::DynamicObject;
+use serde_json::Value;
+
+use super::input::{CUSTOM_KINDS, ImportInput, SourceBalancer, TrustedNamespaces};
+use super::kubevip;
+use crate::api_client::{list_newest_version, server_time};
+use crate::cluster_snapshot::FailedRead;
+use crate::install_namespace::{ALLOCATOR_BINDING, bound_namespace};
+
+/// Input of `import`.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FetchedObjects {
+    /// Objects of other load balancers and of Bellwether, Services and Nodes.
+    pub(crate) objects: Vec<Value>,
+    /// The namespace that the programs run in, or would.
+    pub(crate) namespace: String,
+    pub(crate) failed_reads: Vec<FailedRead>,
+}
+
+/// An API group, its versions with the newest first, its kinds, and a field selector.
+type KindQuery = (&'static str, &'static [&'static str], &'static [&'static str], String);
+
+/// The kinds that are read for `import`, besides the custom resources of other load balancers.
+const STANDARD_KINDS: [(&str, &[&str], &[&str], &str); 5] = [
+    ("", &["v1"], &["Service", "Node"], ""),
+    ("rbac.authorization.k8s.io", &["v1"], &["ClusterRoleBinding"], ""),
+    ("apps", &["v1"], &["DaemonSet"], ""),
+    ("purelb.io", &["v2"], &["ServiceGroup", "LBNodeAgent", "LBNode"], ""),
+    ("", &["v1"], &["Pod"], "metadata.namespace=kube-system"),
+];
+
+/// Reads the objects that `import` converts.
+///
+/// # Errors
+/// If the API server does not answer, or Services may not be read.
+pub(crate) async fn fetch_import_objects(client: &Client) -> Result<FetchedObjects> {
+    server_time(client).await?;
+    let mut sources = FetchedObjects::default();
+    let kinds = STANDARD_KINDS.map(|(group, versions, kinds, selector)| (group, versions, kinds, selector.to_owned()));
+    let custom = CUSTOM_KINDS.map(|custom| (custom.group, custom.versions, custom.kinds, String::new()));
+    sources.read_kinds(client, kinds.into_iter().chain(custom)).await?;
+
+    // kube-vip's cloud provider runs in the namespace of its binding, and can name another one for its ConfigMap.
+    for (group, kinds) in [("apps", &["Deployment", "StatefulSet"][..]), ("", &["ConfigMap"])] {
+        let query_in = |namespace| (group, &["v1"][..], kinds, format!("metadata.namespace={namespace}"));
+        let namespaces = config_namespaces(&sources.objects).into_iter();
+        sources.read_kinds(client, namespaces.map(query_in)).await?;
+    }
+
+    let is_binding = |object: &&Value| {
+        object.get("kind").and_then(Value::as_str) == Some("ClusterRoleBinding")
+            && object.pointer("/metadata/name").and_then(Value::as_str) == Some(ALLOCATOR_BINDING)
+    };
+    let binding = sources.objects.iter().find(is_binding);
+    let binding = binding.and_then(|binding| serde_json::from_value(binding.clone()).ok());
+    sources.namespace = bound_namespace(binding.as_ref());
+    Ok(sources)
+}
+
+impl FetchedObjects {
+    /// Reads the kinds concurrently.
+    async fn read_kinds(&mut self, client: &Client, kinds: impl Iterator<Item = KindQuery>) -> Result<()> {
+        let mut reads = Vec::new();
+        for (group, versions, kinds, selector) in kinds {
+            for kind in kinds {
+                let (client, selector) = (client.clone(), selector.clone());
+                let objects = async move { list_newest_version(&client, group, versions, kind, &selector).await };
+                reads.push((*kind, tokio::spawn(objects)));
+            }
+        }
+
+        for (kind, objects) in reads {
+            match objects.await? {
+                Ok((version, objects)) => {
+                    let objects = objects.into_iter().map(|object| with_type_meta(object, &version, kind));
+                    self.objects.extend(objects);
+                }
+                Err(error) if kind == "Service" => return Err(error).context("Services cannot be read"),
+                Err(error) => self.failed_reads.push(FailedRead::new(kind, &error)),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Adds `apiVersion` and `kind`, which the items of a list lack.
+fn with_type_meta(object: DynamicObject, api_version: &str, kind: &str) -> Value {
+    let mut value = serde_json::to_value(object).unwrap_or_default();
+    if let Some(fields) = value.as_object_mut() {
+        fields.insert("apiVersion".to_owned(), api_version.into());
+        fields.insert("kind".to_owned(), kind.into());
+    }
+    value
+}
+
+/// The namespaces that may have the configuration of other load balancers, by the bindings and workloads among
+/// `objects`.
+fn config_namespaces(objects: &[Value]) -> BTreeSet<String> {
+    let input = ImportInput::new(objects, false);
+    let balancers = [SourceBalancer::Metallb, SourceBalancer::KubeVip, SourceBalancer::Cilium].into_iter();
+    let namespaces = balancers.flat_map(|balancer| TrustedNamespaces::for_balancer(&input, balancer).namespaces);
+    namespaces.chain(kubevip::config_namespaces(&input)).collect()
+}

@@ -1,0 +1,135 @@
+//! Attributes of routes: the settings of other load balancers for each neighbor, as `spec.routes` of a ServiceGroup.
+
+use crds::bgp::RouteAttributes;
+
+use super::bgp::truncate_name;
+use super::draft::ImportDraft;
+
+/// Routes of a group that a neighbor learns.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct NeighborRoutes {
+    /// Name of the neighbor; none: all other neighbors.
+    pub(super) neighbor: Option<String>,
+    /// Attributes of the routes; none: the neighbor learns none of them.
+    pub(super) attributes: Option<RouteAttributes>,
+}
+
+/// How many of some Services or routes a condition is true for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum MatchCoverage {
+    None,
+    Some,
+    All,
+}
+
+/// `spec.routes` for these neighbors; none if all of them learn all routes without attributes.
+pub(super) fn route_entries(
+    origin: &str,
+    learned: &[NeighborRoutes],
+    draft: &mut ImportDraft,
+) -> Option<Vec<RouteAttributes>> {
+    let plain = RouteAttributes::default();
+    let first = learned.first()?;
+    if learned.iter().all(|routes| routes.attributes == first.attributes) {
+        let entries: Vec<RouteAttributes> = first.attributes.clone().into_iter().collect();
+        return Some(entries).filter(|entries| *entries != [plain]);
+    }
+
+    let mut entries: Vec<RouteAttributes> = Vec::new();
+    let mut seen: Vec<&NeighborRoutes> = Vec::new();
+    for routes in learned.iter().filter(|routes| routes.neighbor.is_some()) {
+        if let Some(same) = seen.iter().find(|seen| seen.neighbor == routes.neighbor) {
+            if same.attributes != routes.attributes {
+                let name = routes.neighbor.as_deref().unwrap_or_default();
+                let message = format!(
+                    "several neighbors are called {name}, and they learned different routes. spec.routes has those of \
+                     the first: give the neighbors different names in the LBNodeAgent, and add entries for them"
+                );
+                draft.add_remark(origin, message);
+            }
+            continue;
+        }
+        seen.push(routes);
+
+        let (Some(name), Some(attributes)) = (&routes.neighbor, &routes.attributes) else {
+            continue;
+        };
+        let without_names = |entry: &RouteAttributes| RouteAttributes {
+            neighbors: None,
+            ..entry.clone()
+        };
+        if let Some(entry) = entries.iter_mut().find(|entry| without_names(entry) == *attributes) {
+            entry.neighbors.get_or_insert_default().push(truncate_name(name));
+        } else {
+            entries.push(RouteAttributes {
+                neighbors: Some(vec![truncate_name(name)]),
+                ..attributes.clone()
+            });
+        }
+    }
+
+    // The first entry of a neighbor counts, so this one is for the others.
+    let others = learned.iter().find(|routes| routes.neighbor.is_none());
+    entries.extend(others.and_then(|others| others.attributes.clone()));
+    Some(entries)
+}
+
+/// The attributes of routes that several advertisements announce: all communities, and the highest local preference.
+pub(super) fn merge_attributes<'a>(advertised: impl IntoIterator<Item = &'a RouteAttributes>) -> RouteAttributes {
+    let mut merged = RouteAttributes::default();
+    for attributes in advertised {
+        for community in attributes.communities.iter().flatten() {
+            let communities = merged.communities.get_or_insert_default();
+            if !communities.contains(community) {
+                communities.push(community.clone());
+            }
+        }
+        merged.local_preference = merged.local_preference.max(attributes.local_preference);
+    }
+    merged
+}
+
+/// A community as ServiceGroups have it; none if it is no value.
+pub(super) fn parse_community(text: &str) -> Option<String> {
+    /// Names that other load balancers accept, and ServiceGroups do not.
+    const COMMUNITY_ALIASES: [(&str, &str); 10] = [
+        ("internet", "0:0"),
+        ("planned-shut", "graceful-shutdown"),
+        ("accept-own", "65535:1"),
+        ("route-filter-translated-v4", "65535:2"),
+        ("route-filter-v4", "65535:3"),
+        ("route-filter-translated-v6", "65535:4"),
+        ("route-filter-v6", "65535:5"),
+        ("llgr-stale", "65535:6"),
+        ("no-llgr", "65535:7"),
+        ("no-export-sub-confed", "no-export-subconfed"),
+    ];
+    const WELL_KNOWN_COMMUNITIES: [&str; 6] = [
+        "blackhole",
+        "graceful-shutdown",
+        "no-advertise",
+        "no-export",
+        "no-export-subconfed",
+        "no-peer",
+    ];
+
+    let name = text.to_lowercase().replace('_', "-");
+    if let Some((_, value)) = COMMUNITY_ALIASES.iter().find(|(known, _)| *known == name) {
+        return Some((*value).to_owned());
+    }
+    if WELL_KNOWN_COMMUNITIES.contains(&name.as_str()) {
+        return Some(name);
+    }
+
+    if let Ok(number) = text.parse::<u32>() {
+        return Some(format!("{}:{}", number >> 16, number & 0xffff));
+    }
+    let text = text.strip_prefix("large:").unwrap_or(text);
+    let parts: Vec<Option<u32>> = text.split(':').map(|part| part.parse().ok()).collect();
+    let is_valid = match parts.as_slice() {
+        [Some(high), Some(low)] => high.max(low) <= &0xffff,
+        [Some(_), Some(_), Some(_)] => true,
+        _ => false,
+    };
+    is_valid.then(|| text.to_owned())
+}

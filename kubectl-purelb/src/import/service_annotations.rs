@@ -1,0 +1,387 @@
+//! Converts the annotations of Services, and pins the addresses that they have.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use clap::ValueEnum;
+use crds::annotations::{self, BRAND, FOREIGN, OURS};
+use crds::record::Granted;
+use crds::service::{ingress, is_load_balancer, is_traffic_local};
+use crds::servicegroup::Group;
+use crds::{ServiceKey, class};
+use decisions::allocation::lint;
+use k8s_openapi::api::core::v1::Service;
+use serde::Serialize;
+use serde_json::Value;
+
+use super::draft::{DEFAULT_GROUP, ForeignPool, ImportDraft, PoolMode, template_hint};
+use super::input::{ExistingObjects, ImportOptions, SourceBalancer};
+use super::tracked_field::InputField;
+use crate::render::{AnnotationMap, join_all};
+use crate::schema::KindSchema;
+
+/// Prefixes of the annotations of other load balancers.
+const FOREIGN_PREFIXES: [&str; 5] = [
+    "metallb.io/",
+    "metallb.universe.tf/",
+    "kube-vip.io/",
+    "lbipam.cilium.io/",
+    "io.cilium/lb-ipam-",
+];
+/// Annotations that other load balancers write for themselves. They need no conversion.
+const FOREIGN_STATUS_ANNOTATIONS: [&str; 4] = ["ip-allocated-from-pool", "vipHost", "requestedIP", "announced"];
+
+/// Computes the annotations for the Services of these load balancers.
+pub(super) fn annotate_services<'a>(
+    objects: impl Iterator<Item = (&'a InputField, &'a Value)>,
+    balancers: &[SourceBalancer],
+    draft: &mut ImportDraft,
+    existing: &ExistingObjects,
+    options: &ImportOptions,
+) -> Vec<ServiceAnnotations> {
+    let mut services: Vec<Service> = Vec::new();
+    for (field, object) in objects {
+        match serde_json::from_value(object.clone()) {
+            Ok(service) if is_load_balancer(&service) => services.push(service),
+            Err(error) if field.peek_text("spec.type") == Some("LoadBalancer") => {
+                let errors = KindSchema::for_object(object).map(|schema| schema.check_fields(object));
+                let cause = errors.filter(|errors| !errors.is_empty());
+                let cause = cause.map_or_else(|| error.to_string(), |errors| errors.join("; "));
+                let message = format!("it is left out, because it cannot be parsed: {cause}");
+                draft.add_failure(field.title(), message);
+            }
+            _ => continue,
+        }
+        field.mark_read();
+    }
+
+    let users = address_users(&services);
+    let mut annotated = Vec::new();
+    for service in &services {
+        if Granted::read(service).is_some() {
+            continue;
+        }
+        let annotations = convert_annotations(service, balancers, draft, existing, options, &users);
+        if !annotations.is_empty() {
+            let metadata = &service.metadata;
+            if metadata.namespace.is_none() {
+                let message = "its file has no namespace, so its command uses that of your context. Add --namespace, \
+                               or pass the output of kustomize build";
+                draft.add_remark(service_title(service), message);
+            }
+            annotated.push(ServiceAnnotations {
+                namespace: metadata.namespace.clone(),
+                name: metadata.name.clone().unwrap_or_default(),
+                annotations,
+            });
+        }
+    }
+    annotated.sort_by(|a, b| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
+    annotated
+}
+
+/// A Service as remarks name it.
+fn service_title(service: &Service) -> String {
+    match &service.metadata.namespace {
+        Some(_) => format!("Service {}", ServiceKey::of(service)),
+        None => format!("Service {}", service.metadata.name.as_deref().unwrap_or_default()),
+    }
+}
+
+/// The value of this load balancer's first annotation that corresponds to `native_key`.
+fn foreign_annotation<'a>(service: &'a Service, balancer: SourceBalancer, native_key: &str) -> Option<&'a String> {
+    let mut keys = FOREIGN
+        .iter()
+        .filter(|(_, owner, meaning)| *owner == balancer.name() && *meaning == native_key);
+    keys.find_map(|(key, ..)| service.metadata.annotations.as_ref()?.get(*key))
+}
+
+/// The addresses that a Service requests by annotations of other load balancers, or by `spec.loadBalancerIP`.
+fn requested_addresses(service: &Service) -> Vec<IpAddr> {
+    let mut balancers = SourceBalancer::value_variants().iter().copied();
+    let annotation = balancers.find_map(|balancer| foreign_annotation(service, balancer, annotations::ADDRESSES));
+    let text = annotation.or_else(|| service.spec.as_ref()?.load_balancer_ip.as_ref());
+    let ips = text.into_iter().flat_map(|text| text.split(','));
+    let ips = ips.filter_map(|ip| ip.trim().parse::<IpAddr>().ok());
+    ips.filter(|ip| !ip.is_unspecified()).collect()
+}
+
+/// An address, with the key under which a Service shares it. Services that have an address share it whatever their keys
+/// are.
+type AddressWithKey<'a> = (IpAddr, Option<&'a str>);
+
+/// The addresses that a Service has, or that it would share with other Services of the same request.
+///
+/// Services in files have no status. MetalLB shares a requested address across namespaces by key, and kube-vip without
+/// one. Cilium has its own annotation for this.
+fn shared_addresses(service: &Service) -> Vec<AddressWithKey<'_>> {
+    let key = foreign_annotation(service, SourceBalancer::Metallb, annotations::ALLOW_SHARED_IP).map(String::as_str);
+    let key = key.or_else(|| foreign_annotation(service, SourceBalancer::KubeVip, annotations::ADDRESSES).map(|_| ""));
+
+    let current_ips = ingress(service);
+    let used = if current_ips.is_empty() {
+        requested_addresses(service)
+    } else {
+        current_ips.clone()
+    };
+    let by_key = used.into_iter().filter_map(|ip| Some((ip, Some(key?))));
+    current_ips.into_iter().map(|ip| (ip, None)).chain(by_key).collect()
+}
+
+/// The Services that use each address.
+type AddressUsers<'a> = BTreeMap<AddressWithKey<'a>, BTreeSet<ServiceKey>>;
+
+fn address_users(services: &[Service]) -> AddressUsers<'_> {
+    let mut users = AddressUsers::new();
+    for service in services {
+        for address in shared_addresses(service) {
+            users.entry(address).or_default().insert(ServiceKey::of(service));
+        }
+    }
+    users
+}
+
+/// Reports addresses that a Service without an address requests, and that no group contains.
+fn report_missing_group(service: &Service, existing: &ExistingObjects, draft: &mut ImportDraft) {
+    let groups: Vec<_> = existing
+        .groups
+        .iter()
+        .filter_map(|group| group.spec.parse().ok())
+        .collect();
+    let is_known = |ip: IpAddr| groups.iter().flat_map(Group::pools).any(|pool| pool.range.contains(ip));
+    for ip in requested_addresses(service) {
+        if find_pool(&draft.pools, ip).is_none() && !is_known(ip) {
+            let message = format!(
+                "it requests {ip}, which is in none of these pools. Add it to a ServiceGroup, or it gets no address"
+            );
+            draft.add_remark(service_title(service), message);
+        }
+    }
+}
+
+fn convert_annotations(
+    service: &Service,
+    balancers: &[SourceBalancer],
+    draft: &mut ImportDraft,
+    existing: &ExistingObjects,
+    options: &ImportOptions,
+    users: &AddressUsers<'_>,
+) -> AnnotationMap {
+    let key = ServiceKey::of(service);
+    let object = service_title(service);
+    let current_ips = ingress(service);
+    let empty = BTreeMap::new();
+    let current = service.metadata.annotations.as_ref().unwrap_or(&empty);
+
+    let mut desired = convert_requests(&object, service, balancers, draft);
+    if let Some(class) = class::of(service).filter(|_| class::is_left_alone(service, &options.namespace)) {
+        if !desired.is_empty() || current_ips.iter().any(|ip| find_pool(&draft.pools, *ip).is_some()) {
+            let message = format!(
+                "its loadBalancerClass {class} belongs to another load balancer and cannot be edited. kubectl purelb \
+                 move {key} replaces the class and keeps the address. To keep the class, add it to the chart's \
+                 loadBalancerClasses"
+            );
+            draft.add_remark(object, message);
+        }
+        return BTreeMap::new();
+    }
+
+    if !current_ips.is_empty() && current_ips.iter().all(|ip| existing.node_ips.contains(ip)) {
+        // K3s' servicelb has one remark for all its Services.
+        return BTreeMap::new();
+    }
+
+    let pools = current_ips.iter().filter_map(|ip| find_pool(&draft.pools, *ip));
+    let groups: Vec<(String, PoolMode)> = pools.map(|pool| (pool.group.clone(), pool.mode)).collect();
+    let all_in_pools = !current_ips.is_empty() && groups.len() == current_ips.len();
+    let outside = current_ips.iter().filter(|ip| find_pool(&draft.pools, **ip).is_none());
+    let outside = join_all(outside, " and ");
+    if !outside.is_empty() && (!desired.is_empty() || !groups.is_empty()) {
+        let message = format!(
+            "it has {outside}, which is in none of these pools, so Bellwether ignores the Service. Add a range with \
+             this address, and import again"
+        );
+        draft.add_remark(&object, message);
+    }
+
+    if all_in_pools {
+        desired.insert(annotations::ALLOCATED_BY, BRAND.to_owned());
+        if let Some(names) = group_annotation_value(&groups, &key, &draft.pools) {
+            desired.entry(annotations::SERVICE_GROUP).or_insert(names);
+        }
+
+        pin_addresses(&object, &current_ips, draft, options, &mut desired);
+        if groups.iter().any(|(_, mode)| *mode == PoolMode::Local) && is_traffic_local(service) {
+            desired.insert(annotations::ALLOW_LOCAL, String::new());
+        }
+    } else if let Some(ips) = service.spec.as_ref().and_then(|spec| spec.load_balancer_ip.as_deref())
+        && ips == "0.0.0.0"
+    {
+        let message = "spec.loadBalancerIP 0.0.0.0 requests an address from DHCP, which Bellwether does not support: \
+                       remove the field";
+        draft.add_remark(&object, message);
+    }
+
+    if current_ips.is_empty() && (!desired.is_empty() || !draft.pools.is_empty()) {
+        report_missing_group(service, existing, draft);
+    }
+    if all_in_pools || current_ips.is_empty() && !desired.is_empty() {
+        preserve_sharing(service, users, &mut desired);
+    }
+
+    desired.retain(|key, value| {
+        current.get(*key) != Some(value) && (*key == annotations::ALLOCATED_BY || !current.contains_key(*key))
+    });
+
+    if let Some(message) = validate_annotations(service, &desired) {
+        draft.add_remark(&object, message);
+    }
+    desired
+}
+
+/// The value of the annotation that names these groups; `None` if the Service gets its group without one.
+fn group_annotation_value(groups: &[(String, PoolMode)], key: &ServiceKey, pools: &[ForeignPool]) -> Option<String> {
+    let is_implicit = |group: &str| {
+        let mut group_pools = pools.iter().filter(|pool| pool.group == group);
+        group == DEFAULT_GROUP || group_pools.any(|pool| pool.namespaces.contains(key.namespace.as_str()))
+    };
+    let mut names: Vec<&str> = groups.iter().map(|(group, _)| group.as_str()).collect();
+    names.dedup();
+    (names.len() > 1 || !names.iter().copied().all(is_implicit)).then(|| names.join(","))
+}
+
+/// Checks the resulting annotations with the allocator's parser.
+fn validate_annotations(service: &Service, added: &AnnotationMap) -> Option<String> {
+    let mut after = service.clone();
+    let annotations = after.metadata.annotations.get_or_insert_default();
+    annotations.retain(|key, _| key.starts_with(OURS));
+    annotations.extend(added.iter().map(|(key, value)| ((*key).to_owned(), value.clone())));
+    Some(lint::lint_annotations(&after)?.message)
+}
+
+/// Converts the requests in a Service's annotations.
+fn convert_requests(
+    object: &str,
+    service: &Service,
+    balancers: &[SourceBalancer],
+    draft: &mut ImportDraft,
+) -> AnnotationMap {
+    let mut desired = BTreeMap::new();
+    for (key, value) in service.metadata.annotations.iter().flatten() {
+        if !FOREIGN_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) {
+            continue;
+        }
+
+        let Some((_, owner, native_key)) = FOREIGN.iter().find(|(foreign, ..)| foreign == key) else {
+            if !FOREIGN_STATUS_ANNOTATIONS.iter().any(|written| key.ends_with(written)) {
+                draft.add_remark(object, format!("{key} has no equivalent here"));
+            }
+            continue;
+        };
+        if !balancers.iter().any(|balancer| balancer.name() == *owner) {
+            continue;
+        }
+
+        let first = balancers
+            .iter()
+            .find_map(|balancer| foreign_annotation(service, *balancer, native_key));
+        if first != Some(value) {
+            let message = format!("{key} is left out: another annotation has a different value for {native_key}");
+            draft.add_remark(object, message);
+            continue;
+        }
+
+        match *native_key {
+            annotations::ADDRESSES => {
+                let ips: Vec<&str> = value.split(',').map(str::trim).filter(|ip| !ip.is_empty()).collect();
+                if ips.contains(&"0.0.0.0") {
+                    let message = format!(
+                        "{key} requests an address from DHCP, which Bellwether does not support: the Service gets an \
+                         address of its group"
+                    );
+                    draft.add_remark(object, message);
+                } else if ips.iter().all(|ip| ip.parse::<IpAddr>().is_ok()) {
+                    desired.insert(*native_key, ips.join(","));
+                } else {
+                    let message = format!("{key} is not a list of addresses: {value}{}", template_hint(value));
+                    draft.add_remark(object, message);
+                }
+            }
+            annotations::SERVICE_GROUP => {
+                let pool = draft.pools.iter().find(|pool| pool.name == value.trim());
+                if let Some(pool) = pool {
+                    desired.insert(*native_key, pool.group.clone());
+                } else {
+                    draft.add_remark(object, format!("{key} names the pool {value}, which does not exist"));
+                }
+            }
+            native_key if native_key.starts_with(OURS) => _ = desired.insert(native_key, value.clone()),
+            native_key => draft.add_remark(object, format!("{key} is {value}: that is {native_key} here")),
+        }
+    }
+    desired
+}
+
+/// Requests the current addresses, so that the Service keeps them even if its status is lost.
+fn pin_addresses(
+    object: &str,
+    current_ips: &[IpAddr],
+    draft: &mut ImportDraft,
+    options: &ImportOptions,
+    desired: &mut AnnotationMap,
+) {
+    let ips = join_all(current_ips, ",");
+    match desired.get(annotations::ADDRESSES) {
+        Some(other) if *other != ips => draft.add_remark(
+            object,
+            format!("it requests {other} but has {ips}: it moves to the requested address as soon as that is free"),
+        ),
+        _ if !options.skips_pinning => _ = desired.insert(annotations::ADDRESSES, ips),
+        _ => {}
+    }
+}
+
+/// Adds the annotations that let Services keep sharing an address.
+fn preserve_sharing(service: &Service, users: &AddressUsers<'_>, desired: &mut AnnotationMap) {
+    let key = ServiceKey::of(service);
+    let addresses = shared_addresses(service);
+    let others = addresses.iter().filter_map(|address| users.get(address)).flatten();
+    let others: BTreeSet<&ServiceKey> = others.filter(|other| **other != key).collect();
+    let Some((ip, _)) = addresses.first().filter(|_| !others.is_empty()) else {
+        return;
+    };
+
+    // kube-vip asks for no key.
+    desired
+        .entry(annotations::ALLOW_SHARED_IP)
+        .or_insert_with(|| format!("shared-{ip}"));
+
+    let other_namespaces: BTreeSet<&str> = others
+        .iter()
+        .map(|other| other.namespace.as_str())
+        .filter(|namespace| *namespace != key.namespace && !namespace.is_empty())
+        .collect();
+    if !other_namespaces.is_empty() {
+        let names: Vec<&str> = other_namespaces.into_iter().collect();
+        desired
+            .entry(annotations::ALLOW_SHARED_IP_NAMESPACES)
+            .or_insert_with(|| names.join(","));
+    }
+}
+
+fn find_pool(pools: &[ForeignPool], ip: IpAddr) -> Option<&ForeignPool> {
+    pools
+        .iter()
+        .find(|pool| pool.ranges.iter().any(|written| written.range.contains(ip)))
+}
+
+/// Annotations of a Service.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ServiceAnnotations {
+    /// Its namespace, unless its file leaves that out.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
+    pub name: String,
+    /// Annotations to add.
+    pub annotations: AnnotationMap,
+}

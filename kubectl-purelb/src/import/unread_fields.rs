@@ -1,0 +1,349 @@
+//! Reports the fields and objects of the input that no converter has read. Remarks name fields and never their values,
+//! which can be passwords.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crds::annotations::FOREIGN;
+
+use super::draft::{ImportDraft, template_hint};
+use super::input::{CUSTOM_KINDS, SourceBalancer};
+use super::tracked_field::{FieldContent, FieldReadState, InputField};
+
+/// Fields without effect on the addresses of Services, by kind. An entry matches these keys anywhere in a path, with
+/// everything below them. With `=` it matches only that value, and `*` is any path.
+const FIELDS_WITHOUT_EFFECT: &[(&str, &[&str])] = &[
+    // A session carries the family of its address. The Secret has to be copied anyway.
+    (
+        "BGPPeer",
+        &[
+            "disableMP",
+            "dualStackAddressFamily=false",
+            "passwordSecret.namespace",
+            "keepaliveTime=0s",
+        ],
+    ),
+    ("BFDProfile", &["echoMode=false", "passiveMode=false"]),
+    (
+        "CiliumBGPClusterConfig",
+        &["bgpInstances.name", "peerConfigRef.group", "peerConfigRef.kind"],
+    ),
+    ("CiliumBGPPeerConfig", &["families.safi=unicast"]),
+    (
+        "BGPConfiguration",
+        &[
+            "*=false",
+            "*=0",
+            "config.description",
+            "global.families=ipv4-unicast",
+            "global.families=ipv6-unicast",
+            "global.listenPort=179",
+            "global.nodeStatus",
+            "global.routerIDPool",
+            "bfd.port=3784",
+            // Policies are evaluated for each route. Parts that no route reaches decide nothing.
+            "definedSets",
+            "exportPolicy",
+            "policyDefinitions.name",
+            "statements.name",
+            "statements.conditions",
+            "actions.asPrepend",
+            "actions.community",
+            "actions.largeCommunity",
+            "actions.localPref",
+            "actions.med",
+            "actions.routeAction",
+        ],
+    ),
+    (
+        "kube-vip",
+        &[
+            "*=false",
+            // The address of the API server.
+            "address",
+            "backend_health_check_interval",
+            "cp_detect",
+            "cp_namespace",
+            "dns_mode",
+            "lb_enable",
+            "lb_fwdmethod",
+            "lb_port",
+            "port",
+            "vip_address",
+            "vip_cidr",
+            "vip_ddns",
+            "vip_subnet",
+            // Elections, and the operation of kube-vip itself.
+            "KUBEVIP_NAMESPACE",
+            "disable_service_updates",
+            "enable_endpoints",
+            "enable_node_labeling",
+            "health_check_port",
+            "iptables_backend",
+            "k8s_config_file",
+            "kubernetes_addr",
+            "prometheus_server",
+            "svc_election",
+            "svc_leasename",
+            "vip_arp",
+            "vip_arpRate",
+            "vip_interfaceloglobal",
+            "vip_leaderelection",
+            "vip_leaseannotations",
+            "vip_leaseduration",
+            "vip_leasename",
+            "vip_loglevel",
+            "vip_nodename",
+            "vip_renewdeadline",
+            "vip_retryperiod",
+        ],
+    ),
+];
+
+/// Fields that every object has, and that configure nothing.
+const METADATA_FIELDS: [&str; 17] = [
+    "apiVersion",
+    "kind",
+    "metadata.annotations",
+    "metadata.creationTimestamp",
+    "metadata.deletionGracePeriodSeconds",
+    "metadata.deletionTimestamp",
+    "metadata.finalizers",
+    "metadata.generateName",
+    "metadata.generation",
+    "metadata.labels",
+    "metadata.managedFields",
+    "metadata.name",
+    "metadata.namespace",
+    "metadata.ownerReferences",
+    "metadata.resourceVersion",
+    "metadata.selfLink",
+    "metadata.uid",
+];
+
+/// Kinds that report the state of another load balancer, or only install it.
+const KINDS_WITHOUT_EFFECT: [&str; 7] = [
+    "BGPNodeStatus",
+    "CiliumBGPNodeConfig",
+    "ConfigurationState",
+    "CustomResourceDefinition",
+    "MetalLB",
+    "ServiceBGPStatus",
+    "ServiceL2Status",
+];
+
+/// Keys that occur in the values of the other load balancers' charts.
+const CHART_KEYS: [(SourceBalancer, &str); 6] = [
+    (SourceBalancer::Metallb, "address-pools"),
+    (SourceBalancer::Metallb, "ipAddressPools"),
+    (SourceBalancer::Metallb, "peer-address"),
+    (SourceBalancer::KubeVip, "cidr-global"),
+    (SourceBalancer::KubeVip, "range-global"),
+    (SourceBalancer::KubeVip, "svc_enable"),
+];
+
+/// A part of an object with more unread fields than this, and no read one, is named as a whole.
+const MAX_NAMED_FIELDS: usize = 4;
+
+/// Fields of one object that were not converted.
+#[derive(Default)]
+struct UnconvertedFields {
+    unread: Vec<String>,
+    invalid: Vec<String>,
+}
+
+impl UnconvertedFields {
+    /// Collects the unconverted fields below `field`, and returns whether a converter has touched any part of it.
+    ///
+    /// `path` is for people. `keys` is the same without list indexes, with a dot before and after each key.
+    fn collect(&mut self, field: &InputField, path: &str, keys: &str, without_effect: &[&str]) -> bool {
+        let display_path = path.strip_prefix("spec.").unwrap_or(path);
+        match field.state() {
+            FieldReadState::Unread => {}
+            FieldReadState::Read => return true,
+            FieldReadState::Invalid(expected) => {
+                let hint = template_hint(field.peek_text("").unwrap_or_default());
+                self.invalid.push(format!("{display_path} must be {expected}{hint}"));
+                return true;
+            }
+        }
+
+        let (before, mut is_touched) = (self.unread.len(), false);
+        match field.content() {
+            FieldContent::Scalar(value) => {
+                if !value.is_empty()
+                    && !without_effect
+                        .iter()
+                        .any(|entry| matches_ignored_field(entry, keys, value))
+                {
+                    self.unread.push(display_path.to_owned());
+                }
+            }
+            FieldContent::List(items) => {
+                for (index, item) in items.iter().enumerate() {
+                    is_touched |= self.collect(item, &format!("{path}[{index}]"), keys, without_effect);
+                }
+            }
+            FieldContent::Map(fields) => {
+                for (key, part) in fields {
+                    let path = if path.is_empty() {
+                        key.clone()
+                    } else {
+                        format!("{path}.{key}")
+                    };
+                    is_touched |= self.collect(part, &path, &format!("{keys}{key}."), without_effect);
+                }
+            }
+        }
+
+        if !is_touched && !path.is_empty() && self.unread.len() > before + MAX_NAMED_FIELDS {
+            self.unread.truncate(before);
+            self.unread.push(display_path.to_owned());
+        }
+        is_touched
+    }
+}
+
+/// Whether an entry of [`FIELDS_WITHOUT_EFFECT`] matches a field.
+fn matches_ignored_field(entry: &str, keys: &str, value: &str) -> bool {
+    let (path, only) = entry.split_once('=').unwrap_or((entry, value));
+    only.eq_ignore_ascii_case(value) && (path == "*" || keys.contains(&format!(".{path}.")))
+}
+
+/// Reports the fields of `settings` that are unread or invalid. `kind` selects the list of fields without effect.
+pub(super) fn report_unread_fields(origin: &str, kind: &str, settings: &InputField, draft: &mut ImportDraft) {
+    let without_effect = FIELDS_WITHOUT_EFFECT.iter().find(|(entry_kind, _)| *entry_kind == kind);
+    let mut unconverted = UnconvertedFields::default();
+    unconverted.collect(settings, "", ".", without_effect.map_or(&[], |(_, entries)| entries));
+    settings.mark_read();
+
+    if !unconverted.invalid.is_empty() {
+        draft.add_failure(origin, format!("cannot be read: {}", unconverted.invalid.join("; ")));
+    }
+    if !unconverted.unread.is_empty() {
+        draft.add_remark(origin, format!("not carried over: {}", unconverted.unread.join(", ")));
+    }
+}
+
+/// Reports the fields of a Kubernetes object that are unread or invalid.
+pub(super) fn report_object(object: &InputField, draft: &mut ImportDraft) {
+    for field in METADATA_FIELDS
+        .iter()
+        .chain(&["status"])
+        .filter_map(|path| object.get_path(path))
+    {
+        field.mark_read();
+    }
+    report_unread_fields(&object.title(), object.kind(), object, draft);
+}
+
+/// Reports what is left of the custom resources of these load balancers.
+pub(super) fn report_custom_resources(objects: &[InputField], balancers: &[SourceBalancer], draft: &mut ImportDraft) {
+    let mut copies: BTreeMap<String, usize> = BTreeMap::new();
+    for object in objects {
+        if custom_kinds(balancers).any(|(group, kind)| object.is_kind(group, kind)) {
+            *copies.entry(object.title()).or_default() += 1;
+            report_object(object, draft);
+        }
+    }
+
+    for (title, count) in copies.into_iter().filter(|(_, count)| *count > 1) {
+        let message = format!(
+            "the input has {count} different objects of this name, and all are converted. Pass the files of one \
+             cluster, or the output of kustomize build"
+        );
+        draft.add_remark(title, message);
+    }
+}
+
+/// Reports objects in files that no converter has used, but that look like settings of these load balancers.
+pub(super) fn report_other_objects(objects: &[InputField], balancers: &[SourceBalancer], draft: &mut ImportDraft) {
+    let annotations = FOREIGN
+        .iter()
+        .filter(|(_, owner, _)| balancers.iter().any(|balancer| balancer.name() == *owner));
+    let annotations: Vec<(&str, &str)> = annotations.map(|(key, _, native_key)| (*key, *native_key)).collect();
+    let chart_keys = CHART_KEYS.iter().filter(|(balancer, _)| balancers.contains(balancer));
+    let mut settings: Vec<String> = chart_keys.map(|(_, key)| (*key).to_owned()).collect();
+    settings.extend(custom_kinds(balancers).map(|(_, kind)| format!("kind: {kind}")));
+
+    for object in objects.iter().filter(|object| object.state() == FieldReadState::Unread) {
+        if KINDS_WITHOUT_EFFECT.contains(&object.kind()) {
+            continue;
+        }
+        if let Some(message) = explain_wrong_type(object, balancers) {
+            draft.add_failure(object.title(), message);
+            continue;
+        }
+
+        let found = annotations.iter().filter(|(key, _)| contains_word(object, key));
+        let found: BTreeSet<String> = found
+            .map(|(key, native_key)| format!("{native_key} for {key}"))
+            .collect();
+        if !found.is_empty() {
+            let found = Vec::from_iter(found).join(", ");
+            let message =
+                format!("import converts only the annotations of Services of type LoadBalancer. Write {found}");
+            draft.add_remark(object.title(), message);
+        }
+
+        if let Some(setting) = settings.iter().find(|setting| contains_word(object, setting)) {
+            let message = format!(
+                "it contains settings of a load balancer ({setting}) that are not converted. Import from the cluster, \
+                 or pass the output of helm template"
+            );
+            draft.add_skipped(object.title(), message);
+        }
+    }
+}
+
+/// API groups and kinds of the custom resources of these load balancers.
+fn custom_kinds(balancers: &[SourceBalancer]) -> impl Iterator<Item = (&'static str, &'static str)> {
+    let selected = CUSTOM_KINDS
+        .iter()
+        .filter(|custom| balancers.contains(&custom.balancer));
+    selected.flat_map(|custom| custom.kinds.iter().map(|kind| (custom.group, *kind)))
+}
+
+/// Explains why an object is not read, if its `kind` or `apiVersion` is nearly one that a converter reads.
+fn explain_wrong_type(object: &InputField, balancers: &[SourceBalancer]) -> Option<String> {
+    let core = [("", "ConfigMap"), ("", "Service"), ("apps", "DaemonSet")];
+    if core.iter().any(|(group, kind)| object.is_kind(group, kind)) {
+        return None;
+    }
+
+    let version = object.peek_text("apiVersion").unwrap_or_default().to_lowercase();
+    let is_similar = |(group, kind): &(&str, &str)| {
+        let matches_group = object.api_group().is_empty() || !group.is_empty() && version.trim().starts_with(group);
+        matches_group && crate::schema::is_misspelling(object.kind(), kind)
+    };
+    let candidates = custom_kinds(balancers).chain(core).filter(is_similar);
+    if let Some((group, kind)) = candidates.min_by_key(|(_, kind)| strsim::levenshtein(kind, object.kind())) {
+        let version = if group.is_empty() {
+            "v1".to_owned()
+        } else {
+            format!("{group}/VERSION")
+        };
+        return Some(format!("it is left out: write kind: {kind} and apiVersion: {version}"));
+    }
+
+    // Most kinds of Cilium have nothing to do with load balancing.
+    let kind = object.kind();
+    let has_known_group = custom_kinds(balancers).any(|(group, _)| group == object.api_group());
+    let is_relevant =
+        object.api_group() != "cilium.io" || kind.is_empty() || kind.contains("BGP") || kind.contains("L2");
+    (has_known_group && is_relevant).then(|| "it is left out: import does not know this kind".to_owned())
+}
+
+/// Whether a key or a value contains `word`. `kind: X` also matches an embedded object of that kind.
+fn contains_word(field: &InputField, word: &str) -> bool {
+    match field.content() {
+        FieldContent::Scalar(text) => text.contains(word),
+        FieldContent::List(items) => items.iter().any(|item| contains_word(item, word)),
+        FieldContent::Map(fields) => {
+            let is_embedded = word.strip_prefix("kind: ") == Some(field.kind()) && fields.contains_key("spec");
+            is_embedded
+                || fields
+                    .iter()
+                    .any(|(key, part)| key == word || contains_word(part, word))
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! The objects of `check -f`: validates them, and builds the cluster that they would lead to.
+
+use std::collections::BTreeSet;
+
+use crds::{LBNodeAgent, ServiceGroup, SlimService};
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+use kube::Resource;
+use serde_json::Value;
+
+use crate::cluster_snapshot::ClusterSnapshot;
+use crate::finding::{Finding, PLB501, PLB502, PLB503};
+use crate::import;
+use crate::input_files::{InputFiles, YamlDocument, string_at};
+use crate::schema::{KindSchema, SCHEMAS, is_misspelling};
+
+/// The objects of files.
+#[derive(Clone, Debug, Default)]
+pub struct CheckedManifests {
+    /// The valid Services.
+    pub services: Vec<Service>,
+    /// The valid ServiceGroups.
+    pub groups: Vec<ServiceGroup>,
+    /// The valid LBNodeAgents.
+    pub agent_configs: Vec<LBNodeAgent>,
+    /// The number of objects that were validated, valid or not.
+    pub checked_count: usize,
+    /// The kinds of the other objects.
+    pub other_kinds: BTreeSet<String>,
+    /// Invalid objects, and parts of the files that were not checked.
+    pub findings: Vec<Finding>,
+}
+
+impl CheckedManifests {
+    /// Validates documents, and keeps the valid objects.
+    pub fn from_documents(input: &InputFiles) -> Self {
+        let mut manifests = Self::default();
+        for (file, reason) in &input.unreadable {
+            manifests
+                .findings
+                .push(PLB502.finding(file, format!("not checked: {reason}")));
+        }
+        for document in &input.documents {
+            manifests.add_document(document);
+        }
+
+        if manifests.checked_count == 0 {
+            let message = "nothing was checked: there is no Service, ServiceGroup or LBNodeAgent. kubectl purelb \
+                           import -f converts the objects of other load balancers";
+            manifests.findings.push(PLB502.finding("the input", message));
+        }
+        manifests
+    }
+
+    fn add_document(&mut self, document: &YamlDocument) {
+        let object = &document.value;
+        let Some(schema) = KindSchema::for_object(object) else {
+            return self.add_unknown_kind(document);
+        };
+        self.checked_count += 1;
+
+        let mut violations = schema.validate(object);
+        if violations.errors.is_empty()
+            && let Err(error) = self.store_object(&schema.kind, schema.with_defaults(object))
+        {
+            violations.errors.push(error.to_string());
+        }
+
+        let title = document_title(document);
+        if !violations.errors.is_empty() {
+            self.findings.push(PLB501.finding(&title, violations.errors.join("; ")));
+        }
+        let unchecked = violations.unchecked.into_iter();
+        self.findings.extend(unchecked.map(|rule| PLB502.finding(&title, rule)));
+    }
+
+    fn store_object(&mut self, kind: &str, object: Value) -> serde_json::Result<()> {
+        match kind {
+            "Service" => self.services.push(serde_json::from_value::<SlimService>(object)?.0),
+            "ServiceGroup" => self.groups.push(serde_json::from_value(object)?),
+            "LBNodeAgent" => self.agent_configs.push(serde_json::from_value(object)?),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Adds a document without a schema: an object of another kind, or one whose `apiVersion` or `kind` is wrong.
+    fn add_unknown_kind(&mut self, document: &YamlDocument) {
+        let (version, kind) = (
+            string_at(&document.value, "/apiVersion"),
+            string_at(&document.value, "/kind"),
+        );
+        let group = version.split_once('/').map_or("", |(group, _)| group);
+        let is_purelb_group = is_misspelling(group, crds::API_GROUP) || version == crds::API_GROUP;
+        // Other API groups can have kinds of the same names, as Knative has Service.
+        let intended = SCHEMAS.iter().rev().find(|schema| is_misspelling(kind, &schema.kind));
+        let intended = intended.filter(|_| is_purelb_group || !group.contains('.'));
+
+        let error = if let Some(intended) = intended {
+            format!("write apiVersion: {} and kind: {}", intended.api_version, intended.kind)
+        } else if is_purelb_group {
+            "its kind must be ServiceGroup or LBNodeAgent".to_owned()
+        } else if version.is_empty() || kind.is_empty() {
+            // Directories also contain values of charts and the like.
+            if document.is_in_directory {
+                return;
+            }
+            "it has no apiVersion or no kind".to_owned()
+        } else {
+            if import::is_convertible(group, kind) {
+                let message = "not checked: it belongs to another load balancer. kubectl purelb import -f converts it";
+                self.findings.push(PLB503.finding(document_title(document), message));
+            }
+            self.other_kinds.insert(kind.to_owned());
+            return;
+        };
+        self.checked_count += 1;
+        self.findings.push(PLB501.finding(document_title(document), error));
+    }
+
+    /// The cluster as it would be after these objects are applied. Objects without a namespace go into `namespace`.
+    pub fn apply_to(&self, cluster: &ClusterSnapshot, namespace: &str) -> ClusterSnapshot {
+        let mut after = cluster.clone();
+        for group in &self.groups {
+            upsert(&mut after.groups, group, namespace, cluster.now, |new, existing| {
+                new.status.clone_from(&existing.status);
+            });
+        }
+        for agent in &self.agent_configs {
+            upsert(&mut after.agent_configs, agent, namespace, cluster.now, |_, _| {});
+        }
+
+        for service in &self.services {
+            let mut service = service.clone();
+            // The API server gives one to every Service that asks for none.
+            if let Some(spec) = &mut service.spec
+                && spec.cluster_ip.is_none()
+            {
+                spec.cluster_ip = Some("to be given".to_owned());
+            }
+            upsert(
+                &mut after.services,
+                &service,
+                namespace,
+                cluster.now,
+                |new, existing| {
+                    new.status.clone_from(&existing.status);
+                    if let (Some(new), Some(existing)) = (&mut new.spec, &existing.spec) {
+                        new.cluster_ip.clone_from(&existing.cluster_ip);
+                        new.cluster_ips.clone_from(&existing.cluster_ips);
+                        new.ip_families = new.ip_families.take().or_else(|| existing.ip_families.clone());
+                    }
+                },
+            );
+        }
+
+        after.has_crds = true;
+        after
+    }
+}
+
+/// Adds an object, or replaces the one of its name. `preserve` copies the fields that manifests lack from the old
+/// object.
+fn upsert<K>(objects: &mut Vec<K>, object: &K, namespace: &str, now: Timestamp, preserve: impl Fn(&mut K, &K))
+where
+    K: Resource + Clone,
+{
+    let mut object = object.clone();
+    let meta = object.meta_mut();
+    meta.namespace.get_or_insert_with(|| namespace.to_owned());
+    let (namespace, name) = (meta.namespace.clone(), meta.name.clone());
+
+    let is_same = |existing: &&mut K| existing.meta().namespace == namespace && existing.meta().name == name;
+
+    if let Some(existing) = objects.iter_mut().find(is_same) {
+        let (new, old) = (object.meta_mut(), existing.meta());
+        new.creation_timestamp.clone_from(&old.creation_timestamp);
+        new.resource_version.clone_from(&old.resource_version);
+        new.uid.clone_from(&old.uid);
+        preserve(&mut object, existing);
+        *existing = object;
+    } else {
+        object.meta_mut().creation_timestamp = Some(Time(now));
+        objects.push(object);
+    }
+}
+
+/// A document as findings name it, such as `ServiceGroup default in groups.yaml`.
+fn document_title(document: &YamlDocument) -> String {
+    let words = ["/kind", "/metadata/name"]
+        .map(|pointer| string_at(&document.value, pointer))
+        .join(" ");
+    let words = Some(words.trim()).filter(|words| !words.is_empty());
+    let file = if document.file == "-" {
+        "the standard input"
+    } else {
+        &document.file
+    };
+    format!("{} in {file}", words.unwrap_or("a document"))
+}

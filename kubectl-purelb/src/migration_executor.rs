@@ -1,0 +1,409 @@
+//! Executes the plan of `move` step by step, and measures how long each address is unreachable.
+//!
+//! The next step follows from the Services alone, so a move can stop after any step and continue later. While a Service
+//! is released, the annotation [`SAVED_SPEC_ANNOTATION`] stores the fields to restore.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use crds::ServiceKey;
+use crds::annotations::LOAD_BALANCER_CLASSES;
+use crds::event::line;
+use crds::record::{self, ANNOUNCED, Granted};
+use crds::service::{annotation, ingress, is_load_balancer};
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{Api, ListParams, Patch};
+use kube::{Client, ResourceExt};
+use serde_json::{Value, json};
+use tokio::net::TcpStream;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+
+use crate::api_client::{list_objects, patch_params};
+use crate::commands::migration_plan::{
+    MeasuredOutage, MigratedServices, MigrationPlan, MigrationReport, MigrationStep, MigrationStrategy,
+};
+use crate::render::{OutputFormat, join_all, print_stderr, print_stdout};
+
+/// Stores the fields of a Service's spec while its type is changed, which makes another load balancer release it.
+const SAVED_SPEC_ANNOTATION: &str = "purelb.io/moving";
+/// Fields that only a Service of type `LoadBalancer` may have, or that change with the type.
+const LOAD_BALANCER_FIELDS: [&str; 5] = [
+    "allocateLoadBalancerNodePorts",
+    "externalTrafficPolicy",
+    "healthCheckNodePort",
+    "loadBalancerSourceRanges",
+    "ports",
+];
+/// Placeholder for the announcing node until an agent takes over. Agents then know that the address was in use, and
+/// skip the conflict check, which takes a second.
+const PLACEHOLDER_OWNER: &str = "another-load-balancer";
+
+const CONNECT_INTERVAL: Duration = Duration::from_millis(20);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long connections are tried after the move.
+const PROBE_AFTER_MOVE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Time for the other load balancer to notice the changed type. MetalLB and cloud providers then empty the status.
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Connects to an address repeatedly, and records the results.
+struct OutageMeter {
+    attempts: Arc<Mutex<Vec<(Instant, bool)>>>,
+    task: JoinHandle<()>,
+}
+
+impl OutageMeter {
+    fn start(target: SocketAddr) -> Self {
+        let attempts: Arc<Mutex<Vec<(Instant, bool)>>> = Arc::default();
+        let shared = Arc::clone(&attempts);
+        let task = tokio::spawn(async move {
+            let mut ticks = interval(CONNECT_INTERVAL);
+            ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+            loop {
+                ticks.tick().await;
+                let shared = Arc::clone(&shared);
+                tokio::spawn(async move {
+                    let started = Instant::now();
+                    let connected = matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(target)).await, Ok(Ok(_)));
+                    shared
+                        .lock()
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .push((started, connected));
+                });
+            }
+        });
+        Self { attempts, task }
+    }
+
+    /// The longest time between two successful connections with a failed one between them; `None` if none succeeded.
+    fn longest_outage(&self) -> Option<Duration> {
+        let mut attempts = self.attempts.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        attempts.sort();
+        longest_outage_in(&attempts)
+    }
+}
+
+impl Drop for OutageMeter {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+fn longest_outage_in(attempts: &[(Instant, bool)]) -> Option<Duration> {
+    let (mut last, mut longest, mut has_failed) = (None, Duration::ZERO, false);
+    for (time, connected) in attempts {
+        if !connected {
+            has_failed = true;
+            continue;
+        }
+        if let Some(last) = last.filter(|_| has_failed) {
+            longest = longest.max(*time - last);
+        }
+        (last, has_failed) = (Some(*time), false);
+    }
+    last.map(|_| longest)
+}
+
+/// Completes the moves that an earlier call left between two writes, because it was killed.
+///
+/// # Errors
+/// If the API server rejects a request.
+pub(crate) async fn resume_interrupted(client: &Client) -> Result<Vec<ServiceKey>> {
+    let services = list_objects::<Service>(Api::all(client.clone()), &ListParams::default()).await;
+    let services = services.context("Services cannot be read")?;
+
+    let mut finished = Vec::new();
+    for service in services.iter().filter(|service| !is_load_balancer(service)) {
+        let Some(saved_spec) = annotation(service, SAVED_SPEC_ANNOTATION) else {
+            continue;
+        };
+
+        let key = ServiceKey::of(service);
+        let spec = serde_json::from_str(saved_spec)
+            .with_context(|| format!("the annotation {SAVED_SPEC_ANNOTATION} of Service {key}"))?;
+        restore_load_balancer(client, &key, spec).await?;
+        finished.push(key);
+    }
+    Ok(finished)
+}
+
+/// Executes the steps in order, and prints each result unless the output is for programs. Stops at a failure, and after
+/// the step during which Ctrl-C was pressed.
+pub(crate) async fn execute_plan(
+    client: &Client,
+    plan: &MigrationPlan,
+    time_limit: Duration,
+    format: OutputFormat,
+) -> MigrationReport {
+    let is_stopped = Arc::new(AtomicBool::new(false));
+    let stop_flag = Arc::clone(&is_stopped);
+    let signal_task = tokio::spawn(async move {
+        while tokio::signal::ctrl_c().await.is_ok() {
+            stop_flag.store(true, Ordering::Relaxed);
+            print_stderr("stopping after the current Service");
+        }
+    });
+
+    let mut moves = MigrationReport {
+        steps_left: plan.steps.len(),
+        ..MigrationReport::default()
+    };
+    for step in &plan.steps {
+        if is_stopped.load(Ordering::Relaxed) {
+            moves.problem = Some("stopped".to_owned());
+            break;
+        }
+        match execute_step(client, step, time_limit).await {
+            Ok(completed) => {
+                if format.is_table() {
+                    let _ = print_stdout(&format!("{}\n", line(&completed.describe())));
+                }
+                moves.overlapping |= step.strategy == MigrationStrategy::Overlap;
+                moves.moved.push(completed);
+                moves.steps_left -= 1;
+            }
+            Err(error) => {
+                moves.problem = Some(format!("{error:#}"));
+                break;
+            }
+        }
+    }
+
+    signal_task.abort();
+    moves
+}
+
+async fn execute_step(client: &Client, step: &MigrationStep, time_limit: Duration) -> Result<MigratedServices> {
+    let probe = step
+        .ports
+        .first()
+        .map(|(ip, port)| OutageMeter::start(SocketAddr::new(*ip, *port)));
+    // First find out whether the address is reachable from here.
+    if probe.is_some() {
+        sleep(CONNECT_INTERVAL * 10).await;
+    }
+
+    let started = Instant::now();
+    match step.strategy {
+        MigrationStrategy::Overlap => {
+            for (key, annotations) in &step.services {
+                patch_annotations_and_status(client, key, &step.addresses, &json!(annotations)).await?;
+            }
+        }
+        MigrationStrategy::Release => {
+            let mut released = Vec::new();
+            for (key, annotations) in &step.services {
+                released.push((key, release_from_foreign(client, key, &json!(annotations)).await?));
+            }
+            for (key, spec) in released {
+                patch_annotations_and_status(client, key, &step.addresses, &json!({})).await?;
+                restore_load_balancer(client, key, spec).await?;
+            }
+        }
+    }
+
+    let (addresses, announced) = wait_until_announced(client, step, time_limit).await?;
+    let duration = started.elapsed();
+    let measured = match &probe {
+        Some(probe) => {
+            sleep(PROBE_AFTER_MOVE).await;
+            probe.longest_outage()
+        }
+        None => None,
+    };
+
+    let milliseconds = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    Ok(MigratedServices {
+        services: step.services.keys().map(ToString::to_string).collect(),
+        addresses,
+        announced,
+        outage: match (measured, step.strategy) {
+            (Some(gap), _) => MeasuredOutage::ByConnections(milliseconds(gap)),
+            (None, MigrationStrategy::Overlap) => MeasuredOutage::Overlapping,
+            (None, MigrationStrategy::Release) => MeasuredOutage::ByStatus(milliseconds(duration)),
+        },
+    })
+}
+
+fn service_api(client: &Client, key: &ServiceKey) -> Api<Service> {
+    Api::namespaced(client.clone(), &key.namespace)
+}
+
+async fn get_service(client: &Client, key: &ServiceKey) -> Result<Service> {
+    let service = service_api(client, key).get(&key.name).await;
+    service.with_context(|| format!("Service {key}"))
+}
+
+/// Writes annotations, and a condition that says that another load balancer announces these addresses.
+async fn patch_annotations_and_status(
+    client: &Client,
+    key: &ServiceKey,
+    addresses: &BTreeSet<IpAddr>,
+    annotations: &Value,
+) -> Result<()> {
+    let entries = addresses
+        .iter()
+        .map(|ip| format!("{ip} by {PLACEHOLDER_OWNER} (unknown)"));
+    let message = join_all(entries, "; ");
+    let condition = json!([{
+        "type": ANNOUNCED, "status": "True", "reason": "Announced", "message": message,
+        "lastTransitionTime": Timestamp::now(),
+    }]);
+    let status = if addresses.is_empty() {
+        json!({})
+    } else {
+        json!({"conditions": condition})
+    };
+
+    let patch = Patch::Strategic(json!({"metadata": {"annotations": annotations}, "status": status}));
+    let patched = service_api(client, key)
+        .patch_status(&key.name, &patch_params(), &patch)
+        .await;
+    patched.with_context(|| format!("the status of Service {key}"))?;
+    Ok(())
+}
+
+/// Changes a Service's type, and waits until the other load balancer releases it. Returns the fields to restore.
+async fn release_from_foreign(client: &Client, key: &ServiceKey, annotations: &Value) -> Result<Value> {
+    let services = service_api(client, key);
+    let service = get_service(client, key).await?;
+
+    let spec = serde_json::to_value(&service.spec)?;
+    let fields = LOAD_BALANCER_FIELDS
+        .iter()
+        .filter_map(|field| Some(((*field).to_owned(), spec.get(field)?.clone())));
+    let saved_spec = Value::Object(fields.collect());
+
+    let mut ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+    // Keep node ports working.
+    let type_ = if ports.any(|port| port.node_port.is_some()) {
+        "NodePort"
+    } else {
+        "ClusterIP"
+    };
+
+    let mut annotations = annotations.clone();
+    if let Some(annotations) = annotations.as_object_mut() {
+        annotations.insert(SAVED_SPEC_ANNOTATION.to_owned(), saved_spec.to_string().into());
+    }
+    let patch = json!({
+        "metadata": {"annotations": annotations, "resourceVersion": service.resource_version()},
+        "spec": {"type": type_, "loadBalancerSourceRanges": null},
+    });
+    let patched = services.patch(&key.name, &patch_params(), &Patch::Merge(patch)).await;
+    patched.with_context(|| format!("the type of Service {key}"))?;
+
+    let status_cleared = async {
+        while services
+            .get(&key.name)
+            .await
+            .is_ok_and(|service| !ingress(&service).is_empty())
+        {
+            sleep(POLL_INTERVAL / 5).await;
+        }
+    };
+    let _ = timeout(RELEASE_TIMEOUT, status_cleared).await;
+    Ok(saved_spec)
+}
+
+/// Makes a Service a load balancer again, with Bellwether's class and its saved fields.
+async fn restore_load_balancer(client: &Client, key: &ServiceKey, mut spec: Value) -> Result<()> {
+    let fields = spec.as_object_mut().context("these are no fields of a Service")?;
+    // Any user who may annotate the Service controls these fields.
+    fields.retain(|field, _| LOAD_BALANCER_FIELDS.contains(&field.as_str()));
+    fields.insert("type".to_owned(), "LoadBalancer".into());
+    fields.insert("loadBalancerClass".to_owned(), LOAD_BALANCER_CLASSES[0].into());
+
+    let patch = Patch::Merge(json!({"metadata": {"annotations": {SAVED_SPEC_ANNOTATION: null}}, "spec": spec}));
+    let patched = service_api(client, key).patch(&key.name, &patch_params(), &patch).await;
+    patched.with_context(|| {
+        format!(
+            "Service {key} is not a load balancer now, because it could not be changed back. Run the same command to \
+             try again"
+        )
+    })?;
+    Ok(())
+}
+
+/// Waits until the agents announce all Services of a step. Returns their addresses and the announcing nodes.
+async fn wait_until_announced(
+    client: &Client,
+    step: &MigrationStep,
+    time_limit: Duration,
+) -> Result<(Vec<IpAddr>, String)> {
+    let deadline = Instant::now() + time_limit;
+    let (mut addresses, mut announced) = (BTreeSet::new(), BTreeSet::new());
+    for key in step.services.keys() {
+        loop {
+            let service = get_service(client, key).await?;
+
+            let condition = record::condition(&service, ANNOUNCED);
+            let condition = condition
+                .filter(|condition| condition.status == "True" && !condition.message.contains(PLACEHOLDER_OWNER));
+            if let (Some(granted), Some(condition)) = (Granted::read(&service), condition) {
+                addresses.extend(granted.addresses.into_iter().map(|(ip, _)| ip));
+                announced.insert(condition.message.clone());
+                break;
+            }
+
+            if Instant::now() >= deadline {
+                let state = match step.strategy {
+                    MigrationStrategy::Overlap => "The other load balancer still has it",
+                    MigrationStrategy::Release => "It already has the class of this load balancer",
+                };
+                bail!(
+                    "no node announced Service {key} within {} s. {state}. kubectl purelb explain {key} says why",
+                    time_limit.as_secs()
+                );
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    Ok((addresses.into_iter().collect(), join_all(announced, ", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn outage_spans_failed_connections() {
+        let started = Instant::now();
+        let attempts = |rows: &[(u64, bool)]| -> Vec<(Instant, bool)> {
+            rows.iter()
+                .map(|(time, connected)| (started + Duration::from_millis(*time), *connected))
+                .collect()
+        };
+
+        for (rows, expected) in [
+            (&[][..], None),
+            (&[(0, false), (20, false)], None),
+            // A time without attempts is no outage.
+            (&[(0, true), (20, true), (400, true)], Some(0)),
+            (
+                &[
+                    (0, true),
+                    (20, false),
+                    (40, true),
+                    (60, false),
+                    (80, false),
+                    (100, true),
+                ],
+                Some(60),
+            ),
+        ] {
+            assert_eq!(
+                longest_outage_in(&attempts(rows)),
+                expected.map(Duration::from_millis),
+                "{rows:?}"
+            );
+        }
+    }
+}

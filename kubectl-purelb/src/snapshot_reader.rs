@@ -1,0 +1,306 @@
+//! Reads a snapshot of a cluster from its API server.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use crds::parsed::ParseFault;
+use crds::{LBNode, LBNodeAgent, Parsed, ServiceGroup, SlimService};
+use decisions::allocation::cluster_addresses::{from_endpoint_slice, from_service_cidr};
+use decisions::allocation::history::{self, HistoryEntry};
+use decisions::placement::api_cache::SLICE_LABEL_SELECTOR;
+use decisions::placement::endpoint_slice::SlimEndpointSlice;
+use ipnet::IpNet;
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::events::v1::Event;
+use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
+use kube::api::{Api, ListParams};
+use kube::config::Kubeconfig;
+use kube::{Client, Resource, ResourceExt};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::api_client::{
+    connect, list_newest_version, list_objects, list_parsed, object_key, read_kubeconfig, server_time,
+};
+use crate::cluster_snapshot::ClusterSnapshot;
+use crate::foreign_balancers::read_foreign_objects;
+use crate::install_namespace::{ALLOCATOR_BINDING, bound_namespace, guess_install_namespace};
+use crate::state_fetcher;
+
+/// A cluster's read is abandoned this long after its timeout.
+const TIMEOUT_SLACK: Duration = Duration::from_secs(1);
+
+/// Optional data that a command needs.
+#[derive(Clone, Copy, Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "each is read or not")]
+pub(crate) struct SnapshotOptions {
+    /// The programs' events.
+    pub(crate) events: bool,
+    pub(crate) history: bool,
+    /// Other load balancers, and kube-proxy.
+    pub(crate) foreign_balancers: bool,
+    pub(crate) program_states: bool,
+}
+
+/// Reads a cluster. Without `install_namespace`, the namespace of the programs is detected.
+///
+/// # Errors
+/// If the API server does not answer, or Services or ServiceGroups may not be read.
+pub(crate) async fn read_snapshot(
+    client: &Client,
+    install_namespace: Option<&str>,
+    extras: SnapshotOptions,
+) -> Result<ClusterSnapshot> {
+    let mut cluster = ClusterSnapshot {
+        now: server_time(client).await?,
+        ..ClusterSnapshot::default()
+    };
+
+    let program_labels = ListParams::default().labels("app=purelb");
+    let bindings: Api<ClusterRoleBinding> = Api::all(client.clone());
+    let (objects, deployments, daemonsets, pods, binding, events, foreign) = tokio::join!(
+        Box::pin(read_core_objects(client, &mut cluster)),
+        list_objects::<Deployment>(Api::all(client.clone()), &program_labels),
+        list_objects::<DaemonSet>(Api::all(client.clone()), &program_labels),
+        list_objects::<Pod>(Api::all(client.clone()), &program_labels),
+        bindings.get_opt(ALLOCATOR_BINDING),
+        read_if(extras.events, || read_events(client)),
+        read_if(extras.foreign_balancers, || read_foreign_objects(client)),
+    );
+    objects?;
+
+    let mut deployments = cluster.or_record_failure("deployments", deployments);
+    deployments.retain(|deployment| is_component(deployment, "allocator"));
+    let mut daemonsets = cluster.or_record_failure("daemonsets", daemonsets);
+    daemonsets.retain(|daemonset| is_component(daemonset, "lbnodeagent"));
+    let pods = cluster.or_record_failure("pods", pods);
+
+    cluster.namespace = match (install_namespace, binding) {
+        (Some(namespace), _) => namespace.to_owned(),
+        (None, Ok(binding)) => bound_namespace(binding.as_ref()),
+        (None, Err(_)) => {
+            let allocators = deployments.iter().filter_map(ResourceExt::namespace);
+            let agents = cluster.lbnodes.iter().filter_map(ResourceExt::namespace);
+            guess_install_namespace(allocators.chain(agents).collect())?
+        }
+    };
+
+    cluster.allocator_deployment = deployments
+        .into_iter()
+        .find(|object| cluster.in_install_namespace(object));
+    cluster.agent_daemonset = daemonsets
+        .into_iter()
+        .find(|object| cluster.in_install_namespace(object));
+    cluster.pods = pods
+        .into_iter()
+        .filter(|pod| cluster.in_install_namespace(pod))
+        .collect();
+    let lbnodes = std::mem::take(&mut cluster.lbnodes).into_iter();
+    cluster.lbnodes = lbnodes.filter(|lbnode| cluster.in_install_namespace(lbnode)).collect();
+
+    let leases: Api<Parsed<Lease>> = Api::namespaced(client.clone(), &cluster.namespace);
+    let lease = cluster.or_record_failure("leases", leases.get_opt(crds::LEASE).await);
+    cluster.lease = lease.map(|lease| lease.object);
+
+    if extras.history {
+        let entries = read_history(client, &cluster.namespace).await;
+        cluster.history = cluster.or_record_failure("history", entries);
+    }
+    if let Some(events) = events {
+        cluster.events = cluster.or_record_failure("events", events);
+    }
+    if let Some(foreign) = foreign {
+        foreign.add_to_snapshot(&mut cluster);
+    }
+    if extras.program_states {
+        cluster.program_states = state_fetcher::fetch_states(client, &cluster.pods).await;
+    }
+    Ok(cluster)
+}
+
+/// Reads the objects that the allocator and the agents watch, and the version of Kubernetes.
+async fn read_core_objects(client: &Client, cluster: &mut ClusterSnapshot) -> Result<()> {
+    let unfiltered = ListParams::default();
+    let slice_labels = ListParams::default().labels(SLICE_LABEL_SELECTOR);
+    let api_server_name = ListParams::default().fields("metadata.name=kubernetes");
+    let (services, groups, agents, lbnodes, nodes, slices, api_server, networks, version) = tokio::join!(
+        list_parsed::<SlimService>(Api::all(client.clone()), &unfiltered),
+        list_parsed::<ServiceGroup>(Api::all(client.clone()), &unfiltered),
+        list_parsed::<LBNodeAgent>(Api::all(client.clone()), &unfiltered),
+        list_parsed::<LBNode>(Api::all(client.clone()), &unfiltered),
+        list_parsed::<Node>(Api::all(client.clone()), &unfiltered),
+        list_parsed::<SlimEndpointSlice>(Api::all(client.clone()), &slice_labels),
+        list_objects::<EndpointSlice>(Api::namespaced(client.clone(), "default"), &api_server_name),
+        read_service_cidrs(client),
+        client.apiserver_version(),
+    );
+
+    let faults = &mut cluster.parse_faults;
+    let services = split_parse_faults(services, faults).context("Services cannot be read")?;
+    let groups = split_parse_faults(groups, faults);
+    let agents = split_parse_faults(agents, faults);
+    let lbnodes = split_parse_faults(lbnodes, faults);
+    let nodes = split_parse_faults(nodes, faults);
+    let slices = split_parse_faults(slices, faults);
+
+    cluster.has_crds = !matches!(&groups, Err(kube::Error::Api(status)) if status.code == 404);
+    if cluster.has_crds {
+        cluster.groups = groups.context("ServiceGroups cannot be read")?;
+        cluster.agent_configs = cluster.or_record_failure("lbnodeagents", agents);
+        cluster.lbnodes = cluster.or_record_failure("lbnodes", lbnodes);
+    }
+
+    cluster.services = services.into_iter().map(|SlimService(service)| service).collect();
+    cluster.nodes = cluster.or_record_failure("nodes", nodes);
+    cluster.slices = cluster.or_record_failure("endpointslices", slices);
+    cluster.api_server_ips = api_server.iter().flatten().flat_map(from_endpoint_slice).collect();
+    cluster.service_networks = networks;
+    cluster.kubernetes_version = version.ok().map(|version| version.git_version);
+    Ok(())
+}
+
+fn is_component(workload: &impl ResourceExt, component: &str) -> bool {
+    workload
+        .labels()
+        .get("component")
+        .is_some_and(|label| label == component)
+}
+
+async fn read_if<F: Future>(is_wanted: bool, read: impl FnOnce() -> F) -> Option<F::Output> {
+    if is_wanted { Some(read().await) } else { None }
+}
+
+/// The readable parts of a listing. Adds the objects with other parts to `parse_faults`.
+fn split_parse_faults<K: Resource<DynamicType = ()>>(
+    listed: kube::Result<Vec<Parsed<K>>>,
+    parse_faults: &mut Vec<(String, ParseFault)>,
+) -> kube::Result<Vec<K>> {
+    let objects = listed?.into_iter().map(|Parsed { object, fault }| {
+        let title = || format!("{} {}", K::kind(&()), object_key(&object).trim_start_matches('/'));
+        parse_faults.extend(fault.map(|fault| (title(), fault)));
+        object
+    });
+    Ok(objects.collect())
+}
+
+/// The networks of cluster IPs by the names of their objects.
+async fn read_service_cidrs(client: &Client) -> BTreeMap<String, Vec<IpNet>> {
+    let found = list_newest_version(client, "networking.k8s.io", &["v1", "v1beta1"], "ServiceCIDR", "").await;
+    let objects = found.map(|(_, objects)| objects).unwrap_or_default();
+    let entry = |object| (ResourceExt::name_any(object), from_service_cidr(object));
+    objects.iter().map(entry).collect()
+}
+
+async fn read_events(client: &Client) -> kube::Result<Vec<Event>> {
+    let by_controller = |controller: &str| ListParams::default().fields(&format!("reportingController={controller}"));
+    let allocator = by_controller(crds::event::ALLOCATOR);
+    let agents = by_controller(crds::event::LBNODEAGENT);
+    let (mut events, agent_events) = tokio::try_join!(
+        list_objects::<Event>(Api::all(client.clone()), &allocator),
+        list_objects::<Event>(Api::all(client.clone()), &agents),
+    )?;
+    events.extend(agent_events);
+    Ok(events)
+}
+
+async fn read_history(client: &Client, namespace: &str) -> kube::Result<Vec<HistoryEntry>> {
+    let mut reads = tokio::task::JoinSet::new();
+    for name in history::config_map_names() {
+        let api: Api<ConfigMap> = Api::namespaced(client.clone(), namespace);
+        reads.spawn(async move { api.get_opt(&name).await });
+    }
+
+    let mut entries = Vec::new();
+    for object in reads.join_all().await {
+        let data = object?.and_then(|object| object.data).unwrap_or_default();
+        if let Some(text) = data.get(history::ENTRIES_KEY) {
+            entries.extend(history::parse_entries(text));
+        }
+    }
+    Ok(entries)
+}
+
+/// Reads all clusters of a kubeconfig concurrently, each within `time_limit`. Returns each with its context.
+///
+/// # Errors
+/// If no kubeconfig can be read, or it has no context.
+pub(crate) async fn read_all_contexts(
+    kubeconfig: Option<&Path>,
+    install_namespace: Option<&str>,
+    time_limit: Duration,
+) -> Result<Vec<(String, Result<ClusterSnapshot>)>> {
+    let file = match kubeconfig {
+        Some(path) => read_kubeconfig(path)?,
+        None => Kubeconfig::read().context("no cluster: set KUBECONFIG or --kubeconfig")?,
+    };
+    let contexts = one_context_per_cluster(&file);
+    ensure!(!contexts.is_empty(), "the kubeconfig has no context");
+
+    // One thread for each, because a credential plugin of the kubeconfig blocks the thread that runs it.
+    let (tx, mut rx) = mpsc::unbounded_channel();
+    for (index, context) in contexts.iter().cloned().enumerate() {
+        let (tx, kubeconfig) = (tx.clone(), kubeconfig.map(Path::to_path_buf));
+        let namespace = install_namespace.map(ToOwned::to_owned);
+        std::thread::Builder::new().spawn(move || {
+            let result = read_context_blocking(kubeconfig.as_deref(), &context, namespace.as_deref(), time_limit);
+            let _ = tx.send((index, result));
+        })?;
+    }
+    drop(tx);
+
+    let timed_out = |context| (context, Err(timeout_error(time_limit)));
+    let mut clusters: Vec<_> = contexts.into_iter().map(timed_out).collect();
+    let deadline = Instant::now() + time_limit + TIMEOUT_SLACK;
+    while let Ok(Some((index, result))) = timeout_at(deadline, rx.recv()).await {
+        if let Some((_, cluster)) = clusters.get_mut(index) {
+            *cluster = result;
+        }
+    }
+    Ok(clusters)
+}
+
+fn read_context_blocking(
+    kubeconfig: Option<&Path>,
+    context: &str,
+    install_namespace: Option<&str>,
+    time_limit: Duration,
+) -> Result<ClusterSnapshot> {
+    let extras = SnapshotOptions {
+        foreign_balancers: true,
+        ..SnapshotOptions::default()
+    };
+    let read = async {
+        let (client, _) = connect(kubeconfig, Some(context)).await?;
+        Box::pin(read_snapshot(&client, install_namespace, extras)).await
+    };
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let result = runtime.block_on(async { timeout(time_limit, read).await });
+
+    result.unwrap_or_else(|_| Err(timeout_error(time_limit)))
+}
+
+fn timeout_error(time_limit: Duration) -> anyhow::Error {
+    anyhow!("it did not answer within {} s", time_limit.as_secs())
+}
+
+/// For each cluster of a kubeconfig, the current context if it names that cluster, otherwise the first that does.
+fn one_context_per_cluster(file: &Kubeconfig) -> Vec<String> {
+    let mut chosen: Vec<(&str, &str)> = Vec::new();
+    for entry in &file.contexts {
+        let Some(cluster) = entry.context.as_ref().map(|context| context.cluster.as_str()) else {
+            continue;
+        };
+        match chosen.iter_mut().find(|(other_cluster, _)| *other_cluster == cluster) {
+            Some((_, context)) if file.current_context.as_ref() == Some(&entry.name) => *context = &entry.name,
+            Some(_) => {}
+            None => chosen.push((cluster, &entry.name)),
+        }
+    }
+    chosen.into_iter().map(|(_, context)| context.to_owned()).collect()
+}

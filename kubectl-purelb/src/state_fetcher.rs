@@ -1,0 +1,161 @@
+//! Reads the programs' logs, and their state (`GET /state`) through the API server (`pods/proxy`).
+//!
+//! The state is optional. If the user lacks the right, or the API server cannot reach the programs, the commands report
+//! that and continue with the objects of the API.
+
+use std::time::Duration;
+
+use crds::state::{AgentState, PATH};
+use futures::{StreamExt, stream};
+use http_body_util::{BodyExt, Limited};
+use k8s_openapi::api::core::v1::{Container, Pod};
+use kube::client::Body;
+use kube::{Client, ResourceExt};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::time::{Instant, timeout_at};
+
+use crate::cluster_snapshot::{StateResponses, component_label, pod_node};
+
+const MAX_CONCURRENT_REQUESTS: usize = 32;
+/// For all requests together.
+const STATE_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_STATE_BYTES: usize = 16 * 1024 * 1024;
+/// Used if the Pod's environment sets no port.
+const DEFAULT_METRICS_PORT: &str = "7472";
+
+/// Whether a Pod runs one of the programs, and can be reached.
+fn is_running_program(pod: &Pod) -> bool {
+    let status = pod.status.as_ref();
+    let is_running = status.is_some_and(|status| status.phase.as_deref() == Some("Running") && status.pod_ip.is_some());
+    is_running && matches!(component_label(pod), Some("allocator" | "lbnodeagent"))
+}
+
+fn env_value<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
+    let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+    let mut variables = containers.flat_map(|container| container.env.iter().flatten());
+    variables.find(|variable| variable.name == name)?.value.as_deref()
+}
+
+/// Fetches the state of all running programs.
+pub(crate) async fn fetch_states(client: &Client, pods: &[Pod]) -> StateResponses {
+    let deadline = Instant::now() + STATE_TIMEOUT;
+    let requests: Vec<_> = pods
+        .iter()
+        .filter(|pod| is_running_program(pod))
+        .map(|pod| fetch_with_deadline(client.clone(), pod.clone(), deadline))
+        .collect();
+    let mut responses = stream::iter(requests).buffer_unordered(MAX_CONCURRENT_REQUESTS);
+
+    let mut programs = StateResponses::default();
+    while let Some((pod, response)) = responses.next().await {
+        let name = pod.name_any();
+        let result = response.and_then(|response| {
+            if component_label(&pod) == Some("allocator") {
+                programs.allocators.insert(name.clone(), parse_state(&response)?);
+            } else {
+                let agent: AgentState = parse_state(&response)?;
+                // An agent may only report for the node that it runs on.
+                let node = pod_node(&pod).unwrap_or(&agent.node).to_owned();
+                programs.agents.insert(node, agent);
+            }
+            Ok(())
+        });
+
+        if let Err(reason) = result {
+            programs.failures.entry(reason).or_default().push(name);
+        }
+    }
+    programs
+}
+
+async fn fetch_with_deadline(client: Client, pod: Pod, deadline: Instant) -> (Pod, Result<Vec<u8>, String>) {
+    let response = timeout_at(deadline, fetch_state(&client, &pod)).await;
+    (
+        pod,
+        response.unwrap_or_else(|_| Err(format!("no answer for {STATE_TIMEOUT:?}"))),
+    )
+}
+
+fn parse_state<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
+    serde_json::from_slice(body).map_err(|error| format!("its answer cannot be parsed: {error}"))
+}
+
+/// State of one program, or the reason why it cannot be read.
+async fn fetch_state(client: &Client, pod: &Pod) -> Result<Vec<u8>, String> {
+    if env_value(pod, "PURELB_METRICS_AUTH") == Some("true") {
+        return Err("it requires a token, and the API server does not pass one on (Prometheus.auth)".to_owned());
+    }
+
+    let port = env_value(pod, "PURELB_PORT").unwrap_or(DEFAULT_METRICS_PORT);
+    let (namespace, name) = (pod.namespace().unwrap_or_default(), pod.name_any());
+    let path = format!("/api/v1/namespaces/{namespace}/pods/{name}:{port}/proxy{PATH}");
+    let request = http::Request::get(path)
+        .body(Body::empty())
+        .map_err(|error| error.to_string())?;
+
+    let response = client.send(request).await.map_err(|error| error.to_string())?;
+    let status = response.status();
+    let body = Limited::new(response.into_body(), MAX_STATE_BYTES).collect().await;
+    let body = body.map_err(|error| error.to_string())?.to_bytes();
+
+    if status.is_success() {
+        return Ok(body.into());
+    }
+    Err(describe_failure(status, &body, &namespace))
+}
+
+/// The reason for a failed request, without the Pod's name, so that equal failures can be grouped.
+fn describe_failure(status: http::StatusCode, body: &[u8], namespace: &str) -> String {
+    let api_status: Option<Value> = serde_json::from_slice(body).ok();
+    let message = api_status.as_ref().and_then(|json| json.get("message")?.as_str());
+    match (status.as_u16(), message) {
+        (403, Some(_)) => format!("you may not get pods/proxy in namespace {namespace}"),
+        (404, None) => "its version does not report its state".to_owned(),
+        (_, Some(_)) => "the API server does not reach it".to_owned(),
+        _ => format!("it answers {status}"),
+    }
+}
+
+/// Containers of the programs' Pods, and of the routing daemons beside them.
+pub(crate) fn pod_containers(pods: &[Pod]) -> impl Iterator<Item = (&Pod, &Container)> {
+    pods.iter().flat_map(|pod| {
+        let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+        containers.map(move |container| (pod, container))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use http::StatusCode;
+
+    #[test]
+    fn failed_state_request_has_short_reason() {
+        let forbidden = br#"{"kind":"Status","message":"pods \"a\" is forbidden: User \"x\" cannot get resource"}"#;
+        for (status, body, expected) in [
+            (
+                StatusCode::FORBIDDEN,
+                &forbidden[..],
+                "you may not get pods/proxy in namespace purelb",
+            ),
+            (
+                StatusCode::NOT_FOUND,
+                b"not found\n",
+                "its version does not report its state",
+            ),
+            (
+                StatusCode::SERVICE_UNAVAILABLE,
+                b"busy\n",
+                "it answers 503 Service Unavailable",
+            ),
+            (
+                StatusCode::SERVICE_UNAVAILABLE,
+                br#"{"kind":"Status","message":"error trying to reach service: dial tcp"}"#,
+                "the API server does not reach it",
+            ),
+        ] {
+            assert_eq!(describe_failure(status, body, "purelb"), expected);
+        }
+    }
+}

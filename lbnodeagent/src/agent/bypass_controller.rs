@@ -1,0 +1,110 @@
+//! Bypasses Pods of dead nodes: passes the facts of a step to [`BypassPlanner`], which decides on the kernel's table.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crds::ServiceKey;
+
+use super::context::Context;
+use super::effect_queue::EffectQueue;
+use crate::dataplane::pod_bypass::{BypassPlanner, BypassedPorts, ELEMENT_TIMEOUT};
+use crate::liveness::dead_nodes::{DeadNodeDetector, SuspectNodes};
+use crate::report::metrics::gauge_value;
+
+#[derive(Debug, Default)]
+pub(super) struct PodBypassController {
+    detector: DeadNodeDetector,
+    bypass: BypassPlanner,
+    /// Ports with dead Pods. None while the table of the previous process stays in use.
+    bypassed: Option<Arc<BypassedPorts>>,
+}
+
+impl PodBypassController {
+    pub(super) fn dead_nodes(&self) -> impl Iterator<Item = &str> {
+        self.detector.dead_names(self.bypass.dead_nodes())
+    }
+
+    /// Whether neither the agent nor the kernel of a node answers at the moment.
+    pub(super) fn seems_dead(&self, ctx: &Context, node: &str) -> bool {
+        self.detector.seems_dead(node, &ctx.job_results.suspect_answers)
+    }
+
+    /// Routes new connections around Pods of dead nodes. Reconciles all Services if the dead nodes have changed, and
+    /// otherwise those in `changed`. Returns whether the dead nodes have changed.
+    pub(super) fn bypass_dead_pods(
+        &mut self,
+        ctx: &Context,
+        is_full_sync: bool,
+        changed: &BTreeSet<ServiceKey>,
+        effects: &mut EffectQueue,
+    ) -> bool {
+        let have_nodes_changed = is_full_sync && self.update_dead_nodes(ctx, effects);
+        let cluster = &ctx.cluster;
+
+        if have_nodes_changed {
+            self.bypass.clear();
+            for (key, service) in cluster.managed_services().iter() {
+                self.bypass
+                    .reconcile_service(key, Some(service), cluster.endpoints(key));
+            }
+        } else {
+            let mut has_changed = is_full_sync;
+            for key in changed {
+                let service = cluster.managed_services().get(key);
+                has_changed |= self.bypass.reconcile_service(key, service, cluster.endpoints(key));
+            }
+            if !has_changed {
+                return false;
+            }
+        }
+
+        let is_member = |name: &str| ctx.peer_view.live_members.contains_key(name) || name == ctx.node_name();
+        let has_full_view = ctx.now.uptime > ELEMENT_TIMEOUT || cluster.nodes().all(|(name, _)| is_member(name));
+        if let Some(desired) = self.bypass.desired_ports(has_full_view) {
+            self.bypassed.take_if(|previous| *previous != desired);
+            self.bypassed.get_or_insert(desired);
+        }
+        have_nodes_changed
+    }
+
+    /// Removes the bypass table of the previous process.
+    pub(super) fn remove_stale_table(&mut self) {
+        self.bypassed.get_or_insert_default();
+    }
+
+    /// Ports with dead Pods. The pointer changes only if they do.
+    pub(super) const fn bypassed_ports(&self) -> Option<&Arc<BypassedPorts>> {
+        self.bypassed.as_ref()
+    }
+
+    /// The nodes to probe.
+    pub(super) fn suspects(&self) -> &SuspectNodes {
+        self.detector.suspects()
+    }
+
+    pub(super) fn update_suspects(&mut self, ctx: &Context) {
+        let node_exists = |name: &str| ctx.cluster.node(name).is_some();
+        let (members, peer_states) = (&ctx.peer_view.live_members, &ctx.peer_view.peer_states);
+        self.detector
+            .update_suspects(ctx.now.uptime, ctx.node_name(), members, peer_states, node_exists);
+    }
+
+    /// Updates the dead nodes. Returns whether they have changed.
+    fn update_dead_nodes(&mut self, ctx: &Context, effects: &mut EffectQueue) -> bool {
+        let now = ctx.now.uptime;
+        let reset_after = ctx.settings.reset_after.filter(|_| ctx.is_connected());
+        let results = &ctx.job_results.suspect_answers;
+        let (dead, recheck_in) = self.detector.find_dead_nodes(now, results, reset_after);
+        if let Some(wait) = recheck_in {
+            effects.requeue_all(now + wait);
+        }
+
+        let has_changed = self.bypass.set_dead_nodes(dead);
+        if has_changed {
+            let dead: Vec<&str> = self.dead_nodes().collect();
+            tracing::info!(?dead, "the list of dead nodes has changed");
+            ctx.metrics.dead_nodes.set(gauge_value(dead.len()));
+        }
+        has_changed
+    }
+}

@@ -1,0 +1,545 @@
+//! Whether this node takes part in elections, and the metadata that it sends to the members.
+//!
+//! An agent joins the gossip, sends its metadata, and then takes part. It stays out of the elections while its node
+//! cannot pass connections on to Pods.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use decisions::placement::config::NodeConfig;
+use decisions::placement::node_problem::NodeProblem;
+use decisions::placement::plan::{self, CandidateNode};
+use ipnet::IpNet;
+
+use super::context::Context;
+use super::effect::Effect;
+use super::effect_queue::{EffectQueue, RETRY_DELAY};
+use crate::dataplane::kube_proxy::{self, FAULT_REPORT_DELAY, ProxyProbeResult};
+use crate::liveness::members::{ForwardingFlags, JoinRefusal, NodeMeta};
+use crate::vips::kernel::KernelSnapshot;
+
+/// Time that a node waits for others that start with it, after it has announced that it takes part in elections.
+const JOIN_DELAY: Duration = Duration::from_millis(300);
+/// Time in which a node counts other starting nodes as candidates. It is longer than all nodes need to get the same
+/// configuration.
+const NEWCOMER_PERIOD: Duration = Duration::from_secs(5);
+/// Time that a starting agent waits for other members, before it assumes that it is alone.
+const MEMBER_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time that the first agent waits for the allocator to adopt addresses of an earlier release.
+const ADOPTION_TIMEOUT: Duration = Duration::from_mins(1);
+/// Time between checks for the adoption, once the agent takes part without it.
+const ADOPTION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Reason why a node cannot pass connections on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum NotReadyReason {
+    /// kube-proxy has not written its rules since the node booted, or they were removed.
+    Rules,
+    /// The replacement of kube-proxy has not started since the node booted.
+    Proxy,
+    /// The node's Pods have no network.
+    Network,
+}
+
+impl NotReadyReason {
+    const fn problem(self) -> NodeProblem {
+        match self {
+            Self::Rules | Self::Proxy => NodeProblem::KubeProxy,
+            Self::Network => NodeProblem::PodNetwork,
+        }
+    }
+
+    /// Describes the problem and its remedy.
+    fn message(self, node: &str) -> String {
+        match self {
+            Self::Rules => format!(
+                "kube-proxy of this node has no rules in the kernel, unlike that of other nodes: the node announces \
+                 nothing until they are there. Check its Pod and its log: kubectl get pods -n kube-system -o wide \
+                 --field-selector spec.nodeName={node}"
+            ),
+            Self::Proxy => format!(
+                "kube-proxy of this node, or its replacement, has not reported on its health port that it works, \
+                 unlike that of other nodes: the node announces nothing until it does. Check its Pod and its log: \
+                 kubectl get pods -n kube-system -o wide --field-selector spec.nodeName={node}"
+            ),
+            Self::Network => format!(
+                "Pods of this node have no network (condition NetworkUnavailable, or Cilium's taint): the node \
+                 announces nothing until they have one. Check the Pod of the CNI plugin: kubectl get pods -A -o wide \
+                 --field-selector spec.nodeName={node}"
+            ),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ElectionParticipation {
+    /// Distinguishes this process from earlier ones on this node.
+    generation: u64,
+    /// Whether this node knows the members well enough to take part.
+    has_joined: bool,
+    is_ready: bool,
+    /// Why this node cannot pass connections on, and since when.
+    not_ready: Option<(NotReadyReason, Duration)>,
+    /// Whether this node could pass connections on at any time since this process started, or before.
+    has_served: bool,
+    /// The last healthy answer of this node's proxy. A replacement of kube-proxy needs no rules, also while it
+    /// restarts.
+    healthy_answer: Option<ProxyProbeResult>,
+    participating_since: Option<Duration>,
+    /// The metadata last sent to the members.
+    meta: NodeMeta,
+}
+
+/// This node as a member and candidate.
+#[derive(Debug)]
+pub(super) struct LocalMember {
+    /// The metadata for the members. They get it once this node holds its addresses.
+    pub(super) meta: NodeMeta,
+    pub(super) candidate: CandidateNode,
+    /// The subnets of this node, also while it does not take part.
+    pub(super) subnets: BTreeSet<IpNet>,
+    /// Whether this node has just begun to take part, as others may have.
+    pub(super) is_newcomer: bool,
+}
+
+impl ElectionParticipation {
+    pub(super) fn new(generation: u64) -> Self {
+        Self {
+            generation,
+            ..Self::default()
+        }
+    }
+
+    /// Updates readiness, and returns whether this node may take part in elections. Without knowing the members it
+    /// would claim all VIPs.
+    ///
+    /// - Addresses that an earlier release or `PureLB` gave are announced once the allocator has adopted them. Until
+    ///   then the node is not ready, so that a rollout stops here, and does not take part, so that other nodes keep the
+    ///   addresses. If no other node takes part either, it starts after a minute, to announce at least all other
+    ///   addresses.
+    /// - If another agent runs and does not let this one join, as with another key, the node waits for as long as that
+    ///   lasts. An agent that accepts connections and does not answer may be short of CPU time, and still hold its
+    ///   VIPs.
+    pub(super) fn try_join(&mut self, ctx: &Context, effects: &mut EffectQueue) -> bool {
+        if self.is_ready {
+            return true;
+        }
+
+        let uptime = ctx.now.uptime;
+        let (members, refusal) = (ctx.peer_view.live_members.len(), ctx.peer_view.join_refusal);
+        let unadopted = ctx.cluster.pending_adoption_count();
+        if !self.has_joined {
+            let has_active_peer = || {
+                let mut peers = ctx.other_members().map(|peer| &peer.meta);
+                peers.any(|meta| meta.generation > 0 && !meta.is_starting && !meta.is_leaving)
+            };
+            let is_adoption_done = unadopted == 0 || (uptime >= ADOPTION_TIMEOUT && !has_active_peer());
+            let knows_members =
+                ctx.peers.is_empty() || members > 1 || (uptime >= MEMBER_WAIT_TIMEOUT && refusal.is_none());
+            self.has_joined = knows_members && is_adoption_done;
+            if self.has_joined {
+                tracing::info!(members, "ready");
+            }
+        }
+
+        self.is_ready = self.has_joined && unadopted == 0;
+        let waiting_for = match refusal {
+            _ if self.is_ready => {
+                effects.push(Effect::SetReady(Ok(())));
+                ctx.metrics.client.config_loaded.set(1);
+                return true;
+            }
+            Some(JoinRefusal::WrongKey) => {
+                "another agent does not let this one join: do both have the same gossip key (ML_GROUP)?"
+            }
+            Some(JoinRefusal::NoResponse) => {
+                "another agent accepts connections on TCP port 7934 but does not answer: waiting for it"
+            }
+            None if unadopted > 0 => {
+                "waiting for the allocator to adopt addresses of an earlier release: is an allocator of this release \
+                 running?"
+            }
+            None => "waiting for the other agents",
+        };
+        effects.push(Effect::SetReady(Err(waiting_for)));
+
+        let recheck_in = if self.has_joined {
+            ADOPTION_CHECK_INTERVAL
+        } else {
+            RETRY_DELAY
+        };
+        effects.requeue_all(MEMBER_WAIT_TIMEOUT.max(uptime + recheck_in));
+        self.has_joined
+    }
+
+    pub(super) const fn has_joined(&self) -> bool {
+        self.has_joined
+    }
+
+    /// Builds this node's metadata and candidacy. Returns `None` while a node that has just started waits for others
+    /// that start with it.
+    pub(super) fn build_meta(
+        &mut self,
+        ctx: &Context,
+        kernel: &KernelSnapshot,
+        config: &NodeConfig,
+        effects: &mut EffectQueue,
+    ) -> Option<LocalMember> {
+        let subnets = plan::local_subnets(kernel, config);
+        let can_serve = self.check_can_serve(ctx, kernel, effects);
+        // Agents of every release exclude a node without subnets from elections.
+        let offered = if can_serve { subnets.clone() } else { BTreeSet::new() };
+
+        let answer = ctx.job_results.proxy_answer;
+        let meta = NodeMeta {
+            macs: plan::local_macs(kernel, &offered),
+            subnets: offered,
+            generation: self.generation,
+            is_drained: ctx.cluster.is_excluded(ctx.node_name()),
+            has_proxy_rules: ctx.job_results.has_proxy_rules == Some(true)
+                && !kube_proxy::has_leftover_rules(answer, kernel),
+            is_proxy_healthy: answer.is_some_and(ProxyProbeResult::is_healthy),
+            reads_selectors: true,
+            answers_probes: true,
+            reads_recorded_selectors: true,
+            ..self.meta.clone()
+        };
+
+        let is_newcomer = if can_serve {
+            self.announce_start(ctx, &meta, effects)?
+        } else {
+            self.participating_since = None;
+            false
+        };
+
+        let candidate = CandidateNode {
+            addresses: meta.subnets.clone(),
+            is_withdrawn: meta.is_drained || !can_serve,
+            ..CandidateNode::default()
+        };
+        Some(LocalMember {
+            meta,
+            candidate,
+            subnets,
+            is_newcomer,
+        })
+    }
+
+    /// Announces once that this node starts, and returns whether it is still a newcomer. Returns `None` during
+    /// [`JOIN_DELAY`].
+    fn announce_start(&mut self, ctx: &Context, meta: &NodeMeta, effects: &mut EffectQueue) -> Option<bool> {
+        let now = ctx.now.uptime;
+        let Some(since) = self.participating_since else {
+            self.participating_since = Some(now);
+            if ctx.peer_view.live_members.len() < 2 {
+                return Some(true);
+            }
+            let mut meta = meta.clone();
+            meta.is_starting = true;
+            self.publish_meta(meta, effects);
+            effects.requeue_all(now + JOIN_DELAY);
+            return None;
+        };
+
+        if self.meta.is_starting && now < since + JOIN_DELAY {
+            effects.requeue_all(since + JOIN_DELAY);
+            return None;
+        }
+        Some(now < since + NEWCOMER_PERIOD)
+    }
+
+    /// Whether this node can pass connections on to Pods, as far as is known. If no other node can either, nothing is
+    /// missing: with eBPF in place of kube-proxy, no node has rules.
+    fn check_can_serve(&mut self, ctx: &Context, kernel: &KernelSnapshot, effects: &mut EffectQueue) -> bool {
+        let healthy_answer = ctx.job_results.proxy_answer.filter(|answer| answer.is_healthy());
+        self.healthy_answer = healthy_answer.or(self.healthy_answer);
+        let has_served = self.has_served || kernel.managed_addresses().next().is_some();
+        let reason = self.find_not_ready_reason(ctx, has_served);
+
+        if reason != self.not_ready.map(|(reason, _)| reason) {
+            if let Some(lacks) = reason {
+                tracing::warn!(
+                    ?lacks,
+                    "this node cannot pass connections on to Pods: it announces nothing for now"
+                );
+            } else {
+                tracing::info!("this node can pass connections on to Pods again: it takes part in elections");
+            }
+            self.not_ready = reason.map(|reason| (reason, ctx.now.uptime));
+        }
+
+        let report_at = self.not_ready.map(|(_, since)| since + FAULT_REPORT_DELAY);
+        if let Some(at) = report_at.filter(|at| *at > ctx.now.uptime) {
+            effects.requeue_all(at);
+        }
+
+        self.has_served = has_served || reason.is_none();
+        reason.is_none()
+    }
+
+    /// Finds the first thing that this node lacks and another node has.
+    fn find_not_ready_reason(&self, ctx: &Context, has_served: bool) -> Option<NotReadyReason> {
+        let results = &ctx.job_results;
+        let lacks_rules =
+            results.has_proxy_rules == Some(false) && self.healthy_answer != Some(ProxyProbeResult::Replacement);
+        if lacks_rules && ctx.other_members().any(|peer| peer.meta.has_proxy_rules) {
+            return Some(NotReadyReason::Rules);
+        }
+        // While a CNI plugin restarts, Pods keep their network, and its eBPF programs go on serving.
+        if has_served {
+            return None;
+        }
+
+        let lacks_network = |name: &str| ctx.cluster.node(name).is_some_and(|node| node.lacks_network);
+        if lacks_network(ctx.node_name()) && ctx.other_members().any(|peer| !lacks_network(&peer.name)) {
+            return Some(NotReadyReason::Network);
+        }
+
+        let is_healthy = results.proxy_answer.is_some_and(ProxyProbeResult::is_healthy);
+        let lacks_proxy = ctx.settings.proxy_port.is_some() && results.has_proxy_rules != Some(true) && !is_healthy;
+        (lacks_proxy && ctx.other_members().any(|peer| peer.meta.is_proxy_healthy)).then_some(NotReadyReason::Proxy)
+    }
+
+    /// Whether nothing is missing that connections need.
+    pub(super) const fn is_serving(&self) -> bool {
+        self.not_ready.is_none()
+    }
+
+    /// Reports that this node cannot pass connections on, once that persists. After a boot everything is ready within
+    /// seconds.
+    pub(super) fn problem(&self, ctx: &Context) -> Option<(NodeProblem, String)> {
+        let (reason, since) = self.not_ready?;
+        let is_persistent = ctx.now.uptime.saturating_sub(since) >= FAULT_REPORT_DELAY;
+        is_persistent.then(|| (reason.problem(), reason.message(ctx.node_name())))
+    }
+
+    /// Sends the state of forwarding to the members, if it has changed.
+    pub(super) fn update_forwarding(&mut self, flags: ForwardingFlags, effects: &mut EffectQueue) {
+        if self.participating_since.is_some() && !self.meta.is_starting {
+            self.publish_meta(self.meta.clone().with_forwarding(flags), effects);
+        }
+    }
+
+    /// Leaves the elections: this node offers no subnets.
+    pub(super) fn leave_elections(&mut self, effects: &mut EffectQueue) {
+        self.participating_since = None;
+        let meta = NodeMeta {
+            subnets: BTreeSet::new(),
+            macs: BTreeMap::new(),
+            has_forwarding_table: false,
+            reaches_pods: false,
+            generation: self.generation,
+            ..self.meta.clone()
+        };
+        self.publish_meta(meta, effects);
+    }
+
+    /// Notifies the members that this node is about to stop.
+    pub(super) fn announce_leaving(&mut self, effects: &mut EffectQueue) {
+        let meta = NodeMeta {
+            is_leaving: true,
+            is_starting: false,
+            ..self.meta.clone()
+        };
+        self.publish_meta(meta, effects);
+    }
+
+    /// Sends this node's metadata to the members, if it has changed.
+    pub(super) fn publish_meta(&mut self, meta: NodeMeta, effects: &mut EffectQueue) {
+        if meta == self.meta {
+            return;
+        }
+
+        tracing::info!(
+            subnets = ?meta.subnets, starting = meta.is_starting, leaving = meta.is_leaving, drained = meta.is_drained,
+            "telling the members"
+        );
+        self.meta.clone_from(&meta);
+        effects.push(Effect::UpdateMeta(meta));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use daemon::Now;
+    use decisions::placement::api_cache::WatchEvent;
+    use kube::runtime::watcher;
+    use serde_json::json;
+
+    use super::super::context::AgentSettings;
+    use super::*;
+    use crate::liveness::members::{LiveMembers, Member};
+    use crate::report::metrics::AgentMetrics;
+    use crate::vips::kernel::Link;
+
+    fn live_members(names: &[&str]) -> LiveMembers {
+        let member = |name: &&str| {
+            let meta = NodeMeta {
+                generation: u64::from(*name != "starting"),
+                ..NodeMeta::default()
+            };
+            Member::for_test(name, "192.0.2.1", meta).into_entry()
+        };
+        names.iter().map(member).collect()
+    }
+
+    fn test_context() -> Context {
+        let settings = AgentSettings {
+            node: "a".into(),
+            host: [192, 0, 2, 1].into(),
+            api_server: None,
+            namespace: "purelb".into(),
+            route_withdrawal_delay: Duration::ZERO,
+            routing_daemon: None,
+            bypass_dead_nodes: false,
+            forward_connections: false,
+            reset_after: None,
+            proxy_port: None,
+        };
+        Context::new(settings, AgentMetrics::default())
+    }
+
+    #[test]
+    fn waits_for_proxy_only_if_peers_have_one() {
+        use ProxyProbeResult::{Healthy, NoResponse, Replacement, Unhealthy};
+        // Each node: whether it has kube-proxy's rules, the answer of its health port, and whether it has Cilium's
+        // interface.
+        let evaluate = |(has_rules, answer, has_cilium), peer: NodeMeta| {
+            let mut ctx = test_context();
+            ctx.settings.proxy_port = Some(kube_proxy::DEFAULT_HEALTH_PORT);
+            (ctx.job_results.has_proxy_rules, ctx.job_results.proxy_answer) = (Some(has_rules), Some(answer));
+            ctx.peer_view.live_members = live_members(&["b"]);
+            ctx.peer_view.live_members.get_mut("b").unwrap().meta = peer;
+            let name = if has_cilium { "cilium_host" } else { "eth0" };
+            let mut kernel = KernelSnapshot::default();
+            kernel.links.push(Link {
+                name: name.to_owned(),
+                ..Link::default()
+            });
+
+            let config = NodeConfig::from_spec(&crds::lbnodeagent::LocalConfig::default()).unwrap();
+            let mut participation = ElectionParticipation::new(1);
+            let local = participation.build_meta(&ctx, &kernel, &config, &mut EffectQueue::default());
+            (participation.not_ready.map(|(reason, _)| reason), local.unwrap().meta)
+        };
+
+        for (name, local, peer, expected) in [
+            (
+                "remains on the other",
+                (false, NoResponse, true),
+                (true, NoResponse, true),
+                None,
+            ),
+            (
+                "remains, with health ports",
+                (false, Replacement, true),
+                (true, Replacement, true),
+                None,
+            ),
+            (
+                "replaced node by node",
+                (false, Replacement, true),
+                (true, Healthy, true),
+                None,
+            ),
+            (
+                "kube-proxy starts",
+                (false, Healthy, true),
+                (true, Healthy, true),
+                Some(NotReadyReason::Rules),
+            ),
+            (
+                "no health ports",
+                (false, NoResponse, false),
+                (true, NoResponse, false),
+                Some(NotReadyReason::Rules),
+            ),
+            (
+                "rebooted",
+                (false, NoResponse, false),
+                (false, Replacement, true),
+                Some(NotReadyReason::Proxy),
+            ),
+            (
+                "Cilium starts",
+                (false, Unhealthy, true),
+                (false, Replacement, true),
+                Some(NotReadyReason::Proxy),
+            ),
+            (
+                "all rebooted",
+                (false, NoResponse, false),
+                (false, NoResponse, false),
+                None,
+            ),
+            (
+                "another health port",
+                (true, NoResponse, false),
+                (true, Healthy, false),
+                None,
+            ),
+        ] {
+            let (_, peer) = evaluate(peer, NodeMeta::default());
+            assert_eq!(evaluate(local, peer).0, expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn unadopted_addresses_delay_joining() {
+        let mut ctx = test_context();
+        let service = |conditions: serde_json::Value| {
+            let object = json!({
+                "metadata": {
+                    "namespace": "default", "name": "web", "annotations": {"purelb.io/allocated-by": "PureLB"},
+                },
+                "spec": {"type": "LoadBalancer"},
+                "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.9"}]}, "conditions": conditions},
+            });
+            WatchEvent::Service(watcher::Event::Apply(serde_json::from_value(object).unwrap()))
+        };
+        let condition = |type_: &str| {
+            let time = "2026-01-01T00:00:00Z";
+            json!({
+                "type": type_, "status": "True", "reason": "Local", "message": "192.0.2.9 from a",
+                "lastTransitionTime": time,
+            })
+        };
+        let allocated = condition(crds::record::ALLOCATED);
+
+        ctx.cluster.apply_event(service(json!([allocated])));
+        ctx.peers = BTreeMap::from([("b".into(), vec![[192, 0, 2, 2].into()])]);
+
+        let try_join = |ctx: &Context, participation: &mut ElectionParticipation| {
+            let has_joined = participation.try_join(ctx, &mut EffectQueue::default());
+            (has_joined, participation.is_ready)
+        };
+        // Whether a new agent takes part, and whether it is ready.
+        let start = |ctx: &mut Context, at: Duration, names: &[&str]| {
+            ctx.now = Now {
+                uptime: at,
+                ..Now::START
+            };
+            ctx.peer_view.live_members = live_members(names);
+            try_join(ctx, &mut ElectionParticipation::new(1))
+        };
+
+        assert_eq!(
+            start(&mut ctx, ADOPTION_TIMEOUT * 60, &["a", "b"]),
+            (false, false),
+            "b may hold it"
+        );
+        assert_eq!(start(&mut ctx, ADOPTION_TIMEOUT / 2, &["a"]), (false, false));
+        let when_all_wait = start(&mut ctx, ADOPTION_TIMEOUT, &["a", "starting"]);
+        assert_eq!(when_all_wait, (true, false), "nobody else would announce anything");
+
+        let mut participation = ElectionParticipation::new(1);
+        assert_eq!(try_join(&ctx, &mut participation), (true, false));
+
+        ctx.cluster
+            .apply_event(service(json!([allocated, condition(crds::record::GRANTED)])));
+        assert_eq!(try_join(&ctx, &mut participation), (true, true));
+        assert_eq!(start(&mut ctx, MEMBER_WAIT_TIMEOUT, &["a", "b"]), (true, true));
+    }
+}

@@ -1,0 +1,364 @@
+//! Forwarding between nodes: passes the facts of a step to the [`ForwardingPlanner`], and reports its state.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crds::lbnode::{ForwardingReason, ForwardingStatus};
+use crds::{Family, ServiceKey};
+use decisions::placement::config::NodeConfig;
+use decisions::placement::endpoint_slice::{NodeNameHash, SliceEndpoints};
+use decisions::placement::plan::{self, ForwardingMode, ManagedService, Placement};
+use decisions::placement::reconcile_scope::ReconcileScope;
+use ipnet::IpNet;
+
+use super::context::Context;
+use super::effect_queue::EffectQueue;
+use super::election_participation::LocalMember;
+use super::host_operations::TableUpdateOutcome;
+use super::vip_planner::PlacementDecision;
+use crate::dataplane::forwarding::health::{ForwardingFailure, HopProbe, ProbeFault};
+use crate::dataplane::forwarding::peers::{ABSENCE_TIMEOUT, BackendNode, LocalNode, PeerList};
+use crate::dataplane::forwarding::port_backends::{self, BackendSelectionInput, MAX_PORTS_PER_VIP, PortWithBackends};
+use crate::dataplane::forwarding::{ForwardingCheckResult, ForwardingPlanner, TableUpdate};
+use crate::liveness::members::ForwardingFlags;
+use crate::report::metrics::TakeoverCause;
+use crate::vips::kernel::KernelSnapshot;
+
+/// If forwarding is turned off, the table of the previous process is removed after this time, when the peers have
+/// noticed.
+const REMOVAL_DELAY: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Default)]
+pub(super) struct ForwardingController {
+    forwarder: ForwardingPlanner,
+    /// The names of the links with peers.
+    link_names: BTreeMap<u32, String>,
+    /// Whether eBPF has replaced kube-proxy, whose rules have remained.
+    is_proxy_replaced: bool,
+    /// The state that was reported last.
+    reported: Option<ForwardingStatus>,
+}
+
+impl ForwardingController {
+    /// The forwarding state that this node gossips.
+    pub(super) fn flags(&self, ctx: &Context) -> ForwardingFlags {
+        let forwarder = &self.forwarder;
+        // With eBPF in kube-proxy's place the kernel's table sees no packets.
+        let sees_packets =
+            forwarder.has_table() && ctx.job_results.has_proxy_rules == Some(true) && !self.is_proxy_replaced;
+        ForwardingFlags {
+            has_table: forwarder.has_table(),
+            reaches_pods: sees_packets && forwarder.has_room() && !forwarder.has_recent_ct_helper(),
+            has_forwarding_failed: forwarder.has_recent_failure(),
+        }
+    }
+
+    /// Whether this node forwards new connections in mode Auto.
+    fn is_auto_mode_active(&self, ctx: &Context) -> bool {
+        !self.lacks_kube_proxy(ctx) && self.forwarder.failure().is_none()
+    }
+
+    fn lacks_kube_proxy(&self, ctx: &Context) -> bool {
+        ctx.job_results.has_proxy_rules == Some(false) || self.is_proxy_replaced
+    }
+
+    /// Updates this node and its peers.
+    pub(super) fn update_peers(
+        &mut self,
+        ctx: &Context,
+        kernel: &KernelSnapshot,
+        config: &NodeConfig,
+        local_member: &LocalMember,
+    ) {
+        self.is_proxy_replaced = ctx.job_results.has_proxy_rules == Some(true) && !local_member.meta.has_proxy_rules;
+
+        let is_serving = !local_member.meta.is_drained && !local_member.meta.subnets.is_empty();
+        let mut local = LocalNode {
+            node: BackendNode::new(ctx.node_name(), is_serving),
+            ..LocalNode::default()
+        };
+        for (name, subnets) in plan::subnets_by_interface(kernel, config) {
+            let Some(link) = kernel.link_by_name(&name) else {
+                continue;
+            };
+            local.subnets.extend(subnets.into_iter().map(|net| (net, link.index)));
+            local.links.insert(link.index);
+            self.link_names.insert(link.index, name);
+        }
+
+        let defaults = [Family::V4, Family::V6].map(|family| kernel.default_interfaces(family));
+        local.links.extend(defaults.iter().flatten().map(|link| link.index));
+
+        self.link_names.retain(|link, _| kernel.link(*link).is_some());
+        let members = &ctx.peer_view.live_members;
+        self.forwarder.peers.update(ctx.now.uptime, local, members);
+    }
+
+    /// Updates which peers seem dead: new connections go to others.
+    pub(super) fn mark_dead(&mut self, ctx: &Context, is_dead: impl Fn(&str) -> bool) {
+        if ctx.is_connected() {
+            let timeout = dead_timeout(ctx);
+            self.forwarder.peers.mark_dead(ctx.now.uptime, timeout, is_dead);
+        }
+    }
+
+    /// Updates the VIPs of a step, and their previous owners.
+    pub(super) fn apply_plan(&mut self, ctx: &Context, decision: &PlacementDecision) {
+        self.update_vips(ctx, &decision.scope, &decision.plan.placements);
+        for (vip, takeover) in &decision.takeovers {
+            let is_previous_alive = matches!(takeover.cause, TakeoverCause::HandedOver | TakeoverCause::Elected);
+            let previous_owner = is_previous_alive.then_some(takeover.previous_owner.as_str());
+            self.forwarder.record_takeover(ctx.now.uptime, *vip, previous_owner);
+        }
+    }
+
+    /// Updates the nodes that serve these Services, whose Pods have moved. `placements` are those of all VIPs.
+    pub(super) fn reconcile_services(
+        &mut self,
+        ctx: &Context,
+        services: &BTreeSet<ServiceKey>,
+        placements: &BTreeMap<IpAddr, Placement>,
+    ) {
+        let managed = ctx.cluster.managed_services();
+        let moved = services.iter().filter_map(|key| managed.get(key));
+        let vips = moved.flat_map(|service| &service.vips);
+
+        let placements: BTreeMap<IpAddr, Placement> = vips
+            .filter_map(|vip| Some((*vip, placements.get(vip)?.clone())))
+            .collect();
+        if !placements.is_empty() {
+            let scope = ReconcileScope::Vips(placements.keys().copied().collect());
+            self.update_vips(ctx, &scope, &placements);
+        }
+    }
+
+    fn update_vips(&mut self, ctx: &Context, scope: &ReconcileScope, placements: &BTreeMap<IpAddr, Placement>) {
+        let mut finder = PortBackendFinder {
+            ctx,
+            is_auto_mode_active: self.is_auto_mode_active(ctx),
+            subnets: None,
+            eligible: BTreeMap::new(),
+        };
+        self.forwarder
+            .update_vips(ctx.now.uptime, scope, placements, |peers, vip| {
+                finder.served_ports(peers, vip)
+            });
+    }
+
+    /// Removes all VIPs: this node serves none.
+    pub(super) fn clear(&mut self) {
+        self.forwarder.clear();
+    }
+
+    /// The next update of the kernel's table, if any.
+    pub(super) fn next_update(&mut self, ctx: &Context, effects: &mut EffectQueue) -> Option<TableUpdate> {
+        if !ctx.settings.forward_connections {
+            if ctx.now.uptime < REMOVAL_DELAY {
+                effects.requeue_all(REMOVAL_DELAY);
+                return None;
+            }
+            self.forwarder.clear();
+        }
+
+        let update = self.forwarder.next_update(ctx.now.uptime);
+        self.schedule_next_update(ctx, effects);
+        update
+    }
+
+    pub(super) fn finish_update(&mut self, ctx: &Context, result: TableUpdateOutcome, effects: &mut EffectQueue) {
+        match result {
+            TableUpdateOutcome::Applied => self.forwarder.record_applied(),
+            TableUpdateOutcome::NoConntrack => self.forwarder.record_deferred(ctx.now.uptime),
+            TableUpdateOutcome::Refused(error) => {
+                if self.forwarder.record_rejected(ctx.now.uptime, error.to_string()) {
+                    tracing::warn!(%error, "cannot write the table purelb-flows");
+                }
+            }
+        }
+        self.schedule_next_update(ctx, effects);
+    }
+
+    fn schedule_next_update(&self, ctx: &Context, effects: &mut EffectQueue) {
+        if let Some(deadline) = self.forwarder.next_deadline(dead_timeout(ctx)) {
+            effects.requeue_all(deadline);
+        }
+    }
+
+    /// Begins a check of the table, and returns its probes. An eBPF proxy would pass them on to Pods.
+    pub(super) fn begin_check(&mut self, ctx: &Context) -> Vec<HopProbe> {
+        self.forwarder.begin_check(ctx.now.uptime, !self.lacks_kube_proxy(ctx))
+    }
+
+    pub(super) fn finish_check(&mut self, ctx: &Context, check: &ForwardingCheckResult) {
+        for (counter, packets) in self.forwarder.finish_check(ctx.now.uptime, check).iter() {
+            ctx.metrics.record_flow_segments(counter.name(), packets);
+        }
+    }
+
+    /// Reports the state in the log and as a metric. If it has changed, other nodes may serve the ports, and the LBNode
+    /// is outdated.
+    pub(super) fn report_status(&mut self, ctx: &Context, effects: &mut EffectQueue) {
+        let status = self.status(ctx);
+        ctx.metrics.forwarding.set(status.active.into());
+        if self.reported.as_ref() == Some(&status) {
+            return;
+        }
+
+        if status.is_fault() {
+            tracing::warn!(reason = status.reason, "{}", status.message);
+        } else {
+            tracing::info!(reason = status.reason, "{}", status.message);
+        }
+        if self.reported.replace(status).is_some() {
+            effects.requeue_all(ctx.now.uptime);
+        }
+    }
+
+    /// The state for the LBNode.
+    pub(super) fn status(&self, ctx: &Context) -> ForwardingStatus {
+        use ForwardingReason as Reason;
+
+        let forwarder = &self.forwarder;
+        let [is_auto, is_forced] = [ForwardingMode::Auto, ForwardingMode::Always].map(|mode| forwarder.has_mode(mode));
+        let (reason, message): (_, Cow<'_, str>) = if !ctx.settings.forward_connections {
+            (Reason::Disabled, "lbnodeagent.sendFlowsOn is false".into())
+        } else if !is_auto && !is_forced && forwarder.has_mode(ForwardingMode::Never) {
+            (Reason::Disabled, ALL_GROUPS_OFF_MESSAGE.into())
+        } else if !is_auto && !is_forced {
+            (Reason::Idle, "no Service has an address".into())
+        } else if let Some(error) = forwarder.error() {
+            let message = format!("the kernel refuses the table purelb-flows: {error}. {KERNEL_ADVICE}");
+            (Reason::KernelRefused, message.into())
+        } else if self.lacks_kube_proxy(ctx) {
+            (Reason::NoKubeProxy, NO_KUBE_PROXY_MESSAGE.into())
+        } else if forwarder.peers.iter().len() == 0 {
+            (Reason::Idle, "no other node shares a subnet with this one".into())
+        } else if let Some(failure) = forwarder.failure().filter(|_| is_auto) {
+            self.describe_failure(failure)
+        } else if !forwarder.has_table() || !(is_forced || forwarder.has_verified_hop()) {
+            (Reason::Idle, "no other node has answered a probe yet".into())
+        } else if !forwarder.has_room() {
+            (Reason::TableFull, TABLE_FULL_MESSAGE.into())
+        } else {
+            return ForwardingStatus::active();
+        };
+
+        ForwardingStatus::inactive(reason, &message)
+    }
+
+    fn describe_failure(&self, failure: ForwardingFailure) -> (ForwardingReason, Cow<'static, str>) {
+        let ForwardingFailure::HopProbe(HopProbe { hop, target }, fault) = failure else {
+            return (ForwardingReason::ConnectionsFail, CONNECTIONS_FAIL_MESSAGE.into());
+        };
+        let peer = self.forwarder.peer_by_number(hop.peer);
+        let peer = peer.map_or("?", |peer| &peer.node.name);
+        let link = self.link_names.get(&hop.link).map_or("?", String::as_str);
+
+        let (reason, outcome) = match fault {
+            ProbeFault::Dropped => (
+                ForwardingReason::PacketsDropped,
+                "do not come back. Let the switch accept any source address from nodes, and their firewalls send \
+                 untracked packets",
+            ),
+            ProbeFault::StatefulFirewall => (
+                ForwardingReason::StatefulFirewall,
+                "are dropped after the SYN. Let the firewall between the nodes, such as a hypervisor's, pass invalid \
+                 packets",
+            ),
+            ProbeFault::DscpRewritten => (
+                ForwardingReason::DscpRewritten,
+                "come back with another DSCP. Let the switch trust the DSCP of the nodes",
+            ),
+        };
+        let message = format!("packets for {target} that are forwarded to node {peer} over {link} {outcome}");
+        (reason, message.into())
+    }
+}
+
+const ALL_GROUPS_OFF_MESSAGE: &str = "all addresses are of ServiceGroups with directServerReturn: false";
+const NO_KUBE_PROXY_MESSAGE: &str = "kube-proxy does not serve on this node, as with eBPF in its place";
+const KERNEL_ADVICE: &str = "Use Linux 5.4 or later with CONFIG_NFT_DUP_IPV4 and CONFIG_NFT_DUP_IPV6";
+const TABLE_FULL_MESSAGE: &str = "the kernel's table has no room for all nodes and ports, so only some ports are \
+    forwarded. See the limits in the manual's page Failover";
+const CONNECTIONS_FAIL_MESSAGE: &str = "forwarded connections completed clearly less often than those that this node \
+    served. Check that every node can answer the clients directly: its routes, rp_filter, and rules that mark or \
+    filter outgoing packets";
+
+/// How long a node that seems dead may still be alive.
+fn dead_timeout(ctx: &Context) -> Duration {
+    let reset_after = ctx.settings.reset_after;
+    reset_after.map_or(ABSENCE_TIMEOUT, |after| after.min(ABSENCE_TIMEOUT))
+}
+
+/// Finds the ports of VIPs. The nodes that could announce an address are found once for all VIPs of a group and subnet.
+struct PortBackendFinder<'a> {
+    ctx: &'a Context,
+    is_auto_mode_active: bool,
+    /// The subnets of this node and its peers.
+    subnets: Option<BTreeSet<IpNet>>,
+    eligible: BTreeMap<EligibilityKey<'a>, BTreeSet<NodeNameHash>>,
+}
+
+/// The subnets that contain a VIP, its group, and the VIP itself if it has outlasted its group with a selector.
+type EligibilityKey<'a> = (Vec<IpNet>, Option<&'a str>, Option<IpAddr>);
+
+impl<'a> PortBackendFinder<'a> {
+    /// The ports of a VIP, each with the nodes that serve it.
+    fn served_ports(&mut self, peers: &PeerList, vip: IpAddr) -> Vec<PortWithBackends<'a>> {
+        let (cluster, is_auto_mode_active) = (&self.ctx.cluster, self.is_auto_mode_active);
+        let local_node = NodeNameHash::from_name(self.ctx.node_name());
+
+        let mut served = Vec::new();
+        for (key, service) in cluster.managed_services().services_with_vip(vip) {
+            let context = BackendSelectionInput {
+                vip,
+                local_node,
+                mode: ForwardingMode::for_service(cluster.groups(), service),
+                eligible: self.eligible_nodes(peers, service, vip),
+                is_auto_mode_active,
+            };
+            let slices: Vec<&SliceEndpoints> = cluster.endpoints(key).collect();
+            served.extend(port_backends::served_ports(service, &slices, &context));
+
+            // Any number of Services may share the VIP.
+            if served.len() >= MAX_PORTS_PER_VIP {
+                break;
+            }
+        }
+        served
+    }
+
+    /// The nodes that the group selects: those with the VIP's subnet, or all if it is routed.
+    fn eligible_nodes(
+        &mut self,
+        peers: &PeerList,
+        service: &'a ManagedService,
+        vip: IpAddr,
+    ) -> &BTreeSet<NodeNameHash> {
+        let groups = self.ctx.cluster.groups();
+        let group = plan::selecting_group(groups, service, vip);
+        let selector = plan::fallback_selector(groups, service, vip);
+        let local_subnets = || peers.local().subnets.keys();
+        let subnets = self.subnets.get_or_insert_with(|| {
+            let peer_subnets = peers.iter().flat_map(|peer| &peer.subnets);
+            local_subnets().chain(peer_subnets).map(IpNet::trunc).collect()
+        });
+        let vip_subnets: Vec<IpNet> = subnets.iter().filter(|subnet| subnet.contains(&vip)).copied().collect();
+        let is_routed = vip_subnets.is_empty();
+
+        let key = (vip_subnets, group, selector.map(|_| vip));
+        self.eligible.entry(key).or_insert_with(|| {
+            let has_vip = |subnet: &IpNet| is_routed || subnet.contains(&vip);
+            let local_node = Some(&peers.local().node).filter(|_| local_subnets().any(has_vip));
+            let peers_with_subnet = peers.iter().filter(|peer| peer.subnets.iter().any(has_vip));
+            let ranking = group.and_then(|group| groups.ranking(group));
+
+            let nodes = peers_with_subnet.map(|peer| &peer.node).chain(local_node);
+            let selected = nodes.filter(|node| ranking.is_none_or(|ranking| ranking.tier_of(&node.name).is_some()));
+            let selected = selected.filter(|node| selector.is_none_or(|selector| groups.selects(selector, &node.name)));
+            selected.filter_map(|node| node.id).collect()
+        })
+    }
+}

@@ -1,0 +1,280 @@
+//! The other nodes: which are alive, which this node probes, and whether it reaches any.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use crds::Family;
+use decisions::placement::config::NodeConfig;
+use decisions::placement::plan::{self, CandidateNode, VipPlan};
+use decisions::placement::reconcile_scope::ReconcileScope;
+use ipnet::IpNet;
+
+use super::context::Context;
+use super::effect::Effect;
+use super::effect_queue::EffectQueue;
+use super::election_participation::LocalMember;
+use crate::liveness::blocked_probe_port::BlockedPortDetector;
+use crate::liveness::candidates::MemberHistory;
+use crate::liveness::detector::{PeerState, ProbeAssignment, ProbeMode, ProbeTarget, ProbeTargets};
+use crate::liveness::isolation::{ContactEvidence, GossipSilenceDetector, IsolationAction, IsolationTracker};
+use crate::liveness::link_damping::{LinkDamper, PeerPresence};
+use crate::liveness::members::AllowedNodeAddresses;
+use crate::liveness::probe_assignment;
+use crate::report::metrics::gauge_value;
+use crate::vips::kernel::KernelSnapshot;
+
+/// Evaluates the other nodes from gossip, the failure detector and the API server.
+#[derive(Debug, Default)]
+pub(super) struct PeerTracker {
+    node_addresses: AllowedNodeAddresses,
+    departed: MemberHistory,
+    link_damper: LinkDamper,
+    /// Members that answer gossip but not the failure detector.
+    blocked_peers: BlockedPortDetector,
+    isolation: IsolationTracker,
+    gossip_rx: GossipSilenceDetector,
+    /// The families in which other nodes probe this one.
+    inbound_families: BTreeSet<Family>,
+    /// Set if no packets of other nodes arrive, although there are other Nodes.
+    is_isolated: bool,
+    /// The nodes from which this one would take over VIPs.
+    owner_targets: ProbeTargets,
+    /// All targets of the failure detector.
+    assignment: ProbeAssignment,
+    /// Members that the failure detector alerts if a node does not answer.
+    alert_recipients: Vec<IpAddr>,
+}
+
+/// The nodes at the last full sync. Single VIPs are placed among them until the next one.
+#[derive(Debug)]
+pub(super) struct CandidateSnapshot {
+    /// All nodes that may announce VIPs, this one included.
+    pub(super) candidates: BTreeMap<String, CandidateNode>,
+    /// Families in which this node is isolated and yields its local VIPs to other hosts.
+    pub(super) isolated_families: BTreeSet<Family>,
+    /// Families in which nodes probe each other continuously.
+    pub(super) probed_families: BTreeSet<Family>,
+    /// The nodes that this one probes regardless of VIPs.
+    ring_assignment: ProbeAssignment,
+}
+
+impl PeerTracker {
+    pub(super) fn update_allowlist(&mut self, ctx: &Context, effects: &mut EffectQueue) {
+        if let Some(nodes) = ctx.cluster.node_addresses() {
+            let addresses = self.node_addresses.update(&nodes, &ctx.peer_view.live_members);
+            effects.push(Effect::SetAllowlist(addresses));
+        }
+    }
+
+    /// Records the families in which other nodes probe this one, and the gossip bytes received since the start. Returns
+    /// whether a full sync is necessary.
+    pub(super) fn record_inbound_traffic(&mut self, probed_families: BTreeSet<Family>, gossip_bytes: u64) -> bool {
+        let is_changed = self.inbound_families != probed_families;
+        self.inbound_families = probed_families;
+        self.gossip_rx.record_bytes(gossip_bytes) || is_changed
+    }
+
+    /// Whether no gossip arrives, so that the members may be outdated.
+    pub(super) const fn is_gossip_silent(&self) -> bool {
+        self.gossip_rx.is_silent()
+    }
+
+    /// Describes the members that do not answer the failure detector.
+    pub(super) fn blocked_port_problem(&self) -> Option<String> {
+        self.blocked_peers.problem()
+    }
+
+    pub(super) const fn probe_assignment(&self) -> &ProbeAssignment {
+        &self.assignment
+    }
+
+    /// Hides links and subnets in `kernel` that came up only a moment ago.
+    pub(super) fn damp_links(&mut self, ctx: &Context, kernel: &mut KernelSnapshot, effects: &mut EffectQueue) {
+        let peers = match ctx.peer_view.live_members.len() {
+            _ if ctx.peers.is_empty() => PeerPresence::NoPeers,
+            0 | 1 => PeerPresence::Disconnected,
+            _ => PeerPresence::Connected,
+        };
+        if let Some(wait) = self.link_damper.damp_links(ctx.now.uptime, kernel, peers) {
+            effects.requeue_all(ctx.now.uptime + wait);
+        }
+    }
+
+    /// The other nodes that may announce VIPs. `is_newcomer` says whether this node has just joined the elections.
+    pub(super) fn peer_candidates(&mut self, ctx: &Context, is_newcomer: bool) -> BTreeMap<String, CandidateNode> {
+        let (members, states) = (&ctx.peer_view.live_members, &ctx.peer_view.peer_states);
+        self.departed
+            .update_candidates(ctx.now.uptime, ctx.node_name(), is_newcomer, members, states)
+    }
+
+    /// Determines the candidates and whom to probe. `families` are those of VIPs and of gossip.
+    pub(super) fn evaluate_nodes(
+        &mut self,
+        ctx: &mut Context,
+        kernel: &KernelSnapshot,
+        config: &NodeConfig,
+        local: &LocalMember,
+        families: BTreeSet<Family>,
+        effects: &mut EffectQueue,
+    ) -> CandidateSnapshot {
+        let mut candidates = self.peer_candidates(ctx, local.is_newcomer);
+        candidates.insert(ctx.node_name().to_owned(), local.candidate.clone());
+        if let Some(wait) = self.departed.next_change_in(ctx.now.uptime) {
+            effects.requeue_all(ctx.now.uptime + wait);
+        }
+
+        self.overrule_detector(ctx, effects);
+        let isolated_families = self.find_isolated_families(ctx, &families, effects);
+        self.update_metrics(ctx, &local.subnets, &candidates);
+
+        let offered = plan::subnets_by_interface(kernel, config);
+        let subnets = offered.iter().filter_map(|(name, nets)| {
+            let link = kernel.link_by_name(name)?.index;
+            Some(nets.iter().map(move |net| (link, *net)))
+        });
+        let subnets: Vec<_> = subnets.flatten().collect();
+        let ring_assignment = probe_assignment::assign_ring_targets(&probe_assignment::AssignmentInput {
+            local_node: ctx.node_name(),
+            subnets: &subnets,
+            families: &families,
+            candidates: &candidates,
+            live_members: &ctx.peer_view.live_members,
+            peer_states: &ctx.peer_view.peer_states,
+            kernel,
+        });
+
+        let members: Vec<IpAddr> = ctx.other_members().map(|member| member.addr.ip()).collect();
+        if self.alert_recipients != members {
+            self.alert_recipients.clone_from(&members);
+            effects.push(Effect::SetAlertRecipients(members));
+        }
+
+        CandidateSnapshot {
+            candidates,
+            isolated_families,
+            probed_families: families,
+            ring_assignment,
+        }
+    }
+
+    /// Overrules the failure detector if only it considers a member silent.
+    fn overrule_detector(&mut self, ctx: &mut Context, effects: &mut EffectQueue) {
+        let is_continuous = |target: &ProbeTarget| {
+            let config = self.assignment.get(target);
+            config.is_some_and(|config| config.mode == ProbeMode::Continuous)
+        };
+        let (members, states) = (&ctx.peer_view.live_members, &mut ctx.peer_view.peer_states);
+        let review = self
+            .blocked_peers
+            .review_peer_states(ctx.now.uptime, members, states, is_continuous);
+
+        if let Some(wait) = review.recheck_in {
+            effects.requeue_all(ctx.now.uptime + wait);
+        }
+        for target in review.overruled {
+            let ProbeTarget { node, link, address } = &target;
+            tracing::warn!(
+                node, link, %address,
+                "member answers gossip but not the standby watch: is UDP port 7935 closed?"
+            );
+            effects.push(Effect::ResetPeerState(target));
+        }
+    }
+
+    fn find_isolated_families(
+        &mut self,
+        ctx: &Context,
+        families: &BTreeSet<Family>,
+        effects: &mut EffectQueue,
+    ) -> BTreeSet<Family> {
+        let mut isolated_families = BTreeSet::new();
+        let mut is_isolated = false;
+        for family in [Family::V4, Family::V6] {
+            let evidence = self.contact_evidence(ctx, family, families.contains(&family));
+            is_isolated |= evidence.is_isolated();
+            match self.isolation.decide_release(ctx.now.uptime, family, evidence) {
+                IsolationAction::Release => _ = isolated_families.insert(family),
+                IsolationAction::KeepFor(remaining) => effects.requeue_all(ctx.now.uptime + remaining),
+                IsolationAction::Keep => {}
+            }
+        }
+
+        self.is_isolated = is_isolated;
+        isolated_families
+    }
+
+    /// Evidence of contact to other nodes by a family. Without VIPs of it (`is_used`) no node probes another one.
+    fn contact_evidence(&self, ctx: &Context, family: Family, is_used: bool) -> ContactEvidence {
+        let is_gossip_family = Family::of(ctx.settings.host) == family;
+        let in_family = |ip: IpAddr| Family::of(ip) == family;
+        let has_peer_address = ctx.peers.values().flatten().any(|ip| in_family(*ip))
+            || self.assignment.keys().any(|target| in_family(target.address));
+
+        let has_gossip = is_gossip_family && ctx.peer_view.live_members.len() > 1 && !self.gossip_rx.is_silent();
+        // Only answers of agents count. Any host can answer ARP: that proves only that the cable works.
+        let mut states = ctx.peer_view.peer_states.iter();
+        let has_answers = states.any(|(target, state)| in_family(target.address) && *state == PeerState::Agent);
+
+        ContactEvidence {
+            has_peers: !ctx.peers.is_empty() && is_used && (is_gossip_family || has_peer_address),
+            is_gossip_family,
+            has_peer_traffic: has_gossip || has_answers || self.inbound_families.contains(&family),
+            is_api_reachable: ctx.job_results.is_api_reachable && ctx.settings.api_server.is_none_or(in_family),
+        }
+    }
+
+    fn update_metrics(
+        &self,
+        ctx: &Context,
+        local_subnets: &BTreeSet<IpNet>,
+        candidates: &BTreeMap<String, CandidateNode>,
+    ) {
+        let all_subnets = candidates.values().flat_map(|candidate| &candidate.addresses);
+        let configs = self.assignment.values();
+        let continuous = configs.filter(|config| config.mode == ProbeMode::Continuous);
+
+        let metrics = &ctx.metrics;
+        metrics.members.set(gauge_value(ctx.peer_view.live_members.len()));
+        metrics.is_member.set(i64::from(!self.is_isolated));
+        metrics.local_subnets.set(count_subnets(local_subnets.iter()));
+        metrics.subnets.set(count_subnets(all_subnets));
+        metrics.probe_targets.set(gauge_value(continuous.count()));
+    }
+
+    pub(super) const fn is_isolated(&self) -> bool {
+        self.is_isolated
+    }
+
+    /// Has the failure detector probe the nodes from which this one would take over VIPs.
+    pub(super) fn update_probe_targets(
+        &mut self,
+        plan: &VipPlan,
+        scope: &ReconcileScope,
+        nodes: &CandidateSnapshot,
+        effects: &mut EffectQueue,
+    ) {
+        let mut owner_targets = plan.probe_targets.clone();
+        if *scope != ReconcileScope::All {
+            // Only a full sync removes targets.
+            for (target, neighbor_probe) in &self.owner_targets {
+                let entry = owner_targets.entry(target.clone()).or_insert(*neighbor_probe);
+                *entry = neighbor_probe.or(*entry);
+            }
+            if self.owner_targets == owner_targets {
+                return;
+            }
+        }
+
+        self.owner_targets = owner_targets;
+        let assignment = probe_assignment::add_owner_targets(&nodes.ring_assignment, &self.owner_targets);
+        if self.assignment != assignment {
+            self.assignment.clone_from(&assignment);
+            effects.push(Effect::SetProbeTargets(assignment));
+        }
+    }
+}
+
+/// Counts the distinct subnets of these addresses.
+fn count_subnets<'a>(addresses: impl Iterator<Item = &'a IpNet>) -> i64 {
+    gauge_value(addresses.map(IpNet::trunc).collect::<BTreeSet<_>>().len())
+}

@@ -1,0 +1,161 @@
+//! The ports that each VIP opens. [`PortFilterPlanner`] decides when the kernel's table is written; this part passes the
+//! Services on to it.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crds::slim_service::MAX_PORTS;
+use decisions::placement::api_cache::WatchEvent;
+use decisions::placement::plan;
+use decisions::placement::reconcile_scope::ReconcileScope;
+use kube::runtime::watcher::Event;
+
+use super::context::Context;
+use super::effect_queue::EffectQueue;
+use super::host_operations::HostOperations;
+use crate::dataplane::port_filter::external_ips::{ExternalIpIndex, ExternalIpService};
+use crate::dataplane::port_filter::{FilterChange, PortFilterPlanner, TableFingerprint};
+use crate::vips::kernel::KernelSnapshot;
+
+#[derive(Debug, Default)]
+pub(super) struct PortFilterController {
+    filter: PortFilterPlanner,
+    load_balancers: ExternalIpIndex,
+    other_services: ExternalIpIndex,
+    /// Addresses of the node itself. They are never filtered, even if a Service has one.
+    node_addresses: BTreeSet<IpAddr>,
+    /// Whether all VIPs have been reconciled once. Until then the table of the previous process stays.
+    is_synced: bool,
+    problem: Option<String>,
+}
+
+impl PortFilterController {
+    /// Reads the `externalIPs` of a load balancer.
+    pub(super) fn apply_event(&mut self, ctx: &Context, watch_event: &WatchEvent, effects: &mut EffectQueue) {
+        if let WatchEvent::Service(event) = watch_event {
+            requeue_vips(ctx, self.load_balancers.apply_load_balancer_event(event), effects);
+        }
+    }
+
+    /// Reads the `externalIPs` of a Service of another type.
+    pub(super) fn apply_non_lb_event(
+        &mut self,
+        ctx: &Context,
+        event: &Event<ExternalIpService>,
+        effects: &mut EffectQueue,
+    ) {
+        let was_synced = self.other_services.is_synced();
+        requeue_vips(ctx, self.other_services.apply_non_lb_event(event), effects);
+        if self.other_services.is_synced() != was_synced {
+            effects.requeue_all(ctx.now.uptime);
+        }
+    }
+
+    /// Updates the ports of the VIPs in `scope`. Returns whether the table must be written before the node adds
+    /// addresses.
+    pub(super) fn reconcile(&mut self, ctx: &Context, kernel: &KernelSnapshot, scope: &ReconcileScope) -> bool {
+        match scope {
+            // The end of the initial list triggers a full sync.
+            _ if !self.other_services.is_synced() => {}
+            ReconcileScope::All => self.reconcile_all(ctx, kernel),
+            ReconcileScope::Vips(vips) => vips.iter().for_each(|vip| self.reconcile_vip(ctx, *vip)),
+        }
+        self.filter.has_new_vips()
+    }
+
+    fn reconcile_all(&mut self, ctx: &Context, kernel: &KernelSnapshot) {
+        let node_ips = || ctx.cluster.listed_node_addresses();
+        self.node_addresses = kernel.foreign_addresses();
+        let local_ips = node_ips().filter_map(|(node, ip)| (node == ctx.node_name()).then_some(ip));
+        self.node_addresses.extend(local_ips.chain([ctx.settings.host]));
+
+        let subnets = ctx.other_members().flat_map(|member| &member.meta.subnets);
+        let nodes = node_ips().map(|(_, ip)| ip).chain(subnets.map(ipnet::IpNet::addr));
+        self.filter.set_nodes(nodes.collect());
+
+        let services = ctx.cluster.managed_services();
+        let removed: Vec<IpAddr> = self.filter.vips().filter(|vip| !services.has_vip(*vip)).collect();
+        for vip in removed.into_iter().chain(services.vips()) {
+            self.reconcile_vip(ctx, vip);
+        }
+        self.is_synced = true;
+    }
+
+    fn reconcile_vip(&mut self, ctx: &Context, vip: IpAddr) {
+        let (services, groups) = (ctx.cluster.managed_services(), ctx.cluster.groups());
+        let vip_services = || services.services_with_vip(vip).map(|(_, service)| service);
+        let is_open = vip_services().all(|service| plan::opens_node_ports(groups, service, vip));
+        if is_open || self.node_addresses.contains(&vip) {
+            return self.filter.unfilter_vip(vip);
+        }
+
+        let are_ports_complete = vip_services().all(|service| service.ports.len() <= MAX_PORTS);
+        let ports = vip_services().flat_map(|service| &service.ports);
+        let service_ports = are_ports_complete.then_some(ports.map(|port| (port.protocol, port.port)));
+        let external_ports = self.load_balancers.ports(vip).chain(self.other_services.ports(vip));
+        self.filter
+            .filter_vip(vip, service_ports, external_ports.take(MAX_PORTS));
+    }
+
+    /// Removes all VIPs: this node has none.
+    pub(super) fn clear(&mut self) {
+        for vip in self.filter.vips().collect::<Vec<_>>() {
+            self.filter.unfilter_vip(vip);
+        }
+        self.is_synced = true;
+    }
+
+    /// Makes the next write replace the table, which restarts the lifetime of its VIPs.
+    pub(super) fn renew(&mut self) {
+        self.filter.invalidate();
+    }
+
+    /// Writes the kernel's table, if that is due. Returns whether the [problem](Self::problem) has changed.
+    pub(super) async fn write_table(&mut self, ctx: &mut Context, host: &mut impl HostOperations) -> bool {
+        if !self.is_synced {
+            return false;
+        }
+
+        let fingerprint = self.filter.fingerprint();
+        if fingerprint.is_some() && fingerprint == ctx.job_results.lost_port_filter.take() {
+            tracing::warn!("another program has changed the table of the port filter: writing it again");
+            self.filter.invalidate();
+        }
+
+        while let Some(change) = self.filter.next_change(ctx.now.uptime) {
+            let is_replacement = matches!(change, FilterChange::Replace(_));
+            let result = host.update_port_filter(change).await;
+            self.filter.record_result(ctx.now.uptime, is_replacement, result);
+        }
+
+        let problem = self.filter.problem();
+        let has_changed = problem != self.problem;
+        if has_changed && let Some(problem) = &problem {
+            tracing::warn!("{problem}");
+        }
+        self.problem = problem;
+        has_changed
+    }
+
+    /// See [`PortFilterPlanner::fingerprint`].
+    pub(super) fn fingerprint(&self) -> Option<TableFingerprint> {
+        self.filter.fingerprint()
+    }
+
+    /// When [`Self::write_table`] has work, even if nothing changes.
+    pub(super) fn next_deadline(&self) -> Option<Duration> {
+        self.filter.next_deadline()
+    }
+
+    /// See [`PortFilterPlanner::problem`].
+    pub(super) fn problem(&self) -> Option<String> {
+        self.problem.clone()
+    }
+}
+
+/// Schedules a reconcile of the VIPs among these addresses.
+fn requeue_vips(ctx: &Context, addresses: Vec<IpAddr>, effects: &mut EffectQueue) {
+    let services = ctx.cluster.managed_services();
+    effects.mark_dirty(addresses.into_iter().filter(|ip| services.has_vip(*ip)));
+}

@@ -1,0 +1,168 @@
+//! The agent's answer at `/state`, collected from all its parts.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+
+use crds::lbnode::{MOST_TEXT, MOST_VIPS, split_problems};
+use crds::state::{AgentState, Interface, MOST, Member, VERSION, Vip, Watch};
+use daemon::Now;
+use decisions::placement::plan::{self, Placement, PlanInput};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+
+use super::Agent;
+use super::full_sync_result::FullSyncResult;
+use crate::liveness::detector::{PeerState, ProbeMode};
+use crate::liveness::members;
+use crate::vips::neighbor::frame;
+
+/// Limits the search for standbys to some milliseconds, since it blocks the agent.
+const MAX_STANDBY_HASHES: usize = 50_000;
+
+impl Agent {
+    /// The state of this node for `/state`. The runtime adds the timings of the failure detector.
+    pub fn state(&self, now: Now) -> AgentState {
+        let ctx = &self.ctx;
+        let status = self.reporter.status();
+        let members = ctx.peer_view.live_members.values().map(member_state);
+        let problem = status.and_then(|status| status.problem.as_deref());
+        let problems = problem.map(|problem| split_problems(problem).map(ToOwned::to_owned).collect());
+
+        AgentState {
+            version: VERSION,
+            program_version: env!("CARGO_PKG_VERSION").to_owned(),
+            time: Some(Time(now.wall_clock)),
+            node: ctx.node_name().to_owned(),
+            configuration: self.config_selector.agent_name().map(ToOwned::to_owned),
+            withdrawn: ctx.cluster.is_excluded(ctx.node_name()) || status.is_some_and(|status| status.withdrawn),
+            problems: problems.unwrap_or_default(),
+            members: members.take(MOST).collect(),
+            dead_nodes: self.bypass.dead_nodes().take(MOST).map(ToOwned::to_owned).collect(),
+            interfaces: self.last_sync.as_ref().map_or_else(Vec::new, interface_states),
+            vips: self.vip_states(),
+            watches: self.probe_states(),
+            routing_daemon: ctx.job_results.sessions.clone(),
+            moves: self.reporter.history().moves().iter().cloned().collect(),
+        }
+    }
+
+    fn vip_states(&self) -> Vec<Vip> {
+        let standbys = self.last_sync.as_ref().map(|last_sync| self.elect_standbys(last_sync));
+        let standbys = standbys.unwrap_or_default();
+        let history = self.reporter.history();
+        let moves = history.moves().iter().rev();
+        let causes: HashMap<&str, &str> = moves.map(|moved| (moved.ip.as_str(), moved.cause.as_str())).collect();
+
+        let mut vips = Vec::new();
+        for (ip, placement) in self.vips.plan().placements.iter().take(MOST_VIPS) {
+            let mut vip = Vip {
+                ip: ip.to_string(),
+                ..Vip::default()
+            };
+            match (placement, self.vips.kernel_error(*ip)) {
+                (Placement::Local(placed) | Placement::Routed(placed), Some(error)) => {
+                    let reason = format!("the kernel refuses it on {}: {error}", placed.interface);
+                    vip.why_not = Some(truncate_text(&reason));
+                }
+                (Placement::Local(placed), None) => {
+                    vip.owner = Some(self.ctx.node_name().to_owned());
+                    vip.standby = standbys.get(ip).cloned();
+                    vip.interface = Some(placed.interface.to_string());
+                    vip.since = history.announced_since(*ip).map(Time);
+                    vip.cause = causes.get(vip.ip.as_str()).map(|cause| (*cause).to_owned());
+                }
+                (Placement::Routed(placed), None) => vip.interface = Some(placed.interface.to_string()),
+                (Placement::OtherNode(owner), _) => vip.owner = Some(owner.clone()),
+                (Placement::PendingProbe(placed), _) => {
+                    vip.why_not = Some(format!("checking whether another host on {} has it", placed.interface));
+                }
+                (Placement::Conflict(placed, mac), _) => {
+                    let mac = frame::format_mac(*mac);
+                    vip.why_not = Some(format!("another host has it: MAC {mac} on {}", placed.interface));
+                }
+                (Placement::Unannounced(reason), _) => vip.why_not = Some(reason.description().to_owned()),
+            }
+            vips.push(vip);
+        }
+        vips
+    }
+
+    /// The nodes that would take over this node's VIPs: the winners of an election without it.
+    fn elect_standbys(&self, last_sync: &FullSyncResult) -> BTreeMap<IpAddr, String> {
+        let mut candidates = last_sync.nodes.candidates.clone();
+        candidates.remove(self.ctx.node_name());
+        let max_vips = MAX_STANDBY_HASHES / candidates.len().max(1);
+        let placements = self.vips.plan().placements.iter();
+        let local = placements.filter(|(_, placement)| matches!(placement, Placement::Local(_)));
+
+        let input = PlanInput {
+            candidates: &candidates,
+            ..self.vips.plan_input(&self.ctx, last_sync)
+        };
+        let plan_without_self = plan::plan_vips(&input, local.map(|(ip, _)| *ip).take(max_vips));
+        let placements = plan_without_self.placements.into_iter();
+        let standbys = placements.filter_map(|(ip, placement)| match placement {
+            Placement::OtherNode(node) => Some((ip, node)),
+            _ => None,
+        });
+        standbys.collect()
+    }
+
+    fn probe_states(&self) -> Vec<Watch> {
+        let link_name = |link: u32| Some(self.last_sync.as_ref()?.kernel.link(link)?.name.clone());
+        let watches = self.peers.probe_assignment().iter().map(|(target, config)| Watch {
+            node: target.node.clone(),
+            address: target.address.to_string(),
+            interface: link_name(target.link).unwrap_or_else(|| target.link.to_string()),
+            verdict: match self.ctx.peer_view.peer_states.get(target) {
+                Some(PeerState::Agent) => "agent",
+                Some(PeerState::Node) => "kernel",
+                Some(PeerState::Silent) => "silent",
+                Some(PeerState::Unheard) => "unheard",
+                Some(PeerState::Unknown) | None => "unknown",
+            }
+            .to_owned(),
+            since: None,
+            steady: config.mode == ProbeMode::Continuous,
+            successor: config.is_successor,
+            patience: None,
+        });
+        watches.take(MOST).collect()
+    }
+}
+
+fn member_state(member: &members::Member) -> Member {
+    // The generation is the second at which the agent has started.
+    let second = i64::try_from(member.meta.generation).ok().filter(|second| *second > 0);
+    Member {
+        node: member.name.clone(),
+        address: member.addr.ip().to_string(),
+        started: second.and_then(|second| Timestamp::from_second(second).ok()).map(Time),
+        withdrawn: member.meta.is_leaving || member.meta.is_drained,
+    }
+}
+
+fn interface_states(last_sync: &FullSyncResult) -> Vec<Interface> {
+    let offered = plan::subnets_by_interface(&last_sync.kernel, &last_sync.config).into_iter();
+    let offered = offered.map(|(name, subnets)| Interface {
+        name,
+        subnets: subnets.iter().map(ToString::to_string).collect(),
+        why_not: None,
+    });
+
+    let excluded = plan::unused_interfaces(&last_sync.kernel, &last_sync.config).into_iter();
+    let local_addresses = |link: u32| {
+        let subnets = last_sync.kernel.usable_subnets(link).into_iter();
+        subnets.filter_map(move |subnet| last_sync.kernel.own_address_in(link, subnet))
+    };
+    let excluded = excluded.map(|(link, reason)| Interface {
+        name: link.name.clone(),
+        subnets: local_addresses(link.index).map(|net| net.to_string()).collect(),
+        why_not: Some(truncate_text(&reason)),
+    });
+    offered.chain(excluded).take(MOST).collect()
+}
+
+fn truncate_text(text: &str) -> String {
+    crds::event::cut(text, MOST_TEXT)
+}

@@ -1,0 +1,627 @@
+//! The VIPs of this node: which ones it announces, and the addresses that its kernel has to hold.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crds::servicegroup::Group;
+use crds::{Family, ServiceKey};
+use decisions::placement::config::NodeConfig;
+use decisions::placement::election::ElectionCache;
+use decisions::placement::plan::{self, CandidateNode, Placement, PlanInput, ReservedBy, UnreachableReason, VipPlan};
+use decisions::placement::reconcile_scope::{LinkAddress, ReconcileScope};
+use smol_str::SmolStr;
+
+use super::address_conflicts::ConflictTracker;
+use super::announcements::VipAnnouncements;
+use super::context::Context;
+use super::effect_queue::{EffectQueue, RETRY_DELAY};
+use super::full_sync_result::FullSyncResult;
+use super::isolated_vips::IsolatedVipProber;
+use super::peer_tracker::CandidateSnapshot;
+use super::vip_owners::{Takeover, VipOwnerTracker};
+use crate::report::lbnode_status::AnnouncementHistory;
+use crate::vips::kernel::{
+    AddAddressOutcome, AddressChange, AddressChangeResult, KernelAddress, KernelSnapshot, VipAddress, diff_addresses,
+    next_refresh_in,
+};
+use crate::vips::neighbor::frame::Mac;
+
+/// Time that an address stays after another node has won it. The winner adds and announces it first, so that a planned
+/// move loses no packets.
+const LOST_VIP_REMOVAL_DELAY: Duration = Duration::from_millis(500);
+/// Limit of the backoff for changes that the kernel refuses.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// Places VIPs, and tracks the kernel's results.
+#[derive(Debug, Default)]
+pub(super) struct VipPlanner {
+    /// Before the first plan, marked addresses are those of the previous process.
+    has_planned: bool,
+    /// Caches the order of the candidates for each VIP.
+    election: ElectionCache,
+    /// The placement of every VIP.
+    plan: VipPlan,
+    owners: VipOwnerTracker,
+    conflicts: ConflictTracker,
+    announced: BTreeMap<IpAddr, AnnouncedVip>,
+    refused: BTreeMap<IpAddr, RefusedAddressChange>,
+    /// Addresses that another node has won, and until when they stay here.
+    lingering: BTreeMap<LinkAddress, Duration>,
+    isolated: IsolatedVipProber,
+    announcements: VipAnnouncements,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct AnnouncedVip {
+    interface: SmolStr,
+    /// The Services that use it, with their UIDs: a Service that is recreated under the same name counts as new.
+    services: Box<[(ServiceKey, Option<Arc<str>>)]>,
+}
+
+#[derive(Clone, Debug)]
+struct RefusedAddressChange {
+    change: AddressChange,
+    error: String,
+    backoff: Duration,
+    retry_at: Duration,
+}
+
+/// The placement of some or all VIPs in one step.
+#[derive(Debug)]
+pub(super) struct PlacementDecision {
+    pub(super) scope: ReconcileScope,
+    /// Has only the VIPs in `scope`.
+    pub(super) plan: VipPlan,
+    /// VIPs that this node takes over.
+    pub(super) takeovers: BTreeMap<IpAddr, Takeover>,
+    /// Services whose Pods get no packets from this node.
+    pub(super) unreachable_pods: BTreeMap<(IpAddr, ServiceKey), UnreachableReason>,
+    /// Addresses that existed when this process started. They cause no events.
+    adopted: BTreeSet<LinkAddress>,
+    /// Addresses that were lingering here. If this node has won one back, another node may have announced it meanwhile.
+    lingered: BTreeSet<LinkAddress>,
+}
+
+impl VipPlanner {
+    pub(super) const fn plan(&self) -> &VipPlan {
+        &self.plan
+    }
+
+    /// Why the kernel refuses an address.
+    pub(super) fn kernel_error(&self, ip: IpAddr) -> Option<&str> {
+        self.refused.get(&ip).map(|refused| refused.error.as_str())
+    }
+
+    /// The addresses that the kernel refuses, and why.
+    pub(super) fn kernel_errors(&self) -> BTreeMap<IpAddr, String> {
+        let refused = self.refused.iter();
+        refused.map(|(ip, refused)| (*ip, refused.error.clone())).collect()
+    }
+
+    pub(super) const fn conflicts(&self) -> &ConflictTracker {
+        &self.conflicts
+    }
+
+    pub(super) const fn isolated_mut(&mut self) -> &mut IsolatedVipProber {
+        &mut self.isolated
+    }
+
+    pub(super) const fn announcements_mut(&mut self) -> &mut VipAnnouncements {
+        &mut self.announcements
+    }
+
+    pub(super) const fn next_reannounce(&self) -> Option<Duration> {
+        self.announcements.next_deadline()
+    }
+
+    pub(super) const fn handback_count(&self) -> u8 {
+        self.owners.handback_count()
+    }
+
+    /// The family of gossip, and those of VIPs. Nodes probe each other continuously in these.
+    pub(super) fn families_in_use(&self, ctx: &Context) -> BTreeSet<Family> {
+        let vips = &self.plan.placements;
+        // IPv4 addresses come before all others.
+        let (first, last) = (vips.first_key_value(), vips.last_key_value());
+        let vip_families = first.into_iter().chain(last).map(|(vip, _)| Family::of(*vip));
+        vip_families.chain([Family::of(ctx.settings.host)]).collect()
+    }
+
+    pub(super) fn vips_owned_by(&self, nodes: &BTreeSet<String>) -> BTreeSet<IpAddr> {
+        let owned = self
+            .plan
+            .placements
+            .iter()
+            .filter_map(|(ip, placement)| match placement {
+                Placement::OtherNode(owner) if nodes.contains(owner) => Some(*ip),
+                _ => None,
+            });
+        owned.collect()
+    }
+
+    // ---- before an election ---------------------------------------------------------------------
+
+    /// Adopts addresses that a killed `PureLB`, which marks nothing, left on this node: those that a Service has, and
+    /// on the dummy interface every address in a pool. The node's own addresses are never adopted, even if a pool
+    /// contains them.
+    pub(super) fn adopt_leftovers(&self, ctx: &Context, config: &NodeConfig, kernel: &mut KernelSnapshot) {
+        if self.has_planned {
+            return;
+        }
+
+        let cluster = &ctx.cluster;
+        let services = cluster.managed_services();
+        let local_addresses = cluster.internal_ips(ctx.node_name());
+        let is_node_address = |ip: IpAddr| ip == ctx.settings.host || local_addresses.contains(&ip);
+        let is_pooled = |ip| {
+            let mut pools = cluster.groups().values().flat_map(Group::pools);
+            pools.any(|pool| pool.range.contains(ip))
+        };
+
+        let link_names: BTreeMap<u32, String> = kernel
+            .links
+            .iter()
+            .map(|link| (link.index, link.name.clone()))
+            .collect();
+        let is_leftover = |address: &KernelAddress| {
+            if is_node_address(address.ip) {
+                return false;
+            }
+            if link_names.get(&address.link) == Some(&config.dummy_interface) {
+                return services.has_vip(address.ip) || is_pooled(address.ip);
+            }
+            let is_primary = address.ip.is_ipv4() && !address.is_secondary;
+            !is_primary && services.has_vip(address.ip)
+        };
+
+        kernel.adopt_unmarked(is_leftover);
+        for address in kernel.managed_addresses().filter(|address| address.is_adopted) {
+            let interface = link_names.get(&address.link);
+            tracing::info!(address = %address.ip, interface, "found an address of another load balancer: taken over");
+        }
+    }
+
+    /// Records the owners of VIPs before this node joins the elections.
+    pub(super) fn record_current_owners(
+        &mut self,
+        ctx: &Context,
+        kernel: &KernelSnapshot,
+        config: &NodeConfig,
+        peers: &BTreeMap<String, CandidateNode>,
+    ) {
+        let reserved = ctx.cluster.reserved_addresses();
+        let plan = self.plan_among_peers(ctx, (kernel, config), peers, &reserved, plan::plan_all);
+        let local_vips = kernel.managed_addresses().map(|address| address.ip).collect();
+        self.owners.record_current_owners(plan, &local_vips);
+    }
+
+    /// Runs `planner` for an election among `peers`, in which this node does not take part.
+    fn plan_among_peers<T>(
+        &self,
+        ctx: &Context,
+        (kernel, config): (&KernelSnapshot, &NodeConfig),
+        peers: &BTreeMap<String, CandidateNode>,
+        reserved: &BTreeMap<IpAddr, ReservedBy>,
+        planner: impl FnOnce(&PlanInput<'_>) -> T,
+    ) -> T {
+        planner(&PlanInput {
+            local_node: ctx.node_name(),
+            services: ctx.cluster.managed_services(),
+            groups: ctx.cluster.groups(),
+            candidates: peers,
+            election: &ElectionCache::for_nodes(peers.keys()),
+            peer_states: &ctx.peer_view.peer_states,
+            isolated_families: &BTreeSet::new(),
+            uncontested: &BTreeSet::new(),
+            kernel,
+            config,
+            conflicts: self.conflicts.detector(),
+            reserved,
+        })
+    }
+
+    /// Prepares the election among these nodes. Returns the addresses that no Service may have, since nodes and API
+    /// servers have them.
+    ///
+    /// A kubelet without `--node-ip` may list an address of a Service, and nodes may reach the API server through a
+    /// Service. Such addresses stay announced: see `ApiCache::reserved_addresses`.
+    pub(super) fn prepare_election(
+        &mut self,
+        ctx: &Context,
+        kernel: &KernelSnapshot,
+        nodes: &CandidateSnapshot,
+    ) -> BTreeMap<IpAddr, ReservedBy> {
+        self.election.set_nodes(nodes.candidates.keys());
+        self.isolated
+            .set_isolated_families(&nodes.isolated_families, &self.plan, &nodes.candidates);
+
+        let cluster = &ctx.cluster;
+        let local_addresses = kernel.foreign_addresses();
+        let members = ctx.peer_view.live_members.values().map(|member| member.addr.ip());
+        let node_ips = cluster.listed_node_addresses().map(|(_, ip)| ip).chain(members);
+        let node_ips = node_ips.filter(|ip| !cluster.managed_services().has_vip(*ip) || local_addresses.contains(ip));
+        let mut reserved: BTreeMap<IpAddr, ReservedBy> = node_ips.map(|ip| (ip, ReservedBy::Node)).collect();
+
+        let configured = ctx.settings.api_server.filter(|ip| !cluster.is_announced(*ip));
+        let api_servers = cluster.api_server_addresses().chain(configured);
+        reserved.extend(api_servers.map(|ip| (ip, ReservedBy::ApiServer)));
+        reserved
+    }
+
+    // ---- an election ----------------------------------------------------------------------------
+
+    pub(super) fn plan_input<'a>(&'a self, ctx: &'a Context, last_sync: &'a FullSyncResult) -> PlanInput<'a> {
+        PlanInput {
+            local_node: ctx.node_name(),
+            services: ctx.cluster.managed_services(),
+            groups: ctx.cluster.groups(),
+            candidates: &last_sync.nodes.candidates,
+            election: &self.election,
+            peer_states: &ctx.peer_view.peer_states,
+            isolated_families: &last_sync.nodes.isolated_families,
+            uncontested: self.isolated.uncontested(),
+            kernel: &last_sync.kernel,
+            config: &last_sync.config,
+            conflicts: self.conflicts.detector(),
+            reserved: &last_sync.reserved,
+        }
+    }
+
+    /// Places the VIPs in `scope`. Also returns the changes for the kernel.
+    pub(super) fn plan_vips(
+        &mut self,
+        ctx: &Context,
+        last_sync: &FullSyncResult,
+        scope: ReconcileScope,
+        history: &AnnouncementHistory,
+        effects: &mut EffectQueue,
+    ) -> (PlacementDecision, Vec<AddressChange>) {
+        let now = ctx.now.uptime;
+        self.conflicts.expire_results(now);
+        let input = self.plan_input(ctx, last_sync);
+        let plan = match &scope {
+            ReconcileScope::All => plan::plan_all(&input),
+            ReconcileScope::Vips(vips) => plan::plan_vips(&input, vips.iter().copied()),
+        };
+        let unreachable_pods = plan::unreachable_services(&input, &plan);
+
+        if scope == ReconcileScope::All && !last_sync.nodes.isolated_families.is_empty() {
+            let probe = last_sync.conflict_probe(&plan::isolated_vips(&input, &plan));
+            let detects_conflicts = last_sync.config.detects_conflicts;
+            self.isolated.probe_if_due(now, probe, detects_conflicts, effects);
+        }
+        self.conflicts
+            .probe_planned_vips(ctx, &plan, last_sync, &scope, effects);
+
+        let candidates = &last_sync.nodes.candidates;
+        let owners = &mut self.owners;
+        let takeovers = owners.update_owners(ctx, &plan, candidates, &scope, history, effects);
+
+        let mut desired = plan.addresses();
+        let lingered = self.lingering.keys().copied().collect();
+        self.delay_lost_vip_removal(now, &plan, &last_sync.kernel, &mut desired, &scope, effects);
+        let existing = last_sync.kernel.managed_addresses().filter(|_| !self.has_planned);
+        let adopted = existing.map(|address| (address.link, address.ip)).collect();
+        self.has_planned = true;
+
+        let mut changes = diff_addresses(&desired, &last_sync.kernel);
+        // Skip changes that are in backoff.
+        changes.retain(|change| {
+            let refused = self.refused.get(&change.key().1);
+            refused.is_none_or(|refused| refused.change != *change || refused.retry_at <= now)
+        });
+        if let Some(wait) = next_refresh_in(&desired, &last_sync.kernel) {
+            effects.requeue_all(now + wait);
+        }
+
+        let decision = PlacementDecision {
+            scope,
+            plan,
+            takeovers,
+            unreachable_pods,
+            adopted,
+            lingered,
+        };
+        (decision, changes)
+    }
+
+    /// Keeps addresses that another node has won for [`LOST_VIP_REMOVAL_DELAY`], until that node has announced them.
+    fn delay_lost_vip_removal(
+        &mut self,
+        now: Duration,
+        plan: &VipPlan,
+        kernel: &KernelSnapshot,
+        desired: &mut BTreeSet<VipAddress>,
+        scope: &ReconcileScope,
+        effects: &mut EffectQueue,
+    ) {
+        let owned_by_peers = plan.owned_by_peers();
+        let wanted: BTreeSet<LinkAddress> = desired.iter().map(|vip| (vip.link, vip.ip)).collect();
+        let mut lingering = BTreeMap::new();
+
+        for address in kernel
+            .managed_addresses()
+            .filter(|address| owned_by_peers.contains(&address.ip))
+        {
+            let link_address = (address.link, address.ip);
+            if wanted.contains(&link_address) {
+                continue;
+            }
+            let until = *self
+                .lingering
+                .get(&link_address)
+                .unwrap_or(&(now + LOST_VIP_REMOVAL_DELAY));
+            lingering.insert(link_address, until);
+            if until > now {
+                desired.insert(VipAddress::from_kernel(address));
+                effects.requeue_vip(address.ip, until);
+            }
+        }
+
+        self.lingering.retain(|(_, ip), _| !scope.contains(*ip));
+        self.lingering.extend(lingering);
+    }
+
+    // ---- after the kernel's changes -------------------------------------------------------------
+
+    /// Handles the results of the kernel's changes, and announces VIPs to neighbours and routers. Returns the newly
+    /// announced addresses, each with its Services.
+    pub(super) fn handle_kernel_results(
+        &mut self,
+        ctx: &Context,
+        last_sync: &FullSyncResult,
+        decision: &PlacementDecision,
+        applied: &[AddressChangeResult],
+        effects: &mut EffectQueue,
+    ) -> BTreeMap<IpAddr, Vec<ServiceKey>> {
+        let PlacementDecision { scope, plan, .. } = decision;
+        let added = self.record_results(ctx.now.uptime, applied, scope, effects);
+        let before = scope.extract_from(&mut self.announced);
+        let after = self.announced_vips(ctx, plan);
+        self.update_metrics(ctx, plan, applied, &before, &after);
+
+        let announcements = &mut self.announcements;
+        announcements.announce_to_neighbors(last_sync, plan, scope, &(&added | &decision.lingered), effects);
+        if ctx.settings.routing_daemon.is_some() {
+            let placements = plan.placements.iter();
+            let routed = placements.filter(|(_, placement)| matches!(placement, Placement::Routed(_)));
+            let routed = routed.map(|(ip, _)| *ip).filter(|ip| !self.refused.contains_key(ip));
+            announcements.update_routed(scope, routed);
+        }
+
+        let mut newly_announced = BTreeMap::new();
+        for (ip, vip) in &after {
+            let link_address = plan.placements.get(ip).and_then(placed_address);
+            let is_added = link_address.is_some_and(|link_address| added.contains(&link_address));
+            let is_adopted = link_address.is_some_and(|link_address| decision.adopted.contains(&link_address));
+            let before = before.get(ip).filter(|before| before.interface == vip.interface);
+            let services = vip.services.iter().filter(|service| {
+                let was_announced = before.is_some_and(|before| before.services.contains(service));
+                is_added || (!was_announced && !is_adopted)
+            });
+            let services: Vec<ServiceKey> = services.map(|(key, _)| key.clone()).collect();
+            if !services.is_empty() {
+                newly_announced.insert(*ip, services);
+            }
+        }
+
+        self.announced.extend(after);
+        if !decision.adopted.is_empty() {
+            // Other nodes may have announced them while no agent ran here.
+            effects.request_reannounce();
+        }
+        newly_announced
+    }
+
+    /// Records the changes that the kernel has refused, and returns the addresses that it has added.
+    fn record_results(
+        &mut self,
+        now: Duration,
+        applied: &[AddressChangeResult],
+        scope: &ReconcileScope,
+        effects: &mut EffectQueue,
+    ) -> BTreeSet<LinkAddress> {
+        let mut added = BTreeSet::new();
+        let refused_before = self.refused.clone();
+        // Changes that were not tried this time stay refused.
+        let is_tried = |refused: &RefusedAddressChange| applied.iter().any(|outcome| outcome.change == refused.change);
+        self.refused
+            .retain(|ip, refused| !scope.contains(*ip) || (refused.retry_at > now && !is_tried(refused)));
+
+        for outcome in applied {
+            let (link, ip) = outcome.change.key();
+            match (&outcome.change, &outcome.result) {
+                (change, Err(error)) => {
+                    tracing::error!(vip = %ip, %error, "the kernel refused a change");
+                    let before = refused_before.get(&ip).filter(|before| before.change == *change);
+                    let backoff = before.map_or(RETRY_DELAY, |before| (before.backoff * 2).min(MAX_RETRY_DELAY));
+                    let refused = RefusedAddressChange {
+                        change: *change,
+                        error: error.to_string(),
+                        backoff,
+                        retry_at: now + backoff,
+                    };
+                    self.refused.insert(ip, refused);
+                }
+                (AddressChange::Add(_), Ok(Some(AddAddressOutcome::New | AddAddressOutcome::Replaced))) => {
+                    added.insert((link, ip));
+                }
+                (AddressChange::Remove { .. }, Ok(_)) => {
+                    self.lingering.remove(&(link, ip));
+                    tracing::info!(vip = %ip, "an address was withdrawn");
+                }
+                _ => {}
+            }
+        }
+
+        for (ip, refused) in self.refused.iter().filter(|(ip, _)| scope.contains(**ip)) {
+            effects.requeue_vip(*ip, refused.retry_at);
+        }
+        added.retain(|(_, ip)| !self.refused.contains_key(ip));
+        added
+    }
+
+    /// The VIPs of `plan` that this node announces.
+    fn announced_vips(&self, ctx: &Context, plan: &VipPlan) -> BTreeMap<IpAddr, AnnouncedVip> {
+        let placements = plan.placements.iter().filter(|(ip, _)| !self.refused.contains_key(ip));
+        let announced = placements.filter_map(|(ip, placement)| match placement {
+            Placement::Local(placed) | Placement::Routed(placed) => {
+                let services = ctx.cluster.managed_services().services_with_vip(*ip);
+                let services = services.map(|(key, _)| (key.clone(), ctx.cluster.service_uid(key)));
+                let vip = AnnouncedVip {
+                    interface: placed.interface.clone(),
+                    services: services.collect(),
+                };
+                Some((*ip, vip))
+            }
+            _ => None,
+        });
+        announced.collect()
+    }
+
+    /// Counts changes of addresses and elections. The kernel was corrected if it had lost an address that
+    /// this process announced, or held one that this process never did.
+    fn update_metrics(
+        &self,
+        ctx: &Context,
+        plan: &VipPlan,
+        applied: &[AddressChangeResult],
+        before: &BTreeMap<IpAddr, AnnouncedVip>,
+        after: &BTreeMap<IpAddr, AnnouncedVip>,
+    ) {
+        let metrics = &ctx.metrics;
+        for outcome in applied {
+            let ip = outcome.change.key().1;
+            let was_announced = before.contains_key(&ip);
+            match (&outcome.change, &outcome.result) {
+                (AddressChange::Add(_), Ok(Some(AddAddressOutcome::New | AddAddressOutcome::Replaced))) => {
+                    metrics.additions.inc();
+                    if was_announced {
+                        metrics.count_kernel_repair("restored");
+                    }
+                }
+                (AddressChange::Refresh(_), Ok(_)) => _ = metrics.renewals.inc(),
+                (AddressChange::Refresh(_), Err(_)) => _ = metrics.renewal_errors.inc(),
+                (AddressChange::Remove { .. }, Ok(_)) => {
+                    metrics.withdrawals.inc();
+                    if !was_announced && !self.owners.has_owner(ip) {
+                        metrics.count_kernel_repair("leftover");
+                    }
+                }
+                _ => {}
+            }
+        }
+
+        for (ip, placement) in &plan.placements {
+            match placement {
+                Placement::Local(_) if !before.contains_key(ip) => _ = metrics.wins.inc(),
+                Placement::OtherNode(_) if before.contains_key(ip) => _ = metrics.losses.inc(),
+                _ => {}
+            }
+        }
+
+        let services = |vip: Option<&'_ AnnouncedVip>| vip.map_or_else(Box::default, |vip| vip.services.clone());
+        for ip in before.keys().chain(after.keys()).collect::<BTreeSet<&IpAddr>>() {
+            let (before, after) = (before.get(ip), after.get(ip));
+            if before == after {
+                continue;
+            }
+            let (before, after) = (services(before), services(after));
+            for (removed, _) in before.iter().filter(|service| !after.contains(service)) {
+                metrics.set_announced(removed, ctx.node_name(), *ip, false);
+            }
+            for (added, _) in after.iter().filter(|service| !before.contains(service)) {
+                metrics.set_announced(added, ctx.node_name(), *ip, true);
+            }
+        }
+    }
+
+    pub(super) fn commit_decision(&mut self, ctx: &Context, decision: PlacementDecision) {
+        match decision.scope {
+            ReconcileScope::All => self.plan = decision.plan,
+            ReconcileScope::Vips(vips) => self.plan.merge(&vips, decision.plan),
+        }
+        self.conflicts.schedule_upcoming_probe(ctx.now.uptime);
+    }
+
+    // ---- between elections ----------------------------------------------------------------------
+
+    /// Probes the addresses that Services will get next, if that is due.
+    pub(super) fn probe_upcoming_if_due(
+        &mut self,
+        ctx: &Context,
+        last_sync: &FullSyncResult,
+        effects: &mut EffectQueue,
+    ) {
+        if self.conflicts.next_deadline().is_some_and(|at| at <= ctx.now.uptime) {
+            let is_enabled = last_sync.config.detects_conflicts;
+            let upcoming = is_enabled.then(|| plan::addresses_to_preprobe(&self.plan_input(ctx, last_sync)));
+            let upcoming = upcoming.unwrap_or_default();
+            self.conflicts.probe_upcoming(ctx, &upcoming, last_sync, effects);
+        }
+    }
+
+    pub(super) fn handle_claim(
+        &mut self,
+        ctx: &Context,
+        last_sync: &FullSyncResult,
+        address: LinkAddress,
+        mac: Mac,
+        effects: &mut EffectQueue,
+    ) {
+        self.conflicts
+            .handle_claim(ctx, address, mac, self.announcements.local_vips(), last_sync, effects);
+    }
+
+    pub(super) fn handle_conflict_probe(
+        &mut self,
+        ctx: &Context,
+        probed: &[LinkAddress],
+        result: io::Result<BTreeMap<IpAddr, Mac>>,
+        effects: &mut EffectQueue,
+    ) {
+        self.conflicts
+            .handle_probe_result(ctx, probed, result, self.announcements.local_vips(), effects);
+    }
+
+    // ---- the end --------------------------------------------------------------------------------
+
+    /// The addresses that none of the `peers` takes over when this agent stops.
+    pub(super) fn addresses_without_successor(
+        &self,
+        ctx: &Context,
+        (kernel, config): (&KernelSnapshot, &NodeConfig),
+        peers: &BTreeMap<String, CandidateNode>,
+        addresses: &[KernelAddress],
+    ) -> Vec<KernelAddress> {
+        let find_orphans = |input: &PlanInput<'_>| plan::vips_without_successor(input, addresses);
+        let orphans = self.plan_among_peers(ctx, (kernel, config), peers, &BTreeMap::new(), find_orphans);
+        let orphaned = addresses.iter().filter(|address| orphans.contains(&address.ip));
+        orphaned.copied().collect()
+    }
+
+    /// Forgets all VIPs, as no LBNodeAgent applies to this node.
+    pub(super) fn withdraw_all(&mut self, ctx: &Context, effects: &mut EffectQueue) {
+        for (ip, vip) in std::mem::take(&mut self.announced) {
+            for (service, _) in &vip.services {
+                ctx.metrics.set_announced(service, ctx.node_name(), ip, false);
+            }
+        }
+
+        self.plan = VipPlan::default();
+        self.refused.clear();
+        self.announcements.stop_local(effects);
+        self.announcements.update_routed(&ReconcileScope::All, []);
+    }
+}
+
+/// The link and the address of a VIP that this node announces.
+fn placed_address(placement: &Placement) -> Option<LinkAddress> {
+    match placement {
+        Placement::Local(placed) | Placement::Routed(placed) => Some((placed.address.link, placed.address.ip)),
+        _ => None,
+    }
+}

@@ -1,0 +1,128 @@
+//! The gateways and subnets of this node, from the kernel's routing tables in `/proc/net`.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnet::IpNet;
+
+/// The routes of a node that matter for its neighbors.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct GatewaysAndSubnets {
+    /// The default gateway of each family, and the interface that leads to it.
+    pub(super) gateways: Vec<(IpAddr, String)>,
+    /// The subnets that the node is in.
+    subnets: Vec<IpNet>,
+}
+
+struct KernelRoute {
+    prefix: IpNet,
+    gateway: IpAddr,
+    metric: u32,
+    interface: String,
+}
+
+impl GatewaysAndSubnets {
+    /// Reads the tables. A family that the kernel does not have has none.
+    pub(super) fn read() -> Self {
+        let read_table = |name: &str| std::fs::read_to_string(format!("/proc/net/{name}")).unwrap_or_default();
+        Self::parse(&read_table("route"), &read_table("ipv6_route"))
+    }
+
+    pub(super) fn parse(ipv4: &str, ipv6: &str) -> Self {
+        let mut node_routes = Self::default();
+        for routes in [
+            ipv4.lines().filter_map(parse_ipv4_route).collect::<Vec<_>>(),
+            ipv6.lines().filter_map(parse_ipv6_route).collect(),
+        ] {
+            let defaults = routes
+                .iter()
+                .filter(|route| route.prefix.prefix_len() == 0 && !route.gateway.is_unspecified());
+            if let Some(best) = defaults.min_by_key(|route| route.metric) {
+                node_routes.gateways.push((best.gateway, best.interface.clone()));
+            }
+
+            let subnets = routes.iter().filter(|route| {
+                let length = route.prefix.prefix_len();
+                route.gateway.is_unspecified() && length > 0 && length < route.prefix.max_prefix_len()
+            });
+            node_routes.subnets.extend(subnets.map(|route| route.prefix));
+        }
+        node_routes
+    }
+
+    /// Whether the node is in a subnet with this address.
+    pub(super) fn is_on_link(&self, ip: IpAddr) -> bool {
+        self.subnets.iter().any(|subnet| subnet.contains(&ip))
+    }
+}
+
+/// A line of `/proc/net/route`: interface, destination, gateway, flags, …, metric, mask. Numbers have the lowest byte
+/// first.
+fn parse_ipv4_route(line: &str) -> Option<KernelRoute> {
+    let fields: Vec<&str> = line.split_whitespace().collect();
+    let address = |text: &str| Some(Ipv4Addr::from(u32::from_str_radix(text, 16).ok()?.swap_bytes()));
+    let mask = address(fields.get(7)?)?;
+    Some(KernelRoute {
+        prefix: IpNet::with_netmask(address(fields.get(1)?)?.into(), mask.into()).ok()?,
+        gateway: address(fields.get(2)?)?.into(),
+        metric: fields.get(6)?.parse().ok()?,
+        interface: (*fields.first()?).to_owned(),
+    })
+}
+
+/// A line of `/proc/net/ipv6_route`: destination, its length, source, its length, gateway, metric, …, interface.
+fn parse_ipv6_route(line: &str) -> Option<KernelRoute> {
+    let fields: Vec<&str> = line.split_whitespace().collect();
+    let address = |text: &str| Some(IpAddr::V6(Ipv6Addr::from(u128::from_str_radix(text, 16).ok()?)));
+    let interface = *fields.get(9)?;
+    let length = u8::from_str_radix(fields.get(1)?, 16).ok()?;
+    (interface != "lo").then_some(KernelRoute {
+        prefix: IpNet::new(address(fields.first()?)?, length).ok()?,
+        gateway: address(fields.get(4)?)?,
+        metric: u32::from_str_radix(fields.get(5)?, 16).ok()?,
+        interface: interface.to_owned(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const IPV4: &str = "\
+Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT
+wlan0\t00000000\t0101A8C0\t0003\t0\t0\t600\t00000000\t0\t0\t0
+eth0\t00000000\tFBFE1F0A\t0003\t0\t0\t100\t00000000\t0\t0\t0
+eth0\t00001F0A\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0
+pods\t000BF40A\tFBFE1F0A\t0003\t0\t0\t0\t00FFFFFF\t0\t0\t0
+";
+    const IPV6: &str = "\
+fd000010003100000000000000000000 40 00000000000000000000000000000000 00 \
+    00000000000000000000000000000000 00000100 00000001 00000000 00000001     eth0
+00000000000000000000000000000000 00 00000000000000000000000000000000 00 \
+    fe800000000000000000000000000001 00000400 00000002 00000000 00000003     eth0
+fd000010003100000000000001880011 80 00000000000000000000000000000000 00 \
+    00000000000000000000000000000000 00000000 00000002 00000000 80200001     eth0
+00000000000000000000000000000000 00 00000000000000000000000000000000 00 \
+    00000000000000000000000000000000 ffffffff 00000001 00000000 00200200       lo
+";
+
+    #[test]
+    fn proc_routes_yield_gateways_and_subnets() {
+        let node_routes = GatewaysAndSubnets::parse(IPV4, IPV6);
+        let gateway = |ip: &str| (ip.parse().unwrap(), "eth0".to_owned());
+        assert_eq!(node_routes.gateways, [gateway("10.31.254.251"), gateway("fe80::1")]);
+
+        for (ip, expected) in [
+            ("10.31.188.11", true),
+            ("10.244.11.5", false),
+            ("192.168.1.1", false),
+            ("fd00:10:31::254:251", true),
+            ("fd00:10:31:1::1", false),
+        ] {
+            assert_eq!(node_routes.is_on_link(ip.parse().unwrap()), expected, "{ip}");
+        }
+        assert_eq!(
+            GatewaysAndSubnets::parse("", "nonsense 1 2\n"),
+            GatewaysAndSubnets::default()
+        );
+    }
+}

@@ -1,0 +1,173 @@
+//! Clients for the control sockets of BIRD and FRR, and the queries for their sessions.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+
+use k8s_openapi::jiff::Timestamp;
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+
+use super::status::{DaemonKind, DaemonSocket, SessionQueryResult, SessionState, bird, frr};
+
+/// Enough for a hundred thousand routes. No routing daemon sends a longer reply.
+const MAX_REPLY_BYTES: u64 = 32 * 1024 * 1024;
+
+/// BIRD's control socket.
+pub(super) struct BirdClient<S>(BufReader<S>);
+
+impl<S: AsyncRead + AsyncWrite + Unpin> BirdClient<S> {
+    /// Reads BIRD's greeting.
+    pub(super) async fn new(socket: S) -> Result<Self, String> {
+        let mut bird = Self(BufReader::new(socket));
+        bird.read_reply().await?;
+        Ok(bird)
+    }
+
+    /// Sends a command and returns BIRD's reply, or its error.
+    pub(super) async fn query(&mut self, command: &str) -> Result<String, String> {
+        send_command(&mut self.0, &format!("{command}\n")).await?;
+        self.read_reply().await
+    }
+
+    async fn read_reply(&mut self) -> Result<String, String> {
+        let mut reply = String::new();
+        let mut limited = (&mut self.0).take(MAX_REPLY_BYTES);
+        loop {
+            let start = reply.len();
+            let bytes_read = limited.read_line(&mut reply).await.map_err(describe_io_error)?;
+            if bytes_read == 0 {
+                return Err(describe_io_error(io::ErrorKind::UnexpectedEof.into()));
+            }
+            if let Some(end) = reply.get(start..).and_then(bird::parse_reply_end) {
+                return end.map(|()| reply).map_err(|error| format!("it says {error:?}"));
+            }
+        }
+    }
+}
+
+/// The socket for vtysh of one of FRR's daemons.
+pub(super) struct FrrClient<S>(BufReader<S>);
+
+impl<S: AsyncRead + AsyncWrite + Unpin> FrrClient<S> {
+    pub(super) fn new(socket: S) -> Self {
+        Self(BufReader::new(socket))
+    }
+
+    /// Sends a command and returns the daemon's reply.
+    pub(super) async fn query(&mut self, command: &str) -> Result<String, String> {
+        self.execute(command).await.map(|(reply, _)| reply)
+    }
+
+    /// Sends a command. Returns the daemon's reply, and whether the command succeeded.
+    pub(super) async fn execute(&mut self, command: &str) -> Result<(String, bool), String> {
+        send_command(&mut self.0, &format!("{command}\0")).await?;
+
+        let mut reply = Vec::new();
+        let mut limited = (&mut self.0).take(MAX_REPLY_BYTES);
+        if limited.read_until(0, &mut reply).await.map_err(describe_io_error)? == 0 || reply.pop() != Some(0) {
+            return Err(describe_io_error(io::ErrorKind::UnexpectedEof.into()));
+        }
+
+        // Two more zeros and the result: 0 is success, 1 a warning.
+        let mut trailer = [0; 3];
+        limited.read_exact(&mut trailer).await.map_err(describe_io_error)?;
+        let reply = String::from_utf8(reply).map_err(|_| "its answer is not text".to_owned())?;
+        Ok((reply, matches!(trailer, [_, _, 0 | 1])))
+    }
+}
+
+/// All BGP sessions for unicast of either family.
+pub(crate) async fn query_daemon(daemon: &DaemonSocket) -> SessionQueryResult {
+    query_sessions(daemon.kind, connect_to_daemon(&daemon.socket).await?).await
+}
+
+/// Queries a daemon for its sessions over this connection.
+///
+/// # Errors
+/// With a message for users, if the daemon does not answer or rejects a command.
+pub async fn query_sessions(kind: DaemonKind, socket: impl AsyncRead + AsyncWrite + Unpin) -> SessionQueryResult {
+    match kind {
+        DaemonKind::Bird => query_bird(BirdClient::new(socket).await?).await,
+        DaemonKind::Frr => query_frr(FrrClient::new(socket)).await,
+    }
+}
+
+async fn query_bird<S: AsyncRead + AsyncWrite + Unpin>(mut bird: BirdClient<S>) -> SessionQueryResult {
+    bird.query(bird::RESTRICT_COMMAND).await?;
+    let clock = bird::parse_server_time(&bird.query(bird::SHOW_STATUS).await?);
+    let now = Timestamp::now();
+
+    let mut sessions = Vec::new();
+    for protocol in bird::parse_protocols(&bird.query(bird::SHOW_PROTOCOLS).await?) {
+        // Prefixes of both families, where it carries both.
+        let is_up = protocol.channels.iter().any(|(_, is_up)| *is_up);
+        let prefixes = if is_up {
+            // The session may have gone down meanwhile.
+            let reply = bird.query(&bird::show_export_command(&protocol.name)).await;
+            reply.map(|reply| bird::parse_prefixes(&reply))
+        } else {
+            Ok(BTreeSet::new())
+        };
+
+        let age = clock.and_then(|clock| bird::parse_age(clock, &protocol.since));
+        let since = age.and_then(|age| now.checked_sub(age).ok());
+        let neighbor = Some(protocol.neighbor).filter(|address| !address.is_empty());
+        let neighbor = neighbor.unwrap_or(protocol.name);
+        let down = Err(protocol.state);
+        for (family, is_up) in protocol.channels {
+            sessions.push(SessionState {
+                neighbor: neighbor.clone(),
+                family,
+                exported: if is_up { prefixes.clone() } else { down.clone() },
+                since,
+                error: protocol.error.clone(),
+            });
+        }
+    }
+    Ok(sessions)
+}
+
+async fn query_frr<S: AsyncRead + AsyncWrite + Unpin>(mut frr: FrrClient<S>) -> SessionQueryResult {
+    let mut sessions = Vec::new();
+    for neighbor in frr::parse_neighbors(&frr.query(frr::SHOW_NEIGHBORS).await?)? {
+        for family in neighbor.families {
+            let command = frr::show_advertised_command(family, &neighbor.name);
+            let exported = match &neighbor.state {
+                Ok(()) => Ok(frr::parse_prefixes(&frr.query(&command).await?)?),
+                Err(state) => Err(state.clone()),
+            };
+            sessions.push(SessionState {
+                neighbor: neighbor.name.clone(),
+                family,
+                exported,
+                since: neighbor.since,
+                error: neighbor.error.clone(),
+            });
+        }
+    }
+    Ok(sessions)
+}
+
+pub(super) async fn connect_to_daemon(socket: &Path) -> Result<UnixStream, String> {
+    UnixStream::connect(socket).await.map_err(describe_io_error)
+}
+
+async fn send_command(socket: &mut (impl AsyncWrite + Unpin), command: &str) -> Result<(), String> {
+    socket.write_all(command.as_bytes()).await.map_err(describe_io_error)
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "for map_err")]
+fn describe_io_error(error: io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::NotFound => "there is no such socket".to_owned(),
+        io::ErrorKind::ConnectionRefused => "no program listens there".to_owned(),
+        io::ErrorKind::PermissionDenied => {
+            "the agent may not open it: the socket must belong to a group of the agent's".to_owned()
+        }
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => {
+            "it hung up".to_owned()
+        }
+        _ => error.to_string(),
+    }
+}

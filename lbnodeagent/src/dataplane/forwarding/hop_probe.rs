@@ -1,0 +1,146 @@
+//! Probes of the path to a peer and back, with packets like those of a forwarded connection.
+//!
+//! The agent sends a SYN and an ACK to its own loopback interface. They come from a dummy address and go to a port of a
+//! VIP. This node's table forwards them, the peer's table returns them, and this node's table notes them in a map. So
+//! they pass the same firewalls and switches as a client's packets, and reach no Pod. The ACK follows a SYN without an
+//! answer, as a firewall before this node sees it.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
+
+use crds::Family;
+
+use super::health::{HopProbe, ProbeFault};
+use super::nft;
+use crate::dataplane::netfilter::expr::{LOOPBACK_IFINDEX, TCP_SYN};
+use crate::dataplane::netfilter::table::{address_bytes, port_key};
+use crate::dataplane::netfilter::uapi::IPPROTO_TCP;
+use crate::vips::neighbor::NeighborAnnouncer;
+
+/// The TTL of a probe. Each node that forwards it takes one.
+pub(super) const PROBE_TTL: u8 = 64;
+/// Waits for the packets to return. Missing ones are sent again after each.
+const ECHO_TIMEOUTS: [Duration; 3] = [
+    Duration::from_millis(20),
+    Duration::from_millis(100),
+    Duration::from_millis(300),
+];
+const TCP_ACK: u8 = 0x10;
+/// See RFC 6335.
+const FIRST_DYNAMIC_PORT: u16 = 0xc000;
+
+/// The source of probes, which no client has (RFC 7600, RFC 9780).
+pub(super) fn source_address(family: Family) -> IpAddr {
+    match family {
+        Family::V4 => Ipv4Addr::new(192, 0, 0, 8).into(),
+        Family::V6 => Ipv6Addr::new(0x100, 0, 0, 1, 0, 0, 0, 1).into(),
+    }
+}
+
+/// Runs probes, and returns the result of each.
+///
+/// # Errors
+/// If the packets cannot be sent, or the table cannot be read.
+pub async fn run_probes(
+    socket: &NeighborAnnouncer,
+    probes: &[HopProbe],
+) -> io::Result<Vec<(HopProbe, Result<(), ProbeFault>)>> {
+    let nonce = getrandom::u32().map_err(|error| io::Error::other(error.to_string()))?;
+    let [a, b, c, d] = nonce.to_be_bytes();
+    let packets = ProbePacketBuilder {
+        source_port: FIRST_DYNAMIC_PORT | u16::from_be_bytes([a, b]),
+        nonce: u16::from_be_bytes([c, d]),
+    };
+
+    let mut results: Vec<_> = probes.iter().map(|probe| (*probe, Err(ProbeFault::Dropped))).collect();
+    for wait in ECHO_TIMEOUTS {
+        let missing = results.iter().filter(|(_, result)| result.is_err());
+        let frames = missing.flat_map(|(probe, _)| [TCP_SYN, TCP_ACK].map(|flags| packets.build_frame(probe, flags)));
+        let frames: Vec<Vec<u8>> = frames.collect();
+        if frames.is_empty() {
+            break;
+        }
+
+        for frame in frames {
+            socket.send(LOOPBACK_IFINDEX, &frame).await.map_err(io::Error::other)?;
+        }
+
+        tokio::time::sleep(wait).await;
+        let echoes = nft::read_probe_echoes()?;
+        for (probe, result) in &mut results {
+            *result = packets.check_echoes(probe, &echoes);
+        }
+    }
+    Ok(results)
+}
+
+/// The packets of one run. The table reads the link from the acknowledgement number, and the peer from the sequence
+/// number.
+struct ProbePacketBuilder {
+    source_port: u16,
+    nonce: u16,
+}
+
+impl ProbePacketBuilder {
+    /// The window distinguishes the SYN from the ACK, and both from those of earlier runs.
+    fn tcp_window(&self, flags: u8) -> u16 {
+        self.nonce ^ u16::from(flags)
+    }
+
+    fn check_echoes(&self, probe: &HopProbe, echoes: &BTreeMap<(Family, Vec<u8>), bool>) -> Result<(), ProbeFault> {
+        let hop = probe.hop;
+        let echo = |flags: u8| {
+            let key = [
+                hop.link.to_ne_bytes(),
+                hop.peer.to_ne_bytes(),
+                port_key(self.tcp_window(flags)),
+            ];
+            echoes.get(&(hop.family, key.concat())).copied()
+        };
+        match (echo(TCP_SYN), echo(TCP_ACK)) {
+            (None, _) => Err(ProbeFault::Dropped),
+            (Some(false), _) | (_, Some(false)) => Err(ProbeFault::DscpRewritten),
+            (Some(true), None) => Err(ProbeFault::StatefulFirewall),
+            (Some(true), Some(true)) => Ok(()),
+        }
+    }
+
+    fn build_frame(&self, probe: &HopProbe, flags: u8) -> Vec<u8> {
+        let HopProbe { hop, target } = probe;
+        let addresses = [address_bytes(source_address(hop.family)), address_bytes(target.ip())].concat();
+
+        let before_checksum = [
+            &self.source_port.to_be_bytes()[..],
+            &target.port().to_be_bytes(),
+            &hop.peer.to_ne_bytes(),
+            &hop.link.to_ne_bytes(),
+            &[0x50, flags],
+            &self.tcp_window(flags).to_be_bytes(),
+        ]
+        .concat();
+        let sum = internet_checksum(&[&addresses[..], &[0, IPPROTO_TCP, 0, 20], &before_checksum].concat());
+        let segment = [&before_checksum[..], &sum, &[0, 0]].concat();
+
+        let (ether_type, header) = match hop.family {
+            Family::V4 => {
+                let start = [0x45, 0, 0, 40, 0, 0, 0x40, 0, PROBE_TTL, IPPROTO_TCP];
+                let sum = internet_checksum(&[&start[..], &addresses].concat());
+                ([0x08, 0x00], [&start[..], &sum].concat())
+            }
+            Family::V6 => ([0x86, 0xdd], vec![0x60, 0, 0, 0, 0, 20, IPPROTO_TCP, PROBE_TTL]),
+        };
+        [&[0; 12][..], &ether_type, &header, &addresses, &segment].concat()
+    }
+}
+
+/// The checksum of RFC 1071, of an even number of bytes.
+fn internet_checksum(bytes: &[u8]) -> [u8; 2] {
+    let words = bytes.as_chunks().0.iter().map(|word| u16::from_be_bytes(*word));
+    let sum = words.fold(0_u16, |sum, word| {
+        let (sum, carry) = sum.overflowing_add(word);
+        sum + u16::from(carry)
+    });
+    (!sum).to_be_bytes()
+}

@@ -1,0 +1,391 @@
+//! The nodes that serve each port of a Service, from its EndpointSlices and its group's setting.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use crds::Family;
+use decisions::placement::endpoint_slice::{self, NodeNameHash, SliceEndpoints, TCP, UDP};
+use decisions::placement::plan::{ForwardingMode, ManagedService};
+
+use super::slots::BackendNodes;
+use crate::dataplane::endpoint_lookup::{MAX_SLICE_SEARCHES, endpoints_in_family, target_port};
+
+/// Ports of a VIP. Authors of Services decide how many there are.
+pub const MAX_PORTS_PER_VIP: usize = crds::slim_service::MAX_PORTS;
+/// Pods of this node that connections to a port are spread over. If there are more, kube-proxy chooses among all Pods.
+pub(super) const MAX_LOCAL_PODS: usize = 32;
+/// Nodes in the [`BackendNodes`] of all ports of a Service, and in all distinct ones.
+pub(super) const MAX_BACKEND_NODES: usize = 1 << 17;
+
+/// The facts besides the Service that decide which nodes serve one of its VIPs.
+#[derive(Clone, Copy, Debug)]
+pub struct BackendSelectionInput<'a> {
+    pub vip: IpAddr,
+    pub local_node: NodeNameHash,
+    /// The nodes that could announce the address, as far as they are this node or its peers.
+    pub eligible: &'a BTreeSet<NodeNameHash>,
+    /// The setting of the Service's groups.
+    pub mode: ForwardingMode,
+    /// Whether nothing shows that forwarding fails on this node.
+    pub is_auto_mode_active: bool,
+}
+
+/// A port of a VIP with the nodes that serve it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PortWithBackends<'a> {
+    pub port: &'a endpoint_slice::NamedPort,
+    /// The setting of its groups.
+    pub mode: ForwardingMode,
+    /// None if its Service has too many ports and endpoints.
+    pub backends: Option<BackendNodes>,
+    /// This node's own Pods, each with its port. Empty if kube-proxy chooses the Pod.
+    pub local_pods: Vec<(IpAddr, u16)>,
+}
+
+/// The Pods in the slices of a port.
+struct SlicePods<'a> {
+    slices: Vec<&'a SliceEndpoints>,
+    backends: BackendNodes,
+    /// This node's own Pods, each with the index of its slice.
+    local_pods: Vec<(usize, IpAddr)>,
+}
+
+/// The TCP and UDP ports of a Service, each with the nodes that serve it.
+pub fn served_ports<'a>(
+    service: &'a ManagedService,
+    slices: &[&SliceEndpoints],
+    ctx: &BackendSelectionInput<'_>,
+) -> Vec<PortWithBackends<'a>> {
+    let mut served = Vec::new();
+    // Nearly always, all ports have the same slices. There may be thousands of ports and of endpoints.
+    let mut cached: Option<SlicePods> = None;
+    let (mut searches, mut node_count) = (0, 0);
+
+    let ports = service.ports.iter().take(MAX_PORTS_PER_VIP);
+    for port in ports.filter(|port| matches!(port.protocol, TCP | UDP)) {
+        let mut entry = PortWithBackends {
+            port,
+            mode: ctx.mode,
+            backends: None,
+            local_pods: Vec::new(),
+        };
+        searches += slices.len();
+        if searches > MAX_SLICE_SEARCHES || node_count > MAX_BACKEND_NODES {
+            served.push(entry);
+            continue;
+        }
+
+        let port_slices = slices
+            .iter()
+            .filter_map(|slice| Some((*slice, target_port(slice, port)?)));
+        let (port_slices, target_ports): (Vec<&SliceEndpoints>, Vec<u16>) = port_slices.unzip();
+        cached.take_if(|cached| !are_same_slices(&cached.slices, &port_slices));
+        let pods = cached.get_or_insert_with(|| find_pods(service, port_slices, ctx));
+        node_count += pods.backends.weights.len();
+
+        if !ctx.mode.is_safe_for(port) && !pods.backends.is_remote_only {
+            entry.backends = Some(BackendNodes::default());
+        } else if node_count <= MAX_BACKEND_NODES {
+            entry.backends = Some(pods.backends.clone());
+            let local_pods = pods
+                .local_pods
+                .iter()
+                .filter_map(|(slice, pod)| Some((*pod, *target_ports.get(*slice)?)));
+            entry.local_pods = local_pods.collect();
+        }
+        served.push(entry);
+    }
+    served
+}
+
+fn are_same_slices(left: &[&SliceEndpoints], right: &[&SliceEndpoints]) -> bool {
+    left.len() == right.len() && left.iter().zip(right).all(|(left, right)| std::ptr::eq(*left, *right))
+}
+
+fn find_pods<'a>(
+    service: &ManagedService,
+    slices: Vec<&'a SliceEndpoints>,
+    ctx: &BackendSelectionInput<'_>,
+) -> SlicePods<'a> {
+    let pod_counts = count_pods(&slices, Family::of(ctx.vip));
+    let is_remote_only =
+        service.is_traffic_local && !pod_counts.is_empty() && !pod_counts.contains_key(&ctx.local_node);
+    // kube-proxy follows topology hints from the node that serves a connection. The policy Local ignores them.
+    let has_hints = !service.is_traffic_local && slices.iter().any(|slice| slice.has_hints);
+    let forwards = match ctx.mode {
+        ForwardingMode::Never => false,
+        _ if has_hints || !slices.iter().any(|slice| slice.has_usable) => false,
+        _ if service.has_other_proxy => is_remote_only,
+        ForwardingMode::Always => true,
+        // The fallback to this node would move a sticky client to another Pod.
+        ForwardingMode::Auto => is_remote_only || (ctx.is_auto_mode_active && !service.is_sticky),
+    };
+
+    let mut local_pods = Vec::new();
+    let weights = if !forwards {
+        BTreeMap::new()
+    } else if service.is_traffic_local {
+        prefer_eligible(pod_counts, ctx.eligible)
+    } else if uses_local_pods(service, &slices, ctx) {
+        local_pods = find_local_pods(&slices, ctx);
+        pod_counts
+    } else {
+        ctx.eligible.iter().map(|node| (*node, 1)).collect()
+    };
+
+    let backends = BackendNodes {
+        is_sticky: forwards && service.is_sticky,
+        is_forced: forwards && ctx.mode == ForwardingMode::Always,
+        is_remote_only,
+        weights,
+    };
+    SlicePods {
+        slices,
+        backends,
+        local_pods,
+    }
+}
+
+/// The number of Pods on each node. As with kube-proxy, terminating ones serve if none is ready.
+fn count_pods(slices: &[&SliceEndpoints], family: Family) -> BTreeMap<NodeNameHash, u32> {
+    let all_endpoints = || slices.iter().flat_map(|slice| endpoints_in_family(slice, family));
+    let is_any_ready = all_endpoints().any(|endpoint| endpoint.is_ready);
+
+    let mut counts = BTreeMap::new();
+    for endpoint in all_endpoints().filter(|endpoint| endpoint.is_ready || !is_any_ready) {
+        if let Some(node) = endpoint.node {
+            *counts.entry(node).or_default() += 1;
+        }
+    }
+
+    // A slice with many endpoints is truncated, but still lists the nodes of all of them.
+    let truncated = slices.iter().filter(|slice| !slice.is_complete);
+    for slice in truncated.filter(|slice| endpoints_in_family(slice, family).next().is_some()) {
+        for node in if is_any_ready { &slice.ready } else { &slice.serving } {
+            counts.entry(*node).or_insert(1);
+        }
+    }
+    counts
+}
+
+/// The nodes that could announce the address. If none of them has a Pod, another node is better than no answer.
+fn prefer_eligible(
+    mut pod_counts: BTreeMap<NodeNameHash, u32>,
+    eligible: &BTreeSet<NodeNameHash>,
+) -> BTreeMap<NodeNameHash, u32> {
+    if pod_counts.keys().any(|node| eligible.contains(node)) {
+        pod_counts.retain(|node, _| eligible.contains(node));
+    }
+    pod_counts
+}
+
+/// Whether each node serves the policy Cluster by its own Pods. Otherwise all nodes serve, and kube-proxy chooses among
+/// all Pods: only it knows which client belongs to which Pod and which clients are allowed, and only it reaches Pods of
+/// other nodes.
+fn uses_local_pods(service: &ManagedService, slices: &[&SliceEndpoints], ctx: &BackendSelectionInput<'_>) -> bool {
+    let family = Family::of(ctx.vip);
+    let all_endpoints = || slices.iter().flat_map(|slice| endpoints_in_family(slice, family));
+
+    !service.is_sticky
+        && !service.is_restricted
+        && slices.iter().all(|slice| slice.is_complete)
+        && all_endpoints().all(|endpoint| endpoint.node.is_some_and(|node| ctx.eligible.contains(&node)))
+        && all_endpoints().any(|endpoint| endpoint.is_ready)
+}
+
+fn find_local_pods(slices: &[&SliceEndpoints], ctx: &BackendSelectionInput<'_>) -> Vec<(usize, IpAddr)> {
+    let pods = slices.iter().enumerate().flat_map(|(index, slice)| {
+        let ready = endpoints_in_family(slice, Family::of(ctx.vip)).filter(|endpoint| endpoint.is_ready);
+        let local = ready.filter(|endpoint| endpoint.node == Some(ctx.local_node));
+        local.map(move |endpoint| (index, endpoint.address))
+    });
+    let pods: Vec<_> = pods.take(MAX_LOCAL_PODS + 1).collect();
+    if pods.len() > MAX_LOCAL_PODS { Vec::new() } else { pods }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NODES: [&str; 4] = ["a", "b", "c", "d"];
+
+    fn port(name: &str, protocol: u8, port: u16) -> endpoint_slice::NamedPort {
+        let name = name.into();
+        endpoint_slice::NamedPort { name, protocol, port }
+    }
+
+    /// A slice of the port `http`. Each Pod is its node's name, and whether it is ready.
+    fn http_slice(pods: &[(&str, bool)]) -> SliceEndpoints {
+        let endpoints = pods
+            .iter()
+            .zip(1..)
+            .map(|((node, is_ready), host)| endpoint_slice::Endpoint {
+                address: [10, 244, 0, host].into(),
+                node: Some(NodeNameHash::from_name(node)),
+                is_ready: *is_ready,
+            });
+        SliceEndpoints {
+            ports: [port("http", TCP, 8080)].into(),
+            endpoints: endpoints.collect(),
+            has_usable: !pods.is_empty(),
+            is_complete: true,
+            ..SliceEndpoints::default()
+        }
+    }
+
+    /// A Service on node a.
+    struct ServiceFixture {
+        service: ManagedService,
+        slices: Vec<SliceEndpoints>,
+        eligible: &'static [&'static str],
+        mode: ForwardingMode,
+        is_auto_mode_active: bool,
+    }
+
+    impl ServiceFixture {
+        /// Two Pods on a, one on b, and a terminating one on c.
+        fn new() -> Self {
+            Self {
+                service: ManagedService {
+                    ports: [port("http", TCP, 80)].into(),
+                    ..ManagedService::default()
+                },
+                slices: vec![http_slice(&[("a", true), ("a", true), ("b", true), ("c", false)])],
+                eligible: &NODES,
+                mode: ForwardingMode::Auto,
+                is_auto_mode_active: true,
+            }
+        }
+
+        fn served_ports(&self) -> Vec<PortWithBackends<'_>> {
+            let ctx = BackendSelectionInput {
+                vip: [10, 0, 0, 9].into(),
+                local_node: NodeNameHash::from_name("a"),
+                eligible: &self.eligible.iter().map(|name| NodeNameHash::from_name(name)).collect(),
+                mode: self.mode,
+                is_auto_mode_active: self.is_auto_mode_active,
+            };
+            served_ports(&self.service, &self.slices.iter().collect::<Vec<_>>(), &ctx)
+        }
+
+        /// A letter for each share of a node, a `+` for each own Pod, and a `!` if this node cannot serve.
+        fn outcome(&self) -> String {
+            let served = self.served_ports().remove(0);
+            let backends = served.backends.unwrap();
+            let weight = |name: &str| {
+                backends
+                    .weights
+                    .get(&NodeNameHash::from_name(name))
+                    .copied()
+                    .unwrap_or(0)
+            };
+            let shares = NODES.map(|name| name.repeat(weight(name).try_into().unwrap()));
+            shares.concat() + &"+".repeat(served.local_pods.len()) + &"!".repeat(backends.is_remote_only.into())
+        }
+    }
+
+    type FixtureChange = fn(&mut ServiceFixture);
+
+    const POLICY_LOCAL: FixtureChange = |fixture| fixture.service.is_traffic_local = true;
+    const STICKY: FixtureChange = |fixture| fixture.service.is_sticky = true;
+    const MODE_ALWAYS: FixtureChange = |fixture| fixture.mode = ForwardingMode::Always;
+    const MODE_NEVER: FixtureChange = |fixture| fixture.mode = ForwardingMode::Never;
+    const AUTO_INACTIVE: FixtureChange = |fixture| fixture.is_auto_mode_active = false;
+    const TOPOLOGY_HINTS: FixtureChange = |fixture| fixture.slices[0].has_hints = true;
+    const FTP_PORT: FixtureChange = |fixture| fixture.service.ports[0].port = 21;
+    const UDP_PORT: FixtureChange =
+        |fixture| (fixture.service.ports[0].protocol, fixture.slices[0].ports[0].protocol) = (UDP, UDP);
+    const REMOTE_PODS: FixtureChange = |fixture| fixture.slices = vec![http_slice(&[("b", true), ("d", true)])];
+    const EDGE_NODES: FixtureChange = |fixture| fixture.eligible = &["a", "c"];
+
+    #[test]
+    fn mode_policy_and_pods_select_backends() {
+        let rows: [(&[FixtureChange], &str); 27] = [
+            (&[], "aab++"),
+            (&[POLICY_LOCAL], "aab"),
+            (&[REMOTE_PODS], "bd"),
+            (&[|fixture| fixture.service.is_restricted = true], "abcd"),
+            (&[|fixture| fixture.slices = vec![http_slice(&[])]], ""),
+            (
+                &[POLICY_LOCAL, |fixture| {
+                    fixture.slices = vec![http_slice(&[("c", false)])];
+                }],
+                "c!",
+            ),
+            (&[MODE_NEVER], ""),
+            (&[MODE_NEVER, POLICY_LOCAL, REMOTE_PODS], "!"),
+            (&[AUTO_INACTIVE], ""),
+            (&[AUTO_INACTIVE, MODE_ALWAYS], "aab++"),
+            (&[AUTO_INACTIVE, POLICY_LOCAL, REMOTE_PODS], "bd!"),
+            (&[STICKY], ""),
+            (&[STICKY, MODE_ALWAYS], "abcd"),
+            (&[STICKY, POLICY_LOCAL, REMOTE_PODS], "bd!"),
+            (&[TOPOLOGY_HINTS, MODE_ALWAYS], ""),
+            (&[MODE_ALWAYS, |fixture| fixture.service.has_other_proxy = true], ""),
+            (&[TOPOLOGY_HINTS, POLICY_LOCAL], "aab"),
+            (&[FTP_PORT, MODE_ALWAYS], ""),
+            (&[FTP_PORT, POLICY_LOCAL, REMOTE_PODS], "bd!"),
+            (&[UDP_PORT], ""),
+            (&[UDP_PORT, MODE_ALWAYS], "aab++"),
+            (&[POLICY_LOCAL, REMOTE_PODS, UDP_PORT], "bd!"),
+            (&[UDP_PORT, |fixture| fixture.service.ports[0].port = 443], "aab++"),
+            (&[EDGE_NODES, MODE_ALWAYS], "ac"),
+            (&[EDGE_NODES, POLICY_LOCAL], "aa"),
+            (&[EDGE_NODES, POLICY_LOCAL, REMOTE_PODS], "bd!"),
+            (
+                &[POLICY_LOCAL, REMOTE_PODS, |fixture| fixture.eligible = &["a", "b"]],
+                "b!",
+            ),
+        ];
+
+        for (row, (changes, expected)) in rows.into_iter().enumerate() {
+            let mut fixture = ServiceFixture::new();
+            for change in changes {
+                change(&mut fixture);
+            }
+            assert_eq!(fixture.outcome(), expected, "row {row}");
+        }
+    }
+
+    #[test]
+    fn ports_get_pods_of_their_own_slices() {
+        let mut fixture = ServiceFixture::new();
+        MODE_ALWAYS(&mut fixture);
+        fixture.service.ports = [port("http", TCP, 80), port("dns", UDP, 53), port("sctp", 132, 9)].into();
+        fixture.slices.push(SliceEndpoints {
+            ports: [port("dns", UDP, 5353)].into(),
+            ..http_slice(&[("a", true)])
+        });
+
+        let served = fixture.served_ports();
+        let targets = served
+            .iter()
+            .map(|port| port.local_pods.iter().map(|(_, port)| *port).collect());
+        assert_eq!(targets.collect::<Vec<Vec<u16>>>(), [vec![8080, 8080], vec![5353]]);
+    }
+
+    #[test]
+    fn nodes_and_slices_are_limited_per_service() {
+        for (nodes, slices, expected) in [
+            (128, 10, 900),
+            (250, 1, MAX_BACKEND_NODES / 250),
+            (1, 100, MAX_SLICE_SEARCHES / 100),
+        ] {
+            let names: Vec<String> = (0..nodes).map(|number| format!("node{number}")).collect();
+            let pods: Vec<_> = names.iter().map(|name| (name.as_str(), true)).collect();
+            let mut fixture = ServiceFixture::new();
+            fixture.service.ports = (100..1_000).map(|number| port("http", TCP, number)).collect();
+            fixture.slices = vec![http_slice(&pods); slices];
+            POLICY_LOCAL(&mut fixture);
+
+            assert_eq!(
+                fixture
+                    .served_ports()
+                    .iter()
+                    .filter(|port| port.backends.is_some())
+                    .count(),
+                expected
+            );
+        }
+    }
+}

@@ -1,0 +1,345 @@
+//! The VIPs in the kernel's table, and their changes since the last update. A change of one VIP does not touch the
+//! others.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::ops::Bound;
+use std::time::Duration;
+
+use crds::Family;
+use decisions::placement::endpoint_slice::{TCP, UDP};
+use decisions::placement::plan::{ForwardingMode, Placement, UnannouncedReason};
+use decisions::placement::reconcile_scope::ReconcileScope;
+use ipnet::IpNet;
+
+use super::TableUpdate;
+use super::backend_ids::{BackendsId, BackendsIdAllocator};
+use super::peers::PeerList;
+use super::port_backends::{MAX_PORTS_PER_VIP, PortWithBackends};
+
+/// Ports of all VIPs together.
+pub(super) const MAX_PORTS: usize = 1 << 16;
+/// Pairs of a port and a Pod of this node, for all VIPs and for one. For further ports kube-proxy chooses among all
+/// Pods.
+pub(super) const MAX_LOCAL_TARGETS: usize = 1 << 15;
+pub(super) const MAX_LOCAL_TARGETS_PER_VIP: usize = MAX_LOCAL_TARGETS / 8;
+/// How long peers are queried for unknown UDP flows after packets of a VIP have begun to arrive here.
+pub(super) const MOVE_TIMEOUT: Duration = Duration::from_mins(1);
+/// The same in mode Auto, while the agent of a peer has stopped. Its node may be about to go down, and new flows would
+/// be lost there.
+pub(super) const SHORT_MOVE_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ForwardedPort {
+    /// The IP protocol number: TCP or UDP.
+    pub protocol: u8,
+    pub port: u16,
+    /// Whether it is QUIC's. Only QUIC's first byte shows whether a datagram begins a connection.
+    pub is_quic: bool,
+    /// The setting of its groups.
+    pub mode: ForwardingMode,
+    /// The nodes that serve it.
+    pub backends: BackendsId,
+    /// This node's local Pods, each with its port. Empty if kube-proxy chooses the Pod.
+    pub local_pods: Box<[(IpAddr, u16)]>,
+}
+
+/// The kernel's data about an address.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ForwardedVip {
+    pub ports: Box<[ForwardedPort]>,
+    /// The number of the peer that had the address before this node.
+    pub previous_owner: Option<u32>,
+    /// Whether its packets have recently arrived at another node, which may track flows that look new here.
+    pub has_moved: bool,
+    /// Whether routers choose the node that receives its packets.
+    pub is_routed: bool,
+    /// Whether this node announces it as a local address.
+    pub is_owned: bool,
+}
+
+impl ForwardedVip {
+    /// Whether it has a UDP port in mode Always.
+    fn has_forced_udp(&self) -> bool {
+        let mut ports = self.ports.iter();
+        ports.any(|port| port.protocol == UDP && port.mode == ForwardingMode::Always)
+    }
+
+    /// Whether its UDP flows are searched when next hops change. A next hop usually leaves just before its node or Pod
+    /// ends, and a search there would lose new flows.
+    fn has_routed_udp(&self) -> bool {
+        self.is_routed && self.has_forced_udp()
+    }
+}
+
+/// Sums over the ports of all VIPs.
+#[derive(Debug, Default)]
+struct PortTotals {
+    /// The number of ports, by their number of local Pods.
+    by_local_pods: BTreeMap<usize, usize>,
+    by_mode: BTreeMap<ForwardingMode, usize>,
+    without_room: usize,
+}
+
+impl PortTotals {
+    /// Adds the ports of a VIP (1), or removes them (-1).
+    fn adjust(&mut self, vip: &ForwardedVip, delta: isize) {
+        let change = |total: &mut usize| *total = total.saturating_add_signed(delta);
+        for port in &vip.ports {
+            change(self.by_local_pods.entry(port.local_pods.len()).or_default());
+            change(self.by_mode.entry(port.mode).or_default());
+            if port.backends == BackendsId::OVER_LIMIT {
+                change(&mut self.without_room);
+            }
+        }
+        self.by_local_pods.retain(|_, ports| *ports > 0);
+    }
+
+    fn port_count(&self) -> usize {
+        self.by_local_pods.values().sum()
+    }
+
+    fn local_target_count(&self) -> usize {
+        self.by_local_pods.iter().map(|(pods, ports)| pods * ports).sum()
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct VipTable {
+    vips: BTreeMap<IpAddr, ForwardedVip>,
+    totals: PortTotals,
+    backends: BackendsIdAllocator,
+    /// The end of [`ForwardedVip::has_moved`].
+    move_deadlines: BTreeMap<IpAddr, Duration>,
+    /// The kernel's data about VIPs that have changed since the last update.
+    changed: BTreeMap<IpAddr, Option<ForwardedVip>>,
+}
+
+impl VipTable {
+    pub(super) fn update<'a>(
+        &mut self,
+        now: Duration,
+        scope: &ReconcileScope,
+        placements: &BTreeMap<IpAddr, Placement>,
+        peers: &PeerList,
+        mut ports: impl FnMut(&PeerList, IpAddr) -> Vec<PortWithBackends<'a>>,
+    ) {
+        let mut previous_vips = scope.extract_from(&mut self.vips);
+        for vip in previous_vips.values() {
+            self.totals.adjust(vip, -1);
+        }
+
+        for (ip, placement) in placements.iter().filter(|(_, placement)| is_service_address(placement)) {
+            let ports = self.limit_ports(ports(peers, *ip));
+            if ports.is_empty() {
+                continue;
+            }
+
+            let previous = previous_vips.remove(ip);
+            let is_owned = matches!(placement, Placement::Local(_) | Placement::PendingProbe(_));
+            let is_on_link = peers.local().subnets.keys().any(|subnet| subnet.contains(ip));
+            let previous_owner = previous.as_ref().and_then(|vip| vip.previous_owner);
+            let mut vip = ForwardedVip {
+                ports,
+                previous_owner: previous_owner.filter(|_| is_owned),
+                has_moved: self.move_deadlines.contains_key(ip),
+                is_routed: !is_on_link && !is_owned && !matches!(placement, Placement::OtherNode(_)),
+                is_owned,
+            };
+
+            if previous.as_ref() != Some(&vip) {
+                // The next hops of an address with the policy Local change with its Pods.
+                if vip.has_routed_udp() {
+                    self.move_deadlines.insert(*ip, now + MOVE_TIMEOUT);
+                    vip.has_moved = true;
+                }
+                self.changed.entry(*ip).or_insert(previous);
+            }
+
+            self.totals.adjust(&vip, 1);
+            self.vips.insert(*ip, vip);
+        }
+        self.remove(previous_vips);
+    }
+
+    /// The ports of a VIP that the table has room for.
+    fn limit_ports(&mut self, mut served: Vec<PortWithBackends<'_>>) -> Box<[ForwardedPort]> {
+        // Services on one VIP can have the same port until the allocator moves one. The kernel rejects a batch with
+        // both.
+        let mut seen_ports = BTreeSet::new();
+        served.retain(|served| seen_ports.insert((served.port.protocol, served.port.port)));
+        served.truncate(MAX_PORTS_PER_VIP.min(MAX_PORTS.saturating_sub(self.totals.port_count())));
+
+        let local_room = MAX_LOCAL_TARGETS.saturating_sub(self.totals.local_target_count());
+        let mut local_room = local_room.min(MAX_LOCAL_TARGETS_PER_VIP);
+        let ports = served.into_iter().map(|mut served| {
+            if served.local_pods.len() > local_room {
+                served.local_pods.clear();
+            }
+            local_room -= served.local_pods.len();
+
+            let id = served.backends.map(|backends| self.backends.get_or_allocate(backends));
+            ForwardedPort {
+                protocol: served.port.protocol,
+                port: served.port.port,
+                is_quic: served.port.is_quic(),
+                mode: served.mode,
+                backends: id.unwrap_or(BackendsId::OVER_LIMIT),
+                local_pods: served.local_pods.into(),
+            }
+        });
+        ports.collect()
+    }
+
+    fn remove(&mut self, vips: BTreeMap<IpAddr, ForwardedVip>) {
+        for (ip, previous) in vips {
+            self.move_deadlines.remove(&ip);
+            self.changed.entry(ip).or_insert(Some(previous));
+        }
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.totals = PortTotals::default();
+        let vips = std::mem::take(&mut self.vips);
+        self.remove(vips);
+    }
+
+    fn modify(&mut self, ip: IpAddr, change: impl FnOnce(&mut ForwardedVip)) {
+        if let Some(vip) = self.vips.get_mut(&ip) {
+            self.changed.entry(ip).or_insert_with(|| Some(vip.clone()));
+            change(vip);
+        }
+    }
+
+    fn matching_vips(&self, predicate: impl Fn(&ForwardedVip) -> bool) -> Vec<IpAddr> {
+        let matching = self.vips.iter().filter(|(_, vip)| predicate(vip));
+        matching.map(|(ip, _)| *ip).collect()
+    }
+
+    /// Records that packets of a VIP begin to arrive here.
+    pub(super) fn record_takeover(&mut self, now: Duration, ip: IpAddr, previous_owner: Option<u32>) {
+        if self.contains(ip) {
+            self.move_deadlines.insert(ip, now + MOVE_TIMEOUT);
+            self.modify(ip, |vip| (vip.previous_owner, vip.has_moved) = (previous_owner, true));
+        }
+    }
+
+    /// Records that nodes have joined or left, so that routers may choose other next hops.
+    pub(super) fn record_next_hop_change(&mut self, now: Duration) {
+        for ip in self.matching_vips(ForwardedVip::has_routed_udp) {
+            self.record_takeover(now, ip, None);
+        }
+    }
+
+    /// Applies [`SHORT_MOVE_TIMEOUT`].
+    pub(super) fn shorten_move_timeouts(&mut self, now: Duration) {
+        for (ip, until) in &mut self.move_deadlines {
+            if !self.vips.get(ip).is_some_and(ForwardedVip::has_forced_udp) {
+                *until = (*until).min(now + SHORT_MOVE_TIMEOUT);
+            }
+        }
+    }
+
+    /// Ends the moves whose deadline is not after `now`.
+    pub(super) fn expire_moves(&mut self, now: Duration) {
+        let ended: Vec<_> = self.move_deadlines.extract_if(.., |_, until| *until <= now).collect();
+        for (ip, _) in ended {
+            self.modify(ip, |vip| vip.has_moved = false);
+        }
+    }
+
+    pub(super) fn retain_previous_owners(&mut self, should_retain: impl Fn(u32) -> bool) {
+        for ip in self.matching_vips(|vip| vip.previous_owner.is_some_and(|owner| !should_retain(owner))) {
+            self.modify(ip, |vip| vip.previous_owner = None);
+        }
+    }
+
+    pub(super) fn contains(&self, ip: IpAddr) -> bool {
+        self.vips.contains_key(&ip)
+    }
+
+    pub(super) fn has_changed(&self) -> bool {
+        !self.changed.is_empty()
+    }
+
+    /// Ignores [`MAX_PORTS_PER_VIP`]: the election checks that limit itself.
+    pub(super) fn has_room(&self) -> bool {
+        self.totals.port_count() < MAX_PORTS && self.totals.without_room == 0
+    }
+
+    pub(super) fn has_mode(&self, mode: ForwardingMode) -> bool {
+        self.totals.by_mode.get(&mode).is_some_and(|ports| *ports > 0)
+    }
+
+    pub(super) fn families(&self) -> BTreeSet<Family> {
+        crate::dataplane::vip_families(&self.vips)
+    }
+
+    /// The VIPs and backends of the next update: those that have changed, or all.
+    pub(super) fn take_changes(&mut self, is_full_sync: bool, rewrites_slots: bool) -> TableUpdate {
+        let mut update = TableUpdate {
+            is_full_sync,
+            replaces_backends: rewrites_slots,
+            local_pod_counts: self.totals.by_local_pods.range(1..).map(|(pods, _)| *pods).collect(),
+            ..TableUpdate::default()
+        };
+
+        let changed = std::mem::take(&mut self.changed);
+        if is_full_sync {
+            update.added.clone_from(&self.vips);
+        }
+        for (ip, previous) in changed.into_iter().filter(|_| !is_full_sync) {
+            let vip = self.vips.get(&ip);
+            if vip != previous.as_ref() {
+                update.added.extend(vip.map(|vip| (ip, vip.clone())));
+                update.removed.extend(previous.map(|previous| (ip, previous)));
+            }
+        }
+
+        if rewrites_slots || self.backends.needs_pruning() {
+            let ports = self.vips.values().flat_map(|vip| &vip.ports);
+            update.replaces_backends |= self.backends.prune(&ports.map(|port| port.backends).collect());
+        }
+        update.backends = self.backends.take_for_update(update.replaces_backends);
+        update.shapes.clone_from(self.backends.slot_layouts());
+        update
+    }
+
+    /// Chooses a port for the probes of each link and family, on the VIP after that of the previous target.
+    ///
+    /// Addresses that depend on forwarding come first, because this node has none of their Pods. A group that has
+    /// turned forwarding off is probed only after a move: its network may raise alarms for foreign source addresses.
+    pub(super) fn probe_targets(
+        &self,
+        subnets: &BTreeMap<IpNet, u32>,
+        previous_targets: &BTreeMap<(u32, Family), SocketAddr>,
+    ) -> BTreeMap<(u32, Family), SocketAddr> {
+        let mut targets = BTreeMap::new();
+        for key @ (link, family) in subnets.iter().map(|(subnet, link)| (*link, Family::of(subnet.addr()))) {
+            let is_on_link = |ip: &IpAddr| subnets.iter().any(|(net, index)| *index == link && net.contains(ip));
+            let previous = previous_targets.get(&key);
+            let after = previous.map_or(Bound::Unbounded, |target| Bound::Excluded(target.ip()));
+            let vips = self.vips.range((after, Bound::Unbounded)).chain(&self.vips);
+            let vips = vips.filter(|(ip, vip)| Family::of(**ip) == family && (vip.is_routed || is_on_link(ip)));
+            let ports = vips.flat_map(|(ip, vip)| vip.ports.iter().map(move |port| (*ip, vip, port)));
+            let ports = ports.filter(|(_, vip, port)| port.mode != ForwardingMode::Never || vip.has_moved);
+
+            let best = ports.min_by_key(|(_, vip, port)| {
+                let needs_forwarding = vip.is_owned && port.backends.has_flag(BackendsId::REMOTE_ONLY_FLAG);
+                let is_auto = port.mode == ForwardingMode::Auto;
+                (!is_auto, !needs_forwarding, port.protocol != TCP)
+            });
+            targets.extend(best.map(|(ip, _, port)| (key, SocketAddr::new(ip, port.port))));
+        }
+        targets
+    }
+}
+
+/// Whether the address belongs to Services. A node that no longer announces it, or is isolated, still tracks its
+/// connections.
+const fn is_service_address(placement: &Placement) -> bool {
+    !matches!(
+        placement,
+        Placement::Conflict(..) | Placement::Unannounced(UnannouncedReason::InUse(_))
+    )
+}

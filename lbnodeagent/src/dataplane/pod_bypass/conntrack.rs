@@ -1,0 +1,74 @@
+//! Removes connections to dead Pods from connection tracking, so that the next packet reaches a live Pod. Unanswered
+//! connections and UDP flows are removed at once. Open ones are removed when they are reset: the client may use the
+//! same port for its next connection, which would match the old entry and go to the dead Pod.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+
+use crds::Family;
+
+use super::{VipPort, VipPortPod};
+use crate::dataplane::netfilter::uapi::*;
+use crate::dataplane::netfilter::{NetlinkAttr, bytes_attr, dump_entries, execute_request, find_array_attr, find_attr};
+
+/// Deletes all connections to `resetting` Pods, and those to `dead` Pods that are not open. Returns their number.
+///
+/// # Errors
+/// If the process lacks the permission, or the kernel lacks connection tracking.
+pub fn delete_connections(dead: &BTreeSet<VipPortPod>, resetting: &BTreeSet<VipPortPod>) -> io::Result<usize> {
+    let mut deleted = 0;
+    for family in [Family::V4, Family::V6] {
+        let mut targets = dead.iter().chain(resetting);
+        if !targets.any(|(port, _)| Family::of(port.vip) == family) {
+            continue;
+        }
+
+        let mut entries = Vec::new();
+        dump_entries((NFNL_SUBSYS_CTNETLINK, IPCTNL_MSG_CT_GET), family, &[], |entry| {
+            if let Some(target) = parse_pod_target(entry, family)
+                && (resetting.contains(&target) || (dead.contains(&target) && !is_open_tcp(entry, target.0)))
+            {
+                entries.push(identifying_attrs(entry));
+            }
+        })?;
+
+        for attrs in entries {
+            let result = execute_request((NFNL_SUBSYS_CTNETLINK, IPCTNL_MSG_CT_DELETE), family, &attrs);
+            // The connection may have ended meanwhile.
+            deleted += usize::from(result.is_ok());
+        }
+    }
+    Ok(deleted)
+}
+
+fn identifying_attrs(entry: &[u8]) -> Vec<NetlinkAttr> {
+    let kinds = [(CTA_TUPLE_ORIG, NLA_F_NESTED), (CTA_ID, 0), (CTA_ZONE, 0)].into_iter();
+    let attrs = kinds.filter_map(|(kind, flags)| Some(bytes_attr(kind | flags, find_attr(entry, &[kind])?)));
+    attrs.collect()
+}
+
+fn parse_pod_target(entry: &[u8], family: Family) -> Option<VipPortPod> {
+    let (source, destination) = match family {
+        Family::V4 => (CTA_IP_V4_SRC, CTA_IP_V4_DST),
+        Family::V6 => (CTA_IP_V6_SRC, CTA_IP_V6_DST),
+    };
+    let transport = find_attr(entry, &[CTA_TUPLE_ORIG, CTA_TUPLE_PROTO])?;
+
+    let port = VipPort {
+        vip: find_address(entry, &[CTA_TUPLE_ORIG, CTA_TUPLE_IP, destination])?,
+        protocol: *find_attr(transport, &[CTA_PROTO_NUM])?.first()?,
+        port: u16::from_be_bytes(find_array_attr(transport, &[CTA_PROTO_DST_PORT])?),
+    };
+    Some((port, find_address(entry, &[CTA_TUPLE_REPLY, CTA_TUPLE_IP, source])?))
+}
+
+fn is_open_tcp(entry: &[u8], port: VipPort) -> bool {
+    let status = find_array_attr(entry, &[CTA_STATUS]).map_or(0, u32::from_be_bytes);
+    port.protocol == IPPROTO_TCP && status & IPS_SEEN_REPLY != 0
+}
+
+fn find_address(entry: &[u8], path: &[u16]) -> Option<IpAddr> {
+    let ipv4 = find_array_attr::<4>(entry, path).map(IpAddr::from);
+    ipv4.or_else(|| find_array_attr::<16>(entry, path).map(IpAddr::from))
+}

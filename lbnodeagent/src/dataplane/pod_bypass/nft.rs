@@ -1,0 +1,137 @@
+//! The table `purelb-bypass` in `nf_tables`, which sends new connections to live Pods.
+//!
+//! For each family, in the language of `nft`:
+//!
+//! ```text
+//! table ip purelb-bypass {
+//!     map living { type ipv4_addr . inet_proto . inet_service . mark : ipv4_addr . inet_service; timeout 1m
+//!         elements = { 10.31.188.64 . tcp . 80 . 0x20000 : 10.244.1.2 . 8080,
+//!                      10.31.188.64 . tcp . 80 . 0x20001 : 10.244.12.2 . 8080 } }
+//!     set dead { type ipv4_addr . inet_proto . inet_service . ipv4_addr; timeout 1m
+//!         elements = { 10.31.188.64 . tcp . 80 . 10.244.11.2 } }
+//!     set gone { type ipv4_addr . inet_proto . inet_service . ipv4_addr; timeout 1m }
+//!     chain prerouting {
+//!         type nat hook prerouting priority -105; policy accept;
+//!         meta mark set meta mark | 0x4000
+//!             dnat to ip daddr . meta l4proto . th dport . numgen random mod 2 offset 131072 map @living
+//!     }
+//!     chain forward {
+//!         type filter hook forward priority -5; policy accept;
+//!         tcp flags ! syn TO @gone counter reject with tcp reset
+//!         ct state new TO @dead counter drop
+//!     }
+//! }
+//! ```
+//!
+//! TO is `ct original ip daddr . meta l4proto . ct original proto-dst . ip daddr`: the port of the VIP and the Pod. The
+//! port is a part of it since Services may share a VIP, and the author of one must not decide about Pods of another.
+//!
+//! The first chain that translates a connection wins: this one comes before kube-proxy's, which then masquerades by the
+//! mark. There is a rule for each number of live Pods. That number is also the upper half of the last part of the map's
+//! key, so that one lookup is enough for ten thousand Services. Only later segments of a connection are reset. The
+//! first one is dropped before connection tracking keeps the connection, so its retransmission gets another Pod.
+//! Elements expire if the agent does not renew them.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::time::Duration;
+
+use crds::Family;
+
+use super::{BypassedPorts, DeadPodsGetter, VipPort};
+use crate::dataplane::netfilter::NftBatch;
+use crate::dataplane::netfilter::expr::*;
+use crate::dataplane::netfilter::table::*;
+use crate::dataplane::netfilter::uapi::{NF_INET_FORWARD, NF_INET_PRE_ROUTING};
+
+const TABLE_NAME: &str = "purelb-bypass";
+const LIVE_PODS_MAP: &str = "living";
+const DEAD_PODS_SET: &str = "dead";
+const RESET_PODS_SET: &str = "gone";
+const PREROUTING_CHAIN: &str = "prerouting";
+const FORWARD_CHAIN: &str = "forward";
+
+/// Atomically replaces the tables by ones for these ports, whose elements last for `timeout`. `marks` are the bits by
+/// which kube-proxy masquerades. A family without ports or without a mark gets no table. Returns the other families.
+///
+/// # Errors
+/// If the process lacks the permission, or the kernel lacks a part of `nf_tables`.
+pub fn replace_tables(
+    bypassed: &BypassedPorts,
+    marks: impl Fn(Family) -> Option<u32>,
+    timeout: Duration,
+) -> io::Result<Vec<Family>> {
+    let mut batch = NftBatch::new();
+    let mut written_families = Vec::new();
+
+    for family in [Family::V4, Family::V6] {
+        let table = NftTable::new(TABLE_NAME, family);
+        table.delete_table(&mut batch);
+
+        let mut ports = bypassed.clone();
+        ports.retain(|port, _| Family::of(port.vip) == family);
+        if !ports.is_empty()
+            && let Some(mark) = marks(family)
+        {
+            table.add_table(&mut batch);
+            add_pod_sets(table, &ports, timeout, &mut batch);
+            add_chains(table, &ports, mark, &mut batch);
+            written_families.push(family);
+        }
+    }
+
+    batch.commit()?;
+    Ok(written_families)
+}
+
+fn add_pod_sets(table: NftTable, ports: &BypassedPorts, timeout: Duration, batch: &mut NftBatch) {
+    let port_key = |port: &VipPort| vip_port_key(port.vip, port.protocol, port.port);
+
+    table.add_set(batch, 1, table.pod_map(LIVE_PODS_MAP).with_timeout(timeout));
+    let live = ports
+        .iter()
+        .map(|(port, pods)| pod_elements(&port_key(port), &pods.live));
+    table.add_elements(batch, LIVE_PODS_MAP, live.flatten());
+
+    let address = table.address_type();
+    let key_type = NftDataType::concat(&[address, NftDataType::PROTOCOL, NftDataType::PORT, address]);
+    let selectors: [DeadPodsGetter; 2] = [|pods| &pods.dead, |pods| &pods.resetting];
+    for ((id, set), select) in [(2, DEAD_PODS_SET), (3, RESET_PODS_SET)].into_iter().zip(selectors) {
+        table.add_set(batch, id, SetSpec::new(set, key_type, None).with_timeout(timeout));
+        let keys = super::select_pods(ports, select).map(|(port, pod)| [port_key(&port), address_bytes(pod)].concat());
+        table.add_elements(batch, set, keys.map(|key| set_element(&key)));
+    }
+}
+
+fn add_chains(table: NftTable, ports: &BypassedPorts, mark: u32, batch: &mut NftBatch) {
+    table.add_chain(
+        batch,
+        PREROUTING_CHAIN,
+        Some(ChainHook("nat", NF_INET_PRE_ROUTING, -105)),
+    );
+    table.add_chain(batch, FORWARD_CHAIN, Some(ChainHook("filter", NF_INET_FORWARD, -5)));
+
+    let pod_counts: BTreeSet<usize> = ports.values().map(|pods| pods.live.len()).collect();
+    for count in pod_counts.into_iter().filter(|count| *count > 0) {
+        table.add_rule(batch, PREROUTING_CHAIN, [table.dnat_to_pod(LIVE_PODS_MAP, count, mark)]);
+    }
+
+    for (condition, set, verdict) in [
+        (is_tcp_without_syn(), RESET_PODS_SET, reject_with_tcp_reset()),
+        (has_ct_state(CT_NEW), DEAD_PODS_SET, drop_packet()),
+    ] {
+        let rule = [condition, load_pod_key(table), is_in_set(set), rule_counter(), verdict];
+        table.add_rule(batch, FORWARD_CHAIN, rule);
+    }
+}
+
+/// Loads the port of the VIP that the connection came to, and the Pod that it goes to.
+fn load_pod_key(table: NftTable) -> NftExpr {
+    let after_vip = KEY_REG + table.address_registers();
+    sequence([
+        load_original_destination(KEY_REG, table.family),
+        load_meta(after_vip, MetaKey::L4Protocol),
+        load_original_port(after_vip + 1),
+        table.load_destination(after_vip + 2),
+    ])
+}

@@ -1,0 +1,414 @@
+//! Agents that answer gossip but not the failure detector, as behind a firewall that drops its port.
+//!
+//! Gossip uses the same network. So a member that answers gossip at the probed address is alive, and the failure
+//! detector is overruled. If that persists, it is reported as a problem. Pure: time is a parameter.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use decisions::placement::node_problem::{CLOSED_PORT_MARKER, join_or_none};
+
+use crate::liveness::detector::{DETECTOR_PORT, PeerState, PeerStates, ProbeTarget};
+use crate::liveness::members::LiveMembers;
+
+/// If gossip still reaches a member that has been silent for this long, the failure detector is wrong.
+const OVERRULE_DELAY: Duration = Duration::from_secs(5);
+/// How long a member must be silent before that is reported, and must answer again before the report ends.
+const REPORT_DELAY: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub struct BlockedPortDetector {
+    silent: BTreeMap<ProbeTarget, SilentTarget>,
+    blocked: BTreeMap<ProbeTarget, BlockedTarget>,
+}
+
+#[derive(Debug)]
+struct SilentTarget {
+    since: Duration,
+    is_overruled: bool,
+}
+
+#[derive(Debug)]
+struct BlockedTarget {
+    since: Duration,
+    is_reported: bool,
+    has_kernel_answer: bool,
+    /// Since when its agent answers.
+    recovered_at: Option<Duration>,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct OverruledTargets {
+    /// Targets whose state the failure detector has to reset. Each silence is overruled once.
+    pub overruled: Vec<ProbeTarget>,
+    pub recheck_in: Option<Duration>,
+}
+
+impl BlockedPortDetector {
+    /// Overrules the states that gossip disproves. Only continuous targets are reported, so that only a few nodes
+    /// report the same peer.
+    pub fn review_peer_states(
+        &mut self,
+        now: Duration,
+        members: &LiveMembers,
+        states: &mut PeerStates,
+        is_continuous: impl Fn(&ProbeTarget) -> bool,
+    ) -> OverruledTargets {
+        let mut review = OverruledTargets::default();
+        self.update_blocked(now, members, states, is_continuous, &mut review);
+        self.overrule_by_gossip(now, members, states, &mut review);
+        review
+    }
+
+    fn overrule_by_gossip(
+        &mut self,
+        now: Duration,
+        members: &LiveMembers,
+        states: &mut PeerStates,
+        review: &mut OverruledTargets,
+    ) {
+        let is_silent = |target: &ProbeTarget| states.get(target) == Some(&PeerState::Silent);
+        self.silent.retain(|target, _| is_silent(target));
+        for (target, state) in states.iter_mut().filter(|(_, state)| **state == PeerState::Silent) {
+            let silence = self.silent.entry(target.clone()).or_insert(SilentTarget {
+                since: now,
+                is_overruled: false,
+            });
+            if !has_gossip_address(target, members) {
+                continue;
+            }
+
+            let age = now.saturating_sub(silence.since);
+            if age < OVERRULE_DELAY {
+                review.schedule_recheck(OVERRULE_DELAY.saturating_sub(age));
+                continue;
+            }
+
+            if !std::mem::replace(&mut silence.is_overruled, true) {
+                review.overruled.push(target.clone());
+            }
+            *state = PeerState::Unknown;
+        }
+    }
+
+    /// Updates which nodes do not answer, and which do again.
+    fn update_blocked(
+        &mut self,
+        now: Duration,
+        members: &LiveMembers,
+        states: &PeerStates,
+        is_continuous: impl Fn(&ProbeTarget) -> bool,
+        review: &mut OverruledTargets,
+    ) {
+        let is_running = |node: &str| {
+            let member = members.get(node);
+            member.is_some_and(|member| member.meta.generation > 0 && !member.meta.is_leaving)
+        };
+        self.blocked
+            .retain(|target, _| is_running(&target.node) && states.contains_key(target) && is_continuous(target));
+
+        let is_tracked = |target: &ProbeTarget| is_running(&target.node) && is_continuous(target);
+        for (target, state) in states.iter().filter(|(target, _)| is_tracked(target)) {
+            match state {
+                PeerState::Unknown => {}
+                PeerState::Agent => self.record_answer(now, target, review),
+                PeerState::Node => self.record_no_answer(now, target, true, review),
+                PeerState::Silent | PeerState::Unheard if has_gossip_address(target, members) => {
+                    self.record_no_answer(now, target, false, review);
+                }
+                // Nothing arrives from that address, on any port.
+                PeerState::Silent | PeerState::Unheard => _ = self.blocked.remove(target),
+            }
+        }
+    }
+
+    fn record_answer(&mut self, now: Duration, target: &ProbeTarget, review: &mut OverruledTargets) {
+        let Some(entry) = self.blocked.get_mut(target) else {
+            return;
+        };
+        let age = now.saturating_sub(*entry.recovered_at.get_or_insert(now));
+        if entry.is_reported && age < REPORT_DELAY {
+            review.schedule_recheck(REPORT_DELAY.saturating_sub(age));
+        } else {
+            self.blocked.remove(target);
+        }
+    }
+
+    fn record_no_answer(
+        &mut self,
+        now: Duration,
+        target: &ProbeTarget,
+        has_kernel_answer: bool,
+        review: &mut OverruledTargets,
+    ) {
+        let entry = self.blocked.entry(target.clone()).or_insert(BlockedTarget {
+            since: now,
+            is_reported: false,
+            has_kernel_answer,
+            recovered_at: None,
+        });
+
+        (entry.has_kernel_answer, entry.recovered_at) = (has_kernel_answer, None);
+        let age = now.saturating_sub(entry.since);
+        entry.is_reported |= age >= REPORT_DELAY;
+        if !entry.is_reported {
+            review.schedule_recheck(REPORT_DELAY.saturating_sub(age));
+        }
+    }
+
+    /// Describes the blocked nodes, the impact, and the remedy.
+    pub fn problem(&self) -> Option<String> {
+        let reported = || self.blocked.iter().filter(|(_, entry)| entry.is_reported);
+        let mut nodes: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
+        for (target, _) in reported() {
+            let addresses = nodes.entry(&target.node).or_default();
+            addresses.insert(target.address.to_string());
+        }
+
+        let name = |(node, addresses): (&str, BTreeSet<String>)| {
+            let addresses: Vec<String> = addresses.into_iter().collect();
+            format!("{node} ({})", addresses.join(", "))
+        };
+        let names: Vec<String> = nodes.into_iter().map(name).collect();
+        if names.is_empty() {
+            return None;
+        }
+
+        let (does, them, subject, their, live) = match names.len() {
+            1 => ("agent does", "it", "it", "its", "lives"),
+            _ => ("agents do", "them", "they", "their", "live"),
+        };
+        let node_list = join_or_none(&names);
+        let moves = "after up to a second instead of a tenth";
+        let cost = if reported().all(|(_, entry)| entry.has_kernel_answer) {
+            format!(
+                "Kernels still answer ARP or neighbour discovery, so failover from {them} is as fast as before. If \
+                 other nodes fail, {subject} may take over {moves}"
+            )
+        } else {
+            format!("Only gossip detects whether {subject} {live}, so {their} addresses move {moves}")
+        };
+
+        Some(format!(
+            "the {does} not {CLOSED_PORT_MARKER}, though gossip reaches {them}: {node_list}. {cost}. Open UDP port \
+             {DETECTOR_PORT} between the nodes: a firewall or a network policy for hosts drops it"
+        ))
+    }
+}
+
+impl OverruledTargets {
+    fn schedule_recheck(&mut self, wait: Duration) {
+        self.recheck_in = Some(self.recheck_in.map_or(wait, |earlier| earlier.min(wait)));
+    }
+}
+
+fn has_gossip_address(target: &ProbeTarget, members: &LiveMembers) -> bool {
+    let member = members.get(&target.node);
+    member.is_some_and(|member| member.addr.ip() == target.address)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::liveness::members::{Member, NodeMeta};
+
+    const fn secs(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    fn target(node: &str) -> ProbeTarget {
+        let address = if node == "a" { "10.0.0.1" } else { "10.0.0.2" };
+        ProbeTarget {
+            node: node.to_owned(),
+            link: 2,
+            address: address.parse().unwrap(),
+        }
+    }
+
+    fn member(node: &str, address: &str, is_leaving: bool) -> Member {
+        Member::for_test(
+            node,
+            address,
+            NodeMeta {
+                generation: 1,
+                is_leaving,
+                ..NodeMeta::default()
+            },
+        )
+    }
+
+    fn live_members() -> LiveMembers {
+        let to_entry = |node: &str| (node.to_owned(), member(node, &target(node).address.to_string(), false));
+        ["a", "b"].map(to_entry).into()
+    }
+
+    /// The seconds at which the report about node a begins or ends, given these changes of its state. `None` means that
+    /// it is not probed.
+    fn report_changes(changes: &[(u64, Option<PeerState>)], members: &LiveMembers) -> Vec<(u64, bool)> {
+        let mut detector = BlockedPortDetector::default();
+        let (mut state, mut deadline, mut before) = (Some(PeerState::Agent), None, false);
+        let mut transitions = Vec::new();
+        for now in 0..100 {
+            let change = changes.iter().find(|(at, _)| *at == now);
+            state = change.map_or(state, |(_, state)| *state);
+            if change.is_none() && deadline.is_none_or(|deadline| deadline > secs(now)) {
+                continue;
+            }
+
+            let mut states: PeerStates = state.map(|state| (target("a"), state)).into_iter().collect();
+            deadline = detector
+                .review_peer_states(secs(now), members, &mut states, |_| true)
+                .recheck_in
+                .map(|wait| secs(now) + wait);
+
+            let is_reported = detector.problem().is_some();
+            if is_reported != before {
+                transitions.push((now, is_reported));
+            }
+            before = is_reported;
+        }
+        transitions
+    }
+
+    #[test]
+    fn blocked_peer_is_reported_until_it_answers() {
+        use PeerState::{Agent, Node, Silent, Unheard, Unknown};
+
+        // When the peer's state changes, and when it is reported or the report ends, in seconds.
+        let cases = [
+            (
+                "its kernel answers, then its agent again",
+                vec![(10, Some(Node)), (40, Some(Agent))],
+                vec![(20, true), (50, false)],
+            ),
+            (
+                "nothing of it was ever heard",
+                vec![(10, Some(Unknown)), (11, Some(Unheard))],
+                vec![(21, true)],
+            ),
+            (
+                "it is silent, and heard anew when that was overruled",
+                vec![
+                    (10, Some(Silent)),
+                    (15, Some(Unknown)),
+                    (16, Some(Unheard)),
+                    (40, Some(Agent)),
+                ],
+                vec![(20, true), (50, false)],
+            ),
+            ("for nine seconds", vec![(10, Some(Node)), (19, Some(Agent))], vec![]),
+            (
+                "one answer in a while is no end",
+                vec![
+                    (10, Some(Node)),
+                    (30, Some(Agent)),
+                    (32, Some(Node)),
+                    (45, Some(Agent)),
+                    (50, Some(Unheard)),
+                ],
+                vec![(20, true)],
+            ),
+            (
+                "others watch it from then on",
+                vec![(10, Some(Node)), (30, None), (40, Some(Unknown)), (41, Some(Agent))],
+                vec![(20, true), (30, false)],
+            ),
+            (
+                "it is watched no more before it is told",
+                vec![(10, Some(Node)), (15, None)],
+                vec![],
+            ),
+        ];
+
+        for (name, changes, expected) in cases {
+            assert_eq!(report_changes(&changes, &live_members()), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn peer_without_gossip_is_not_reported() {
+        let kernel_only = [(10, Some(PeerState::Node))];
+        let silent = [(10, Some(PeerState::Silent))];
+        for (name, member, expected_kernel_only, expected_silent) in [
+            ("gone", None, 0, 0),
+            ("leaving", Some(member("a", "10.0.0.1", true)), 0, 0),
+            ("heard over another network", Some(member("a", "10.9.0.1", false)), 1, 0),
+            ("heard there", Some(member("a", "10.0.0.1", false)), 1, 1),
+        ] {
+            let members = member.map(|member| ("a".to_owned(), member)).into_iter().collect();
+            let counts = (
+                report_changes(&kernel_only, &members).len(),
+                report_changes(&silent, &members).len(),
+            );
+            assert_eq!(counts, (expected_kernel_only, expected_silent), "{name}");
+        }
+    }
+
+    #[test]
+    fn gossip_overrules_each_silence_once() {
+        let mut detector = BlockedPortDetector::default();
+        let mut review_at = |now, state| {
+            let mut states = PeerStates::from([(target("a"), state)]);
+            let review = detector.review_peer_states(secs(now), &live_members(), &mut states, |_| true);
+            (review.overruled.len(), states[&target("a")])
+        };
+        let silent = PeerState::Silent;
+
+        assert_eq!(review_at(0, silent), (0, silent));
+        assert_eq!(review_at(4, silent), (0, silent));
+        assert_eq!(review_at(5, silent), (1, PeerState::Unknown));
+        // The state stays overruled until the detector has reset it.
+        assert_eq!(review_at(5, silent), (0, PeerState::Unknown));
+        assert_eq!(review_at(6, silent), (0, PeerState::Unknown));
+        assert_eq!(review_at(7, PeerState::Unheard), (0, PeerState::Unheard));
+        // A new silence is overruled again.
+        assert_eq!(review_at(8, silent), (0, silent));
+        assert_eq!(review_at(13, silent), (1, PeerState::Unknown));
+
+        let members = LiveMembers::new();
+        let mut states = PeerStates::from([(target("a"), silent)]);
+        let review = BlockedPortDetector::default().review_peer_states(secs(99), &members, &mut states, |_| true);
+        assert_eq!(
+            (review, states[&target("a")]),
+            (OverruledTargets::default(), silent),
+            "gossip has given it up"
+        );
+    }
+
+    #[test]
+    fn problem_names_peers_impact_and_remedy() {
+        let mut detector = BlockedPortDetector::default();
+        for now in [0, 10] {
+            detector.review_peer_states(
+                secs(now),
+                &live_members(),
+                &mut PeerStates::from([(target("a"), PeerState::Node)]),
+                |_| true,
+            );
+        }
+
+        assert_eq!(
+            detector.problem().unwrap(),
+            "the agent does not answer this node on UDP port 7935, though gossip reaches it: a (10.0.0.1). Kernels \
+             still answer ARP or neighbour discovery, so failover from it is as fast as before. If other nodes fail, \
+             it may take over after up to a second instead of a tenth. Open UDP port 7935 between the nodes: a \
+             firewall or a network policy for hosts drops it"
+        );
+
+        let both = [(target("a"), PeerState::Node), (target("b"), PeerState::Unheard)];
+        for now in [20, 30] {
+            detector.review_peer_states(secs(now), &live_members(), &mut PeerStates::from(both.clone()), |_| {
+                true
+            });
+        }
+        let problem = detector.problem().unwrap();
+        assert!(
+            problem.starts_with(
+                "the agents do not answer this node on UDP port 7935, though gossip reaches them: a (10.0.0.1), b \
+                 (10.0.0.2). Only gossip detects whether they live, so their addresses move after up to a second"
+            ) && problem.contains(&format!("on UDP port {DETECTOR_PORT}")),
+            "{problem}"
+        );
+        assert!(problem.contains(CLOSED_PORT_MARKER));
+    }
+}

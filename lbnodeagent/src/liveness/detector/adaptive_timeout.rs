@@ -1,0 +1,62 @@
+//! Timeouts that adapt to how regularly a target answers.
+
+use std::time::Duration;
+
+/// A heartbeat may be late by its interval divided by this, before the target is suspect.
+const HEARTBEAT_SLACK_DIVISOR: u32 = 5;
+/// Time for five unanswered probes, counting the one before the suspicion.
+const SUSPICION_TIME: Duration = Duration::from_millis(40);
+/// Limit for what irregular answers add to the timeout. Beyond that, gossip is as fast.
+pub(super) const MAX_EXTRA_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// Statistics of the gaps between answers, in seconds.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct AnswerGapStats {
+    mean: f64,
+    deviation: f64,
+    /// The largest, slowly forgotten.
+    worst: f64,
+    /// Derived from the statistics above, like `timeout`.
+    usual_max: Duration,
+    timeout: Duration,
+}
+
+/// The timeout for a target whose answers are perfectly regular.
+pub(super) fn min_timeout(interval: Duration) -> Duration {
+    min_suspicion_delay(interval) + SUSPICION_TIME
+}
+
+fn min_suspicion_delay(interval: Duration) -> Duration {
+    interval + interval / HEARTBEAT_SLACK_DIVISOR
+}
+
+impl AnswerGapStats {
+    pub(super) fn record(&mut self, gap: Duration) {
+        let gap = gap.as_secs_f64();
+        if self.mean == 0.0 {
+            self.mean = gap;
+        }
+
+        // RFC 6298 section 2.3, slower: a second's worth of answers rather than a window's.
+        self.deviation += ((gap - self.mean).abs() - self.deviation) / 32.0;
+        self.mean += (gap - self.mean) / 32.0;
+        // Half is forgotten after some 350 answers, 18 s.
+        self.worst = gap.max(self.worst * (1.0 - 1.0 / 512.0));
+
+        // Read far more often than an answer comes in.
+        let seconds = |seconds: f64| Duration::try_from_secs_f64(seconds).unwrap_or_default();
+        self.usual_max = seconds(self.mean + 4.0 * self.deviation);
+        self.timeout = seconds((self.mean + 6.0 * self.deviation).max(1.5 * self.worst));
+    }
+
+    /// The silence after which the target is suspect: a little longer than its usual gaps.
+    pub(super) fn suspicion_delay(&self, interval: Duration) -> Duration {
+        let latest = self.silence_timeout(interval).saturating_sub(SUSPICION_TIME);
+        self.usual_max.clamp(min_suspicion_delay(interval), latest)
+    }
+
+    pub(super) fn silence_timeout(&self, interval: Duration) -> Duration {
+        let minimum = min_timeout(interval);
+        self.timeout.clamp(minimum, minimum + MAX_EXTRA_TIMEOUT)
+    }
+}

@@ -1,0 +1,520 @@
+//! The state of one probe target: when to probe it, and what its answers mean.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use decisions::placement::peer_state::{NeighborProbeParams, PeerState, ProbeTarget};
+
+use super::adaptive_timeout::{AnswerGapStats, min_timeout};
+use super::heartbeat::{answer_count, requested_interval};
+use crate::vips::neighbor::frame::Mac;
+
+pub(super) const SUSPECT_PROBE_INTERVAL: Duration = Duration::from_millis(10);
+/// Interval of probes to a silent node, to notice its return.
+const SILENT_PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// Time from the first alert until the target counts as silent.
+const ALERT_LEAD_TIME: Duration = Duration::from_millis(25);
+/// Least time between an answer and the next alert.
+const ALERT_COOLDOWN: Duration = Duration::from_millis(100);
+/// Interval at which a recovered node is notified that its VIPs were taken over.
+const TAKEOVER_NOTICE_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a recovered owner is notified that its VIPs were taken over. It is longer than the VIPs linger here, so
+/// that the owner announces them while both nodes have them.
+pub(super) const TAKEOVER_NOTICE_PERIOD: Duration = Duration::from_millis(1500);
+/// Answers in a row that end a silence.
+const RECOVERY_ANSWERS: u32 = 3;
+/// A silence that ends within this time was a false alarm: no real failure ends that fast.
+pub(super) const FALSE_ALARM_WINDOW: Duration = Duration::from_secs(1);
+/// Answers to older probes are ignored.
+pub(super) const MAX_ANSWER_AGE: Duration = Duration::from_secs(1);
+
+/// How often a node is probed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ProbeMode {
+    /// After an alert.
+    OnAlert,
+    /// Periodically as well, since gossip considers the node dead.
+    Slow,
+    /// All the time, on behalf of the other nodes.
+    #[default]
+    Continuous,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ProbeConfig {
+    pub neighbor_probe: Option<NeighborProbeParams>,
+    pub mode: ProbeMode,
+    /// This node takes over VIPs of the target, and notifies it when it recovers.
+    pub is_successor: bool,
+    /// Delay before this node checks the target after an alert, unless it is a successor.
+    pub alert_delay: Duration,
+}
+
+/// All targets that a node probes.
+pub type ProbeAssignment = BTreeMap<ProbeTarget, ProbeConfig>;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum OutgoingMessage {
+    /// To the agent.
+    Probe {
+        /// Name of the node; others ignore the probe.
+        node: String,
+        address: IpAddr,
+        /// Sequence number of the answer; each further answer has the next one.
+        sequence: u64,
+        /// Interval of the answers; zero: one answer.
+        answer_interval: Duration,
+        /// This node has announced VIPs of the other one meanwhile.
+        has_taken_over: bool,
+    },
+    /// To the kernel.
+    KernelProbe {
+        link: u32,
+        neighbor_probe: NeighborProbeParams,
+    },
+    /// To an agent that has probed this one.
+    Answer {
+        to: SocketAddr,
+        /// The process that sent the probe.
+        session: u64,
+        sequence: u64,
+    },
+    /// Alert to all other members: a node does not answer.
+    Alert {
+        node: String,
+        sequence: u64,
+        /// Time since its last answer.
+        silence: Duration,
+    },
+}
+
+/// Intervals that all monitors use.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ProbeIntervals {
+    /// Time between heartbeats without lag.
+    pub(super) base_interval: Duration,
+    pub(super) interval: Duration,
+    pub(super) slow_interval: Duration,
+    /// Time that a target has to answer after an alert.
+    pub(super) alert_timeout: Duration,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct TargetMonitor {
+    pub(super) config: ProbeConfig,
+    /// The node is silent at another of its addresses.
+    pub(super) is_partly_silent: bool,
+    /// The target answered before its mode became continuous.
+    has_answered_before: bool,
+    /// Start of the check after an alert, until the target answers or times out. May be in the future.
+    check_started_at: Option<Duration>,
+    /// How long the target had been silent for the alert's sender by then.
+    silence_at_check: Duration,
+    /// When the target last answered after an alert.
+    alert_refuted_at: Option<Duration>,
+    /// Alerts sent since the target's last answer.
+    alerts_sent: u8,
+    kernel_probed_at: Option<Duration>,
+    pub(super) state: PeerState,
+    /// The state at the last poll.
+    pub(super) reported_state: PeerState,
+    /// This and the next two times move forward by the time in which this node did not run.
+    pub(super) started_at: Duration,
+    agent_seen_at: Option<Duration>,
+    kernel_seen_at: Option<Duration>,
+    probed_at: Option<Duration>,
+    /// Sequence number of the last requested heartbeat.
+    pub(super) last_heartbeat: u64,
+    pub(super) next_probe_at: Duration,
+    pub(super) gaps: AnswerGapStats,
+    answer_streak: u32,
+    takeover_notice_until: Duration,
+    /// The last answer before the target became silent.
+    pub(super) silent_since: Duration,
+}
+
+impl TargetMonitor {
+    pub(super) fn new(first_probe_at: Duration, config: ProbeConfig) -> Self {
+        Self {
+            config,
+            is_partly_silent: false,
+            has_answered_before: false,
+            check_started_at: None,
+            silence_at_check: Duration::ZERO,
+            alert_refuted_at: None,
+            alerts_sent: 0,
+            kernel_probed_at: None,
+            state: PeerState::Unknown,
+            reported_state: PeerState::Unknown,
+            started_at: first_probe_at,
+            agent_seen_at: None,
+            kernel_seen_at: None,
+            probed_at: None,
+            last_heartbeat: 0,
+            next_probe_at: first_probe_at,
+            gaps: AnswerGapStats::default(),
+            answer_streak: 0,
+            takeover_notice_until: Duration::ZERO,
+            silent_since: Duration::ZERO,
+        }
+    }
+
+    pub(super) fn configure(&mut self, now: Duration, config: ProbeConfig) {
+        let previous_mode = std::mem::replace(&mut self.config, config).mode;
+        if self.config.is_successor
+            && let Some(check_started_at) = self.check_started_at.filter(|at| *at > now)
+        {
+            self.check_started_at = Some(now);
+            let skipped_delay = check_started_at.saturating_sub(now);
+            self.silence_at_check = self.silence_at_check.saturating_sub(skipped_delay);
+            self.next_probe_at = now;
+        }
+
+        // Answers from before the change of mode are outdated.
+        let is_answering = self.state.is_answering();
+        if previous_mode != ProbeMode::Continuous && config.mode == ProbeMode::Continuous && is_answering {
+            if previous_mode == ProbeMode::OnAlert && !self.is_partly_silent {
+                // The target counts as alive only after an answer. Otherwise an isolated node would count one peer
+                // after the other as alive.
+                self.reset(now);
+                self.has_answered_before = true;
+            } else {
+                self.agent_seen_at = self.agent_seen_at.map(|_| now);
+                self.kernel_seen_at = self.kernel_seen_at.map(|_| now);
+                self.check_started_at = None;
+                self.next_probe_at = now;
+            }
+        }
+        if previous_mode == ProbeMode::OnAlert && config.mode == ProbeMode::Slow && is_answering {
+            self.start_alert_check(now, Duration::ZERO, config.alert_delay);
+        }
+    }
+
+    /// Drops the state and the times of all answers.
+    pub(super) fn reset(&mut self, now: Duration) {
+        self.state = PeerState::Unknown;
+        self.has_answered_before = false;
+        self.started_at = now;
+        self.next_probe_at = now;
+        self.agent_seen_at = None;
+        self.kernel_seen_at = None;
+        self.check_started_at = None;
+    }
+
+    fn is_unresponsive(&self) -> bool {
+        matches!(self.state, PeerState::Silent | PeerState::Unheard)
+    }
+
+    fn is_unknown(&self) -> bool {
+        self.state == PeerState::Unknown
+    }
+
+    /// Whether its state follows from regular probes.
+    fn is_continuous(&self) -> bool {
+        self.config.mode == ProbeMode::Continuous || self.is_unknown()
+    }
+
+    fn is_probed_without_alert(&self) -> bool {
+        self.config.mode != ProbeMode::OnAlert || self.is_partly_silent || self.state != PeerState::Agent
+    }
+
+    /// Whether it needs probes or a decision.
+    pub(super) fn is_active(&self, now: Duration) -> bool {
+        self.is_probed_without_alert() || self.check_started_at.is_some() || now < self.takeover_notice_until
+    }
+
+    pub(super) fn current_state(&self) -> PeerState {
+        if self.is_probed_without_alert() {
+            self.state
+        } else {
+            PeerState::Unknown
+        }
+    }
+
+    /// Schedules a check after an alert, at once for a successor. Returns false if the alert is ignored.
+    pub(super) fn start_alert_check(&mut self, now: Duration, silence: Duration, delay: Duration) -> bool {
+        let is_refuted = is_recent(self.alert_refuted_at, now, ALERT_COOLDOWN);
+        if self.is_continuous() || self.is_unresponsive() || self.check_started_at.is_some() || is_refuted {
+            return false;
+        }
+
+        let delay = if self.config.is_successor {
+            Duration::ZERO
+        } else {
+            delay
+        };
+        self.check_started_at = Some(now + delay);
+        self.silence_at_check = silence + delay;
+        self.next_probe_at = now + delay;
+        true
+    }
+
+    /// Returns the silence of a continuous target, if an alert about it is due.
+    pub(super) fn take_due_alert(&mut self, now: Duration, timing: ProbeIntervals) -> Option<Duration> {
+        if self.config.mode != ProbeMode::Continuous || matches!(self.state, PeerState::Unknown | PeerState::Unheard) {
+            return None;
+        }
+
+        let silence = self.silence_since(now, self.agent_seen_at.max(self.kernel_seen_at));
+        let alerts_due = if self.state == PeerState::Silent {
+            // For members that the first alert has not reached.
+            2
+        } else {
+            u8::from(silence + ALERT_LEAD_TIME >= self.gaps.silence_timeout(timing.interval))
+        };
+
+        // Each alert is sent once until the target answers, even if discounted lag shortens the silence.
+        let is_due = alerts_due > self.alerts_sent;
+        self.alerts_sent = self.alerts_sent.max(alerts_due);
+        is_due.then_some(silence)
+    }
+
+    pub(super) fn handle_agent_answer(&mut self, now: Duration, interval: Duration) {
+        let is_unresponsive = self.is_unresponsive();
+        let gap = self.agent_seen_at.map(|at| now.saturating_sub(at));
+        // The gap of a false alarm counts too, and extends the timeout. Answers between two heartbeats do not count.
+        let is_sample = |gap: &Duration| *gap >= interval * 3 / 4 && (!is_unresponsive || *gap < FALSE_ALARM_WINDOW);
+        if let Some(gap) = gap.filter(|gap| self.config.mode == ProbeMode::Continuous && is_sample(gap)) {
+            self.gaps.record(gap);
+        }
+
+        let continues_streak = gap.is_some_and(|gap| gap < min_timeout(interval));
+        let streak = if continues_streak { self.answer_streak } else { 0 };
+        self.answer_streak = streak.saturating_add(1);
+        self.agent_seen_at = Some(now);
+        self.kernel_seen_at = Some(now);
+        if self.check_started_at.take().is_some() {
+            self.alert_refuted_at = Some(now);
+        }
+
+        if is_unresponsive && self.answer_streak == 1 {
+            self.next_probe_at = now;
+        }
+        if !is_unresponsive || self.answer_streak >= RECOVERY_ANSWERS {
+            if self.state == PeerState::Silent && self.config.is_successor {
+                self.takeover_notice_until = now + TAKEOVER_NOTICE_PERIOD;
+            }
+            self.state = PeerState::Agent;
+            self.alerts_sent = 0;
+        }
+    }
+
+    /// Counts a claim to an address as an answer if it matches a recent probe of the kernel.
+    pub(super) fn handle_kernel_answer(&mut self, now: Duration, ip: IpAddr, mac: Mac) {
+        let probe = self.config.neighbor_probe;
+        let matches_probe = probe.is_some_and(|probe| probe.ip == ip && probe.mac == mac);
+        if matches_probe && is_recent(self.kernel_probed_at, now, MAX_ANSWER_AGE) {
+            self.kernel_seen_at = Some(now);
+            if !self.is_unresponsive() {
+                self.alerts_sent = 0;
+            }
+        }
+    }
+
+    /// Discounts time in which this node did not run.
+    pub(super) fn discount_lag(&mut self, now: Duration, lag: Duration) {
+        let shift = |at: Duration| (at + lag).min(now);
+        self.started_at = shift(self.started_at);
+        self.check_started_at = self.check_started_at.map(|at| at.max(shift(at)));
+        self.agent_seen_at = self.agent_seen_at.map(shift);
+        self.kernel_seen_at = self.kernel_seen_at.map(shift);
+    }
+
+    fn silence_since(&self, now: Duration, since: Option<Duration>) -> Duration {
+        now.saturating_sub(since.unwrap_or(self.started_at))
+    }
+
+    pub(super) fn update_state(&mut self, now: Duration, timing: ProbeIntervals) {
+        if self.is_unresponsive() {
+            let timeout = self.gaps.silence_timeout(timing.interval);
+            if self.silence_since(now, self.agent_seen_at) >= timeout {
+                self.answer_streak = 0;
+            }
+            return;
+        }
+
+        if !self.is_continuous() {
+            self.finish_alert_check(now, timing);
+            return;
+        }
+
+        let timeout = self.gaps.silence_timeout(timing.interval);
+        let is_agent_recent = self.silence_since(now, self.agent_seen_at) < timeout;
+        let is_kernel_recent = self.silence_since(now, self.kernel_seen_at) < timeout;
+
+        self.state = if is_agent_recent && self.agent_seen_at.is_some() {
+            PeerState::Agent
+        } else if is_agent_recent {
+            PeerState::Unknown
+        } else if is_kernel_recent && self.kernel_seen_at.is_some() {
+            PeerState::Node
+        } else if self.kernel_seen_at.is_some() || self.has_answered_before {
+            self.silent_since = self.kernel_seen_at.max(self.agent_seen_at).unwrap_or(self.started_at);
+            PeerState::Silent
+        } else {
+            PeerState::Unheard
+        };
+    }
+
+    /// Ends the check after an alert, once it has timed out.
+    fn finish_alert_check(&mut self, now: Duration, timing: ProbeIntervals) {
+        let has_timed_out = |at: &mut Duration| now.saturating_sub(*at) >= timing.alert_timeout;
+        let Some(check_started_at) = self.check_started_at.take_if(has_timed_out) else {
+            return;
+        };
+
+        self.state = if self.kernel_seen_at.is_some_and(|at| at >= check_started_at) {
+            self.alert_refuted_at = Some(now);
+            PeerState::Node
+        } else {
+            self.silent_since = check_started_at.saturating_sub(self.silence_at_check);
+            PeerState::Silent
+        };
+    }
+
+    /// Whether it is probed continuously, and answers.
+    fn is_healthy(&self) -> bool {
+        self.is_continuous() && self.check_started_at.is_none() && self.state == PeerState::Agent
+    }
+
+    fn is_suspect(&self, now: Duration, timing: ProbeIntervals) -> bool {
+        if let Some(check_started_at) = self.check_started_at {
+            return check_started_at <= now;
+        }
+        if !self.is_continuous() {
+            return false;
+        }
+
+        let last = match self.state {
+            PeerState::Agent | PeerState::Unknown => self.agent_seen_at,
+            PeerState::Node => self.kernel_seen_at,
+            PeerState::Silent | PeerState::Unheard => return false,
+        };
+        self.silence_since(now, last) >= self.gaps.suspicion_delay(timing.interval)
+    }
+
+    /// Returns whether to probe now, and brings the next probe forward if so. A poll at its deadline (`is_wakeup`) also
+    /// probes healthy targets that are due soon, since waking up costs more than a probe.
+    pub(super) fn check_probe_due(&mut self, now: Duration, timing: ProbeIntervals, is_wakeup: bool) -> bool {
+        if self.is_suspect(now, timing) {
+            let last_probe_at = self.probed_at.unwrap_or(now);
+            self.next_probe_at = self.next_probe_at.min(last_probe_at + SUSPECT_PROBE_INTERVAL);
+        }
+        if is_wakeup && self.is_healthy() && self.next_probe_at <= now + timing.interval / 2 {
+            self.next_probe_at = self.next_probe_at.min(now);
+        }
+        self.next_probe_at <= now
+    }
+
+    /// Adds the probes to `messages`, and schedules the next one. Returns the interval of the requested answers.
+    pub(super) fn send_probe(
+        &mut self,
+        now: Duration,
+        timing: ProbeIntervals,
+        sequence: u64,
+        target: &ProbeTarget,
+        messages: &mut Vec<OutgoingMessage>,
+    ) -> Duration {
+        // A slow probe without an answer starts a check, like an alert.
+        let is_unanswered = self
+            .probed_at
+            .is_some_and(|probed_at| self.kernel_seen_at.is_none_or(|at| at < probed_at));
+        if is_unanswered && self.check_started_at.is_none() && !self.is_unknown() {
+            self.start_alert_check(now, Duration::ZERO, Duration::ZERO);
+        }
+
+        let is_suspect = self.is_suspect(now, timing);
+        let has_taken_over = now < self.takeover_notice_until;
+        let answer_interval = if self.is_healthy() && !is_suspect && !has_taken_over {
+            requested_interval(timing.interval)
+        } else {
+            Duration::ZERO
+        };
+
+        let wait = if !answer_interval.is_zero() {
+            // The last heartbeat brings the next probe forward.
+            answer_interval * (answer_count(answer_interval) + 1)
+        } else if is_suspect {
+            SUSPECT_PROBE_INTERVAL
+        } else if self.is_unresponsive()
+            && self.answer_streak == 0
+            && self.silence_since(now, self.agent_seen_at) >= FALSE_ALARM_WINDOW
+        {
+            SILENT_PROBE_INTERVAL.max(timing.interval)
+        } else if self.is_unresponsive() {
+            // Ends a false alarm sooner.
+            timing.interval / 2
+        } else if self.is_continuous() {
+            timing.interval
+        } else if has_taken_over {
+            TAKEOVER_NOTICE_INTERVAL
+        } else {
+            timing.slow_interval
+        };
+
+        // Counted from when the probe was due, so that the rate is constant, unless that is long ago.
+        self.next_probe_at = (self.next_probe_at + wait).max(now + wait / 2);
+        if let Some(check_started_at) = self.check_started_at.filter(|at| *at > now) {
+            self.next_probe_at = self.next_probe_at.min(check_started_at);
+        }
+
+        self.probed_at = Some(now);
+        messages.push(OutgoingMessage::Probe {
+            node: target.node.clone(),
+            address: target.address,
+            sequence,
+            answer_interval,
+            has_taken_over,
+        });
+
+        let probes_kernel = is_suspect || matches!(self.state, PeerState::Node | PeerState::Unknown);
+        if let Some(neighbor_probe) = self.config.neighbor_probe.filter(|_| probes_kernel) {
+            self.kernel_probed_at = Some(now);
+            let link = target.link;
+            messages.push(OutgoingMessage::KernelProbe { link, neighbor_probe });
+        }
+        answer_interval
+    }
+
+    pub(super) fn next_deadline(&self, timing: ProbeIntervals) -> Duration {
+        if let Some(check_started_at) = self.check_started_at {
+            return self.next_probe_at.min(check_started_at + timing.alert_timeout);
+        }
+        if !self.is_continuous() {
+            return self.next_probe_at;
+        }
+
+        let last = match self.state {
+            PeerState::Agent | PeerState::Unknown => self.agent_seen_at,
+            PeerState::Node => self.kernel_seen_at,
+            PeerState::Silent | PeerState::Unheard => return self.next_probe_at,
+        };
+
+        // The times of suspicion, alert and timeout matter if they are before the next probe.
+        let last = last.unwrap_or(self.started_at);
+        let suspect_at = last + self.gaps.suspicion_delay(timing.interval);
+        let is_suspected = self.probed_at.is_some_and(|at| at >= suspect_at);
+        // A suspect target is probed again, but not right after the previous probe.
+        let earliest_probe_at = self.probed_at.map_or(Duration::ZERO, |at| at + SUSPECT_PROBE_INTERVAL);
+        let suspect_at = suspect_at.max(earliest_probe_at);
+
+        let timeout = self.gaps.silence_timeout(timing.interval);
+        let mut decide_at = last + timeout;
+        if self.alerts_sent == 0 && !self.is_unknown() {
+            let last_seen = self.agent_seen_at.max(self.kernel_seen_at).unwrap_or(self.started_at);
+            decide_at = decide_at.min((last_seen + timeout).saturating_sub(ALERT_LEAD_TIME));
+        }
+        let deadline = self.next_probe_at.min(decide_at);
+        if is_suspected {
+            deadline
+        } else {
+            deadline.min(suspect_at)
+        }
+    }
+}
+
+/// Whether something has happened `at` a time less than `window` ago.
+fn is_recent(at: Option<Duration>, now: Duration, window: Duration) -> bool {
+    at.is_some_and(|at| now.saturating_sub(at) < window)
+}

@@ -1,0 +1,219 @@
+//! Events about announcements and LBNodeAgents. PureLB's wording is kept where it has any.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crds::event::{Notice, Reason};
+use decisions::placement::config::ConfigError;
+use decisions::placement::plan::{ReservedBy, UnreachableReason};
+
+use crate::report::metrics::TakeoverCause;
+
+/// How an address moved here from another node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TakeoverDetails {
+    pub cause: TakeoverCause,
+    /// How long the other node had been silent, if that is known.
+    pub silence: Option<Duration>,
+}
+
+impl fmt::Display for TakeoverDetails {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (self.cause, self.silence) {
+            (TakeoverCause::Silent, Some(silence)) => write!(f, "silent for {} ms", silence.as_millis()),
+            (TakeoverCause::Silent, None) => f.write_str("silent"),
+            (TakeoverCause::Departed, _) => f.write_str("node left the cluster"),
+            (TakeoverCause::HandedOver, _) => f.write_str("handed over"),
+            (TakeoverCause::Elected, _) => f.write_str("elected: this node is first in the election again"),
+        }
+    }
+}
+
+/// This node announces a local address. `previous_owner` is the other node that announced it last, if any, and how the
+/// address moved, if that is known.
+pub fn announcing_local(
+    node: &str,
+    ip: IpAddr,
+    interface: &str,
+    previous_owner: Option<(&str, Option<TakeoverDetails>)>,
+) -> Vec<Notice> {
+    let message = format!("Node {node} announcing {ip} on interface {interface}");
+    let mut notices = vec![Notice::normal(Reason::AnnouncingLocal, message)];
+    if let Some((owner, takeover)) = previous_owner {
+        let detail = takeover.map(|takeover| format!(" ({takeover})")).unwrap_or_default();
+        let message = format!("Node {node} took announcement of {ip} from node {owner}{detail}");
+        notices.push(Notice::normal(Reason::AnnounceSlotSteal, message));
+    }
+    notices
+}
+
+/// This node has a routed address on its dummy interface.
+pub fn announcing_routed(node: &str, ip: IpAddr, interface: &str) -> Notice {
+    let message = format!("Announcing {ip} from node {node} interface {interface}");
+    Notice::normal(Reason::AnnouncingNonLocal, message)
+}
+
+pub fn announcement_failed(node: &str, ip: IpAddr, interface: &str, error: &str) -> Notice {
+    let message = format!("Node {node} could not announce {ip} on interface {interface}: {error}");
+    Notice::warning(Reason::AnnouncementFailed, message)
+}
+
+/// A host outside the cluster claims an address that this node announces. `mac` is its Ethernet address.
+pub fn address_conflict(node: &str, ip: IpAddr, interface: &str, mac: &str) -> Notice {
+    let message = format!(
+        "{ip} is announced by node {node}, but host {mac} claims it too (interface {interface}): part of the traffic \
+         goes there. Remove the address from that host, or give the Service another one"
+    );
+    Notice::warning(Reason::AddressConflict, message)
+}
+
+/// An address of a Service is in use in the cluster, so no node announces it.
+pub fn address_in_use(ip: IpAddr, user: ReservedBy) -> Notice {
+    let user = match user {
+        ReservedBy::Node => "it is an address of a node",
+        ReservedBy::ApiServer => "it is the API server's",
+        ReservedBy::ClusterIp => "it is the cluster address of a Service",
+        ReservedBy::Broadcast => "it is the broadcast address of a node's subnet",
+    };
+    let message = format!(
+        "{ip} is announced by no node: {user}. Remove it from the ServiceGroup's pool, or request another one with \
+         the annotation purelb.io/addresses"
+    );
+    Notice::warning(Reason::AddressInUse, message)
+}
+
+/// Packets that this node receives reach no Pod of a Service.
+pub fn pods_unreachable(node: &str, ip: IpAddr, cause: UnreachableReason) -> Notice {
+    let cause = match cause {
+        UnreachableReason::NoCommonNode => {
+            "the Services that share the address have no node in common, and nodes do not forward its packets. Run \
+             their Pods on the same nodes"
+        }
+        UnreachableReason::OtherSubnet => "all are on nodes of other subnets. Run one in the subnet of the address",
+    };
+    let message = format!(
+        "Node {node} announces {ip} but reaches no Pod of this Service: {cause}, or set externalTrafficPolicy: Cluster"
+    );
+    Notice::warning(Reason::PodsOutOfReach, message)
+}
+
+/// The reasons of events about invalid LBNodeAgents.
+pub(crate) const CONFIG_ERROR_REASONS: [Reason; 3] =
+    [Reason::ConfigIgnored, Reason::InvalidNodeSelector, Reason::ConfigError];
+
+pub fn config_accepted(node: &str) -> Notice {
+    let message = format!("Node {node} accepts this LBNodeAgent again");
+    Notice::normal(Reason::ConfigRight, message)
+}
+
+pub(crate) fn config_rejected(node: &str, error: &ConfigError) -> Notice {
+    match error {
+        ConfigError::Ignored(_) => Notice::warning(Reason::ConfigIgnored, format!("{error} on node {node}")),
+        ConfigError::InvalidSelector(_) => Notice::warning(Reason::InvalidNodeSelector, error.to_string()),
+        ConfigError::InvalidPattern { .. } | ConfigError::NoMatchingInterface { .. } => Notice::warning(
+            Reason::ConfigError,
+            format!(
+                "invalid configuration: node {node} keeps its last valid configuration, if any, until this is fixed: \
+                 {error}"
+            ),
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crds::event::Kind;
+    use decisions::placement::config::NodeConfig;
+
+    use super::*;
+
+    #[test]
+    fn event_messages_match_purelb() {
+        let ip = "10.0.0.1".parse().unwrap();
+        let pattern = serde_json::from_str(r#"{"localInterface": "eth("}"#).unwrap();
+        let unreadable = NodeConfig::from_spec(&pattern).unwrap_err();
+        let takeover = |cause, silence| Some(TakeoverDetails { cause, silence });
+        let stolen = announcing_local("w11", ip, "bond0", Some(("m", None)));
+
+        for (takeover, detail) in [
+            (
+                takeover(TakeoverCause::Silent, Some(Duration::from_micros(112_700))),
+                " (silent for 112 ms)",
+            ),
+            (takeover(TakeoverCause::Silent, None), " (silent)"),
+            (takeover(TakeoverCause::Departed, None), " (node left the cluster)"),
+            (takeover(TakeoverCause::HandedOver, None), " (handed over)"),
+            (
+                takeover(TakeoverCause::Elected, None),
+                " (elected: this node is first in the election again)",
+            ),
+        ] {
+            let notices = announcing_local("w11", ip, "bond0", Some(("m", takeover)));
+            assert_eq!(notices[1].message, format!("{}{detail}", stolen[1].message));
+        }
+
+        assert_eq!(announcing_local("w11", ip, "bond0", None), stolen[..1]);
+        for (notice, kind, reason, message) in [
+            (
+                stolen[0].clone(),
+                Kind::Normal,
+                "AnnouncingLocal",
+                "Node w11 announcing 10.0.0.1 on interface bond0",
+            ),
+            (
+                stolen[1].clone(),
+                Kind::Normal,
+                "AnnounceSlotSteal",
+                "Node w11 took announcement of 10.0.0.1 from node m",
+            ),
+            (
+                announcing_routed("w11", ip, "kube-lb0"),
+                Kind::Normal,
+                "AnnouncingNonLocal",
+                "Announcing 10.0.0.1 from node w11 interface kube-lb0",
+            ),
+            (
+                announcement_failed(
+                    "w11",
+                    ip,
+                    "bond0",
+                    "the kernel refuses to add 10.0.0.1/24 on link 2: why",
+                ),
+                Kind::Warning,
+                "AnnouncementFailed",
+                "Node w11 could not announce 10.0.0.1 on interface bond0: the kernel refuses to add 10.0.0.1/24 on \
+                 link 2: why",
+            ),
+            (
+                address_conflict("w11", ip, "bond0", "02:00:00:00:00:01"),
+                Kind::Warning,
+                "AddressConflict",
+                "10.0.0.1 is announced by node w11, but host 02:00:00:00:00:01 claims it too (interface bond0): part \
+                 of the traffic goes there. Remove the address from that host, or give the Service another one",
+            ),
+            (
+                config_rejected("w11", &ConfigError::Ignored("purelb/a".into())),
+                Kind::Warning,
+                "ConfigIgnored",
+                "LBNodeAgent purelb/a takes precedence on node w11",
+            ),
+            (
+                config_rejected("w11", &ConfigError::InvalidSelector("no operator Near".into())),
+                Kind::Warning,
+                "InvalidNodeSelector",
+                "nodeSelector could not be evaluated (no operator Near); this LBNodeAgent applies to no node",
+            ),
+            (
+                config_rejected("w11", &unreadable),
+                Kind::Warning,
+                "ConfigError",
+                "invalid configuration: node w11 keeps its last valid configuration, if any, until this is fixed: \
+                 localInterface \"eth(\" is neither default nor a regular expression (error: unclosed group)",
+            ),
+        ] {
+            assert_eq!((notice.kind, notice.reason.name()), (kind, reason), "{message}");
+            assert_eq!(notice.message, message);
+        }
+    }
+}

@@ -1,0 +1,756 @@
+//! Status of this node's LBNode: a pure function of the agent's state, and the request that writes it.
+//!
+//! The allocator and users read it. No announcement waits for it.
+
+mod write;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crds::lbnode::{
+    Announcing, Found, Held, Interface, LBNodeStatus, MOST_ADDRESSES, MOST_DEAD, MOST_MOVES, MOST_TEXT, MOST_VIPS,
+    Move, RoutingDaemon, Silence, Unannounced,
+};
+use crds::state::MOST_PAST;
+use decisions::placement::config::{InterfaceSelector, NodeConfig};
+use decisions::placement::election;
+use decisions::placement::node_problem::{NodeProblem, join_or_none};
+use decisions::placement::plan::{self, Placement, ServiceIndex, UnannouncedReason, VipPlan};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+pub use write::{NodeOwnerRef, StatusWriteScheduler, write_status};
+
+use crate::bgp::status::{DaemonSocket, UnadvertisedCause};
+use crate::dataplane::kube_proxy::KubeProxyFault;
+use crate::report::event_messages;
+use crate::vips::kernel::{IPVS_INTERFACE, KernelSnapshot};
+use crate::vips::neighbor::frame;
+
+/// Facts of an LBNode that the kernel does not have: times and moves.
+#[derive(Debug, Default)]
+pub struct AnnouncementHistory {
+    since: BTreeMap<IpAddr, Timestamp>,
+    moves: VecDeque<Move>,
+}
+
+impl AnnouncementHistory {
+    /// Records the local addresses that this node announces now.
+    pub fn set_announced(&mut self, now: Timestamp, ips: &BTreeSet<IpAddr>) {
+        self.since.retain(|ip, _| ips.contains(ip));
+        for ip in ips {
+            self.since.entry(*ip).or_insert(now);
+        }
+    }
+
+    pub fn announced_since(&self, ip: IpAddr) -> Option<Timestamp> {
+        self.since.get(&ip).copied()
+    }
+
+    /// The last moves to this node, the latest first.
+    pub const fn moves(&self) -> &VecDeque<Move> {
+        &self.moves
+    }
+
+    /// Records that an address moved here. `silence` is how long its previous owner was silent, if that is known.
+    pub fn record_move(&mut self, now: Timestamp, ip: IpAddr, from: &str, cause: &str, silence: Option<Duration>) {
+        self.moves.truncate(MOST_PAST.saturating_sub(1));
+        self.moves.push_front(Move {
+            time: Some(Time(now)),
+            ip: ip.to_string(),
+            from: Some(from.to_owned()),
+            cause: cause.to_owned(),
+            milliseconds: silence.map(|silence| u32::try_from(silence.as_millis()).unwrap_or(u32::MAX)),
+        });
+    }
+}
+
+/// State of an agent at the end of a step.
+#[derive(Debug)]
+pub struct StatusInput<'a> {
+    pub node: &'a str,
+    /// The live members, including this node.
+    pub members: BTreeSet<&'a str>,
+    pub dead_nodes: Vec<&'a str>,
+    /// The LBNodeAgent in use.
+    pub configuration: Option<&'a str>,
+    /// Problem of the configuration.
+    pub problem: Option<String>,
+    /// The node carries no addresses.
+    pub is_withdrawn: bool,
+    /// The problem of its kube-proxy, which is probed on this port.
+    pub proxy_fault: Option<(KubeProxyFault, u16)>,
+    /// The node can pass connections on to Pods. If not, it announces nothing.
+    pub is_serving: bool,
+    /// Why it cannot, once that has lasted long enough to report.
+    pub not_ready_problem: Option<(NodeProblem, String)>,
+    /// Names members that answer gossip but not the failure detector.
+    pub closed_port_problem: Option<String>,
+    /// Why VIPs open ports of the node.
+    pub open_ports_problem: Option<String>,
+    /// The kernel answers ARP on each interface for the addresses of all others (`arp_ignore` is 0).
+    pub answers_arp_for_all: bool,
+    /// How it announces; `None` where no LBNodeAgent applies.
+    pub config: Option<&'a NodeConfig>,
+    pub kernel: &'a KernelSnapshot,
+    /// The decisions of the step.
+    pub plan: &'a VipPlan,
+    /// The Services that the plan is based on.
+    pub services: &'a ServiceIndex,
+    /// Addresses that the kernel refused, with the error.
+    pub failed: &'a BTreeMap<IpAddr, String>,
+    /// Routed addresses that no route is advertised to.
+    pub unadvertised: &'a BTreeMap<IpAddr, UnadvertisedCause>,
+    pub daemon: Option<&'a DaemonSocket>,
+    /// Sessions of the routing daemon.
+    pub routing: Option<&'a RoutingDaemon>,
+    pub history: &'a AnnouncementHistory,
+}
+
+/// Builds the status of the LBNode, with `problems` and without the time of the write.
+pub fn build_status(input: &StatusInput<'_>, problems: BTreeMap<NodeProblem, Option<String>>) -> LBNodeStatus {
+    let config = input.config.filter(|_| input.is_serving);
+    let interfaces = config.map_or_else(BTreeMap::new, |config| plan::subnets_by_interface(input.kernel, config));
+    let subnets = interfaces.values().flatten().map(ipnet::IpNet::trunc);
+    let deprecated = subnets.filter(|net| input.kernel.is_deprecated(*net));
+    let interfaces = interfaces.iter().map(|(name, subnets)| Interface {
+        name: name.clone(),
+        subnets: to_strings(subnets),
+    });
+
+    let mut status = LBNodeStatus {
+        deprecated_prefixes: deprecated.map(|net| net.to_string()).collect(),
+        version: env!("CARGO_PKG_VERSION").into(),
+        members: u32::try_from(input.members.len()).unwrap_or(u32::MAX),
+        dead_nodes: to_strings(input.dead_nodes.iter().take(MOST_DEAD)),
+        configuration: input.configuration.map(ToOwned::to_owned),
+        problem: crds::lbnode::join_problems(problems.into_values().flatten()),
+        withdrawn: input.is_withdrawn,
+        interfaces: interfaces.collect(),
+        addresses: to_strings(input.kernel.foreign_addresses().iter().take(MOST_ADDRESSES)),
+        routing_daemon: input.routing.cloned(),
+        moves: input.history.moves.iter().take(MOST_MOVES).cloned().collect(),
+        ..LBNodeStatus::default()
+    };
+    add_vips(&mut status, input);
+    status
+}
+
+/// Counts the VIPs, and lists each one by its placement.
+fn add_vips(status: &mut LBNodeStatus, input: &StatusInput<'_>) {
+    let mut announced: BTreeMap<&str, Vec<Held>> = BTreeMap::new();
+    let mut listed = 0;
+
+    for (ip, placement) in &input.plan.placements {
+        if let (Some(error), Placement::Local(placed) | Placement::Routed(placed)) = (input.failed.get(ip), placement) {
+            let (node, interface) = (input.node, &placed.interface);
+            let message = format!("the kernel of node {node} refuses it on {interface}: {error}");
+            status
+                .unannounced
+                .push(unannounced_entry(*ip, Silence::Failed.word(), &message));
+            continue;
+        }
+
+        match placement {
+            Placement::Local(placed) => {
+                status.local += 1;
+                if listed < MOST_VIPS {
+                    listed += 1;
+                    let (ip, since) = (ip.to_string(), input.history.announced_since(*ip).map(Time));
+                    announced.entry(&placed.interface).or_default().push(Held { ip, since });
+                }
+            }
+            Placement::Routed(_) => {
+                status.routed += 1;
+                if let (Some(cause), Some(daemon)) = (input.unadvertised.get(ip), input.daemon) {
+                    let entry = unannounced_entry(*ip, cause.reason(), &cause.message(daemon, *ip));
+                    status.unadvertised.push(entry);
+                }
+            }
+            Placement::Conflict(placed, mac) => status.conflicts.push(Found {
+                ip: ip.to_string(),
+                mac: frame::format_mac(*mac),
+                interface: placed.interface.to_string(),
+            }),
+            Placement::Unannounced(reason) => status.unannounced.extend(explain_unannounced(input, *ip, *reason)),
+            Placement::PendingProbe(_) | Placement::OtherNode(_) => {}
+        }
+    }
+
+    for (interface, addresses) in announced {
+        let interface = interface.to_owned();
+        status.announcing.push(Announcing { interface, addresses });
+    }
+    status.conflicts.truncate(MOST_VIPS);
+    status.unannounced.truncate(MOST_VIPS);
+    status.unadvertised.truncate(MOST_VIPS);
+}
+
+fn to_strings(items: impl IntoIterator<Item = impl ToString>) -> Vec<String> {
+    items.into_iter().map(|item| item.to_string()).collect()
+}
+
+/// The problems of the node. Every kind has an entry, so that its metric stays.
+pub fn collect_problems(input: &StatusInput<'_>) -> BTreeMap<NodeProblem, Option<String>> {
+    let local = input.problem.clone().or_else(|| missing_interface_problem(input));
+    let bgp = input.routing.and_then(|daemon| daemon.configuration_problem.clone());
+    let configuration = crds::lbnode::join_problems(local.into_iter().chain(bgp));
+    let mut problems = BTreeMap::from([
+        (NodeProblem::Configuration, configuration),
+        (NodeProblem::Ipvs, ipvs_arp_problem(input)),
+        (NodeProblem::KubeProxy, kube_proxy_problem(input)),
+        (NodeProblem::PodNetwork, None),
+        (NodeProblem::ClosedPort, input.closed_port_problem.clone()),
+        (NodeProblem::OpenPorts, input.open_ports_problem.clone()),
+    ]);
+
+    if let Some((problem, text)) = input.not_ready_problem.clone().filter(|_| !input.is_withdrawn) {
+        problems.insert(problem, Some(text));
+    }
+    problems
+}
+
+/// Why no node announces an address, if this node has to report it. Only the winner of the election reports a
+/// cluster-wide reason, so that a thousand nodes do not repeat it.
+fn explain_unannounced(input: &StatusInput<'_>, ip: IpAddr, reason: UnannouncedReason) -> Option<Unannounced> {
+    let (key, service) = input.services.services_with_vip(ip).next()?;
+    let node = input.node;
+    let (cause, message) = match reason {
+        UnannouncedReason::NoSubnet => {
+            let groups = service.groups.join(", ");
+            (
+                Silence::NoSubnet,
+                format!(
+                    "no node has an interface for local addresses in the subnet of {ip}, and ServiceGroup {groups} is \
+                     local. Let localInterface of the LBNodeAgent match the interface that has the subnet, or make \
+                     the group remote"
+                ),
+            )
+        }
+        UnannouncedReason::NotSelected => (Silence::NoSubnet, plan::not_selected_message(ip, service)),
+        UnannouncedReason::NoEndpoint if service.needs_endpoints && !service.has_endpoints => (
+            Silence::NoEndpoint,
+            format!(
+                "Service {key} has no endpoint, and its annotation purelb.io/announce-without-endpoints is \"false\". \
+                 Start a Pod that is ready, or remove the annotation"
+            ),
+        ),
+        UnannouncedReason::NoEndpoint => (
+            Silence::NoEndpoint,
+            format!(
+                "externalTrafficPolicy of Service {key} is Local, and no node that could announce it has an endpoint. \
+                 Start a Pod that is ready, or set the policy to Cluster"
+            ),
+        ),
+        UnannouncedReason::NoDummy => (
+            Silence::NoInterface,
+            format!("node {node} could not create its interface for routed addresses"),
+        ),
+        UnannouncedReason::LinkDown => (
+            Silence::LinkDown,
+            format!("the interface of node {node} in the subnet of {ip} is down"),
+        ),
+        UnannouncedReason::InUse(user) => (Silence::InUse, event_messages::address_in_use(ip, user).message),
+        // Other nodes announce it, or this node cannot report it.
+        UnannouncedReason::EndpointElsewhere | UnannouncedReason::Withdrawn | UnannouncedReason::Isolated => {
+            return None;
+        }
+    };
+
+    let reporter = || election::elect_owner(input.members.iter().copied(), ip);
+    let is_reporter = !cause.is_for_all() || reporter().is_none_or(|reporter| reporter == node);
+    is_reporter.then(|| unannounced_entry(ip, cause.word(), &message))
+}
+
+/// Why a node with a configuration has no interface for local addresses.
+fn missing_interface_problem(input: &StatusInput<'_>) -> Option<String> {
+    let config = input.config?;
+    if !plan::subnets_by_interface(input.kernel, config).is_empty() {
+        return None;
+    }
+
+    let links = input.kernel.links.iter();
+    let links = links.filter(|link| !link.is_loopback && link.name != config.dummy_interface);
+    let names: Vec<&str> = links.map(|link| link.name.as_str()).collect();
+    let available = join_or_none(&names);
+    let node = input.node;
+
+    Some(match &config.local_interfaces {
+        InterfaceSelector::Default => format!(
+            "localInterface \"default\" names no usable interface of node {node} (it has {available}): it has no \
+             default route, or its interface is down or has no address. Name the interface in the LBNodeAgent"
+        ),
+        InterfaceSelector::Matching(pattern) => format!(
+            "localInterface \"{pattern}\" matches no usable interface of node {node} (it has {available}). Correct it \
+             in the LBNodeAgent"
+        ),
+    })
+}
+
+/// Why this node answers for addresses that other nodes announce.
+fn ipvs_arp_problem(input: &StatusInput<'_>) -> Option<String> {
+    let is_ipvs = input.kernel.link_by_name(IPVS_INTERFACE).is_some();
+    (is_ipvs && input.answers_arp_for_all).then(|| {
+        format!(
+            "kube-proxy of node {} runs in IPVS mode without strictARP, so the node answers ARP for the addresses of \
+             all Services: set ipvs.strictARP: true in the configuration of kube-proxy, and restart it",
+            input.node
+        )
+    })
+}
+
+/// Why connections to addresses that this node announces may fail; `None` for a node that announces none.
+fn kube_proxy_problem(input: &StatusInput<'_>) -> Option<String> {
+    let (fault, port) = input.proxy_fault.filter(|_| !input.is_withdrawn)?;
+    Some(fault.message(input.node, port))
+}
+
+fn unannounced_entry(ip: IpAddr, reason: &str, message: &str) -> Unannounced {
+    let truncated = message.get(..message.floor_char_boundary(MOST_TEXT));
+    Unannounced {
+        ip: ip.to_string(),
+        reason: reason.to_owned(),
+        message: truncated.unwrap_or_default().to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crds::{Family, ServiceKey};
+    use decisions::placement::plan::{InterfaceVip, ManagedService};
+    use ipnet::IpNet;
+    use serde_json::json;
+
+    use super::*;
+    use crate::vips::kernel::{DefaultRoute, KernelAddress, Link, VipAddress};
+
+    fn ip(text: &str) -> IpAddr {
+        text.parse().unwrap()
+    }
+
+    /// eth0 with the default route, eth1, and the dummy.
+    fn kernel() -> KernelSnapshot {
+        let link = |index, name: &str| Link {
+            index,
+            name: name.into(),
+            is_up: true,
+            has_carrier: true,
+            ..Link::default()
+        };
+        let address = |link, text: &str| {
+            let net: IpNet = text.parse().unwrap();
+            KernelAddress::new(link, net.addr(), net.prefix_len())
+        };
+        KernelSnapshot {
+            links: vec![link(2, "eth0"), link(3, "eth1"), link(9, "kube-lb0")],
+            addresses: vec![
+                address(2, "10.0.0.11/24"),
+                address(2, "fd00::11/64"),
+                address(3, "172.16.0.11/24"),
+            ],
+            default_routes: [Family::V4, Family::V6]
+                .map(|family| DefaultRoute {
+                    family,
+                    link: 2,
+                    metric: 0,
+                })
+                .into(),
+            ..KernelSnapshot::default()
+        }
+    }
+
+    fn config(local: &str) -> NodeConfig {
+        NodeConfig::from_spec(&serde_json::from_value(json!({"localInterface": local})).unwrap()).unwrap()
+    }
+
+    fn placed(vip: &str, interface: &str) -> InterfaceVip {
+        InterfaceVip {
+            address: VipAddress::local(2, ip(vip), 24),
+            interface: interface.into(),
+        }
+    }
+
+    /// The status of node "a" among the members a and b. Each address belongs to its own Service.
+    fn status_for(
+        config: Option<&NodeConfig>,
+        placements: &[(&str, Placement)],
+        failed: &[(&str, &str)],
+    ) -> LBNodeStatus {
+        status_on_kernel(&kernel(), true, config, placements, failed)
+    }
+
+    /// The same on a node with this kernel, which may answer ARP for the addresses of all interfaces.
+    fn status_on_kernel(
+        kernel: &KernelSnapshot,
+        answers_arp_for_all: bool,
+        config: Option<&NodeConfig>,
+        placements: &[(&str, Placement)],
+        failed: &[(&str, &str)],
+    ) -> LBNodeStatus {
+        status_with(kernel, answers_arp_for_all, config, placements, failed, |_| ())
+    }
+
+    /// The same after a change of the input.
+    fn status_with(
+        kernel: &KernelSnapshot,
+        answers_arp_for_all: bool,
+        config: Option<&NodeConfig>,
+        placements: &[(&str, Placement)],
+        failed: &[(&str, &str)],
+        change: impl FnOnce(&mut StatusInput<'_>),
+    ) -> LBNodeStatus {
+        let placements = placements.iter().map(|(vip, placement)| (ip(vip), placement.clone()));
+        let plan = VipPlan {
+            placements: placements.collect(),
+            ..VipPlan::default()
+        };
+
+        let services = plan.placements.keys().map(|ip| {
+            let announced = ManagedService {
+                vips: [*ip].into(),
+                groups: ["segment".into()].into(),
+                ..ManagedService::default()
+            };
+            (ServiceKey::new("default", ip.to_string()), announced)
+        });
+
+        let mut history = AnnouncementHistory::default();
+        history.set_announced(Timestamp::UNIX_EPOCH, &BTreeSet::from([ip("10.0.0.1")]));
+        let services = services.collect();
+        let failed = failed
+            .iter()
+            .map(|(vip, message)| (ip(vip), (*message).to_owned()))
+            .collect();
+        let unadvertised = BTreeMap::from([(ip("10.9.0.1"), UnadvertisedCause::NoSession(BTreeMap::new()))]);
+        let daemon = "bird=/run/bird.ctl".parse().unwrap();
+
+        let mut input = StatusInput {
+            node: "a",
+            members: BTreeSet::from(["a", "b"]),
+            dead_nodes: Vec::new(),
+            configuration: Some("purelb/default"),
+            problem: None,
+            is_withdrawn: false,
+            proxy_fault: None,
+            is_serving: true,
+            not_ready_problem: None,
+            closed_port_problem: None,
+            open_ports_problem: None,
+            answers_arp_for_all,
+            config,
+            kernel,
+            plan: &plan,
+            services: &services,
+            failed: &failed,
+            unadvertised: &unadvertised,
+            daemon: Some(&daemon),
+            routing: None,
+            history: &history,
+        };
+
+        change(&mut input);
+        build_status(&input, collect_problems(&input))
+    }
+
+    #[test]
+    fn vip_is_listed_by_its_placement() {
+        let config = config("default");
+        let unowned = Placement::Unannounced;
+        for (name, vip, placement, failed, expected) in [
+            (
+                "announced",
+                "10.0.0.1",
+                Placement::Local(placed("10.0.0.1", "eth0")),
+                "",
+                "1/0 announcing 10.0.0.1 on eth0",
+            ),
+            (
+                "refused by the kernel",
+                "10.0.0.1",
+                Placement::Local(placed("10.0.0.1", "eth0")),
+                "no space",
+                "0/0 AnnouncementFailed: the kernel of node a refuses it on eth0: no space",
+            ),
+            (
+                "routed",
+                "10.9.0.2",
+                Placement::Routed(placed("10.9.0.2", "kube-lb0")),
+                "",
+                "0/1",
+            ),
+            (
+                "routed, and not advertised",
+                "10.9.0.1",
+                Placement::Routed(placed("10.9.0.1", "kube-lb0")),
+                "",
+                "0/1 unadvertised NoSession: BIRD has no BGP neighbor for IPv4",
+            ),
+            (
+                "a foreign host has it",
+                "10.0.0.1",
+                Placement::Conflict(placed("10.0.0.1", "eth0"), [2, 0, 0, 0, 0, 1]),
+                "",
+                "0/0 conflict 02:00:00:00:00:01 on eth0",
+            ),
+            (
+                "another node has it",
+                "10.0.0.1",
+                Placement::OtherNode("b".into()),
+                "",
+                "0/0",
+            ),
+            (
+                "being probed",
+                "10.0.0.1",
+                Placement::PendingProbe(placed("10.0.0.1", "eth0")),
+                "",
+                "0/0",
+            ),
+            (
+                "others route it",
+                "10.0.0.1",
+                unowned(UnannouncedReason::EndpointElsewhere),
+                "",
+                "0/0",
+            ),
+        ] {
+            let failed: Vec<_> = (!failed.is_empty()).then_some((vip, failed)).into_iter().collect();
+            let status = status_for(Some(&config), &[(vip, placement)], &failed);
+
+            let mut words = vec![format!("{}/{}", status.local, status.routed)];
+            for announcing in &status.announcing {
+                words.extend(
+                    announcing
+                        .addresses
+                        .iter()
+                        .map(|announced| format!("announcing {} on {}", announced.ip, announcing.interface)),
+                );
+            }
+            words.extend(
+                status
+                    .conflicts
+                    .iter()
+                    .map(|conflict| format!("conflict {} on {}", conflict.mac, conflict.interface)),
+            );
+            words.extend(
+                status
+                    .unannounced
+                    .iter()
+                    .map(|entry| format!("{}: {}", entry.reason, entry.message)),
+            );
+            words.extend(
+                status
+                    .unadvertised
+                    .iter()
+                    .map(|entry| format!("unadvertised {}: {}", entry.reason, entry.message)),
+            );
+
+            assert_eq!(words.join(" "), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn unannounced_vip_is_reported_by_one_member() {
+        let config = config("default");
+        let vips: Vec<String> = (1..=100).map(|host| format!("10.1.0.{host}")).collect();
+        let placements = |reason| {
+            vips.iter()
+                .map(move |vip| (vip.as_str(), Placement::Unannounced(reason)))
+                .collect::<Vec<_>>()
+        };
+        let unannounced_for = |reason| status_for(Some(&config), &placements(reason), &[]).unannounced;
+
+        let cluster_wide = unannounced_for(UnannouncedReason::NoSubnet);
+        assert!(
+            (20..80).contains(&cluster_wide.len()),
+            "a reports half of them, b the others: {}",
+            cluster_wide.len()
+        );
+        for entry in &cluster_wide {
+            assert_eq!(election::elect_owner(["a", "b"], ip(&entry.ip)), Some("a"));
+            assert!(
+                entry.message.contains("ServiceGroup segment is local"),
+                "{}",
+                entry.message
+            );
+        }
+
+        assert_eq!(unannounced_for(UnannouncedReason::NoEndpoint).len(), cluster_wide.len());
+        assert_eq!(
+            unannounced_for(UnannouncedReason::NoDummy).len(),
+            100,
+            "each node reports its own reasons"
+        );
+        assert!(unannounced_for(UnannouncedReason::Isolated).is_empty());
+    }
+
+    #[test]
+    fn missing_interface_problem_lists_interfaces() {
+        for (local, expected) in [
+            ("default", None),
+            ("^eth", None),
+            (
+                "^bond",
+                Some("localInterface \"^bond\" matches no usable interface of node a (it has eth0, eth1)."),
+            ),
+        ] {
+            let config = config(local);
+            let problem = status_for(Some(&config), &[], &[]).problem;
+            match expected {
+                Some(expected) => assert!(
+                    problem.as_ref().is_some_and(|text| text.contains(expected)),
+                    "{problem:?}"
+                ),
+                None => assert_eq!(problem, None, "{local}"),
+            }
+        }
+
+        let default = status_for(Some(&config("default")), &[], &[]);
+        let subnets = ["10.0.0.11/24", "fd00::11/64"].map(ToOwned::to_owned).to_vec();
+        assert_eq!(
+            default.interfaces,
+            [Interface {
+                name: "eth0".into(),
+                subnets
+            }]
+        );
+        assert!(status_for(None, &[], &[]).interfaces.is_empty());
+    }
+
+    #[test]
+    fn status_lists_foreign_addresses() {
+        let mut kernel = kernel();
+        kernel.links.push(Link {
+            index: 10,
+            name: IPVS_INTERFACE.into(),
+            ..Link::default()
+        });
+
+        let add = |kernel: &mut KernelSnapshot, link, text: &str, change: fn(&mut KernelAddress)| {
+            let mut address = KernelAddress::new(link, ip(text), 32);
+            change(&mut address);
+            kernel.addresses.push(address);
+        };
+
+        // Only keepalived's address is listed: the others belong to Services, or cannot be VIPs.
+        add(&mut kernel, 2, "10.0.0.100", |address| address.is_secondary = true);
+        add(&mut kernel, 2, "10.0.0.200", |address| address.is_managed = true);
+        add(&mut kernel, 10, "10.0.0.201", |_| {});
+        add(&mut kernel, 1, "127.0.0.1", |_| {});
+        add(&mut kernel, 2, "169.254.20.10", |_| {});
+        add(&mut kernel, 2, "fe80::1", |_| {});
+        // Privacy extensions make another one every day.
+        add(&mut kernel, 2, "fd00::abcd", |address| address.is_secondary = true);
+
+        let addresses = status_on_kernel(&kernel, false, None, &[], &[]).addresses;
+        assert_eq!(addresses, ["10.0.0.11", "10.0.0.100", "172.16.0.11", "fd00::11"]);
+
+        for host in 0..=255 {
+            add(&mut kernel, 2, &format!("10.7.0.{host}"), |_| {});
+        }
+        assert_eq!(
+            status_on_kernel(&kernel, false, None, &[], &[]).addresses.len(),
+            MOST_ADDRESSES
+        );
+    }
+
+    #[test]
+    fn ipvs_without_strict_arp_is_reported() {
+        let mut ipvs = kernel();
+        ipvs.links.push(Link {
+            name: IPVS_INTERFACE.into(),
+            ..Link::default()
+        });
+
+        for (name, kernel, answers_arp_for_all, expected) in [
+            ("IPVS without strictARP", &ipvs, true, true),
+            ("IPVS with strictARP", &ipvs, false, false),
+            ("another mode", &kernel(), true, false),
+        ] {
+            let status = status_on_kernel(kernel, answers_arp_for_all, Some(&config("default")), &[], &[]);
+            let problem = status.problem.unwrap_or_default();
+            assert_eq!(
+                problem.contains("IPVS mode without strictARP"),
+                expected,
+                "{name}: {problem}"
+            );
+        }
+    }
+
+    #[test]
+    fn status_joins_all_node_problems() {
+        let config = config("^bond");
+        let problem_text = |is_withdrawn: bool, length: usize| {
+            let status = status_with(&kernel(), false, Some(&config), &[], &[], |input| {
+                input.is_withdrawn = is_withdrawn;
+                input.proxy_fault = Some((KubeProxyFault::StoppedAnswering, 10256));
+                input.closed_port_problem = Some("x".repeat(length));
+            });
+            status.problem.unwrap_or_default()
+        };
+
+        let problem = problem_text(false, 3);
+        let problems: Vec<&str> = crds::lbnode::split_problems(&problem).collect();
+        assert_eq!(problems.len(), 3, "{problem}");
+        assert!(problems[0].starts_with("localInterface \"^bond\" matches no usable interface"));
+        assert!(problems[1].starts_with("kube-proxy of this node no longer answers on port 10256"));
+        assert_eq!(problems[2], "xxx");
+        assert!(
+            !problem_text(true, 3).contains("kube-proxy"),
+            "the node carries no addresses"
+        );
+        assert_eq!(problem_text(false, 2000).len(), crds::lbnode::MOST_PROBLEM);
+    }
+
+    #[test]
+    fn history_keeps_times_and_latest_moves() {
+        let mut history = AnnouncementHistory::default();
+        let timestamp = |seconds| Timestamp::from_second(seconds).unwrap();
+        let both = BTreeSet::from([ip("10.0.0.1"), ip("10.0.0.2")]);
+        history.set_announced(timestamp(1), &both);
+        history.set_announced(timestamp(2), &BTreeSet::from([ip("10.0.0.1")]));
+        history.set_announced(timestamp(3), &both);
+
+        assert_eq!(
+            (history.since[&ip("10.0.0.1")], history.since[&ip("10.0.0.2")]),
+            (timestamp(1), timestamp(3))
+        );
+
+        for host in 0..=250 {
+            history.record_move(
+                timestamp(host),
+                IpAddr::from([10, 0, 0, u8::try_from(host).unwrap()]),
+                "b",
+                "silent",
+                None,
+            );
+        }
+        assert_eq!(
+            (history.moves.len(), history.moves[0].ip.as_str()),
+            (MOST_PAST, "10.0.0.250")
+        );
+    }
+
+    #[test]
+    fn status_texts_and_lists_are_bounded() {
+        let config = config("default");
+        let long = "ü".repeat(MOST_TEXT);
+        let status = status_for(
+            Some(&config),
+            &[("10.0.0.1", Placement::Local(placed("10.0.0.1", "eth0")))],
+            &[("10.0.0.1", &long)],
+        );
+        assert!(status.unannounced[0].message.len() <= MOST_TEXT);
+
+        let vips: Vec<String> = (0..MOST_VIPS + 10)
+            .map(|index| format!("10.2.{}.{}", index / 250, index % 250))
+            .collect();
+        let placements: Vec<_> = vips
+            .iter()
+            .map(|vip| (vip.as_str(), Placement::Local(placed(vip, "eth0"))))
+            .collect();
+        let many = status_for(Some(&config), &placements, &[]);
+        assert_eq!(usize::try_from(many.local).unwrap(), MOST_VIPS + 10);
+        assert_eq!(many.announcing[0].addresses.len(), MOST_VIPS);
+    }
+}

@@ -1,0 +1,281 @@
+//! Writes the LBNode: one PATCH at a time, with all changes since the last one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crds::lbnode::{LBNode, LBNodeStatus, RENEW_SECONDS};
+use daemon::{ApiError, Backoff, send_request};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{OwnerReference, Time};
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{Patch, PatchParams, PostParams};
+use kube::core::Request;
+use kube::{Client, Resource};
+use serde::de::IgnoredAny;
+use serde_json::json;
+
+use crate::job_timer::JobTimer;
+
+/// The field manager (server-side apply, KEP-555).
+const FIELD_MANAGER: &str = "purelb-lbnodeagent";
+/// How long a change waits for further changes.
+const BATCH_DELAY: Duration = Duration::from_millis(150);
+const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(500);
+/// The maximum time between two writes.
+const RENEW_INTERVAL: Duration = Duration::from_secs(RENEW_SECONDS);
+
+/// The Node with which the LBNode is deleted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeOwnerRef {
+    pub node: String,
+    pub uid: String,
+}
+
+/// Decides when the status is written: after a change, after a failure, and now and then as a sign of life.
+#[derive(Debug, Default)]
+pub struct StatusWriteScheduler {
+    timer: JobTimer,
+    backoff: Backoff,
+    /// The status of the last write, unless that failed, and its start.
+    written: Option<Arc<LBNodeStatus>>,
+    started_at: Duration,
+    /// Since when the status differs from the written one.
+    changed_at: Option<Duration>,
+}
+
+impl StatusWriteScheduler {
+    /// Whether to write this status now.
+    pub fn start_if_due(&mut self, now: Duration, status: &Arc<LBNodeStatus>) -> bool {
+        let written = self.written.as_ref();
+        let deadline = if written.is_some_and(|written| Arc::ptr_eq(written, status) || written == status) {
+            (self.written, self.changed_at) = (Some(status.clone()), None);
+            self.started_at + RENEW_INTERVAL
+        } else {
+            *self.changed_at.get_or_insert(now) + BATCH_DELAY
+        };
+
+        let is_started = self.timer.try_start(now, Some(deadline));
+        if is_started {
+            (self.written, self.started_at, self.changed_at) = (Some(status.clone()), now, None);
+        }
+        is_started
+    }
+
+    pub fn record_result(&mut self, now: Duration, result: Result<(), ApiError>) {
+        let Err(error) = result else {
+            if self.backoff.record_success() > 0 {
+                tracing::info!("LBNode written again");
+            }
+            return self.timer.finish(self.started_at + MIN_WRITE_INTERVAL);
+        };
+
+        // The API server may have applied the write nevertheless.
+        self.written = None;
+        let pause = self.backoff.record_failure(&error);
+        self.timer.finish(now + pause.delay);
+        if pause.is_new_cause {
+            tracing::warn!(%error, "LBNode not written, will try again");
+        }
+    }
+
+    pub const fn next_deadline(&self) -> Option<Duration> {
+        self.timer.next_deadline()
+    }
+}
+
+/// Writes the status, and creates the object first if it is missing.
+pub async fn write_status(
+    client: &Client,
+    namespace: &str,
+    node: &str,
+    owner: Option<NodeOwnerRef>,
+    status: &LBNodeStatus,
+) -> Result<(), ApiError> {
+    let requests = || Request::new(LBNode::url_path(&(), Some(namespace)));
+    let (api_version, kind) = (LBNode::api_version(&()), LBNode::kind(&()));
+    let mut status = status.clone();
+    status.renewed = Some(Time(Timestamp::now()));
+    let patch = json!({"apiVersion": api_version, "kind": kind, "metadata": {"name": node}, "status": status});
+
+    let patch_status = async || {
+        let params = PatchParams::apply(FIELD_MANAGER).force();
+        let request = requests().patch_subresource("status", node, &params, &Patch::Apply(&patch));
+        send_request::<IgnoredAny>(client, request).await.map(|_| ())
+    };
+
+    let is_missing = |error: &ApiError| error.code() == Some(404);
+    match (patch_status().await, owner) {
+        (Err(error), Some(owner)) if is_missing(&error) => {
+            create_lbnode(client, &requests(), node, owner).await?;
+            patch_status().await
+        }
+        (result, _) => result,
+    }
+}
+
+async fn create_lbnode(client: &Client, requests: &Request, node: &str, owner: NodeOwnerRef) -> Result<(), ApiError> {
+    let mut object = LBNode::new(node, crds::lbnode::LBNodeSpec {});
+    object.metadata.owner_references = Some(vec![OwnerReference {
+        api_version: "v1".into(),
+        kind: "Node".into(),
+        name: owner.node,
+        uid: owner.uid,
+        ..OwnerReference::default()
+    }]);
+
+    let params = PostParams {
+        field_manager: Some(FIELD_MANAGER.into()),
+        ..PostParams::default()
+    };
+    let request = requests.create(&params, serde_json::to_vec(&object).unwrap_or_default());
+    match send_request::<IgnoredAny>(client, request).await {
+        // The previous agent process has just created it.
+        Err(error) if error.code() == Some(409) => Ok(()),
+        result => result.map(|_| ()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::Mutex;
+
+    use http::{Method, Request, Response, StatusCode};
+    use kube::client::Body;
+    use serde_json::Value;
+
+    /// An API server that has an LBNode or not, and records the requests.
+    #[derive(Default)]
+    struct MockApiServer {
+        has_object: bool,
+        requests: Vec<(Method, String, Value)>,
+    }
+
+    impl MockApiServer {
+        fn respond(&mut self, method: Method, path: String, body: &[u8]) -> StatusCode {
+            let is_create = method == Method::POST;
+            self.requests
+                .push((method, path, serde_json::from_slice(body).unwrap()));
+            if is_create {
+                self.has_object = true;
+                return StatusCode::CREATED;
+            }
+            if self.has_object {
+                StatusCode::OK
+            } else {
+                StatusCode::NOT_FOUND
+            }
+        }
+    }
+
+    type SharedServer = Arc<Mutex<MockApiServer>>;
+
+    fn mock_server() -> (SharedServer, Client) {
+        let server = SharedServer::default();
+        let handle = server.clone();
+        let service = tower::service_fn(move |request: Request<Body>| {
+            let handle = handle.clone();
+            async move {
+                let (parts, body) = request.into_parts();
+                let body = body.collect_bytes().await?;
+                let path = parts.uri.path().to_owned();
+                let code = handle.lock().unwrap().respond(parts.method, path, &body);
+                let response = Response::builder().status(code);
+                Ok::<_, kube::Error>(response.body(Body::from(b"{}".to_vec())).unwrap())
+            }
+        });
+        (server, Client::new(service, "default"))
+    }
+
+    #[tokio::test]
+    async fn missing_lbnode_is_created() {
+        let (server, client) = mock_server();
+        let owner = NodeOwnerRef {
+            node: "a".into(),
+            uid: "1".into(),
+        };
+        let status = LBNodeStatus::default();
+        let write = || write_status(&client, "purelb", "a", Some(owner.clone()), &status);
+
+        write().await.unwrap();
+        let requests = server.lock().unwrap().requests.clone();
+        let path = "/apis/purelb.io/v2/namespaces/purelb/lbnodes";
+        let status_path = format!("{path}/a/status");
+        let paths: Vec<(&Method, &str)> = requests
+            .iter()
+            .map(|(method, path, _)| (method, path.as_str()))
+            .collect();
+        assert_eq!(
+            paths,
+            [
+                (&Method::PATCH, status_path.as_str()),
+                (&Method::POST, path),
+                (&Method::PATCH, status_path.as_str()),
+            ]
+        );
+        assert_eq!(requests[1].2["metadata"]["ownerReferences"][0]["uid"], "1");
+        assert!(requests[2].2["status"]["renewed"].is_string());
+
+        // An administrator deletes it.
+        server.lock().unwrap().has_object = false;
+        write().await.unwrap();
+        assert_eq!(server.lock().unwrap().requests.len(), 6);
+    }
+
+    /// The writes until the millisecond `end`, each with its time and number of local VIPs. `error_at` returns the
+    /// server's error at a time.
+    fn simulate_writes(end: u32, local: impl Fn(u32) -> u32, error_at: impl Fn(u32) -> Option<u16>) -> Vec<(u32, u32)> {
+        let (mut writer, mut attempts) = (StatusWriteScheduler::default(), Vec::new());
+        for millis in (0..end).step_by(10) {
+            let (now, local) = (Duration::from_millis(millis.into()), local(millis));
+            if writer.start_if_due(
+                now,
+                &Arc::new(LBNodeStatus {
+                    local,
+                    ..LBNodeStatus::default()
+                }),
+            ) {
+                attempts.push((millis, local));
+                let error = error_at(millis).map(|code| ApiError::Rejected {
+                    code,
+                    message: String::new(),
+                    retry_after: Some(Duration::from_secs(1)),
+                });
+                writer.record_result(now, error.map_or(Ok(()), Err));
+            }
+        }
+        attempts
+    }
+
+    #[test]
+    fn changes_are_batched_and_status_is_renewed() {
+        let renew = u32::try_from(RENEW_INTERVAL.as_millis()).unwrap();
+        assert_eq!(
+            simulate_writes(2 * renew, |millis| millis.min(200), |_| None),
+            [(150, 150), (650, 200), (650 + renew, 200)]
+        );
+    }
+
+    #[test]
+    fn failing_server_gets_few_writes() {
+        for code in [429, 503] {
+            let attempts = simulate_writes(
+                30_000,
+                |millis| millis.min(3000),
+                |millis| (millis < 3000).then_some(code),
+            );
+            assert!((2..=5).contains(&attempts.len()), "{code}: {attempts:?}");
+            assert_eq!(attempts.last().unwrap().1, 3000);
+        }
+    }
+
+    #[test]
+    fn timed_out_write_is_corrected() {
+        let is_brief = |millis| (1000..1200).contains(&millis);
+        let attempts = simulate_writes(
+            10_000,
+            |millis| is_brief(millis).into(),
+            |millis| is_brief(millis).then_some(504),
+        );
+        assert!(attempts.iter().map(|(_, local)| *local).eq([0, 1, 0]), "{attempts:?}");
+    }
+}

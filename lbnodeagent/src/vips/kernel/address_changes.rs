@@ -1,0 +1,330 @@
+//! Applies changes of addresses, idempotently and in batches.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use crds::Family;
+use decisions::placement::kernel::{
+    ADDRESS_METRIC, ADDRESS_PROTOCOL, AddressChange, AddressLifetime, IPVS_INTERFACE, KernelAddress, VipAddress,
+};
+use nix::errno::Errno;
+use rtnetlink::AddressMessageBuilder;
+use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use rtnetlink::packet_route::RouteNetlinkMessage;
+use rtnetlink::packet_route::address::{
+    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressProtocol, CacheInfo,
+};
+
+use super::netlink_client::{AddressMark, KernelClient, KernelError, ignore_eexist};
+use super::parse::INFINITY_LIFE_TIME;
+
+/// Flags of a request for an address that is not there yet.
+const CREATE_FLAGS: u16 = NLM_F_CREATE | NLM_F_EXCL;
+
+/// Errors that mean that the address to remove does not exist.
+const NOT_FOUND_ERRNOS: [Errno; 4] = [Errno::EADDRNOTAVAIL, Errno::ENODEV, Errno::ENOENT, Errno::ENXIO];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AddAddressOutcome {
+    New,
+    /// The address was there already and stays; a finite lifetime begins anew.
+    Present,
+    /// A managed address existed with another prefix or other flags, and was replaced.
+    Replaced,
+    /// Another program added it. It stays as it is, and this agent will not remove it.
+    Foreign,
+}
+
+/// A change and its result.
+#[derive(Debug)]
+pub struct AddressChangeResult {
+    pub change: AddressChange,
+    /// `None` for replacements and removals.
+    pub result: Result<Option<AddAddressOutcome>, KernelError>,
+}
+
+impl KernelClient {
+    /// Applies changes in batches: all additions, then replacements, then removals. A failed change does not hold up
+    /// the others. Within each kind, results are in the given order.
+    pub async fn apply(&self, changes: &[AddressChange]) -> Vec<AddressChangeResult> {
+        let mut applied = self.apply_additions(changes).await;
+
+        let removals = changes.iter().filter_map(|change| match *change {
+            AddressChange::Remove { link, ip, prefix_len } => Some((link, ip, prefix_len)),
+            _ => None,
+        });
+        let removals: Vec<_> = removals.collect();
+        if let Err(error) = self.protect_secondaries(changes).await {
+            tracing::warn!(%error, "cannot list the addresses that the kernel would remove together with a VIP");
+        }
+        if let Err(error) = self.move_to_ipvs_interface(&removals).await {
+            tracing::warn!(%error, "open connections may pause until kube-proxy looks at all addresses");
+        }
+
+        for &change in changes {
+            let result = match change {
+                AddressChange::Refresh(vip) => self.request_add(&vip, true),
+                AddressChange::Replace { old_prefix_len, new } => self.replace_address(old_prefix_len, &new),
+                AddressChange::Add(_) | AddressChange::Remove { .. } => continue,
+            };
+            let result = result.map(|()| None);
+            applied.push(AddressChangeResult { change, result });
+        }
+
+        let results = self.request_removals(&removals);
+        let removed = removals.into_iter().zip(results);
+        applied.extend(removed.map(|((link, ip, prefix_len), result)| AddressChangeResult {
+            change: AddressChange::Remove { link, ip, prefix_len },
+            result: result.map(|()| None),
+        }));
+
+        applied
+    }
+
+    /// Puts VIPs on their links and marks them. An address that is already there is no error, see [`AddAddressOutcome`].
+    ///
+    /// IPv4 gets a broadcast address as `ip address add … brd +` gives it (none from /31 on). IPv6 skips duplicate
+    /// address detection: on a take-over the previous owner may still answer, and the VIP must not wait for it.
+    async fn apply_additions(&self, changes: &[AddressChange]) -> Vec<AddressChangeResult> {
+        let vips = changes.iter().filter_map(|change| match change {
+            AddressChange::Add(vip) => Some(*vip),
+            _ => None,
+        });
+        let vips: Vec<VipAddress> = vips.collect();
+        let results = self.request_additions(&vips, false).into_iter();
+        let results = results.map(|result| result.map(|()| AddAddressOutcome::New));
+        let mut results: Vec<(VipAddress, Result<AddAddressOutcome, KernelError>)> =
+            vips.into_iter().zip(results).collect();
+
+        // One dump covers all addresses that exist already.
+        if results.iter().any(|(_, result)| is_existing_error(result)) {
+            match self.list_addresses().await {
+                Ok(actual) => {
+                    for (vip, result) in results.iter_mut().filter(|(_, result)| is_existing_error(result)) {
+                        *result = self.reconcile_existing(vip, &actual);
+                    }
+                }
+                Err(error) => tracing::warn!(%error, "cannot check whether this agent added the existing addresses"),
+            }
+        }
+
+        results
+            .into_iter()
+            .map(|(vip, result)| AddressChangeResult {
+                change: AddressChange::Add(vip),
+                result: result.map(Some),
+            })
+            .collect()
+    }
+
+    /// Replaces a managed address. IPv4 allows the same address with two masks, so the new one is added first. IPv6
+    /// does not, but changes everything except the prefix in place.
+    fn replace_address(&self, old_prefix_len: u8, new: &VipAddress) -> Result<(), KernelError> {
+        let same_prefix = old_prefix_len == new.prefix_len;
+        if new.ip.is_ipv6() && same_prefix {
+            self.request_add(new, true)
+        } else if new.ip.is_ipv4() && !same_prefix {
+            ignore_eexist(self.request_add(new, false))?;
+            self.request_remove(new.link, new.ip, old_prefix_len)
+        } else {
+            self.request_remove(new.link, new.ip, old_prefix_len)?;
+            self.request_add(new, false)
+        }
+    }
+
+    /// Handles `EEXIST`: updates the address if it is a managed one.
+    fn reconcile_existing(&self, vip: &VipAddress, actual: &[KernelAddress]) -> Result<AddAddressOutcome, KernelError> {
+        let is_same = |address: &&KernelAddress| (address.link, address.ip) == (vip.link, vip.ip);
+        let found = actual
+            .iter()
+            .filter(is_same)
+            .find(|address| vip.ip.is_ipv6() || address.prefix_len == vip.prefix_len);
+        match found {
+            // Gone again in the meantime.
+            None => self.request_add(vip, false).map(|()| AddAddressOutcome::New),
+            Some(address) if !address.is_managed => Ok(AddAddressOutcome::Foreign),
+            Some(address) if vip.valid == AddressLifetime::Forever && !vip.is_satisfied_by(address) => {
+                self.replace_address(address.prefix_len, vip)?;
+                Ok(AddAddressOutcome::Replaced)
+            }
+            Some(_) if vip.valid == AddressLifetime::Forever => {
+                self.cache.add(vip);
+                Ok(AddAddressOutcome::Present)
+            }
+            // Refreshes the lifetime.
+            Some(_) => self.request_add(vip, true).map(|()| AddAddressOutcome::Present),
+        }
+    }
+
+    /// Prevents that other addresses are removed with a managed one. When the primary IPv4 address of a subnet is
+    /// removed, the kernel removes all others too, including the node's own, unless the link has `promote_secondaries`.
+    async fn protect_secondaries(&self, changes: &[AddressChange]) -> Result<(), KernelError> {
+        // A /32 has no secondaries.
+        let removed = changes.iter().filter(|change| match change {
+            AddressChange::Add(_) | AddressChange::Refresh(_) => false,
+            AddressChange::Replace { old_prefix_len, .. } => *old_prefix_len < 32,
+            AddressChange::Remove { prefix_len, .. } => *prefix_len < 32,
+        });
+        let removed: BTreeSet<_> = removed.map(AddressChange::key).filter(|(_, ip)| ip.is_ipv4()).collect();
+        if removed.is_empty() {
+            return Ok(());
+        }
+
+        let actual = self.list_addresses().await?;
+        let primaries = actual
+            .iter()
+            .filter(|address| !address.is_secondary && removed.contains(&(address.link, address.ip)));
+        let secondaries = || actual.iter().filter(|address| address.is_secondary);
+        let has_secondaries = |primary: &&KernelAddress| secondaries().any(|other| other.is_in_same_subnet(primary));
+        let links: BTreeSet<u32> = primaries.filter(has_secondaries).map(|address| address.link).collect();
+
+        for link in links {
+            self.promote_secondaries(link).await?;
+        }
+        Ok(())
+    }
+
+    /// If kube-proxy is in IPVS mode, adds removed addresses to its interface. kube-proxy does so itself at its next
+    /// full sync, within half a minute. Until then the kernel would forward the packets of connections that are open
+    /// here. kube-proxy removes addresses that no Service has.
+    async fn move_to_ipvs_interface(&self, removals: &[(u32, IpAddr, u8)]) -> Result<(), KernelError> {
+        if removals.is_empty() {
+            return Ok(());
+        }
+        let Some(link) = self.find_link(IPVS_INTERFACE).await? else {
+            return Ok(());
+        };
+
+        let ips = removals.iter().map(|(_, ip, _)| *ip);
+        let messages = ips
+            .clone()
+            .map(|ip| base_message(link.index, ip, Family::of(ip).bits()));
+        let requests = messages.map(RouteNetlinkMessage::NewAddress);
+        for (ip, result) in ips.zip(self.requests.send_batched(CREATE_FLAGS, requests)) {
+            let operation = format_args!("add {ip} to {IPVS_INTERFACE}");
+            ignore_eexist(result.map_err(|reason| KernelError::refused(operation, reason)))?;
+        }
+        Ok(())
+    }
+
+    fn request_add(&self, vip: &VipAddress, in_place: bool) -> Result<(), KernelError> {
+        self.request_additions(std::slice::from_ref(vip), in_place)
+            .pop()
+            .unwrap_or(Ok(()))
+    }
+
+    /// Adds addresses, or updates them `in_place`. Returns the results in their order.
+    fn request_additions(&self, vips: &[VipAddress], in_place: bool) -> Vec<Result<(), KernelError>> {
+        // The cache comes first, since the kernel sends its notifications before it answers.
+        let cached: Vec<_> = vips.iter().map(|vip| self.cache.add(vip)).collect();
+
+        let flags = if in_place {
+            NLM_F_CREATE | NLM_F_REPLACE
+        } else {
+            CREATE_FLAGS
+        };
+        let requests = vips
+            .iter()
+            .map(|vip| RouteNetlinkMessage::NewAddress(vip_message(vip, self.mark)));
+        let results = self.requests.send_batched(flags, requests).into_iter();
+
+        let results = vips.iter().zip(cached).zip(results).map(|((vip, cached), result)| {
+            result.map_err(|reason| {
+                self.cache.restore(vip.link, vip.ip, cached);
+                let operation = format_args!("add {}/{} on link {}", vip.ip, vip.prefix_len, vip.link);
+                KernelError::refused(operation, reason)
+            })
+        });
+        results.collect()
+    }
+
+    fn request_remove(&self, link: u32, ip: IpAddr, prefix_len: u8) -> Result<(), KernelError> {
+        self.request_removals(&[(link, ip, prefix_len)]).pop().unwrap_or(Ok(()))
+    }
+
+    /// Removes addresses, given by link, address and prefix length. A missing one is no error. Returns the results in
+    /// their order.
+    fn request_removals(&self, removals: &[(u32, IpAddr, u8)]) -> Vec<Result<(), KernelError>> {
+        let cached: Vec<_> = removals
+            .iter()
+            .map(|(link, ip, prefix_len)| self.cache.remove(*link, *ip, *prefix_len))
+            .collect();
+
+        let requests = removals
+            .iter()
+            .map(|(link, ip, prefix_len)| RouteNetlinkMessage::DelAddress(base_message(*link, *ip, *prefix_len)));
+        let results = self.requests.send_batched(0, requests).into_iter();
+
+        let results = removals.iter().zip(cached).zip(results);
+        let results = results.map(|(((link, ip, prefix_len), cached), result)| {
+            let operation = format_args!("remove {ip}/{prefix_len} from link {link}");
+            match result.map_err(|reason| KernelError::refused(operation, reason)) {
+                Err(error) if error.has_errno(&NOT_FOUND_ERRNOS) => Ok(()),
+                Err(error) => {
+                    if cached.is_some() {
+                        self.cache.restore(*link, *ip, cached);
+                    }
+                    Err(error)
+                }
+                Ok(()) => Ok(()),
+            }
+        });
+        results.collect()
+    }
+}
+
+fn is_existing_error(result: &Result<AddAddressOutcome, KernelError>) -> bool {
+    matches!(result, Err(error) if error.has_errno(&[Errno::EEXIST]))
+}
+
+/// Index, address, prefix and, for IPv4 wider than /31, the broadcast address.
+fn base_message(link: u32, ip: IpAddr, prefix_len: u8) -> AddressMessage {
+    match ip {
+        IpAddr::V4(ip) => AddressMessageBuilder::<Ipv4Addr>::new()
+            .index(link)
+            .address(ip, prefix_len)
+            .build(),
+        IpAddr::V6(ip) => AddressMessageBuilder::<Ipv6Addr>::new()
+            .index(link)
+            .address(ip, prefix_len)
+            .build(),
+    }
+}
+
+fn vip_message(vip: &VipAddress, mark: AddressMark) -> AddressMessage {
+    let mut message = base_message(vip.link, vip.ip, vip.prefix_len);
+    let mut flags = AddressFlags::empty();
+    if vip.ip.is_ipv6() {
+        flags |= AddressFlags::Nodad;
+    }
+    if vip.no_prefix_route {
+        flags |= AddressFlags::Noprefixroute;
+    }
+    if !flags.is_empty() {
+        // Flags that fit the header's byte are read from there by kernels that do not know the attribute.
+        let low = flags.bits().to_le_bytes()[0];
+        message.header.flags = AddressHeaderFlags::from_bits_retain(low);
+        message.attributes.push(AddressAttribute::Flags(flags));
+    }
+
+    let seconds = |lifetime| match lifetime {
+        AddressLifetime::Forever => INFINITY_LIFE_TIME,
+        AddressLifetime::Seconds(seconds) => seconds,
+    };
+    let valid = seconds(vip.valid);
+    let preferred = if vip.ip.is_ipv6() && vip.is_deprecated {
+        0
+    } else {
+        seconds(vip.preferred).min(valid)
+    };
+    let mut cache = CacheInfo::default();
+    cache.ifa_valid = valid;
+    cache.ifa_preferred = preferred;
+    message.attributes.push(AddressAttribute::CacheInfo(cache));
+
+    message.attributes.push(match mark {
+        AddressMark::Protocol => AddressAttribute::Protocol(AddressProtocol::Other(ADDRESS_PROTOCOL)),
+        AddressMark::Metric => AddressAttribute::RoutePriority(ADDRESS_METRIC),
+    });
+    message
+}

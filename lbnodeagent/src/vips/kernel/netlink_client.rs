@@ -1,0 +1,340 @@
+//! The netlink connection: snapshots, timeouts, and the mark of managed addresses.
+
+use std::fmt;
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use decisions::placement::kernel::{KernelAddress, KernelSnapshot};
+use futures::{StreamExt, TryStreamExt};
+use nix::errno::Errno;
+use rtnetlink::Handle;
+use rtnetlink::packet_core::{NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use rtnetlink::packet_route::address::AddressMessage;
+use rtnetlink::packet_route::link::{LinkAttribute, LinkExtentMask, LinkMessage};
+use rtnetlink::packet_route::route::{RouteHeader, RouteMessage, RouteType};
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
+use rtnetlink::sys::AsyncSocket;
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use super::address_cache::AddressCache;
+use super::batch_socket::BatchSocket;
+use super::notifications::{NotificationSocket, RECEIVE_BUFFER_SIZE};
+use super::parse;
+
+/// Longest time to wait for the kernel's answer. It answers within the system call; only a lost answer takes longer.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug, thiserror::Error)]
+pub enum KernelError {
+    /// No netlink socket could be opened.
+    #[error("cannot open a netlink socket")]
+    Socket(#[source] io::Error),
+    /// The netlink connection has ended; only a new [`KernelClient::connect`] helps.
+    #[error("the netlink connection is closed")]
+    Closed,
+    /// The kernel did not answer in 10 s, most likely because its answer was dropped.
+    #[error("the kernel did not answer: {0}")]
+    Timeout(String),
+    #[error("the kernel refuses to {operation}: {reason}")]
+    Refused {
+        /// The request, such as "add 10.0.0.5/24 on link 2".
+        operation: String,
+        /// Part of the message, so that users read one sentence.
+        reason: io::Error,
+    },
+    /// The response does not match the request.
+    #[error("unexpected answer from the kernel: {0}")]
+    Unexpected(String),
+}
+
+impl KernelError {
+    pub(super) fn from_rtnetlink(operation: impl fmt::Display, error: rtnetlink::Error) -> Self {
+        match error {
+            rtnetlink::Error::RequestFailed => Self::Closed,
+            rtnetlink::Error::NetlinkError(message) => Self::refused(operation, message.to_io()),
+            other => Self::Unexpected(other.to_string()),
+        }
+    }
+
+    pub(super) fn refused(operation: impl fmt::Display, reason: io::Error) -> Self {
+        Self::Refused {
+            operation: operation.to_string(),
+            reason,
+        }
+    }
+
+    pub fn errno(&self) -> Option<Errno> {
+        match self {
+            Self::Refused { reason, .. } => reason.raw_os_error().map(Errno::from_raw),
+            _ => None,
+        }
+    }
+
+    pub(super) fn has_errno(&self, errnos: &[Errno]) -> bool {
+        self.errno().is_some_and(|errno| errnos.contains(&errno))
+    }
+}
+
+/// How a managed address is marked in the kernel. The mark outlasts the process and needs no file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AddressMark {
+    /// By [`super::ADDRESS_PROTOCOL`].
+    Protocol,
+    /// By [`super::ADDRESS_METRIC`], where the kernel is too old for that.
+    Metric,
+}
+
+impl AddressMark {
+    /// The mark that the running kernel keeps. Both are always recognised.
+    pub(crate) fn for_running_kernel() -> Self {
+        let release = nix::sys::utsname::uname().ok();
+        let release = release.as_ref().and_then(|name| name.release().to_str());
+        release.map_or(Self::Protocol, Self::for_release)
+    }
+
+    /// `IFA_PROTO` came with Linux 5.18, and from 6.4 on the kernel changes it for an IPv4 address that is there
+    /// already. Earlier ones ignore the attribute silently, so that an address which another load balancer left would
+    /// never be marked.
+    fn for_release(release: &str) -> Self {
+        let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(str::parse::<u32>);
+        match (numbers.next(), numbers.next()) {
+            (Some(Ok(major)), Some(Ok(minor))) if (major, minor) < (6, 4) => Self::Metric,
+            _ => Self::Protocol,
+        }
+    }
+}
+
+/// A connection to the kernel of the network namespace it was made in. Dropping it ends its tasks.
+#[derive(Debug)]
+pub struct KernelClient {
+    pub(super) handle: Handle,
+    pub(super) requests: BatchSocket,
+    changed: Arc<Notify>,
+    pub(super) cache: Arc<AddressCache>,
+    pub(super) mark: AddressMark,
+    tasks: [JoinHandle<()>; 2],
+}
+
+impl Drop for KernelClient {
+    fn drop(&mut self) {
+        for task in &self.tasks {
+            task.abort();
+        }
+    }
+}
+
+impl KernelClient {
+    /// Connects to the kernel and subscribes to its changes. Must be called inside a tokio runtime, on a thread that is
+    /// in the network namespace wanted: sockets stay where they were opened.
+    pub fn connect() -> Result<Self, KernelError> {
+        Self::connect_with_mark(AddressMark::for_running_kernel())
+    }
+
+    /// Lets tests use the mark for old kernels on new ones.
+    pub fn connect_with_mark(mark: AddressMark) -> Result<Self, KernelError> {
+        let changed = Arc::new(Notify::new());
+        let cache = Arc::new(AddressCache::default());
+        let notifications = NotificationSocket::open().map_err(KernelError::Socket)?;
+        let requests = BatchSocket::open().map_err(KernelError::Socket)?;
+
+        let (mut connection, handle, _) = rtnetlink::new_connection().map_err(KernelError::Socket)?;
+        let socket = connection.socket_mut().socket_mut();
+        // Both are for speed: the kernel then dumps only the table and link asked for, and drops no answer. Neither is
+        // needed.
+        let _ = socket.set_netlink_get_strict_chk(true);
+        let _ = socket.set_rx_buf_sz(RECEIVE_BUFFER_SIZE);
+
+        let tasks = [
+            tokio::spawn(connection),
+            tokio::spawn(notifications.run(Arc::clone(&changed), Arc::clone(&cache))),
+        ];
+        Ok(Self {
+            handle,
+            requests,
+            changed,
+            cache,
+            mark,
+            tasks,
+        })
+    }
+
+    /// Resolves when a link, an address or a default route has changed since it last resolved. Changes by this agent do
+    /// not count, and several changes count as one. A notification that the kernel had to drop (`ENOBUFS`) counts as a
+    /// change.
+    ///
+    /// Cancel-safe; meant for one waiter.
+    pub async fn changed(&self) {
+        self.changed.notified().await;
+    }
+
+    /// Links, addresses and default routes as they are now: four dumps, one after the other. Something that changes in
+    /// between wakes [`KernelClient::changed`].
+    pub async fn snapshot(&self) -> Result<KernelSnapshot, KernelError> {
+        let ignored_before = self.cache.ignored_notifications();
+        let mut request = LinkMessage::default();
+        let skip_stats = LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]);
+        request.attributes.push(skip_stats);
+        let request = RouteNetlinkMessage::GetLink(request);
+        let links = self.dump_all("list links", &request).await?;
+        let links = links.into_iter().filter_map(|message| match message {
+            RouteNetlinkMessage::NewLink(link) => Some(parse::link(&link)),
+            _ => None,
+        });
+
+        let addresses = self.list_addresses().await?;
+        self.cache.replace_all(&addresses);
+        if self.cache.ignored_notifications() != ignored_before {
+            // Notifications that were ignored during the dump may be newer than it.
+            self.changed.notify_one();
+        }
+
+        let mut default_routes = Vec::new();
+        for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+            for message in self.list_routes(family).await? {
+                default_routes.extend(parse::default_routes(&message));
+            }
+        }
+
+        Ok(KernelSnapshot {
+            links: links.collect(),
+            addresses,
+            default_routes,
+            ..KernelSnapshot::default()
+        })
+    }
+
+    /// Returns those of these addresses that this agent added, on any link, as far as is known without a dump.
+    pub fn cached_addresses(&self, ips: impl IntoIterator<Item = IpAddr>) -> Vec<KernelAddress> {
+        ips.into_iter().flat_map(|ip| self.cache.get(ip)).collect()
+    }
+
+    pub(super) async fn list_addresses(&self) -> Result<Vec<KernelAddress>, KernelError> {
+        let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
+        let addresses = self.dump_all("list addresses", &request).await?.into_iter();
+        let addresses = addresses.filter_map(|message| match message {
+            RouteNetlinkMessage::NewAddress(address) => parse::address(&address),
+            _ => None,
+        });
+        Ok(addresses.collect())
+    }
+
+    pub(super) async fn list_routes(&self, family: AddressFamily) -> Result<Vec<RouteMessage>, KernelError> {
+        let mut message = RouteMessage::default();
+        message.header.address_family = family;
+        message.header.table = RouteHeader::RT_TABLE_MAIN;
+        message.header.kind = RouteType::Unicast;
+
+        let request = RouteNetlinkMessage::GetRoute(message);
+        let routes = match self.dump_all("list routes", &request).await {
+            // A kernel without the family, or without a route of it yet.
+            Err(error) if error.has_errno(&[Errno::EAFNOSUPPORT, Errno::EOPNOTSUPP, Errno::ENOENT]) => Vec::new(),
+            other => other?,
+        };
+
+        let routes = routes.into_iter().filter_map(|message| match message {
+            RouteNetlinkMessage::NewRoute(route) => Some(route),
+            _ => None,
+        });
+        Ok(routes.collect())
+    }
+
+    async fn dump_all(
+        &self,
+        operation: &str,
+        request: &RouteNetlinkMessage,
+    ) -> Result<Vec<RouteNetlinkMessage>, KernelError> {
+        retry_interrupted_dump(async || {
+            let mut message = NetlinkMessage::from(request.clone());
+            message.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
+            let responses = self.handle.clone().request(message);
+            let responses = responses.map_err(|error| KernelError::from_rtnetlink(operation, error))?;
+            let responses = responses.map(|message| {
+                let is_interrupted = message.header.flags & NLM_F_DUMP_INTR != 0;
+                match message.payload {
+                    NetlinkPayload::InnerMessage(entry) => Ok((entry, is_interrupted)),
+                    NetlinkPayload::Error(error) => Err(rtnetlink::Error::NetlinkError(error)),
+                    payload => {
+                        let message = NetlinkMessage::new(message.header, payload);
+                        Err(rtnetlink::Error::UnexpectedMessage(message))
+                    }
+                }
+            });
+            await_response(operation, responses.try_collect()).await
+        })
+        .await
+    }
+}
+
+/// Later changes wake [`KernelClient::changed`] anyway.
+const MAX_DUMP_ATTEMPTS: u32 = 5;
+
+/// Repeats a dump during which something changed. The kernel flags such a dump, since entries may be missing.
+async fn retry_interrupted_dump<T>(
+    list: impl AsyncFn() -> Result<Vec<(T, bool)>, KernelError>,
+) -> Result<Vec<T>, KernelError> {
+    let mut attempts = 1;
+    loop {
+        let entries = list().await?;
+        if attempts == MAX_DUMP_ATTEMPTS || !entries.iter().any(|(_, is_interrupted)| *is_interrupted) {
+            return Ok(entries.into_iter().map(|(entry, _)| entry).collect());
+        }
+        attempts += 1;
+    }
+}
+
+pub(super) async fn await_response<T>(
+    operation: impl fmt::Display,
+    request: impl Future<Output = Result<T, rtnetlink::Error>>,
+) -> Result<T, KernelError> {
+    timeout(RESPONSE_TIMEOUT, request)
+        .await
+        .map_err(|_| KernelError::Timeout(operation.to_string()))?
+        .map_err(|error| KernelError::from_rtnetlink(operation, error))
+}
+
+/// Treats `EEXIST` as success.
+pub(super) fn ignore_eexist(result: Result<(), KernelError>) -> Result<(), KernelError> {
+    match result {
+        Err(error) if error.has_errno(&[Errno::EEXIST]) => Ok(()),
+        other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+
+    #[tokio::test]
+    async fn interrupted_dump_is_retried_up_to_limit() {
+        for (interrupted, expected) in [(0, 1), (1, 2), (u32::MAX, MAX_DUMP_ATTEMPTS)] {
+            let count = Cell::new(0);
+            let list = async || {
+                count.set(count.get() + 1);
+                Ok(vec![(count.get(), false), (0, count.get() <= interrupted)])
+            };
+            assert_eq!(retry_interrupted_dump(list).await.unwrap(), [expected, 0]);
+        }
+    }
+
+    #[test]
+    fn kernels_before_6_4_use_metric_mark() {
+        for (release, expected) in [
+            ("4.19.0-27-amd64", AddressMark::Metric),
+            ("5.15.0-1066-aws", AddressMark::Metric),
+            ("5.18.0", AddressMark::Metric),
+            ("6.1.0-28-amd64", AddressMark::Metric),
+            ("6.3.13", AddressMark::Metric),
+            ("6.4", AddressMark::Protocol),
+            ("6.12.1", AddressMark::Protocol),
+            ("10.0-rc1", AddressMark::Protocol),
+            ("what", AddressMark::Protocol),
+        ] {
+            assert_eq!(AddressMark::for_release(release), expected, "{release}");
+        }
+    }
+}

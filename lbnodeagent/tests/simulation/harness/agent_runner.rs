@@ -1,0 +1,429 @@
+//! Runs the agents, and executes their effects on the simulated nodes.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crds::Family;
+use crds::event::Reason;
+use futures::FutureExt;
+use lbnodeagent::agent::{
+    Agent, AgentInput, AgentSettings, Effect, HostOperations, Job, JobResult, Now, PeerView, TableUpdateOutcome,
+};
+use lbnodeagent::dataplane::forwarding::counters::CounterValues;
+use lbnodeagent::dataplane::forwarding::{ForwardingCheckResult, TableUpdate};
+use lbnodeagent::dataplane::port_filter::{FilterChange, TableFingerprint};
+use lbnodeagent::liveness::detector::FailureDetector;
+use lbnodeagent::liveness::members::NodeMeta;
+use lbnodeagent::report::metrics::AgentMetrics;
+use lbnodeagent::vips::kernel::{
+    AddAddressOutcome, AddressChange, AddressChangeResult, DummyKind, DummyLink, KernelAddress, KernelError,
+    KernelSnapshot,
+};
+use lbnodeagent::vips::reannounce::AnnouncedVips;
+
+use super::event::SimEvent;
+use super::node::{AgentProcess, DUMMY_LINK, ShutdownStep, agent_time, to_kernel_address};
+use super::scenario::{FAULT_WINDOW, Scenario};
+use super::{MS, Simulation};
+
+impl Simulation {
+    /// Starts a node's agent, and its kernel if that is down. The agent joins the gossip before its first step.
+    pub(crate) fn start_agent(&mut self, node: usize) {
+        let sim_node = &mut self.nodes[node];
+        sim_node.is_up = true;
+        sim_node.generation += 1;
+        sim_node.detector = FailureDetector::default();
+        sim_node.meta = NodeMeta::default();
+        sim_node.poll_at = None;
+
+        let settings = AgentSettings {
+            node: sim_node.name.clone(),
+            host: sim_node.addresses[0],
+            api_server: None,
+            namespace: "purelb".into(),
+            route_withdrawal_delay: Duration::ZERO,
+            routing_daemon: None,
+            bypass_dead_nodes: true,
+            forward_connections: true,
+            reset_after: None,
+            proxy_port: None,
+        };
+
+        sim_node.process = Some(AgentProcess {
+            agent: Some(Agent::new(settings, AgentMetrics::default(), sim_node.generation)),
+            started: self.now,
+            deadline: None,
+            is_leaving: false,
+            busy_loops: 0,
+            last_step_at: Duration::ZERO,
+            shutdown_steps: VecDeque::new(),
+            is_ready: false,
+            announced: AnnouncedVips::new(),
+            reported: BTreeSet::new(),
+        });
+        if self.options.scenario == Scenario::LateAllocator && self.now > Duration::ZERO {
+            self.awaiting_adoption = Some(node);
+        }
+
+        let others = (0..self.nodes.len()).filter(|other| self.can_gossip(node, *other));
+        let live_members = others.map(|other| (other, self.nodes[other].meta.clone())).collect();
+        self.nodes[node].live_members = live_members;
+        self.spread_membership_within(node, 300 * MS);
+
+        let objects = self.initial_watch_events(node);
+        let rules = JobResult::ProxyRules(Some(self.nodes[node].has_proxy_rules));
+        let process = self.nodes[node].process.as_mut().unwrap();
+        process.handle_input(self.now, AgentInput::JobDone(rules));
+        for event in objects {
+            process.handle_input(self.now, AgentInput::Watch(event));
+        }
+
+        self.schedule(20 * MS, SimEvent::Step(node, true));
+    }
+
+    pub(crate) fn deliver_input(&mut self, node: usize, input: AgentInput) {
+        let now = self.now;
+        if let Some(process) = &mut self.nodes[node].process {
+            process.handle_input(now, input);
+            self.schedule(Duration::ZERO, SimEvent::Step(node, false));
+        }
+    }
+
+    pub(crate) fn run_step(&mut self, node: usize, is_full_sync: bool, event: SimEvent) {
+        let now = self.now;
+        let sim_node = &self.nodes[node];
+        if sim_node.process.as_ref().is_none_or(|process| process.is_leaving) {
+            return;
+        }
+
+        let wait = sim_node.paused_until.saturating_sub(now);
+        if !wait.is_zero() {
+            let retry = SimEvent::Step(node, is_full_sync || matches!(event, SimEvent::Step(_, true)));
+            return self.schedule(wait, retry);
+        }
+
+        self.with_host(node, async |agent, host| agent.step(host, is_full_sync).await.unwrap());
+        self.schedule_next_step(node);
+        self.poll_detector(node);
+    }
+
+    fn peer_view(&self, node: usize, started: Duration) -> PeerView {
+        let sim_node = &self.nodes[node];
+        let last_seen = sim_node.detector.last_seen();
+        let members = sim_node.live_members.iter().map(|(index, meta)| {
+            let mut meta = meta.clone();
+            meta.reaches_pods &= !sim_node.is_old_release;
+            self.nodes[*index].to_member(meta)
+        });
+
+        PeerView {
+            live_members: members.map(|member| (member.name.clone(), member)).collect(),
+            peer_states: sim_node.detector.peer_states(),
+            last_seen: last_seen
+                .map(|(target, at)| (target, at.saturating_sub(started)))
+                .collect(),
+            ..PeerView::default()
+        }
+    }
+
+    /// Runs a node's agent. Its host answers at once, and its jobs end afterwards.
+    pub(crate) fn with_host(&mut self, node: usize, run: impl AsyncFnOnce(&mut Agent, &mut SimHost<'_>)) {
+        let process = self.nodes[node].process.as_mut().unwrap();
+        let (mut agent, started) = (process.agent.take().unwrap(), process.started);
+        let mut host = SimHost {
+            sim: self,
+            node,
+            started,
+            phase: 0,
+            has_snapshot: false,
+            results: Vec::new(),
+        };
+        run(&mut agent, &mut host).now_or_never().unwrap();
+
+        let results = host.results;
+        self.nodes[node].process.as_mut().unwrap().agent = Some(agent);
+        for result in results {
+            self.deliver_input(node, AgentInput::JobDone(result));
+        }
+    }
+
+    /// Executes the steps of a stopping agent, up to its next pause.
+    pub(crate) fn continue_shutdown(&mut self, node: usize) {
+        while let Some(process) = self.nodes[node].process.as_mut().filter(|process| process.is_leaving) {
+            match process.shutdown_steps.pop_front() {
+                Some(ShutdownStep::Execute(Effect::Sleep(pause))) => {
+                    return self.schedule(pause, SimEvent::ContinueShutdown(node));
+                }
+                Some(ShutdownStep::Execute(effect)) => _ = self.execute_effect(node, effect),
+                Some(ShutdownStep::Apply(change)) => _ = self.apply_change(node, change),
+                None => {
+                    assert!(
+                        process.reported.is_empty(),
+                        "seed {}: the last status is written",
+                        self.seed
+                    );
+                    self.nodes[node].process = None;
+                    self.spread_leave(node);
+                }
+            }
+        }
+    }
+
+    fn schedule_next_step(&mut self, node: usize) {
+        let (now, process) = (self.now, self.nodes[node].process.as_mut().unwrap());
+        let deadline = process
+            .agent
+            .as_ref()
+            .unwrap()
+            .next_deadline()
+            .map(|at| process.started + at);
+        // A step may leave work for the next one.
+        let before = if process.last_step_at == now {
+            process.busy_loops
+        } else {
+            0
+        };
+        process.busy_loops = deadline.filter(|deadline| *deadline <= now).map_or(0, |_| before + 1);
+        process.last_step_at = now;
+        assert!(process.busy_loops < 3, "seed {}: what was due is done", self.seed);
+
+        let deadline = deadline.map(|deadline| deadline.max(now));
+        if process.deadline != deadline {
+            process.deadline = deadline;
+            if let Some(deadline) = deadline {
+                self.schedule(deadline.saturating_sub(now), SimEvent::DeadlineReached(node));
+            }
+        }
+    }
+
+    fn execute_effect(&mut self, node: usize, effect: Effect) -> Option<JobResult> {
+        match effect {
+            Effect::RemoveDummy(_) => self.nodes[node].has_dummy = false,
+            Effect::UpdateAnnouncedVips(delta) => {
+                let announced = &mut self.nodes[node].process.as_mut().unwrap().announced;
+                delta.apply(announced);
+            }
+            Effect::Announce {
+                target,
+                schedule,
+                verify_ownership,
+            } => {
+                let mut wait = Duration::ZERO;
+                for delay in schedule.delays() {
+                    wait += delay;
+                    let (by, vip) = (node, target.ip);
+                    self.schedule(
+                        wait,
+                        SimEvent::SendAnnouncement {
+                            by,
+                            vip,
+                            verify_ownership,
+                        },
+                    );
+                }
+            }
+            Effect::Reannounce(targets) => {
+                for target in targets {
+                    self.send_announcement(node, target.ip, true);
+                }
+            }
+
+            Effect::SetReady(ready) => self.nodes[node].process.as_mut().unwrap().is_ready = ready.is_ok(),
+            Effect::EmitEvent(about, notice) if notice.reason == Reason::AnnouncingLocal => {
+                self.announce_events
+                    .push((about.uid.unwrap_or_default(), node, notice.message));
+            }
+
+            Effect::UpdateMeta(mut meta) => {
+                meta.reads_selectors &= !self.nodes[node].is_old_release;
+                meta.reaches_pods &= !self.nodes[node].is_old_release;
+                self.trace(|| format!("node{node} says {meta:?}"));
+                self.nodes[node].meta = meta.clone();
+                self.nodes[node].live_members.insert(node, meta);
+                self.schedule(Duration::ZERO, SimEvent::Step(node, true));
+                for at in (0..self.nodes.len()).filter(|at| *at != node) {
+                    let wait = self.rng.between(MS, 200 * MS);
+                    self.schedule(wait, SimEvent::MetaUpdate { at, about: node });
+                }
+            }
+            Effect::SetProbeTargets(assignment) => self.nodes[node].detector.set_targets(self.now, &assignment),
+            Effect::ResetPeerState(target) => self.nodes[node].detector.reset_target(self.now, &target),
+            Effect::StartJob(job) => return Some(self.run_job(node, job)),
+            _ => {}
+        }
+        None
+    }
+
+    fn run_job(&mut self, node: usize, job: Job) -> JobResult {
+        match job {
+            Job::WriteLbNode(_, status) => {
+                let local = status.announcing.iter().filter(|entry| entry.interface == "eth0");
+                let addresses = local.flat_map(|entry| &entry.addresses);
+                let reported = addresses.map(|entry| entry.ip.parse().unwrap()).collect();
+                self.nodes[node].process.as_mut().unwrap().reported = reported;
+                let wait = self.rng.between(10 * MS, 150 * MS);
+                self.schedule(wait, SimEvent::ReportArrives(node));
+                JobResult::LbNode(Ok(()))
+            }
+            Job::ProbeSuspect(name, suspect) => {
+                let other = self.nodes.iter().position(|other| other.name == name).unwrap();
+                JobResult::Suspect(name, suspect, self.are_connected(node, other, Family::V4))
+            }
+            Job::UpdateBypass(_) => JobResult::Bypass(Ok(())),
+            Job::CheckForwarding(probes) => JobResult::Forwarding(ForwardingCheckResult {
+                counters: [Family::V4, Family::V6]
+                    .map(|family| (family, CounterValues::default()))
+                    .into(),
+                probes: probes.into_iter().map(|probe| (probe, Ok(()))).collect(),
+            }),
+            Job::ProbeApiServer => JobResult::ApiServer(self.nodes[node].is_reachable_by(Family::V4)),
+            Job::ReadProxyRules => JobResult::ProxyRules(Some(self.nodes[node].has_proxy_rules)),
+            Job::CheckPortFilter(_) | Job::ProbeProxy(_) | Job::ReadRoutes(..) => panic!("{job:?} is not configured"),
+        }
+    }
+
+    fn apply_change(&mut self, node: usize, change: AddressChange) -> AddressChangeResult {
+        self.trace(|| format!("node{node}: {change:?}"));
+        let sim_node = &mut self.nodes[node];
+        let result = match change {
+            AddressChange::Add(vip) => {
+                let is_new = sim_node.vips.insert(change.key(), to_kernel_address(&vip)).is_none();
+                Some(if is_new {
+                    AddAddressOutcome::New
+                } else {
+                    AddAddressOutcome::Present
+                })
+            }
+            AddressChange::Refresh(vip) | AddressChange::Replace { new: vip, .. } => {
+                sim_node.vips.insert(change.key(), to_kernel_address(&vip));
+                None
+            }
+            AddressChange::Remove { .. } => {
+                sim_node.vips.remove(&change.key());
+                None
+            }
+        };
+
+        if result == Some(AddAddressOutcome::New) {
+            self.check_takeover(node, change.key().1);
+        }
+        AddressChangeResult {
+            change,
+            result: Ok(result),
+        }
+    }
+}
+
+/// A simulated node as the host of its agent, for one step.
+pub(crate) struct SimHost<'a> {
+    sim: &'a mut Simulation,
+    node: usize,
+    started: Duration,
+    phase: u32,
+    has_snapshot: bool,
+    results: Vec<JobResult>,
+}
+
+impl SimHost<'_> {
+    /// Checks the order of effects: rules for open connections, addresses, neighbours and events, members, and last the
+    /// jobs.
+    fn enter_phase(&mut self, phase: u32) {
+        self.sim.misordered_effects += u32::from(phase < self.phase);
+        self.phase = phase;
+    }
+
+    fn shutdown_steps(&mut self) -> Option<&mut VecDeque<ShutdownStep>> {
+        let process = self.sim.nodes[self.node].process.as_mut()?;
+        process.is_leaving.then_some(&mut process.shutdown_steps)
+    }
+}
+
+impl HostOperations for SimHost<'_> {
+    fn now(&self) -> Now {
+        agent_time(self.sim.now, self.started)
+    }
+
+    fn peer_view(&mut self) -> PeerView {
+        self.sim.peer_view(self.node, self.started)
+    }
+
+    async fn snapshot(&mut self) -> Result<KernelSnapshot, KernelError> {
+        // Only a failover precedes the first snapshot, and it does not notify the members.
+        self.enter_phase(if self.has_snapshot { 0 } else { 3 });
+        (self.phase, self.has_snapshot) = (0, true);
+        Ok(self.sim.nodes[self.node].snapshot(self.node))
+    }
+
+    fn cached_addresses(&mut self, vips: &BTreeSet<IpAddr>) -> Vec<KernelAddress> {
+        self.enter_phase(0);
+        let addresses = self.sim.nodes[self.node].vips.values();
+        addresses
+            .filter(|address| vips.contains(&address.ip))
+            .copied()
+            .collect()
+    }
+
+    async fn ensure_dummy(&mut self, _: &str) -> Result<DummyLink, KernelError> {
+        self.enter_phase(0);
+        let is_new = !std::mem::replace(&mut self.sim.nodes[self.node].has_dummy, true);
+        Ok(DummyLink {
+            index: DUMMY_LINK,
+            kind: DummyKind::Dummy,
+            is_new,
+        })
+    }
+
+    async fn update_forwarding(&mut self, update: TableUpdate) -> TableUpdateOutcome {
+        if update.added.values().any(|vip| vip.previous_owner.is_some()) {
+            self.enter_phase(1);
+        }
+        if self.sim.nodes[self.node].cannot_forward {
+            return TableUpdateOutcome::Refused(std::io::ErrorKind::Unsupported.into());
+        }
+        TableUpdateOutcome::Applied
+    }
+
+    async fn update_port_filter(&mut self, _: FilterChange) -> std::io::Result<TableFingerprint> {
+        Ok(TableFingerprint::default())
+    }
+
+    async fn change_addresses(&mut self, changes: Vec<AddressChange>) -> Vec<AddressChangeResult> {
+        if let Some(steps) = self.shutdown_steps() {
+            steps.extend(changes.into_iter().map(ShutdownStep::Apply));
+            return Vec::new();
+        }
+
+        self.enter_phase(2);
+        let sim = &mut *self.sim;
+        if !changes.is_empty() {
+            sim.address_changes.push((sim.now, changes.len()));
+            if sim.now >= FAULT_WINDOW.0 {
+                sim.snapshot_came_first.get_or_insert(self.has_snapshot);
+            }
+        }
+        changes
+            .into_iter()
+            .map(|change| sim.apply_change(self.node, change))
+            .collect()
+    }
+
+    async fn expects_restart(&mut self) -> bool {
+        true
+    }
+
+    async fn execute(&mut self, effect: Effect) {
+        if let Some(steps) = self.shutdown_steps() {
+            return steps.push_back(ShutdownStep::Execute(effect));
+        }
+
+        match &effect {
+            Effect::UpdateAnnouncedVips(_) | Effect::Announce { .. } | Effect::EmitEvent(..) => self.enter_phase(3),
+            // A starting agent announces itself before it takes any VIP.
+            Effect::UpdateMeta(meta) if !meta.is_starting => self.enter_phase(4),
+            Effect::StartJob(_) => self.enter_phase(5),
+            _ => {}
+        }
+        self.results.extend(self.sim.execute_effect(self.node, effect));
+    }
+}
