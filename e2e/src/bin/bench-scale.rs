@@ -41,6 +41,9 @@ metadata: {name: bench}
 const CONCURRENT_CLIENTS: usize = 12;
 /// Numbers of Services that are measured before the requested one.
 const CHECKPOINT_SIZES: [usize; 2] = [1_000, 10_000];
+/// The peak memory that an optimised agent stays below, with up to this number of Services.
+const MAX_AGENT_MIB: f64 = 50.0;
+const MEMORY_LIMIT_SERVICES: usize = 10_000;
 /// Turns on connection tracking, as kube-proxy does. Without it, the agent adds no address to `nf_tables`.
 const CONNTRACK_RULESET: &str = "add table inet tracking; add chain inet tracking seen { type filter hook prerouting \
     priority 0; }; \
@@ -114,7 +117,17 @@ async fn run_benchmark(lab: &Lab, flags: &Flags) -> Result<()> {
             last.kernel / first.kernel,
         );
     }
-    measure_restart(lab, &mut product, existing).await
+    measure_restart(lab, &mut product, existing).await?;
+
+    for (node, agent) in product
+        .agents
+        .iter()
+        .filter(|_| flags.services <= MEMORY_LIMIT_SERVICES)
+    {
+        let mib = agent.peak_memory_mib()?;
+        ensure!(mib < MAX_AGENT_MIB, "the agent of {node} took {mib:.1} MiB");
+    }
+    Ok(())
 }
 
 /// Milliseconds of processor time.
@@ -343,6 +356,7 @@ async fn measure_restart(lab: &Lab, product: &mut ProductProcesses, existing: us
         restarted.peak_memory_mib()?,
         CpuTime::for_process(&restarted)?.total() / 1e3,
     );
+    product.agents.insert(node, restarted);
     Ok(())
 }
 

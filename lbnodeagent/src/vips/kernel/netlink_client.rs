@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use decisions::placement::kernel::{KernelAddress, KernelSnapshot};
+use decisions::placement::kernel::{DefaultRoute, KernelAddress, KernelSnapshot};
 use futures::{StreamExt, TryStreamExt};
 use nix::errno::Errno;
 use rtnetlink::Handle;
@@ -179,11 +179,11 @@ impl KernelClient {
         let skip_stats = LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]);
         request.attributes.push(skip_stats);
         let request = RouteNetlinkMessage::GetLink(request);
-        let links = self.dump_all("list links", &request).await?;
-        let links = links.into_iter().filter_map(|message| match message {
+        let parse_link = |message| match message {
             RouteNetlinkMessage::NewLink(link) => Some(parse::link(&link)),
             _ => None,
-        });
+        };
+        let links = self.dump_all("list links", &request, parse_link).await?;
 
         let addresses = self.list_addresses().await?;
         self.cache.replace_all(&addresses);
@@ -194,13 +194,11 @@ impl KernelClient {
 
         let mut default_routes = Vec::new();
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-            for message in self.list_routes(family).await? {
-                default_routes.extend(parse::default_routes(&message));
-            }
+            default_routes.extend(self.list_default_routes(family).await?);
         }
 
         Ok(KernelSnapshot {
-            links: links.collect(),
+            links,
             addresses,
             default_routes,
             ..KernelSnapshot::default()
@@ -214,40 +212,39 @@ impl KernelClient {
 
     pub(super) async fn list_addresses(&self) -> Result<Vec<KernelAddress>, KernelError> {
         let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
-        let addresses = self.dump_all("list addresses", &request).await?.into_iter();
-        let addresses = addresses.filter_map(|message| match message {
+        let parse_address = |message| match message {
             RouteNetlinkMessage::NewAddress(address) => parse::address(&address),
             _ => None,
-        });
-        Ok(addresses.collect())
+        };
+        self.dump_all("list addresses", &request, parse_address).await
     }
 
-    pub(super) async fn list_routes(&self, family: AddressFamily) -> Result<Vec<RouteMessage>, KernelError> {
+    async fn list_default_routes(&self, family: AddressFamily) -> Result<Vec<DefaultRoute>, KernelError> {
         let mut message = RouteMessage::default();
         message.header.address_family = family;
         message.header.table = RouteHeader::RT_TABLE_MAIN;
         message.header.kind = RouteType::Unicast;
 
         let request = RouteNetlinkMessage::GetRoute(message);
-        let routes = match self.dump_all("list routes", &request).await {
-            // A kernel without the family, or without a route of it yet.
-            Err(error) if error.has_errno(&[Errno::EAFNOSUPPORT, Errno::EOPNOTSUPP, Errno::ENOENT]) => Vec::new(),
-            other => other?,
+        let parse_route = |message| match message {
+            RouteNetlinkMessage::NewRoute(route) => parse::default_routes(&route),
+            _ => Vec::new(),
         };
-
-        let routes = routes.into_iter().filter_map(|message| match message {
-            RouteNetlinkMessage::NewRoute(route) => Some(route),
-            _ => None,
-        });
-        Ok(routes.collect())
+        match self.dump_all("list routes", &request, parse_route).await {
+            // A kernel without the family, or without a route of it yet.
+            Err(error) if error.has_errno(&[Errno::EAFNOSUPPORT, Errno::EOPNOTSUPP, Errno::ENOENT]) => Ok(Vec::new()),
+            other => other,
+        }
     }
 
-    async fn dump_all(
+    /// Parses each message when it arrives: those of ten thousand addresses or routes would take megabytes.
+    async fn dump_all<I: IntoIterator>(
         &self,
         operation: &str,
         request: &RouteNetlinkMessage,
-    ) -> Result<Vec<RouteNetlinkMessage>, KernelError> {
-        retry_interrupted_dump(async || {
+        parse: impl Fn(RouteNetlinkMessage) -> I,
+    ) -> Result<Vec<I::Item>, KernelError> {
+        let entries = retry_interrupted_dump(async || {
             let mut message = NetlinkMessage::from(request.clone());
             message.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
             let responses = self.handle.clone().request(message);
@@ -255,7 +252,7 @@ impl KernelClient {
             let responses = responses.map(|message| {
                 let is_interrupted = message.header.flags & NLM_F_DUMP_INTR != 0;
                 match message.payload {
-                    NetlinkPayload::InnerMessage(entry) => Ok((entry, is_interrupted)),
+                    NetlinkPayload::InnerMessage(entry) => Ok((parse(entry), is_interrupted)),
                     NetlinkPayload::Error(error) => Err(rtnetlink::Error::NetlinkError(error)),
                     payload => {
                         let message = NetlinkMessage::new(message.header, payload);
@@ -264,8 +261,8 @@ impl KernelClient {
                 }
             });
             await_response(operation, responses.try_collect()).await
-        })
-        .await
+        });
+        Ok(entries.await?.into_iter().flatten().collect())
     }
 }
 
