@@ -84,7 +84,7 @@ pub struct ServiceGroupSpec {
     /// Labels of the Services that use this group by default, such as those of a Gateway. It takes precedence over namespaces. If
     /// namespaces lists some, only their Services are selected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(schema_with = "crate::selector::of_services")]
+    #[schemars(schema_with = "crate::selector::service_selector_schema")]
     pub service_selector: Option<LabelSelector>,
     /// Open this group to Services that name none: the group with the lowest number first, and the next one if it cannot serve a
     /// Service. The group `default` comes last. With serviceSelector or namespaces it is the order among groups for the same Services.
@@ -109,7 +109,7 @@ pub struct ServiceGroupSpec {
     pub direct_server_return: Option<bool>,
     /// Labels of the nodes that may announce its addresses. Absent or empty: all nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(schema_with = "crate::selector::of_nodes")]
+    #[schemars(schema_with = "crate::selector::node_selector_schema")]
     pub node_selector: Option<LabelSelector>,
     /// Nodes that announce its local addresses if they can. The weights of all entries that select a node are added, and the nodes with the
     /// highest sum come first.
@@ -129,7 +129,7 @@ pub struct PreferredNodes {
     #[schemars(range(min = 1, max = 100))]
     pub weight: u32,
     /// Labels of these nodes.
-    #[schemars(schema_with = "crate::selector::of_preferred_nodes")]
+    #[schemars(schema_with = "crate::selector::node_preference_schema")]
     pub preference: LabelSelector,
 }
 

@@ -7,7 +7,7 @@ use std::io::Write as _;
 
 use anyhow::Context;
 use crds::event::line;
-pub(crate) use decisions::allocation::text::join_all;
+pub(crate) use decisions::allocation::message_parts::join_all;
 use serde::Serialize;
 use serde_json::{Value, json};
 

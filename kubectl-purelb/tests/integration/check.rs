@@ -5,7 +5,6 @@ use kubectl_purelb::cluster_view::ClusterView;
 use kubectl_purelb::commands::{check, vips};
 use kubectl_purelb::finding::CODES;
 use kubectl_purelb::foreign_balancers::{configured_class, identify_balancer};
-use kubectl_purelb::input_files::InputFiles;
 use kubectl_purelb::manifest_check::CheckedManifests;
 use kubectl_purelb::traffic_check;
 use serde_json::json;

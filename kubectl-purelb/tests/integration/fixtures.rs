@@ -1,9 +1,9 @@
 //! Snapshots of clusters, built from YAML, and functions that several tests share.
 
-use kubectl_purelb::cluster_view::ClusterView;
 use kubectl_purelb::cluster_snapshot::{ClusterSnapshot, DEFAULT_NAMESPACE};
-use kubectl_purelb::input_files::{InputFiles, YamlDocument, parse_documents};
+use kubectl_purelb::cluster_view::ClusterView;
 use kubectl_purelb::finding::collect_findings;
+use kubectl_purelb::input_files::{InputFiles, YamlDocument, parse_documents};
 use kubectl_purelb::render::{OutputFormat, Report, TextStyle, render_as};
 use serde_json::{Value, json};
 

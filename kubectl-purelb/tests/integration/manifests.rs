@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Parser;
-use kubectl_purelb::cluster_view::ClusterView;
 use kubectl_purelb::cli::Cli;
+use kubectl_purelb::cluster_view::ClusterView;
 use kubectl_purelb::commands::check;
 use kubectl_purelb::dispatch::{CommandOutcome, run_command};
 use kubectl_purelb::input_files::InputFiles;

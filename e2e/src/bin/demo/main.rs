@@ -1,6 +1,6 @@
 //! `make demo` and `make lab`: the product at work on a real cluster, for people to watch and to play with.
 //!
-//! The demo checks everything that it shows, and fails if a check fails. [`screen`] formats the output, [`tour`] has
+//! The demo checks everything that it shows, and fails if a check fails. [`printer`] formats the output, [`tour`] has
 //! the steps, [`failover_step`] the unplugged cable, [`vips`] the Services, and [`lab_shell`] the shell.
 
 mod failover_step;

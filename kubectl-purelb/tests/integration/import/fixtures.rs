@@ -2,7 +2,6 @@
 
 use kubectl_purelb::commands::import::build_report;
 use kubectl_purelb::import::{ImportOptions, ImportResult, import_files, import_objects};
-use kubectl_purelb::input_files::InputFiles;
 use serde_json::{Value, json};
 
 use crate::fixtures::parse_input;

@@ -2,7 +2,6 @@
 
 use kubectl_purelb::commands::import::{build_report, diff_with_cluster};
 use kubectl_purelb::import::{ImportOptions, import_objects};
-use kubectl_purelb::input_files::InputFiles;
 use kubectl_purelb::manifest_check::CheckedManifests;
 use kubectl_purelb::render::{OutputFormat, Report, TextStyle, render_as};
 use serde_json::{Value, json};
