@@ -5,8 +5,8 @@
 //! of Services. A setting without an equivalent becomes an [`ImportRemark`] with advice. The programs' own parsers
 //! check the result.
 //!
-//! Each field of the input is converted, named in a remark, or listed as without effect: `field` records what the
-//! converters read, and `unread` reports the rest.
+//! Each field of the input is converted, named in a remark, or listed as without effect: `tracked_field` records what
+//! the converters read, and `unread_fields` reports the rest.
 
 mod agent_configs;
 mod bgp;

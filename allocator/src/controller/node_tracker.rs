@@ -6,7 +6,7 @@ use std::time::Duration;
 use crds::ServiceKey;
 use crds::servicegroup::Group;
 use decisions::allocation::lbnodeagent_status::{AgentConfigReport, NodeLabels, unmatched_selector_problem};
-use decisions::allocation::node_reports::{AffectedAddresses, NodeReport, NodeReports};
+use decisions::allocation::node_reports::{AddressesToRecheck, NodeReport, NodeReports};
 use decisions::allocation::subnet_detection::{NodeSubnetReports, NodeSubnets};
 use kube::core::SelectorExt;
 
@@ -59,7 +59,7 @@ impl NodeTracker {
             Some(report) => self.reports.apply_report(node, report, is_allocated),
             None => self.reports.remove_node(node),
         };
-        let AffectedAddresses::Only(ips) = affected else {
+        let AddressesToRecheck::Only(ips) = affected else {
             let deadline = self.reconcile_all_not_before.max(now);
             ctx.timers.set_if_earlier(TimerKey::ReconcileAll, deadline);
             return BTreeSet::new();

@@ -1,7 +1,8 @@
 //! A fake API server for Services and ServiceGroups, with the allocator's controller, in virtual time.
 //!
-//! The server rejects writes with a stale resourceVersion, and may lose requests or responses. [`FakeCluster::execute_effect`]
-//! carries out the controller's effects. Their results are inputs of the next step, as in the allocator's runtime.
+//! The server rejects writes with a stale resourceVersion, and may lose requests or responses.
+//! [`FakeCluster::execute_effect`] carries out the controller's effects. Their results are inputs of the next step, as
+//! in the allocator's runtime.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

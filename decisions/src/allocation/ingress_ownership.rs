@@ -2,8 +2,8 @@
 //!
 //! Only the status counts ([`crds::record`]), since a Service's author can write everything else. A Service from
 //! another release, from PureLB or from a migration has no record. Its addresses are *adopted* once, by the rules of
-//! [`IngressOwnership::for_service`], and then recorded. After a rollback and another upgrade the record may be older than the
-//! status: see [`stale_record_time`].
+//! [`IngressOwnership::for_service`], and then recorded. After a rollback and another upgrade the record may be older
+//! than the status: see [`stale_record_time`].
 
 use std::net::IpAddr;
 

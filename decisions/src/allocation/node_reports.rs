@@ -230,12 +230,12 @@ struct ReportedNodeState {
 
 /// The addresses whose reports may have changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AffectedAddresses {
+pub enum AddressesToRecheck {
     Only(BTreeSet<IpAddr>),
     All,
 }
 
-impl Default for AffectedAddresses {
+impl Default for AddressesToRecheck {
     fn default() -> Self {
         Self::Only(BTreeSet::new())
     }
@@ -269,15 +269,15 @@ impl NodeReports {
         node: &str,
         lbnode: NodeReport,
         is_held: impl Fn(IpAddr) -> bool,
-    ) -> AffectedAddresses {
+    ) -> AddressesToRecheck {
         if self.is_synced {
             return self.store_report(node, lbnode, is_held);
         }
         self.pending.insert(node.to_owned(), lbnode);
-        AffectedAddresses::default()
+        AddressesToRecheck::default()
     }
 
-    fn store_report(&mut self, name: &str, lbnode: NodeReport, is_held: impl Fn(IpAddr) -> bool) -> AffectedAddresses {
+    fn store_report(&mut self, name: &str, lbnode: NodeReport, is_held: impl Fn(IpAddr) -> bool) -> AddressesToRecheck {
         let node = self.nodes.entry(name.to_owned()).or_default();
         let mut ips = BTreeSet::new();
         let mut previous = std::mem::take(&mut node.reports);
@@ -302,7 +302,7 @@ impl NodeReports {
     }
 
     /// Removes the reports of a node whose LBNode was deleted.
-    pub fn remove_node(&mut self, name: &str) -> AffectedAddresses {
+    pub fn remove_node(&mut self, name: &str) -> AddressesToRecheck {
         self.pending.remove(name);
         let node = self.nodes.remove(name).unwrap_or_default();
         self.update_summary(node.reports.into_keys().collect())
@@ -319,7 +319,7 @@ impl NodeReports {
     }
 
     /// Updates the summary after the reports about `ips` have changed, and returns all affected addresses.
-    fn update_summary(&mut self, mut ips: BTreeSet<IpAddr>) -> AffectedAddresses {
+    fn update_summary(&mut self, mut ips: BTreeSet<IpAddr>) -> AddressesToRecheck {
         let active_nodes = || self.nodes.values().filter(|node| !node.is_withdrawn);
         let summary = NodeReportSummary {
             has_agent: active_nodes().next().is_some(),
@@ -338,9 +338,9 @@ impl NodeReports {
         }
 
         if (before.has_agent, &before.subnets) == (self.summary.has_agent, &self.summary.subnets) {
-            AffectedAddresses::Only(ips)
+            AddressesToRecheck::Only(ips)
         } else {
-            AffectedAddresses::All
+            AddressesToRecheck::All
         }
     }
 

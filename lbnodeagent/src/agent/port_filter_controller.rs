@@ -1,5 +1,5 @@
-//! The ports that each VIP opens. [`PortFilterPlanner`] decides when the kernel's table is written; this part passes the
-//! Services on to it.
+//! The ports that each VIP opens. [`PortFilterPlanner`] decides when the kernel's table is written; this part passes
+//! the Services on to it.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -8,8 +8,8 @@
 //! to dead Pods from connection tracking, so that the client's retransmission reaches a live Pod. Nothing is written to
 //! the API server, and after a false alarm the table is removed.
 //!
-//! This module decides the content of the table. [`nft`] and [`conntrack`] program the kernel, and [`table_updates`] drives
-//! them.
+//! This module decides the content of the table. [`nft`] and [`conntrack`] program the kernel, and [`table_updates`]
+//! drives them.
 
 pub mod conntrack;
 pub mod nft;

@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gossip_is_silent_until_bytes_arrive() {
+    fn gossip_is_silent_while_bytes_stall() {
         let mut monitor = GossipSilenceDetector::default();
         let results = [0, 150, 150, 150, 151, 151].map(|bytes| (monitor.record_bytes(bytes), monitor.is_silent()));
         let expected = [

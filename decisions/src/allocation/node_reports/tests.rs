@@ -395,7 +395,7 @@ fn owner_without_lbnode_stays_until_replaced() {
 
 #[test]
 fn report_affects_only_changed_held_addresses() {
-    let only = |ips: &[&str]| AffectedAddresses::Only(ips.iter().map(|text| ip(text)).collect());
+    let only = |ips: &[&str]| AddressesToRecheck::Only(ips.iter().map(|text| ip(text)).collect());
     let mut nodes = apply_reports(vec![("a", announcing_report(&[LOCAL_VIP]))]);
 
     assert_eq!(
@@ -417,7 +417,7 @@ fn report_affects_only_changed_held_addresses() {
         only(&[])
     );
     assert_eq!(nodes.remove_node("b"), only(&[]));
-    assert_eq!(nodes.remove_node("a"), AffectedAddresses::All, "the last one");
+    assert_eq!(nodes.remove_node("a"), AddressesToRecheck::All, "the last one");
 
     let mut nodes = apply_reports(vec![("a", unadvertised_report())]);
     assert_eq!(
@@ -439,7 +439,7 @@ fn initial_sync_orders_reports_by_renewal() {
             status["announcing"] = announced.clone();
             assert_eq!(
                 nodes.apply_report(node, node_report(&status), |_| true),
-                AffectedAddresses::default()
+                AddressesToRecheck::default()
             );
         }
 

@@ -43,7 +43,7 @@ pub struct PortWithBackends<'a> {
 }
 
 /// The Pods in the slices of a port.
-struct SlicePods<'a> {
+struct PortPods<'a> {
     slices: Vec<&'a SliceEndpoints>,
     backends: BackendNodes,
     /// This node's own Pods, each with the index of its slice.
@@ -58,7 +58,7 @@ pub fn served_ports<'a>(
 ) -> Vec<PortWithBackends<'a>> {
     let mut served = Vec::new();
     // Nearly always, all ports have the same slices. There may be thousands of ports and of endpoints.
-    let mut cached: Option<SlicePods> = None;
+    let mut cached: Option<PortPods> = None;
     let (mut searches, mut node_count) = (0, 0);
 
     let ports = service.ports.iter().take(MAX_PORTS_PER_VIP);
@@ -106,7 +106,7 @@ fn find_pods<'a>(
     service: &ManagedService,
     slices: Vec<&'a SliceEndpoints>,
     ctx: &BackendSelectionInput<'_>,
-) -> SlicePods<'a> {
+) -> PortPods<'a> {
     let pod_counts = count_pods(&slices, Family::of(ctx.vip));
     let is_remote_only =
         service.is_traffic_local && !pod_counts.is_empty() && !pod_counts.contains_key(&ctx.local_node);
@@ -139,7 +139,7 @@ fn find_pods<'a>(
         is_remote_only,
         weights,
     };
-    SlicePods {
+    PortPods {
         slices,
         backends,
         local_pods,

@@ -81,7 +81,8 @@ impl KernelClient {
         applied
     }
 
-    /// Puts VIPs on their links and marks them. An address that is already there is no error, see [`AddAddressOutcome`].
+    /// Puts VIPs on their links and marks them. An address that is already there is no error, see
+    /// [`AddAddressOutcome`].
     ///
     /// IPv4 gets a broadcast address as `ip address add … brd +` gives it (none from /31 on). IPv6 skips duplicate
     /// address detection: on a take-over the previous owner may still answer, and the VIP must not wait for it.
