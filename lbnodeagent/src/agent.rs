@@ -173,17 +173,19 @@ impl Agent {
                 }
             }
             AgentInput::ConflictProbeDone(addresses, result) => {
-                self.vips.handle_conflict_probe(ctx, &addresses, result, effects);
+                let (conflicts, announced) = (&mut self.vips.conflicts, self.vips.announcements.local_vips());
+                conflicts.handle_probe_result(ctx, &addresses, result, announced, effects);
             }
             AgentInput::IsolationProbeDone(hosts) => {
-                self.vips.isolated_mut().handle_probe_result(uptime, &hosts, effects);
+                self.vips.isolated.handle_probe_result(uptime, &hosts, effects);
             }
             AgentInput::PrefixesAdvertised(prefixes) => {
                 self.stale_prefixes.handle_advertisements(uptime, &prefixes, effects);
             }
             AgentInput::AddressClaimed(address, mac) => {
                 if let Some(last_sync) = &self.last_sync {
-                    self.vips.handle_claim(ctx, last_sync, address, mac, effects);
+                    let (conflicts, announced) = (&mut self.vips.conflicts, self.vips.announcements.local_vips());
+                    conflicts.handle_claim(ctx, address, mac, announced, last_sync, effects);
                 }
             }
         }
@@ -200,9 +202,9 @@ impl Agent {
         let is_participating = self.last_sync.is_some();
         let deadlines = [
             self.reporter.next_deadline().filter(|_| is_participating),
-            self.vips.conflicts().next_deadline().filter(|_| is_participating),
+            self.vips.conflicts.next_deadline().filter(|_| is_participating),
             self.effects.next_deadline(),
-            self.vips.next_reannounce(),
+            self.vips.announcements.next_deadline(),
             self.jobs.next_deadline(),
             self.port_filter.next_deadline(),
         ];
@@ -437,7 +439,7 @@ impl Agent {
         if let Some(last_sync) = &self.last_sync {
             self.vips.probe_upcoming_if_due(ctx, last_sync, effects);
         }
-        self.vips.announcements_mut().reannounce_due(ctx.now.uptime, effects);
+        self.vips.announcements.reannounce_due(ctx.now.uptime, effects);
 
         let has_table = self.forwarding.flags(ctx).has_table;
         if self.jobs.start_forwarding_check(ctx.now.uptime, has_table) {
@@ -448,7 +450,7 @@ impl Agent {
             status: self.reporter.status(),
             suspects: self.bypass.suspects(),
             bypassed: self.bypass.bypassed_ports(),
-            routed: self.vips.announcements_mut().routed_vips(),
+            routed: self.vips.announcements.routed_vips(),
             is_isolated: self.peers.is_isolated(),
             port_filter: self.port_filter.fingerprint(),
         };

@@ -188,10 +188,10 @@ impl PeerTracker {
         effects: &mut EffectQueue,
     ) -> BTreeSet<Family> {
         let mut isolated_families = BTreeSet::new();
-        let mut is_isolated = false;
+        self.is_isolated = false;
         for family in [Family::V4, Family::V6] {
             let evidence = self.contact_evidence(ctx, family, families.contains(&family));
-            is_isolated |= evidence.is_isolated();
+            self.is_isolated |= evidence.is_isolated();
             match self.isolation.decide_release(ctx.now.uptime, family, evidence) {
                 IsolationAction::Release => _ = isolated_families.insert(family),
                 IsolationAction::KeepFor(remaining) => effects.requeue_all(ctx.now.uptime + remaining),
@@ -199,7 +199,6 @@ impl PeerTracker {
             }
         }
 
-        self.is_isolated = is_isolated;
         isolated_families
     }
 

@@ -215,7 +215,7 @@ impl NodeReporter {
             match decision.plan.placements.get(&ip) {
                 Some(Placement::Local(placed) | Placement::Routed(placed)) => match reason {
                     Reason::AnnouncementFailed => vips.kernel_error(ip).is_some(),
-                    Reason::AddressConflict => vips.conflicts().foreign_host((placed.address.link, ip)).is_some(),
+                    Reason::AddressConflict => vips.conflicts.foreign_host((placed.address.link, ip)).is_some(),
                     Reason::PodsOutOfReach => decision.unreachable_pods.contains_key(&(ip, key.clone())),
                     _ => false,
                 },
@@ -267,10 +267,8 @@ impl NodeReporter {
                         format!("Node {node} advertises no route to {ip} on interface {interface}: {explanation}");
                     Notice::warning(Reason::NotAdvertised, message)
                 } else {
-                    Notice::normal(
-                        Reason::Advertised,
-                        format!("Node {node} advertises a route to {ip} again"),
-                    )
+                    let message = format!("Node {node} advertises a route to {ip} again");
+                    Notice::normal(Reason::Advertised, message)
                 };
 
                 tracing::info!(service = %key, vip = %ip, cause = name, "{}", notice.reason);
@@ -313,7 +311,7 @@ fn placement_warning(ctx: &Context, vips: &VipPlanner, ip: IpAddr, placement: &P
             Some(event_messages::announcement_failed(node, ip, &placed.interface, error))
         }
         (Placement::Local(placed), None) => {
-            let mac = frame::format_mac(vips.conflicts().foreign_host((placed.address.link, ip))?);
+            let mac = frame::format_mac(vips.conflicts.foreign_host((placed.address.link, ip))?);
             Some(event_messages::address_conflict(node, ip, &placed.interface, &mac))
         }
         (Placement::Conflict(placed, mac), _) => {

@@ -23,7 +23,7 @@ impl Agent {
     pub async fn shut_down(&mut self, host: &mut impl HostOperations, has_peers: bool) {
         self.participation.announce_leaving(&mut self.effects);
         // Only the successor announces from now on. Announcements of this node would undo the move.
-        self.vips.announcements_mut().stop_local(&mut self.effects);
+        self.vips.announcements.stop_local(&mut self.effects);
         self.flush_effects(host).await;
 
         match host.snapshot().await {

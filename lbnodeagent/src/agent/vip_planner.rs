@@ -1,7 +1,6 @@
 //! The VIPs of this node: which ones it announces, and the addresses that its kernel has to hold.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +26,6 @@ use crate::vips::kernel::{
     AddAddressOutcome, AddressChange, AddressChangeResult, KernelAddress, KernelSnapshot, VipAddress, diff_addresses,
     next_refresh_in,
 };
-use crate::vips::neighbor::frame::Mac;
 
 /// Time that an address stays after another node has won it. The winner adds and announces it first, so that a planned
 /// move loses no packets.
@@ -45,13 +43,13 @@ pub(super) struct VipPlanner {
     /// The placement of every VIP.
     plan: VipPlan,
     owners: VipOwnerTracker,
-    conflicts: ConflictTracker,
+    pub(super) conflicts: ConflictTracker,
     announced: BTreeMap<IpAddr, AnnouncedVip>,
     refused: BTreeMap<IpAddr, RefusedAddressChange>,
     /// Addresses that another node has won, and until when they stay here.
     lingering: BTreeMap<LinkAddress, Duration>,
-    isolated: IsolatedVipProber,
-    announcements: VipAnnouncements,
+    pub(super) isolated: IsolatedVipProber,
+    pub(super) announcements: VipAnnouncements,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -101,22 +99,6 @@ impl VipPlanner {
         refused.map(|(ip, refused)| (*ip, refused.error.clone())).collect()
     }
 
-    pub(super) const fn conflicts(&self) -> &ConflictTracker {
-        &self.conflicts
-    }
-
-    pub(super) const fn isolated_mut(&mut self) -> &mut IsolatedVipProber {
-        &mut self.isolated
-    }
-
-    pub(super) const fn announcements_mut(&mut self) -> &mut VipAnnouncements {
-        &mut self.announcements
-    }
-
-    pub(super) const fn next_reannounce(&self) -> Option<Duration> {
-        self.announcements.next_deadline()
-    }
-
     pub(super) const fn handback_count(&self) -> u8 {
         self.owners.handback_count()
     }
@@ -131,15 +113,10 @@ impl VipPlanner {
     }
 
     pub(super) fn vips_owned_by(&self, nodes: &BTreeSet<String>) -> BTreeSet<IpAddr> {
-        let owned = self
-            .plan
-            .placements
-            .iter()
-            .filter_map(|(ip, placement)| match placement {
-                Placement::OtherNode(owner) if nodes.contains(owner) => Some(*ip),
-                _ => None,
-            });
-        owned.collect()
+        let is_owned =
+            |placement: &Placement| matches!(placement, Placement::OtherNode(owner) if nodes.contains(owner));
+        let owned = self.plan.placements.iter().filter(|(_, placement)| is_owned(placement));
+        owned.map(|(ip, _)| *ip).collect()
     }
 
     // ---- before an election ---------------------------------------------------------------------
@@ -342,18 +319,13 @@ impl VipPlanner {
         let wanted: BTreeSet<LinkAddress> = desired.iter().map(|vip| (vip.link, vip.ip)).collect();
         let mut lingering = BTreeMap::new();
 
-        for address in kernel
-            .managed_addresses()
-            .filter(|address| owned_by_peers.contains(&address.ip))
-        {
+        for address in kernel.managed_addresses() {
             let link_address = (address.link, address.ip);
-            if wanted.contains(&link_address) {
+            if !owned_by_peers.contains(&address.ip) || wanted.contains(&link_address) {
                 continue;
             }
-            let until = *self
-                .lingering
-                .get(&link_address)
-                .unwrap_or(&(now + LOST_VIP_REMOVAL_DELAY));
+            let previous = self.lingering.get(&link_address).copied();
+            let until = previous.unwrap_or(now + LOST_VIP_REMOVAL_DELAY);
             lingering.insert(link_address, until);
             if until > now {
                 desired.insert(VipAddress::from_kernel(address));
@@ -466,20 +438,16 @@ impl VipPlanner {
 
     /// The VIPs of `plan` that this node announces.
     fn announced_vips(&self, ctx: &Context, plan: &VipPlan) -> BTreeMap<IpAddr, AnnouncedVip> {
-        let placements = plan.placements.iter().filter(|(ip, _)| !self.refused.contains_key(ip));
-        let announced = placements.filter_map(|(ip, placement)| match placement {
-            Placement::Local(placed) | Placement::Routed(placed) => {
+        let mut announced = BTreeMap::new();
+        for (ip, placement) in plan.placements.iter().filter(|(ip, _)| !self.refused.contains_key(ip)) {
+            if let Placement::Local(placed) | Placement::Routed(placed) = placement {
                 let services = ctx.cluster.managed_services().services_with_vip(*ip);
                 let services = services.map(|(key, _)| (key.clone(), ctx.cluster.service_uid(key)));
-                let vip = AnnouncedVip {
-                    interface: placed.interface.clone(),
-                    services: services.collect(),
-                };
-                Some((*ip, vip))
+                let (interface, services) = (placed.interface.clone(), services.collect());
+                announced.insert(*ip, AnnouncedVip { interface, services });
             }
-            _ => None,
-        });
-        announced.collect()
+        }
+        announced
     }
 
     /// Counts changes of addresses and elections. The kernel was corrected if it had lost an address that
@@ -562,29 +530,6 @@ impl VipPlanner {
             let upcoming = upcoming.unwrap_or_default();
             self.conflicts.probe_upcoming(ctx, &upcoming, last_sync, effects);
         }
-    }
-
-    pub(super) fn handle_claim(
-        &mut self,
-        ctx: &Context,
-        last_sync: &FullSyncResult,
-        address: LinkAddress,
-        mac: Mac,
-        effects: &mut EffectQueue,
-    ) {
-        self.conflicts
-            .handle_claim(ctx, address, mac, self.announcements.local_vips(), last_sync, effects);
-    }
-
-    pub(super) fn handle_conflict_probe(
-        &mut self,
-        ctx: &Context,
-        probed: &[LinkAddress],
-        result: io::Result<BTreeMap<IpAddr, Mac>>,
-        effects: &mut EffectQueue,
-    ) {
-        self.conflicts
-            .handle_probe_result(ctx, probed, result, self.announcements.local_vips(), effects);
     }
 
     // ---- the end --------------------------------------------------------------------------------

@@ -348,9 +348,8 @@ fn select_bgp_config<'a>(
         let is_match = selector.as_ref().is_none_or(|selector| selector.matches(labels));
         is_match.then(|| ((selector.is_none(), agent.name_any()), (*agent, bgp)))
     });
-    matching
-        .min_by(|(left, _), (right, _)| left.cmp(right))
-        .map(|(_, chosen)| chosen)
+    let (_, chosen) = matching.min_by(|(left, _), (right, _)| left.cmp(right))?;
+    Some(chosen)
 }
 
 /// Adds `bgp` to the settings, and returns its problems.
@@ -376,17 +375,13 @@ fn apply_bgp_config(
             problems.push(format!("bgp.neighbors[{index}] ({name}): {error}"));
         };
 
-        match neighbor_sessions(bgp, neighbor, node, ctx) {
-            Ok(sessions) => {
-                for session in sessions {
-                    if peers.insert(session.peer.clone()) {
-                        settings.sessions.push(session);
-                    } else {
-                        report(format!("node {} has this neighbor twice", node.name));
-                    }
-                }
+        let sessions = neighbor_sessions(bgp, neighbor, node, ctx).map_err(&mut report);
+        for session in sessions.unwrap_or_default() {
+            if peers.insert(session.peer.clone()) {
+                settings.sessions.push(session);
+            } else {
+                report(format!("node {} has this neighbor twice", node.name));
             }
-            Err(error) => report(error),
         }
     }
     problems

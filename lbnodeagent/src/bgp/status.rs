@@ -66,18 +66,12 @@ impl FromStr for DaemonSocket {
     type Err = InvalidDaemonSocket;
 
     fn from_str(text: &str) -> Result<Self, InvalidDaemonSocket> {
-        let invalid = || InvalidDaemonSocket(text.to_owned());
-        let (kind, socket) = text.split_once('=').ok_or_else(invalid)?;
-        let kind = match kind {
-            "bird" => DaemonKind::Bird,
-            "frr" => DaemonKind::Frr,
-            _ => return Err(invalid()),
+        let (kind, socket) = match text.split_once('=') {
+            Some(("bird", path)) if Path::new(path).is_absolute() => (DaemonKind::Bird, path.into()),
+            Some(("frr", path)) if Path::new(path).is_absolute() => (DaemonKind::Frr, path.into()),
+            _ => return Err(InvalidDaemonSocket(text.to_owned())),
         };
-        let socket = PathBuf::from(socket);
-        socket
-            .is_absolute()
-            .then_some(Self { kind, socket })
-            .ok_or_else(invalid)
+        Ok(Self { kind, socket })
     }
 }
 

@@ -203,12 +203,8 @@ impl BypassPlanner {
         let desired = match service {
             Some(service) if !self.dead.nodes.is_empty() => {
                 let slices: Vec<&SliceEndpoints> = slices.collect();
-                ports_to_bypass(
-                    service,
-                    &slices,
-                    &self.dead,
-                    MAX_POD_ENTRIES.saturating_sub(other_entries),
-                )
+                let room = MAX_POD_ENTRIES.saturating_sub(other_entries);
+                ports_to_bypass(service, &slices, &self.dead, room)
             }
             _ => BypassedPorts::new(),
         };

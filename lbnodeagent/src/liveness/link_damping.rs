@@ -110,27 +110,20 @@ impl LinkDamper {
         hold_down_end: impl Fn(Duration) -> Duration,
         peers: PeerPresence,
     ) -> Option<Duration> {
-        let links = snapshot.links.iter().filter(|link| !link.is_loopback);
+        use SubnetDampingState::{AddedAt, GoneSince, Stable};
+
         let mut offered = BTreeSet::new();
-        for link in links {
-            offered.extend(
-                snapshot
-                    .usable_subnets(link.index)
-                    .into_iter()
-                    .map(|net| (link.index, net)),
-            );
+        for link in snapshot.links.iter().filter(|link| !link.is_loopback) {
+            let subnets = snapshot.usable_subnets(link.index);
+            offered.extend(subnets.into_iter().map(|net| (link.index, net)));
         }
 
         let is_old = |at: Duration| peers == PeerPresence::Connected && now.saturating_sub(at) >= LOSS_PROPAGATION_TIME;
-        self.subnets.retain(|(link, _), state| {
-            self.links.contains_key(link) && !matches!(state, SubnetDampingState::GoneSince(at) if is_old(*at))
-        });
+        self.subnets
+            .retain(|(link, _), state| self.links.contains_key(link) && !matches!(state, GoneSince(at) if is_old(*at)));
         for (key, state) in &mut self.subnets {
-            if !offered.contains(key)
-                && stable_links.contains(&key.0)
-                && !matches!(state, SubnetDampingState::GoneSince(_))
-            {
-                *state = SubnetDampingState::GoneSince(now);
+            if !offered.contains(key) && stable_links.contains(&key.0) && !matches!(state, GoneSince(_)) {
+                *state = GoneSince(now);
             }
         }
 
@@ -138,18 +131,14 @@ impl LinkDamper {
         for key in offered {
             // Subnets that come with a link are damped with the link.
             let state = match self.subnets.get(&key) {
-                _ if !stable_links.contains(&key.0) => SubnetDampingState::Stable,
-                None => SubnetDampingState::AddedAt(now),
-                Some(SubnetDampingState::GoneSince(at)) if now.saturating_sub(*at) >= ADDRESS_SWAP_WINDOW => {
-                    SubnetDampingState::AddedAt(now)
-                }
-                Some(SubnetDampingState::AddedAt(since)) if hold_down_end(*since) > now => {
-                    SubnetDampingState::AddedAt(*since)
-                }
-                Some(_) => SubnetDampingState::Stable,
+                _ if !stable_links.contains(&key.0) => Stable,
+                None => AddedAt(now),
+                Some(GoneSince(at)) if now.saturating_sub(*at) >= ADDRESS_SWAP_WINDOW => AddedAt(now),
+                Some(AddedAt(since)) if hold_down_end(*since) > now => AddedAt(*since),
+                Some(_) => Stable,
             };
 
-            if let SubnetDampingState::AddedAt(since) = state
+            if let AddedAt(since) = state
                 && hold_down_end(since) > now
             {
                 let remaining = hold_down_end(since).saturating_sub(now);
@@ -161,7 +150,7 @@ impl LinkDamper {
 
         if peers == PeerPresence::Disconnected {
             let subnets = self.subnets.iter();
-            let gone = subnets.filter(|(_, state)| matches!(state, SubnetDampingState::GoneSince(_)));
+            let gone = subnets.filter(|(_, state)| matches!(state, GoneSince(_)));
             snapshot.damped_subnets.extend(gone.map(|(key, _)| *key));
         }
         recheck_in

@@ -102,8 +102,7 @@ impl<'a> AssignmentInput<'a> {
         link: u32,
         address: impl Fn(&str, &CandidateNode) -> Option<IpAddr>,
     ) -> BTreeMap<&'a str, ProbeTarget> {
-        let peers = self.peers();
-        let ring = peers.filter_map(|(name, candidate)| {
+        let ring = self.peers().filter_map(|(name, candidate)| {
             let (node, address) = (name.to_owned(), address(name, candidate)?);
             Some((name, ProbeTarget { node, link, address }))
         });

@@ -8,7 +8,7 @@ use crds::event::{Notice, Reason};
 #[derive(Debug, Default)]
 pub struct EventDedup(HashMap<(String, Reason), LastEvent>);
 
-#[derive(Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 struct LastEvent {
     /// The object's UID. An object that is created again under the same name has no events.
     uid: Option<String>,
@@ -23,11 +23,7 @@ impl EventDedup {
             uid: uid.map(ToOwned::to_owned),
             notice: notice.clone(),
         };
-        if self.0.get(&key) == Some(&event) {
-            return false;
-        }
-        self.0.insert(key, event);
-        true
+        self.0.insert(key, event.clone()) != Some(event)
     }
 
     /// Forgets events whose cause is over, and returns their subjects.

@@ -216,17 +216,15 @@ fn explain_unannounced(input: &StatusInput<'_>, ip: IpAddr, reason: UnannouncedR
     let (key, service) = input.services.services_with_vip(ip).next()?;
     let node = input.node;
     let (cause, message) = match reason {
-        UnannouncedReason::NoSubnet => {
-            let groups = service.groups.join(", ");
-            (
-                Silence::NoSubnet,
-                format!(
-                    "no node has an interface for local addresses in the subnet of {ip}, and ServiceGroup {groups} is \
-                     local. Let localInterface of the LBNodeAgent match the interface that has the subnet, or make \
-                     the group remote"
-                ),
-            )
-        }
+        UnannouncedReason::NoSubnet => (
+            Silence::NoSubnet,
+            format!(
+                "no node has an interface for local addresses in the subnet of {ip}, and ServiceGroup {} is \
+                 local. Let localInterface of the LBNodeAgent match the interface that has the subnet, or make \
+                 the group remote",
+                service.groups.join(", ")
+            ),
+        ),
         UnannouncedReason::NotSelected => (Silence::NoSubnet, plan::not_selected_message(ip, service)),
         UnannouncedReason::NoEndpoint if service.needs_endpoints && !service.has_endpoints => (
             Silence::NoEndpoint,

@@ -32,30 +32,8 @@ struct StealLabels {
     to: String,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ServiceLabel {
-    service: String,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct StateLabel {
-    state: &'static str,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct NeighborLabel {
-    neighbor: String,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct CauseLabel {
-    cause: &'static str,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct KindLabel {
-    kind: &'static str,
-}
+/// The name and value of a metric's only label.
+type Label<V = &'static str> = [(&'static str, V); 1];
 
 /// Why this node has taken an address over from another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -141,24 +119,24 @@ pub struct AgentMetrics {
     pub probe_targets: Gauge,
     announced: Family<AnnouncedLabels, Gauge>,
     steals: Family<StealLabels, Counter>,
-    winner_changes: Family<ServiceLabel, Counter>,
-    selector: Family<StateLabel, Gauge>,
+    winner_changes: Family<Label<String>, Counter>,
+    selector: Family<Label, Gauge>,
     configuration_problem: Gauge,
-    problems: Family<KindLabel, Gauge>,
+    problems: Family<Label, Gauge>,
     takeovers: TakeoverMetrics,
-    corrections: Family<KindLabel, Counter>,
-    flow_segments: Family<KindLabel, Counter>,
-    reconciles: Family<KindLabel, Counter>,
-    unadvertised: Family<CauseLabel, Gauge>,
-    peers: Family<StateLabel, Gauge>,
-    session_up: Family<NeighborLabel, Gauge>,
-    prefixes_sent: Family<NeighborLabel, Gauge>,
+    corrections: Family<Label, Counter>,
+    flow_segments: Family<Label, Counter>,
+    reconciles: Family<Label, Counter>,
+    unadvertised: Family<Label, Gauge>,
+    peers: Family<Label, Gauge>,
+    session_up: Family<Label<String>, Gauge>,
+    prefixes_sent: Family<Label<String>, Gauge>,
 }
 
 #[derive(Clone, Debug)]
 struct TakeoverMetrics {
-    count: Family<CauseLabel, Counter>,
-    seconds: Family<CauseLabel, Histogram>,
+    count: Family<Label, Counter>,
+    seconds: Family<Label, Histogram>,
 }
 
 impl Default for TakeoverMetrics {
@@ -267,16 +245,16 @@ impl AgentMetrics {
     /// Removes the series of a Service that has no managed address.
     pub fn remove_service_series(&self, service: &ServiceKey) {
         let service = service.to_string();
-        self.winner_changes.remove(&ServiceLabel { service });
+        self.winner_changes.remove(&[("service", service)]);
     }
 
     pub(crate) fn record_winner_change(&self, service: &ServiceKey) {
         let service = service.to_string();
-        self.winner_changes.get_or_create(&ServiceLabel { service }).inc();
+        self.winner_changes.get_or_create(&[("service", service)]).inc();
     }
 
     pub fn record_takeover(&self, cause: TakeoverCause, time: Duration) {
-        let labels = CauseLabel { cause: cause.name() };
+        let labels = [("cause", cause.name())];
         self.takeovers.count.get_or_create(&labels).inc();
         let histogram = self.takeovers.seconds.get_or_create(&labels);
         histogram.observe(time.as_secs_f64());
@@ -284,30 +262,30 @@ impl AgentMetrics {
 
     /// Adds to a counter of the table that forwards packets.
     pub(crate) fn record_flow_segments(&self, kind: &'static str, count: u64) {
-        self.flow_segments.get_or_create(&KindLabel { kind }).inc_by(count);
+        self.flow_segments.get_or_create(&[("kind", kind)]).inc_by(count);
     }
 
     /// Counts an address that the kernel had lost (`restored`), or should not have had (`leftover`).
     pub fn count_kernel_repair(&self, kind: &'static str) {
-        self.corrections.get_or_create(&KindLabel { kind }).inc();
+        self.corrections.get_or_create(&[("kind", kind)]).inc();
     }
 
     /// Counts a reconcile of `all` or of `some` addresses.
     pub fn record_reconcile(&self, kind: &'static str) {
-        self.reconciles.get_or_create(&KindLabel { kind }).inc();
+        self.reconciles.get_or_create(&[("kind", kind)]).inc();
     }
 
     /// How many routed addresses each cause keeps from being advertised.
     pub fn set_unadvertised(&self, counts: &BTreeMap<&'static str, usize>) {
-        for (cause, count) in counts {
-            let labels = CauseLabel { cause };
-            self.unadvertised.get_or_create(&labels).set(gauge_value(*count));
+        for (&cause, count) in counts {
+            let gauge = self.unadvertised.get_or_create(&[("cause", cause)]);
+            gauge.set(gauge_value(*count));
         }
     }
 
     pub fn set_bgp_peers(&self, counts: &BTreeMap<&'static str, usize>) {
-        for (state, count) in counts {
-            self.peers.get_or_create(&StateLabel { state }).set(gauge_value(*count));
+        for (&state, count) in counts {
+            self.peers.get_or_create(&[("state", state)]).set(gauge_value(*count));
         }
     }
 
@@ -315,7 +293,7 @@ impl AgentMetrics {
     /// series that only `previous` has.
     pub fn set_bgp_sessions(&self, current: &SentPrefixCounts, previous: &SentPrefixCounts) {
         for (neighbor, prefixes) in current.clone() {
-            let label = NeighborLabel { neighbor };
+            let label = [("neighbor", neighbor)];
             self.session_up.get_or_create(&label).set(prefixes.is_some().into());
             if let Some(prefixes) = prefixes {
                 self.prefixes_sent.get_or_create(&label).set(gauge_value(prefixes));
@@ -324,7 +302,7 @@ impl AgentMetrics {
 
         for neighbor in previous.keys().cloned() {
             let prefixes = current.get(&neighbor);
-            let label = NeighborLabel { neighbor };
+            let label = [("neighbor", neighbor)];
             if prefixes.is_none() {
                 self.session_up.remove(&label);
             }
@@ -341,14 +319,14 @@ impl AgentMetrics {
     pub fn set_problems(&self, current: &BTreeMap<NodeProblem, Option<String>>) {
         for (problem, message) in current {
             let kind = problem.metric_label();
-            let gauge = self.problems.get_or_create(&KindLabel { kind });
+            let gauge = self.problems.get_or_create(&[("kind", kind)]);
             gauge.set(message.is_some().into());
         }
     }
 
     pub fn set_selector_state(&self, current: ConfigSelectionState) {
         for (selector, state) in ConfigSelectionState::LABELS {
-            let gauge = self.selector.get_or_create(&StateLabel { state });
+            let gauge = self.selector.get_or_create(&[("state", state)]);
             gauge.set(i64::from(selector == current));
         }
     }

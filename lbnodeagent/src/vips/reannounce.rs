@@ -68,13 +68,8 @@ impl ReannounceSchedule {
         }
         let next = std::iter::from_fn(|| self.pending.pop()).filter_map(|ip| announced.get(&ip).copied());
         let targets = next.take(announced.len().div_ceil(MAX_REFRESH_BATCHES)).collect();
-        self.deadline = Some(
-            now + if self.pending.is_empty() {
-                REFRESH_INTERVAL
-            } else {
-                BATCH_INTERVAL
-            },
-        );
+        let is_done = self.pending.is_empty();
+        self.deadline = Some(now + if is_done { REFRESH_INTERVAL } else { BATCH_INTERVAL });
         targets
     }
 

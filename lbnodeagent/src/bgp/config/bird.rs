@@ -68,9 +68,8 @@ fn add_export_filter(
         };
 
         let mut actions: Vec<String> = attributes.communities.iter().map(add_community_statement).collect();
-        if let Some(preference) = attributes.local_preference {
-            actions.push(format!("bgp_local_pref = {preference};"));
-        }
+        let preference = attributes.local_preference;
+        actions.extend(preference.map(|value| format!("bgp_local_pref = {value};")));
         actions.extend(attributes.med.map(|med| format!("bgp_med = {med};")));
         if !session.is_internal() {
             let prepend = format!("bgp_path.prepend({});", session.local_as);
@@ -121,9 +120,8 @@ fn render_protocol(
     global_communities: &[Community],
     filters: &mut BTreeMap<String, String>,
 ) -> String {
-    let mut lines = Vec::new();
     let source = session.source.map_or_else(String::new, |ip| format!("{ip} "));
-    lines.push(format!("local {source}as {}", session.local_as));
+    let mut lines = vec![format!("local {source}as {}", session.local_as)];
 
     let port = session.port.map_or_else(String::new, |port| format!(" port {port}"));
     let asn = match session.asn {
@@ -131,10 +129,9 @@ fn render_protocol(
         As::External => "external".to_owned(),
     };
     match &session.peer {
-        SessionPeer::Address(ip, None) => lines.push(format!("neighbor {ip}{port} {asn}")),
-        SessionPeer::Address(ip, Some(interface)) => {
+        SessionPeer::Address(ip, interface) => {
             lines.push(format!("neighbor {ip}{port} {asn}"));
-            lines.push(format!("interface \"{interface}\""));
+            lines.extend(interface.iter().map(|name| format!("interface \"{name}\"")));
         }
         SessionPeer::Interface(name) => {
             lines.push(format!("neighbor range fe80::/10{port} {asn}"));
@@ -156,9 +153,7 @@ fn render_protocol(
     lines.push("connect retry time 5".to_owned());
     lines.push("error wait time 5, 30".to_owned());
     lines.extend(session.bfd.then(|| "bfd".to_owned()));
-    if let Some(password) = &session.password {
-        lines.push(format!("password \"{password}\""));
-    }
+    lines.extend(session.password.iter().map(|text| format!("password \"{text}\"")));
     if session.graceful_restart {
         lines.push("graceful restart on".to_owned());
         lines.push(format!("graceful restart time {GRACEFUL_RESTART_SECS}"));

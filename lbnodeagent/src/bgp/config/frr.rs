@@ -83,24 +83,20 @@ impl FrrConfig {
         ];
 
         config.maps.insert(DENY_ALL_MAP.to_owned(), vec!["deny 10".to_owned()]);
-        config.source = config.add_route_map(vec![
-            "permit 10".to_owned(),
-            format!("match interface {}", settings.interface),
-        ]);
+        let match_interface = format!("match interface {}", settings.interface);
+        config.source = config.add_route_map(vec!["permit 10".to_owned(), match_interface]);
 
         for session in &settings.sessions {
             let families = match session.peer {
                 SessionPeer::Address(ip, _) => vec![Family::of(ip)],
                 SessionPeer::Interface(_) => vec![Family::V4, Family::V6],
             };
-            let mut neighbor = FrrNeighbor {
-                options: neighbor_options(session, config.asn),
-                families: BTreeMap::new(),
-            };
-            for family in families {
+            let families = families.into_iter().map(|family| {
                 let map = config.add_export_map(session, family, &settings.communities);
-                neighbor.families.insert(family_keyword(family).to_owned(), map);
-            }
+                (family_keyword(family).to_owned(), map)
+            });
+            let (families, options) = (families.collect(), neighbor_options(session, config.asn));
+            let neighbor = FrrNeighbor { options, families };
             config.neighbors.insert(neighbor_name(&session.peer), neighbor);
         }
         Ok(config)
@@ -284,24 +280,17 @@ fn community_lines<'a>(to_add: impl Iterator<Item = &'a Community>) -> Vec<Strin
         };
     }
 
-    let mut lines = Vec::new();
-    if !standard.is_empty() {
-        lines.push(format!("set community {standard}additive"));
-    }
-    if !large.is_empty() {
-        lines.push(format!("set large-community {large}additive"));
-    }
-    lines
+    let standard = (!standard.is_empty()).then(|| format!("set community {standard}additive"));
+    let large = (!large.is_empty()).then(|| format!("set large-community {large}additive"));
+    standard.into_iter().chain(large).collect()
 }
 
 /// The AS of `router bgp`: that of the internal sessions, since FRR cannot have any in another AS. Without those it is
 /// that of the first session, and without any session 0.
 fn router_as(sessions: &[BgpSession]) -> Result<u32, String> {
     let mut internal = sessions.iter().filter(|session| session.is_internal());
-    let asn = internal
-        .next()
-        .or(sessions.first())
-        .map_or(0, |session| session.local_as);
+    let first = internal.next().or(sessions.first());
+    let asn = first.map_or(0, |session| session.local_as);
     match internal.find(|session| session.local_as != asn) {
         Some(other) => Err(format!(
             "FRR cannot have internal sessions in two autonomous systems on one node ({asn} and {}): use BIRD, or one \

@@ -60,12 +60,8 @@ pub(crate) fn parse_age(clock: DateTime, since: &str) -> Option<Duration> {
         time
     } else {
         let today = clock.date().to_datetime(since.parse::<Time>().ok()?);
-        let is_past = today <= clock;
-        if is_past {
-            today
-        } else {
-            today.checked_sub(1.day()).ok()?
-        }
+        let days_ago = i64::from(today > clock);
+        today.checked_sub(days_ago.days()).ok()?
     };
     Duration::try_from(clock.duration_since(time)).ok()
 }

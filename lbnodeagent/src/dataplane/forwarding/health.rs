@@ -193,9 +193,8 @@ impl ForwardingHealth {
         for hop in candidates {
             self.hops.entry(*hop).or_default();
         }
-        let candidate_states = || self.hops.iter().filter(|(hop, _)| candidates.contains(hop));
-        let (mut due, mut others): (Vec<_>, Vec<_>) =
-            candidate_states().partition(|(_, state)| state.needs_probe_now(now));
+        let states = self.hops.iter().filter(|(hop, _)| candidates.contains(hop));
+        let (mut due, mut others): (Vec<_>, Vec<_>) = states.partition(|(_, state)| state.needs_probe_now(now));
 
         if now >= self.next_round {
             self.next_round = now + PROBE_INTERVAL;
@@ -264,10 +263,8 @@ impl ForwardingHealth {
 
     /// Why this node does not forward in mode Auto. Ignores hops that are not relevant.
     pub(super) fn failure(&self, is_relevant: impl Fn(&PeerHop) -> bool) -> Option<ForwardingFailure> {
-        let mut faults = self.faults().filter(|(probe, _)| is_relevant(&probe.hop));
-        let probe_failure = faults
-            .next()
-            .map(|(probe, fault)| ForwardingFailure::HopProbe(probe, fault));
+        let first = self.faults().find(|(probe, _)| is_relevant(&probe.hop));
+        let probe_failure = first.map(|(probe, fault)| ForwardingFailure::HopProbe(probe, fault));
         probe_failure.or(self.paused_until.map(|_| ForwardingFailure::Connections))
     }
 

@@ -68,11 +68,8 @@ pub struct ForwardingPeer {
 impl ForwardingPeer {
     /// Its addresses of a family, each with the index of the link.
     pub fn link_addresses(&self, family: Family) -> impl Iterator<Item = (u32, IpAddr)> {
-        let in_family = self
-            .addresses
-            .iter()
-            .filter(move |((_, address_family), _)| *address_family == family);
-        in_family.map(|((link, _), address)| (*link, *address))
+        let addresses = self.addresses.iter();
+        addresses.filter_map(move |(&(link, address_family), &ip)| (address_family == family).then_some((link, ip)))
     }
 }
 

@@ -87,11 +87,8 @@ pub fn served_ports<'a>(
             entry.backends = Some(BackendNodes::default());
         } else if node_count <= MAX_BACKEND_NODES {
             entry.backends = Some(pods.backends.clone());
-            let local_pods = pods
-                .local_pods
-                .iter()
-                .filter_map(|(slice, pod)| Some((*pod, *target_ports.get(*slice)?)));
-            entry.local_pods = local_pods.collect();
+            let with_port = |&(slice, pod): &(usize, IpAddr)| Some((pod, *target_ports.get(slice)?));
+            entry.local_pods = pods.local_pods.iter().filter_map(with_port).collect();
         }
         served.push(entry);
     }

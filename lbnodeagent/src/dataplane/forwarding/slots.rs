@@ -125,10 +125,8 @@ fn slot_candidates<'a>(nodes: &'a ForwardingNodes, backends: &BackendNodes, fami
     // is better than none.
     let is_serving =
         |candidate: &SlotCandidate| candidate.node.is_serving && (backends.is_sticky || !candidate.node.is_leaving);
-    if candidates
-        .iter()
-        .any(|candidate| candidate.accepts_connections && is_serving(candidate))
-    {
+    let is_available = |candidate: &SlotCandidate| candidate.accepts_connections && is_serving(candidate);
+    if candidates.iter().any(is_available) {
         for candidate in &mut candidates {
             candidate.accepts_connections &= is_serving(candidate);
         }

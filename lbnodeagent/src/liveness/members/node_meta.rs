@@ -208,19 +208,13 @@ impl NodeMeta {
     /// Subnets that do not fit are left out, the same ones every time. `with_legacy_macs` repeats Ethernet addresses in
     /// their legacy form.
     pub fn encode(&self, with_legacy_macs: bool) -> EncodedMeta {
-        let flags = [
+        let flags = pack_flags(&[
             (self.is_leaving, FLAG_LEAVING),
             (self.is_drained, FLAG_DRAINED),
             (self.is_starting, FLAG_STARTING),
             (self.has_forwarding_table, FLAG_FORWARDING_TABLE),
-        ];
-        let flags = flags
-            .into_iter()
-            .filter(|(is_set, _)| *is_set)
-            .fold(self.handback_count << HANDBACK_COUNT_SHIFT, |bits, (_, flag)| {
-                bits | flag
-            });
-        let mut bytes = vec![VERSION, flags];
+        ]);
+        let mut bytes = vec![VERSION, (self.handback_count << HANDBACK_COUNT_SHIFT) | flags];
         bytes.extend(self.generation.to_be_bytes());
 
         let mut try_append = |entry: &[u8]| {
@@ -231,18 +225,15 @@ impl NodeMeta {
             fits
         };
 
-        let written = self
-            .subnets
-            .iter()
-            .take_while(|subnet| try_append(&encode_subnet(subnet)));
-        let written = written.count();
+        let entries = self.subnets.iter().map(encode_subnet);
+        let written = entries.take_while(|entry| try_append(entry)).count();
         let subnets = || self.subnets.iter().take(written).zip(0_u8..);
         let moved_to = subnets().find(|(subnet, _)| Some(subnet.addr()) == self.moved_to);
         if let Some((_, index)) = moved_to {
             try_append(&encode_extension(EXT_GOSSIP_ADDRESS, &[index]));
         }
 
-        let extra_flags = [
+        let extra_flags = pack_flags(&[
             (self.has_proxy_rules, FLAG_PROXY_RULES),
             (self.is_proxy_healthy, FLAG_PROXY_HEALTHY),
             (self.reads_selectors, FLAG_READS_SELECTORS),
@@ -250,9 +241,7 @@ impl NodeMeta {
             (self.reaches_pods, FLAG_REACHES_PODS),
             (self.answers_probes, FLAG_ANSWERS_PROBES),
             (self.has_forwarding_failed, FLAG_FORWARDING_FAILED),
-        ];
-        let extra_flags = extra_flags.into_iter().filter(|(is_set, _)| *is_set);
-        let extra_flags = extra_flags.fold(0, |bits, (_, flag)| bits | flag);
+        ]);
         if extra_flags != 0 {
             try_append(&encode_extension(EXT_FLAGS, &[extra_flags]));
         }
@@ -266,10 +255,8 @@ impl NodeMeta {
         for (mac, subnets) in &subnet_indexes {
             let bits = subnets.iter().filter_map(|index| 1_u64.checked_shl((*index).into()));
             let bits = bits.fold(0, |bits, bit| bits | bit);
-            try_append(&encode_extension(
-                EXT_MAC,
-                &[mac.as_slice(), &bits.to_be_bytes()].concat(),
-            ));
+            let data = [mac.as_slice(), &bits.to_be_bytes()].concat();
+            try_append(&encode_extension(EXT_MAC, &data));
         }
         for (mac, subnets) in subnet_indexes.iter().filter(|_| with_legacy_macs) {
             let count = u8::try_from(subnets.len()).unwrap_or(u8::MAX);
@@ -339,12 +326,15 @@ impl NodeMeta {
     }
 }
 
+fn pack_flags(flags: &[(bool, u8)]) -> u8 {
+    let set = flags.iter().filter(|(is_set, _)| *is_set);
+    set.fold(0, |bits, (_, flag)| bits | flag)
+}
+
 fn encode_subnet(subnet: &IpNet) -> Vec<u8> {
     match subnet {
-        IpNet::V4(net) => std::iter::once(net.prefix_len()).chain(net.addr().octets()).collect(),
-        IpNet::V6(net) => std::iter::once(net.prefix_len() + V6_PREFIX_OFFSET)
-            .chain(net.addr().octets())
-            .collect(),
+        IpNet::V4(net) => [&[net.prefix_len()], net.addr().octets().as_slice()].concat(),
+        IpNet::V6(net) => [&[net.prefix_len() + V6_PREFIX_OFFSET], net.addr().octets().as_slice()].concat(),
     }
 }
 
