@@ -144,7 +144,7 @@ pub struct NetworkSegment {
 }
 
 /// A neighbour of routing daemons.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct BgpRouter {
     /// Its address or name.
     pub neighbor: String,
@@ -380,9 +380,7 @@ fn build_routers(view: &ClusterView<'_>) -> Vec<BgpRouter> {
     for session in bgp::list_sessions(view, None).sessions {
         let router = routers.entry(session.neighbor.clone()).or_insert_with(|| BgpRouter {
             neighbor: session.neighbor,
-            established: 0,
-            sessions: 0,
-            down: Vec::new(),
+            ..BgpRouter::default()
         });
 
         router.sessions += 1;
@@ -490,21 +488,15 @@ fn build_timelines(
     for holder in &history.holders {
         holders.entry(holder.address).or_default().push(holder);
     }
-    let is_held = |ip: IpAddr, time: Timestamp| {
-        holders
-            .get(&ip)
-            .into_iter()
-            .flatten()
-            .any(|period| period.contains(time))
-    };
 
     let mut timelines: BTreeMap<IpAddr, TimelineBuilder> = BTreeMap::new();
     for row in &history.entries {
         let timeline = timelines.entry(row.entry.ip).or_default();
         let time = row.entry.time;
+        let periods = || holders.get(&row.entry.ip).into_iter().flatten();
         match &row.entry.event {
             HistoryEvent::Given { service, .. } => timeline.record_assigned(time, service),
-            HistoryEvent::Taken { .. } if is_held(row.entry.ip, time) => {}
+            HistoryEvent::Taken { .. } if periods().any(|period| period.contains(time)) => {}
             HistoryEvent::Taken { service, .. } => timeline.record_released(time, service),
             HistoryEvent::Moved {
                 from,
@@ -584,9 +576,7 @@ impl TimelineBuilder {
         let is_first = self.spans.is_empty();
         match self.open_span() {
             Some(span) => {
-                if span.node.is_none() {
-                    span.node = from.cloned();
-                }
+                span.node = span.node.take().or_else(|| from.cloned());
                 span.until = to.from;
             }
             None if is_first && from.is_some() => self.spans.push(OwnerSpan {

@@ -87,10 +87,8 @@ impl CheckedManifests {
 
     /// Adds a document without a schema: an object of another kind, or one whose `apiVersion` or `kind` is wrong.
     fn add_unknown_kind(&mut self, document: &YamlDocument) {
-        let (version, kind) = (
-            string_at(&document.value, "/apiVersion"),
-            string_at(&document.value, "/kind"),
-        );
+        let version = string_at(&document.value, "/apiVersion");
+        let kind = string_at(&document.value, "/kind");
         let group = version.split_once('/').map_or("", |(group, _)| group);
         let is_purelb_group = is_misspelling(group, crds::API_GROUP) || version == crds::API_GROUP;
         // Other API groups can have kinds of the same names, as Knative has Service.
@@ -139,24 +137,21 @@ impl CheckedManifests {
             {
                 spec.cluster_ip = Some("to be given".to_owned());
             }
-            upsert(
-                &mut after.services,
-                &service,
-                namespace,
-                cluster.now,
-                |new, existing| {
-                    new.status.clone_from(&existing.status);
-                    if let (Some(new), Some(existing)) = (&mut new.spec, &existing.spec) {
-                        new.cluster_ip.clone_from(&existing.cluster_ip);
-                        new.cluster_ips.clone_from(&existing.cluster_ips);
-                        new.ip_families = new.ip_families.take().or_else(|| existing.ip_families.clone());
-                    }
-                },
-            );
+            upsert(&mut after.services, &service, namespace, cluster.now, copy_live_fields);
         }
 
         after.has_crds = true;
         after
+    }
+}
+
+/// Copies the fields of a Service that the cluster has set.
+fn copy_live_fields(new: &mut Service, existing: &Service) {
+    new.status.clone_from(&existing.status);
+    if let (Some(new), Some(existing)) = (&mut new.spec, &existing.spec) {
+        new.cluster_ip.clone_from(&existing.cluster_ip);
+        new.cluster_ips.clone_from(&existing.cluster_ips);
+        new.ip_families = new.ip_families.take().or_else(|| existing.ip_families.clone());
     }
 }
 

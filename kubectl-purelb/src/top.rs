@@ -64,10 +64,8 @@ struct TextPopup {
 
 /// Name of a row: its address, or the Service that has none.
 fn row_name(vip: &VipRow) -> String {
-    vip.address
-        .map(|ip| ip.to_string())
-        .or_else(|| vip.services.first().cloned())
-        .unwrap_or_default()
+    let service = || vip.services.first().cloned().unwrap_or_default();
+    vip.address.map_or_else(service, |ip| ip.to_string())
 }
 
 impl TopScreen {
@@ -110,13 +108,15 @@ impl TopScreen {
         index.unwrap_or_default()
     }
 
+    fn selected_row(&self) -> Option<&VipRow> {
+        let rows = self.filtered_rows();
+        rows.get(self.selected_index(&rows)).copied()
+    }
+
     fn move_selection(&mut self, offset: isize) {
         let rows = self.filtered_rows();
         let index = self.selected_index(&rows).saturating_add_signed(offset);
-        let selected = rows
-            .get(index.min(rows.len().saturating_sub(1)))
-            .map(|vip| row_name(vip));
-        self.selected = selected;
+        self.selected = rows.get(index).or(rows.last()).copied().map(row_name);
     }
 
     pub fn handle_key(&mut self, key: KeyEvent) -> Option<KeyAction> {
@@ -162,17 +162,8 @@ impl TopScreen {
             KeyCode::PageUp => self.move_selection(-10),
             KeyCode::Home => self.move_selection(isize::MIN),
             KeyCode::End => self.move_selection(isize::MAX),
-            KeyCode::Char('e') | KeyCode::Enter => {
-                let rows = self.filtered_rows();
-                return rows
-                    .get(self.selected_index(&rows))
-                    .map(|vip| KeyAction::Explain(row_name(vip)));
-            }
-            KeyCode::Char('d') => {
-                let rows = self.filtered_rows();
-                let owner = rows.get(self.selected_index(&rows)).and_then(|vip| vip.owner.clone());
-                return owner.map(KeyAction::SimulateDrain);
-            }
+            KeyCode::Char('e') | KeyCode::Enter => return self.selected_row().map(row_name).map(KeyAction::Explain),
+            KeyCode::Char('d') => return self.selected_row()?.owner.clone().map(KeyAction::SimulateDrain),
             _ => {}
         }
         None

@@ -146,12 +146,8 @@ fn passed_area_summaries(view: &ClusterView<'_>, findings: &[Finding]) -> Vec<(F
 
     let lease = cluster.leader_lease();
     let text = lease.map(|lease| format!("{} is active (Lease renewed {} s ago)", lease.holder, lease.age_seconds));
-    add(
-        Installation,
-        &["leases"],
-        &["PLB101", "PLB102"],
-        &text.unwrap_or_default(),
-    );
+    let text = text.unwrap_or_default();
+    add(Installation, &["leases"], &["PLB101", "PLB102"], &text);
     let reporting = view.reporting_agents().count();
     let text = format!("{} running, all of the same version", pluralize(reporting, "agent"));
     add(Installation, &["lbnodes"], &["PLB103", "PLB104", "PLB105"], &text);

@@ -131,10 +131,7 @@ fn explain_service(view: &ClusterView<'_>, key: &ServiceKey) -> Explanation {
         facts.add("announced", describe_announcement(view, vip));
         add_election_facts(facts, view, vip.ip);
     }
-    if let Some(announced) = view.announced_service(key) {
-        facts.add("traffic", describe_traffic(managed, announced));
-        add_forwarding_facts(facts, view, key, managed, announced);
-    }
+    add_traffic_facts(facts, view, key, managed);
     add_move_facts(facts, view, managed);
 
     explanation.steps = service_stages(view, key, managed);
@@ -444,14 +441,13 @@ fn describe_traffic(managed: &ServiceView<'_>, announced: &ManagedService) -> St
     format!("{endpoints}; policy {policy}: {source_address}")
 }
 
-/// Whether the nodes that receive the Service's packets forward new connections.
-fn add_forwarding_facts(
-    facts: &mut FactList,
-    view: &ClusterView<'_>,
-    key: &ServiceKey,
-    managed: &ServiceView<'_>,
-    service: &ManagedService,
-) {
+/// The Service's endpoints, and whether the nodes that receive its packets forward new connections.
+fn add_traffic_facts(facts: &mut FactList, view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_>) {
+    let Some(service) = view.announced_service(key) else {
+        return;
+    };
+    facts.add("traffic", describe_traffic(managed, service));
+
     let receives = |node: &&str| {
         managed.vips.iter().any(|vip| match &vip.announcement {
             AnnouncementState::Local { node: owner, .. } => owner == node,

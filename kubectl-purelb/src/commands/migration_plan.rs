@@ -139,10 +139,8 @@ fn step_for_pool_addresses(
                 "no ServiceGroup contains {ip}. Create one with kubectl purelb import, or add a range"
             ));
         };
-        let is_local = view
-            .valid_groups()
-            .any(|(name, candidate)| name == group && candidate.announce == Announce::Local);
-        if is_local && view.ranked_candidates(*ip).is_empty() {
+        let announce = view.ledger.group(group).map(|group| group.announce);
+        if announce == Some(Announce::Local) && view.ranked_candidates(*ip).is_empty() {
             return Err(format!("no node can announce {ip}. kubectl purelb check says why"));
         }
     }
@@ -172,16 +170,14 @@ fn step_for_pool_addresses(
 fn merge_shared_steps(steps: Vec<MigrationStep>) -> Vec<MigrationStep> {
     let mut merged: Vec<MigrationStep> = Vec::new();
     for mut step in steps {
-        let (overlapping, others): (Vec<MigrationStep>, Vec<MigrationStep>) = merged
-            .into_iter()
-            .partition(|earlier| !earlier.addresses.is_disjoint(&step.addresses));
+        let shares_address = |earlier: &mut MigrationStep| !earlier.addresses.is_disjoint(&step.addresses);
+        let overlapping: Vec<MigrationStep> = merged.extract_if(.., shares_address).collect();
         for earlier in overlapping {
             step.strategy = step.strategy.max(earlier.strategy);
             step.services.extend(earlier.services);
             step.addresses.extend(earlier.addresses);
             step.ports.extend(earlier.ports);
         }
-        merged = others;
         merged.push(step);
     }
 

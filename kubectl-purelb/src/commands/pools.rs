@@ -130,11 +130,8 @@ pub fn list_pools(view: &ClusterView<'_>, options: &PoolsArgs) -> PoolsReport {
     }
 
     let mut left_over = Vec::new();
-    for (group, vips) in view
-        .out_of_range_vips()
-        .into_iter()
-        .filter(|(group, _)| is_selected(group))
-    {
+    let by_group = view.out_of_range_vips();
+    for (group, vips) in by_group.into_iter().filter(|(group, _)| is_selected(group)) {
         left_over.extend(vips.into_iter().map(|(address, key)| OutOfRangeVip {
             group: group.to_owned(),
             address,
@@ -204,8 +201,7 @@ impl GroupRow {
                 self.free.extend(next_free_addresses(view, &self.name, &pool.range));
             }
             if options.map {
-                self.maps
-                    .push(build_address_map(view, &self.name, &pool.range, &pool.text));
+                self.maps.push(build_address_map(view, &self.name, pool));
             }
         }
     }
@@ -284,7 +280,8 @@ fn next_free_addresses(view: &ClusterView<'_>, group: &str, range: &AddressRange
         .collect()
 }
 
-fn build_address_map(view: &ClusterView<'_>, group: &str, range: &AddressRange, text: &str) -> RangeUsageGrid {
+fn build_address_map(view: &ClusterView<'_>, group: &str, pool: &crds::Pool) -> RangeUsageGrid {
+    let range = &pool.range;
     let (first, last) = (number(range.first()), number(range.last()));
     let mut rows = Vec::new();
     for row in 0..MAX_MAP_ROWS {
@@ -303,7 +300,7 @@ fn build_address_map(view: &ClusterView<'_>, group: &str, range: &AddressRange, 
     }
 
     RangeUsageGrid {
-        range: text.to_owned(),
+        range: pool.text.clone(),
         rows,
         is_cut: last - first >= MAX_MAP_ROWS * MAP_COLUMNS,
     }

@@ -102,11 +102,8 @@ impl AddressSummary {
     fn describe(&self, style: TextStyle) -> String {
         let unannounced = format!(" · {} not announced", join_first(&self.unannounced, 3, ", "));
         let unannounced = style.paint(TextColor::Red, &text_if(!self.unannounced.is_empty(), unannounced));
-        let waiting = text_if(
-            self.waiting > 0,
-            format!(" · {} wait", pluralize(self.waiting, "Service")),
-        );
-        let waiting = style.paint(TextColor::Red, &waiting);
+        let waiting = format!(" · {} wait", pluralize(self.waiting, "Service"));
+        let waiting = style.paint(TextColor::Red, &text_if(self.waiting > 0, waiting));
         format!(
             "{} in use, {} announced{unannounced}{waiting}",
             self.in_use, self.announced
@@ -190,12 +187,10 @@ pub fn summarize_cluster(view: &ClusterView<'_>) -> StatusReport {
 
 fn summarize_allocator(cluster: &ClusterSnapshot) -> AllocatorSummary {
     let lease = cluster.leader_lease();
+    let pods = || cluster.component_pods("allocator");
     AllocatorSummary {
-        ready: cluster
-            .component_pods("allocator")
-            .filter(|pod| is_pod_ready(pod))
-            .count(),
-        pods: cluster.component_pods("allocator").count(),
+        ready: pods().filter(|pod| is_pod_ready(pod)).count(),
+        pods: pods().count(),
         leader: lease.map(|lease| lease.holder.to_owned()),
         renewed_seconds: lease.map(|lease| lease.age_seconds),
         alive: lease.is_some_and(|lease| lease.is_valid),

@@ -84,11 +84,8 @@ fn check_subnets(view: &ClusterView<'_>, name: &str, group: &Group, object: &str
         return Vec::new();
     }
 
-    let off_link: Vec<&Pool> = group
-        .pools()
-        .iter()
-        .filter(|pool| !view.is_pool_on_link(pool))
-        .collect();
+    let mut off_link: Vec<&Pool> = group.pools().iter().collect();
+    off_link.retain(|pool| !view.is_pool_on_link(pool));
     let mut services_by_subnet: BTreeMap<IpNet, usize> = BTreeMap::new();
     for pool in &off_link {
         *services_by_subnet.entry(pool.subnet.trunc()).or_default() += count_services(view, pool);

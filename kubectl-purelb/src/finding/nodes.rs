@@ -99,11 +99,9 @@ fn check_agent_configs(view: &ClusterView<'_>) -> Vec<Finding> {
 
     findings.extend(view.agents.iter().filter_map(check_unconfigured_node));
     findings.extend(check_config_errors(view));
-    findings.extend(
-        installed
-            .into_iter()
-            .filter_map(|config| check_unused_config(view, config)),
-    );
+    for config in installed {
+        findings.extend(check_unused_config(view, config));
+    }
     findings
 }
 

@@ -13,6 +13,7 @@ use super::ranges::{parse_ranges, routed_mode, without_first_and_last};
 use super::route_attributes::{MatchCoverage, NeighborRoutes, merge_attributes, parse_community, route_entries};
 use super::selectors::{selects_object, to_service_selector};
 use super::tracked_field::{InputField, filter_by_kind};
+use crate::render::text_if;
 
 const API_GROUP: &str = "cilium.io";
 /// The label that stands for a Service's namespace in selectors.
@@ -55,25 +56,15 @@ pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
         adverts.extend(entries.filter_map(|entry| Some((object, read_advert(object, entry, draft)?))));
     }
 
-    let (pools, configs) = (
-        objects_of_kind("CiliumLoadBalancerIPPool"),
-        objects_of_kind("CiliumBGPPeerConfig"),
-    );
-    let clusters = [
-        objects_of_kind("CiliumBGPPeeringPolicy"),
-        objects_of_kind("CiliumBGPClusterConfig"),
-    ]
-    .concat();
+    let pools = objects_of_kind("CiliumLoadBalancerIPPool");
+    let configs = objects_of_kind("CiliumBGPPeerConfig");
+    let mut clusters = objects_of_kind("CiliumBGPPeeringPolicy");
+    clusters.extend(objects_of_kind("CiliumBGPClusterConfig"));
     let policies = objects_of_kind("CiliumL2AnnouncementPolicy").into_iter();
     let l2: Vec<LabelSelector> = policies.filter_map(|policy| read_l2_policy(policy, draft)).collect();
     let has_selector = |instance: &InputField| instance.get_path("serviceSelector").is_some();
-    if pools.is_empty()
-        && adverts.is_empty()
-        && !clusters
-            .iter()
-            .flat_map(|cluster| bgp_instances(cluster))
-            .any(has_selector)
-    {
+    let mut instances = clusters.iter().copied().flat_map(bgp_instances);
+    if pools.is_empty() && adverts.is_empty() && !instances.any(has_selector) {
         for object in clusters.iter().chain(&configs) {
             object.mark_read();
             let message = "it is left out: the input has no pool, and no advertisement for Services";
@@ -86,10 +77,9 @@ pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
     for object in &clusters {
         read_sessions(object, &configs, draft);
         for instance in bgp_instances(object) {
-            neighbors.extend(
-                instance_neighbors(instance)
-                    .map(|neighbor| neighbor_adverts(instance, neighbor, &adverts, &configs, draft)),
-            );
+            for neighbor in instance_neighbors(instance) {
+                neighbors.push(neighbor_adverts(instance, neighbor, &adverts, &configs, draft));
+            }
         }
     }
     if neighbors.is_empty() {
@@ -253,12 +243,8 @@ fn read_legacy_advert(origin: String, instance: &InputField, draft: &mut ImportD
 
 /// The address of a neighbor, or `gateway`.
 fn router_address(neighbor: &InputField) -> Option<String> {
-    let gateway = || {
-        neighbor
-            .choice("autoDiscovery.mode", "DefaultGateway")
-            .map(|_| "gateway".to_owned())
-    };
-    bgp::read_router_address(neighbor, "peerAddress").or_else(gateway)
+    let discovery = || neighbor.choice("autoDiscovery.mode", "DefaultGateway");
+    bgp::read_router_address(neighbor, "peerAddress").or_else(|| discovery().map(|_| "gateway".to_owned()))
 }
 
 /// The requirements of a selector as key, operator and values.
@@ -280,22 +266,13 @@ fn selector_requirements(selector: &LabelSelector) -> impl Iterator<Item = (&str
 /// excludes.
 fn selector_coverage(selector: &LabelSelector, pool: &LabelSelector) -> MatchCoverage {
     let requirement_coverage = |(key, operator, values): (&str, &str, BTreeSet<&str>)| {
-        let Some((_, _, pool_values)) =
-            selector_requirements(pool).find(|(pool_key, operator, _)| *pool_key == key && *operator == "In")
-        else {
-            let excludes = matches!(operator, "NotIn" | "DoesNotExist");
-            return if excludes {
-                MatchCoverage::All
-            } else {
-                MatchCoverage::Some
-            };
-        };
-        let value_coverage = if pool_values.is_subset(&values) {
-            MatchCoverage::All
-        } else if pool_values.is_disjoint(&values) {
-            MatchCoverage::None
-        } else {
-            MatchCoverage::Some
+        let in_pool = selector_requirements(pool).find(|(pool_key, operator, _)| *pool_key == key && *operator == "In");
+        let value_coverage = match in_pool {
+            None if matches!(operator, "NotIn" | "DoesNotExist") => return MatchCoverage::All,
+            None => return MatchCoverage::Some,
+            Some((_, _, pool_values)) if pool_values.is_subset(&values) => MatchCoverage::All,
+            Some((_, _, pool_values)) if pool_values.is_disjoint(&values) => MatchCoverage::None,
+            Some(_) => MatchCoverage::Some,
         };
         match (operator, value_coverage) {
             ("Exists", _) | ("NotIn", MatchCoverage::None) => MatchCoverage::All,
@@ -328,11 +305,7 @@ fn learned_routes(
         && let Some(first) = partial.first()
     {
         let is_same = partial.iter().all(|part| part.attributes == first.attributes);
-        let suffix = if is_same {
-            ""
-        } else {
-            ", without communities and local preference"
-        };
+        let suffix = text_if(!is_same, ", without communities and local preference");
         let message = format!(
             "{} announced only Services with some labels (selector), and a ServiceGroup announces all of its \
              Services{suffix}: use a group of its own for the others",
@@ -343,10 +316,8 @@ fn learned_routes(
             full.push(*first);
         }
     } else {
-        for part in partial
-            .iter()
-            .filter(|part| part.attributes != RouteAttributes::default())
-        {
+        let plain = RouteAttributes::default();
+        for part in partial.iter().filter(|part| part.attributes != plain) {
             let message = format!(
                 "{} sets {} for Services with some labels (selector), and spec.routes is for all Services of a \
                  ServiceGroup: use a group of its own for them",
@@ -463,14 +434,9 @@ fn split_service_selector(
     mut labels: LabelSelector,
     draft: &mut ImportDraft,
 ) -> (BTreeSet<String>, Option<LabelSelector>, bool) {
-    let mut namespaces = BTreeSet::new();
-    if let Some(namespace) = labels
-        .match_labels
-        .as_mut()
-        .and_then(|labels| labels.remove(NAMESPACE_LABEL))
-    {
-        namespaces.insert(namespace);
-    }
+    let match_labels = labels.match_labels.as_mut();
+    let namespace = match_labels.and_then(|labels| labels.remove(NAMESPACE_LABEL));
+    let mut namespaces: BTreeSet<String> = namespace.into_iter().collect();
 
     if let Some(expressions) = &mut labels.match_expressions {
         expressions.retain(|requirement| {
@@ -482,16 +448,8 @@ fn split_service_selector(
         });
     }
 
-    let keys = labels.match_labels.iter().flatten().map(|(key, _)| key);
-    let keys = keys.chain(
-        labels
-            .match_expressions
-            .iter()
-            .flatten()
-            .map(|requirement| &requirement.key),
-    );
     // Cilium has these for metadata that are no labels.
-    let is_special = keys.into_iter().any(|key| key.starts_with("io.kubernetes.service."));
+    let is_special = selector_requirements(&labels).any(|(key, ..)| key.starts_with("io.kubernetes.service."));
     let labels = to_service_selector(labels).ok().filter(|_| !is_special);
 
     let Some(labels) = labels else {

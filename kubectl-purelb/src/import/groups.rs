@@ -105,11 +105,7 @@ fn to_dns_name(text: &str) -> String {
 
     let name: String = text.chars().map(allowed).take(63).collect();
     let name = name.trim_matches(['-', '.']);
-    if name.is_empty() {
-        "pool".to_owned()
-    } else {
-        name.to_owned()
-    }
+    String::from(if name.is_empty() { "pool" } else { name })
 }
 
 /// The groups that pools become.

@@ -22,6 +22,11 @@ const LOOPBACK_INTERFACE: &str = "lo";
 /// kube-vip's default for its own AS number and that of `bgp_peeraddress`.
 const DEFAULT_AS: u32 = 65_000;
 const HOST_ROUTES: PoolMode = PoolMode::Routed { v4: 32, v6: 128 };
+const BFD_TIMER_KEYS: [&str; 3] = ["receive_interval", "transmit_interval", "detect_multiplier"];
+const CONTROL_PLANE_LABELS: [&str; 2] = [
+    "node-role.kubernetes.io/control-plane",
+    "node-role.kubernetes.io/master",
+];
 
 /// Flags of kube-vip, with the variables that override them.
 const FLAG_VARIABLES: [(&str, &str); 13] = [
@@ -59,16 +64,11 @@ pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
         .iter()
         .filter_map(|workload| read_speaker(workload, draft))
         .collect();
-    let mode = modes
-        .iter()
-        .find(|mode| mode.pool_mode != PoolMode::Local)
-        .or(modes.first());
-    let mut mode = mode.cloned().unwrap_or_default();
-    mode.node_selector.take_if(|node_selector| {
-        modes
-            .iter()
-            .any(|other| other.node_selector.as_ref() != Some(node_selector))
-    });
+    let routed = modes.iter().find(|mode| mode.pool_mode != PoolMode::Local);
+    let mut mode = routed.or(modes.first()).cloned().unwrap_or_default();
+    if modes.iter().any(|other| other.node_selector != mode.node_selector) {
+        mode.node_selector = None;
+    }
 
     trusted.namespaces.extend(config_namespaces(input));
     let configs = trusted.select_trusted(find_config_maps(input, &providers, draft).into_iter(), draft);
@@ -109,12 +109,8 @@ fn find_config_maps<'a>(
     let mut names = Vec::new();
     for provider in providers {
         let settings = container_settings(provider);
-        names.push(
-            settings
-                .text("KUBEVIP_CONFIG_MAP")
-                .unwrap_or(DEFAULT_CONFIG_MAP)
-                .to_owned(),
-        );
+        let name = settings.text("KUBEVIP_CONFIG_MAP");
+        names.push(name.unwrap_or(DEFAULT_CONFIG_MAP).to_owned());
         unread_fields::report_unread_fields(&provider.title(), "kube-vip", &settings, draft);
         provider.mark_read();
     }
@@ -185,18 +181,12 @@ fn container_settings(workload: &InputField) -> InputField {
     }
 
     for variable in container.list("env") {
-        if let (Some(name), Some(value)) = (
-            variable.peek_text("name"),
-            variable.get_path("value").or(variable.get_path("valueFrom")),
-        ) {
-            settings.insert(name, value.clone());
-        }
+        let value = variable.get_path("value").or(variable.get_path("valueFrom"));
+        settings.extend(variable.peek_text("name").zip(value.cloned()));
     }
-    settings.extend(
-        container
-            .get_path("envFrom")
-            .map(|sources| ("envFrom", sources.clone())),
-    );
+    if let Some(sources) = container.get_path("envFrom") {
+        settings.insert("envFrom", sources.clone());
+    }
     settings.into_iter().collect()
 }
 
@@ -212,10 +202,8 @@ fn read_speaker(workload: &InputField, draft: &mut ImportDraft) -> Option<Announ
                 .get_path(key)
                 .is_some_and(|field| field.state() != FieldReadState::Read && !field.is_empty())
         };
-        if let Some(key) = ["svc_enable", "envFrom", "config_file"]
-            .into_iter()
-            .find(|key| is_unclear(key))
-        {
+        let keys = ["svc_enable", "envFrom", "config_file"];
+        if let Some(key) = keys.into_iter().find(|key| is_unclear(key)) {
             let message = format!(
                 "it is left out: import cannot read {key}, so it is unknown whether this kube-vip serves Services"
             );
@@ -244,10 +232,8 @@ fn read_announce_mode(
     mut selectors: Vec<LabelSelector>,
     draft: &mut ImportDraft,
 ) -> AnnounceSettings {
-    let (has_bgp, has_table) = (
-        settings.is_enabled("bgp_enable"),
-        settings.is_enabled("vip_routingtable"),
-    );
+    let has_bgp = settings.is_enabled("bgp_enable");
+    let has_table = settings.is_enabled("vip_routingtable");
     let pool_mode = if has_bgp || has_table {
         HOST_ROUTES
     } else {
@@ -306,12 +292,7 @@ fn selects_control_plane(selector: &LabelSelector) -> bool {
     let required = expressions.filter(|requirement| ["In", "Exists"].contains(&requirement.operator.as_str()));
     let labels = selector.match_labels.iter().flat_map(BTreeMap::keys);
     let mut keys = labels.chain(required.map(|requirement| &requirement.key));
-    keys.any(|key| {
-        matches!(
-            key.strip_prefix("node-role.kubernetes.io/"),
-            Some("control-plane" | "master")
-        )
-    })
+    keys.any(|key| CONTROL_PLANE_LABELS.contains(&key.as_str()))
 }
 
 /// The nodes of a workload by its `nodeSelector` and its required node affinity. Any of the selectors selects a node;
@@ -331,10 +312,9 @@ fn read_node_selectors(workload: &InputField, draft: &mut ImportDraft) -> Vec<La
     labels.remove("kubernetes.io/os");
     let labels = Some(labels).filter(|labels| !labels.is_empty());
     let affinity = spec.get_path("affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution");
-    let mut selectors = affinity
-        .map(|affinity| affinity.selectors("nodeSelectorTerms"))
-        .unwrap_or_default();
+    let mut selectors = Vec::new();
     if let Some(affinity) = affinity {
+        selectors = affinity.selectors("nodeSelectorTerms");
         unread_fields::report_unread_fields(&workload.title(), "affinity", affinity, draft);
     }
 
@@ -366,11 +346,8 @@ fn read_sessions(origin: &str, settings: &InputField, selectors: &[LabelSelector
         let fields = split_peer_entry(entry);
         let session = read_peer_entry(&origin, &fields, &common, draft);
         // A password with a colon or a comma shifts the other fields, so nothing of an invalid entry is used.
-        if fields
-            .entries("")
-            .iter()
-            .all(|(_, field)| !matches!(field.state(), FieldReadState::Invalid(_)))
-        {
+        let mut states = fields.entries("").into_iter().map(|(_, field)| field.state());
+        if !states.any(|state| matches!(state, FieldReadState::Invalid(_))) {
             bgp::add_session(draft, &origin, session);
         }
         unread_fields::report_unread_fields(&origin, "bgp_peers", &fields, draft);
@@ -409,20 +386,11 @@ fn split_peer_entry(entry: &str) -> InputField {
 
     let mut parts = rest.splitn(6, ':');
     let mut fields = vec![(key, router)];
-    fields.extend(
-        ["as", "password", "multihop", "port", "mpbgp"]
-            .into_iter()
-            .zip(&mut parts),
-    );
+    let keys = ["as", "password", "multihop", "port", "mpbgp"];
+    fields.extend(keys.into_iter().zip(&mut parts));
     let bfd = parts.next().unwrap_or_default().splitn(5, ';');
-    let keys = [
-        "bfd",
-        "receive_interval",
-        "transmit_interval",
-        "detect_multiplier",
-        "rest",
-    ];
-    fields.extend(keys.into_iter().zip(bfd));
+    let keys = ["bfd"].into_iter().chain(BFD_TIMER_KEYS).chain(["rest"]);
+    fields.extend(keys.zip(bfd));
     fields.into_iter().map(|(key, value)| (key, value.into())).collect()
 }
 
@@ -434,7 +402,6 @@ fn read_peer_entry(
 ) -> BgpSessionSettings {
     let interface = fields.text("interface").map(ToOwned::to_owned);
     let any_as = interface.as_ref().map(|_| As::External);
-    let timers = ["receive_interval", "transmit_interval", "detect_multiplier"];
     BgpSessionSettings {
         address: bgp::read_router_address(fields, "address"),
         interface,
@@ -444,7 +411,7 @@ fn read_peer_entry(
         port: fields.positive_number("port"),
         bfd: fields
             .is_enabled("bfd")
-            .then(|| bgp::read_bfd_timers(origin, fields, timers, draft)),
+            .then(|| bgp::read_bfd_timers(origin, fields, BFD_TIMER_KEYS, draft)),
         ..common.clone()
     }
 }

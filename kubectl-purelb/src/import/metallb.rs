@@ -64,37 +64,30 @@ pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
         .into_iter()
         .flat_map(|object| object.list("spec.communities"));
     let communities = communities.filter_map(|community| Some((community.text("name")?, community.text("value")?)));
+    let peers = objects_of_kind("BGPPeer");
+    let neighbors = peers.iter().map(|peer| peer.name());
     let names = CommunitiesAndPeers {
         communities: communities.collect(),
-        neighbors: objects_of_kind("BGPPeer")
-            .into_iter()
-            .map(InputField::name)
-            .filter(|name| !name.is_empty())
-            .collect(),
+        neighbors: neighbors.filter(|name| !name.is_empty()).collect(),
     };
 
-    let (pools, l2, bgp) = (
-        objects_of_kind("IPAddressPool"),
-        objects_of_kind("L2Advertisement"),
-        objects_of_kind("BGPAdvertisement"),
-    );
+    let pools = objects_of_kind("IPAddressPool");
+    let l2 = objects_of_kind("L2Advertisement");
+    let bgp = objects_of_kind("BGPAdvertisement");
     for object in &pools {
         let pool = read_address_pool(object, &l2, &bgp, &names, draft);
         draft.pools.push(pool);
     }
     for object in objects_of_kind("AddressPool") {
-        let spec = object.get_path("spec").unwrap_or(object);
+        let spec = spec_of(object);
         let pool = read_legacy_pool(object.title(), object.name(), spec, &CRD_FIELD_NAMES, &names, draft);
         draft.pools.push(pool);
     }
 
     for advertisement in l2.iter().chain(&bgp) {
         let is_missing = |name: &&str| pools.iter().all(|pool| pool.name() != *name);
-        for name in advertisement
-            .texts("spec.ipAddressPools")
-            .into_iter()
-            .filter(is_missing)
-        {
+        let pool_names = advertisement.texts("spec.ipAddressPools");
+        for name in pool_names.into_iter().filter(is_missing) {
             let message = format!("it names the pool {name}, which is not in the input");
             draft.add_remark(advertisement.title(), message);
         }
@@ -104,13 +97,17 @@ pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
     }
 
     let profiles = objects_of_kind("BFDProfile");
-    for object in objects_of_kind("BGPPeer") {
+    for object in &peers {
         let session = read_bgp_peer(object, &profiles, draft);
         bgp::add_session(draft, &object.title(), session);
     }
     for object in objects {
         read_config_map(object, "config", draft);
     }
+}
+
+fn spec_of(object: &InputField) -> &InputField {
+    object.get_path("spec").unwrap_or(object)
 }
 
 /// An `IPAddressPool`, with the settings of its advertisements.
@@ -121,22 +118,15 @@ fn read_address_pool(
     names: &CommunitiesAndPeers<'_>,
     draft: &mut ImportDraft,
 ) -> ForeignPool {
-    let spec = object.get_path("spec").unwrap_or(object);
+    let spec = spec_of(object);
     let mut pool = read_common_pool_fields(object.title(), object.name(), spec, &CRD_FIELD_NAMES, draft);
     if let Some(settings) = spec.get_path("serviceAllocation") {
         read_service_allocation(&mut pool, settings, draft);
     }
 
-    let l2: Vec<&InputField> = l2
-        .iter()
-        .copied()
-        .filter(|advertisement| advertises_pool(advertisement, object))
-        .collect();
-    let bgp: Vec<&InputField> = bgp
-        .iter()
-        .copied()
-        .filter(|advertisement| advertises_pool(advertisement, object))
-        .collect();
+    let is_for_pool = |advertisement: &&InputField| advertises_pool(advertisement, object);
+    let l2: Vec<&InputField> = l2.iter().copied().filter(is_for_pool).collect();
+    let bgp: Vec<&InputField> = bgp.iter().copied().filter(is_for_pool).collect();
     pool.node_selector = common_node_selector(if l2.is_empty() { &bgp } else { &l2 });
     pool.preferred_nodes = read_preferred_nodes(&l2, draft);
     if !l2.is_empty() || pool.node_selector.is_none() {
@@ -156,10 +146,7 @@ fn read_address_pool(
              node announces each of them",
         ),
         (true, false) => {
-            let specs: Vec<&InputField> = bgp
-                .iter()
-                .map(|advertisement| advertisement.get_path("spec").unwrap_or(advertisement))
-                .collect();
+            let specs: Vec<&InputField> = bgp.into_iter().map(spec_of).collect();
             make_routed(&mut pool, &specs, &CRD_FIELD_NAMES, names, draft);
         }
     }
@@ -384,10 +371,8 @@ fn read_preferred_nodes(advertisements: &[&InputField], draft: &mut ImportDraft)
         Some(preferences) if preferences.is_empty() => None,
         Some(preferences) if preferences.len() <= MOST_PREFERENCES && advertisements.len() == 1 => Some(preferences),
         _ => {
-            for advertisement in advertisements
-                .iter()
-                .filter(|advertisement| !advertisement.list(path).is_empty())
-            {
+            let has_entries = |advertisement: &&InputField| !advertisement.list(path).is_empty();
+            for advertisement in advertisements.iter().copied().filter(has_entries) {
                 let message = "preferredNodeSelectors is left out: write spec.preferredNodes of its groups";
                 draft.add_remark(advertisement.title(), message);
             }
@@ -398,18 +383,13 @@ fn read_preferred_nodes(advertisements: &[&InputField], draft: &mut ImportDraft)
 
 /// A `BGPPeer`.
 fn read_bgp_peer(object: &InputField, profiles: &[&InputField], draft: &mut ImportDraft) -> BgpSessionSettings {
-    let spec = object.get_path("spec").unwrap_or(object);
+    let spec = spec_of(object);
     let bfd = spec.text("bfdProfile").map(|name| {
         let Some(profile) = profiles.iter().find(|profile| profile.name() == name) else {
             return warn_of_missing_profile(&object.title(), name, draft);
         };
         let paths = ["receiveInterval", "transmitInterval", "detectMultiplier"];
-        bgp::read_bfd_timers(
-            &profile.title(),
-            profile.get_path("spec").unwrap_or(profile),
-            paths,
-            draft,
-        )
+        bgp::read_bfd_timers(&profile.title(), spec_of(profile), paths, draft)
     });
 
     let own_as = spec.positive_number("myASN");
@@ -420,11 +400,7 @@ fn read_bgp_peer(object: &InputField, profiles: &[&InputField], draft: &mut Impo
         None => spec.positive_number("peerASN").map(As::Number),
     };
     let address = bgp::read_router_address(spec, "peerAddress");
-    let interface = if address.is_none() {
-        spec.text("interface")
-    } else {
-        None
-    };
+    let interface = address.is_none().then(|| spec.text("interface")).flatten();
 
     BgpSessionSettings {
         name: Some(object.name().to_owned()),
@@ -515,14 +491,8 @@ fn read_legacy_config(origin: &str, config: &InputField, draft: &mut ImportDraft
 
     for spec in config.list("address-pools") {
         let name = spec.text("name").unwrap_or("pool");
-        let pool = read_legacy_pool(
-            format!("{origin}, pool {name}"),
-            name,
-            spec,
-            &CONFIG_MAP_FIELD_NAMES,
-            &names,
-            draft,
-        );
+        let origin = format!("{origin}, pool {name}");
+        let pool = read_legacy_pool(origin, name, spec, &CONFIG_MAP_FIELD_NAMES, &names, draft);
         draft.pools.push(pool);
     }
 

@@ -52,10 +52,8 @@ fn read_configuration(object: &InputField, draft: &mut ImportDraft) {
 
     let local_as = object.positive_number("spec.global.asn");
     for neighbor in object.list("spec.neighbors") {
-        let origin = format!(
-            "{origin}, neighbor {}",
-            router_address(neighbor).as_deref().unwrap_or("without an address")
-        );
+        let name = router_address(neighbor);
+        let origin = format!("{origin}, neighbor {}", name.as_deref().unwrap_or("without an address"));
         if neighbor.is_enabled("config.adminDown") {
             neighbor.mark_read();
             draft.add_remark(origin, "it is switched off (adminDown), and left out");
@@ -157,10 +155,8 @@ fn convert_policies(object: &InputField, groups: &[ServiceGroup], draft: &mut Im
     }
 
     if assigned_policies(object).all(|policies| policies.get_path("exportPolicy").is_none()) {
-        if let Some(unused) = object
-            .get_path("spec.policyDefinitions")
-            .filter(|policies| !policies.is_empty())
-        {
+        let definitions = object.get_path("spec.policyDefinitions");
+        if let Some(unused) = definitions.filter(|policies| !policies.is_empty()) {
             unused.mark_read();
             let message = "not carried over: policyDefinitions, which no exportPolicy uses";
             draft.add_remark(&origin, message);
@@ -263,18 +259,11 @@ impl<'a> ExportPolicyEvaluator<'a> {
         }
 
         let mut attributes = RouteAttributes::default();
-        for policy in self
-            .object
-            .get_path("spec.global.applyPolicy.exportPolicy")
-            .into_iter()
-            .chain(neighbor_policy)
-        {
+        let global_policy = self.object.get_path("spec.global.applyPolicy.exportPolicy");
+        for policy in global_policy.into_iter().chain(neighbor_policy) {
             let mut is_accepted = policy.text("defaultAction") != Some("reject");
-            for statement in policy
-                .texts("policies")
-                .into_iter()
-                .flat_map(|name| self.policy_statements(name))
-            {
+            let names = policy.texts("policies");
+            for statement in names.into_iter().flat_map(|name| self.policy_statements(name)) {
                 let name = format!("{origin}, statement {}", statement.text("name").unwrap_or_default());
                 match self.statement_coverage(&name, statement, routes, draft) {
                     MatchCoverage::None => continue,
@@ -418,11 +407,7 @@ impl<'a> ExportPolicyEvaluator<'a> {
         if let Some(med) = actions.get_path("med") {
             let value = med.number::<i64>("value").unwrap_or_default();
             let is_relative = med.text("type") == Some("mod");
-            let before = if is_relative {
-                attributes.med.unwrap_or_default()
-            } else {
-                0
-            };
+            let before = attributes.med.filter(|_| is_relative).unwrap_or_default();
             let value = i64::from(before).saturating_add(value).max(0);
             attributes.med = Some(u32::try_from(value).unwrap_or(u32::MAX));
         }

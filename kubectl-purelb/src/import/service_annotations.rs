@@ -362,10 +362,8 @@ fn preserve_sharing(service: &Service, users: &AddressUsers<'_>, desired: &mut A
         .filter(|namespace| *namespace != key.namespace && !namespace.is_empty())
         .collect();
     if !other_namespaces.is_empty() {
-        let names: Vec<&str> = other_namespaces.into_iter().collect();
-        desired
-            .entry(annotations::ALLOW_SHARED_IP_NAMESPACES)
-            .or_insert_with(|| names.join(","));
+        let names = join_all(other_namespaces, ",");
+        desired.entry(annotations::ALLOW_SHARED_IP_NAMESPACES).or_insert(names);
     }
 }
 
