@@ -110,10 +110,8 @@ impl AddressAssigner {
                     (true, update.report_overwritten(managed, &foreign))
                 }
                 IngressOwnership::Foreign(foreign) => {
-                    update.emit_unless_known(
-                        update.events.is_starting,
-                        notices::status_has_foreign_entries(service, &foreign),
-                    );
+                    let notice = notices::status_has_foreign_entries(service, &foreign);
+                    update.emit_unless_known(update.events.is_starting, notice);
                     (false, None)
                 }
                 _ => (self.waiting.contains(&service.key), None),
@@ -158,11 +156,9 @@ struct StatusPatchBuilder<'a> {
 impl StatusPatchBuilder<'_> {
     fn grant(&mut self, assignment: &AssignmentResult<'_>, grant: &AddressGrant) -> Option<Value> {
         let (service, request) = (self.service, assignment.request);
-        let is_changed = self.ctx.ledger.addresses_of(&service.key) != grant.addresses;
-        self.ctx.should_retry_waiting |= self
-            .ctx
-            .ledger
-            .hold_addresses(&service.key, &grant.addresses, &request.claim);
+        let ledger = &mut self.ctx.ledger;
+        let is_changed = ledger.addresses_of(&service.key) != grant.addresses;
+        self.ctx.should_retry_waiting |= ledger.hold_addresses(&service.key, &grant.addresses, &request.claim);
         if is_changed {
             self.ctx.schedule_status_writes();
         }
@@ -227,11 +223,8 @@ impl StatusPatchBuilder<'_> {
         let mut retained = self.held_addresses();
         let is_tolerable = |conflict: &HolderConflict| conflict.is_tolerable && is_recorded;
         retained.retain(|ip| contested.get(ip).is_none_or(is_tolerable));
-        if self
-            .ctx
-            .ledger
-            .hold_addresses(&self.service.key, &retained, &request.claim)
-        {
+        let key = &self.service.key;
+        if self.ctx.ledger.hold_addresses(key, &retained, &request.claim) {
             self.ctx.free_addresses_changed();
         }
         self.apply_refusal(refusal, retained)

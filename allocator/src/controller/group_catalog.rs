@@ -90,9 +90,7 @@ impl GroupCatalog {
         ctx.ledger.set_rejected_groups(rejection_reasons(&self.validity));
         let mut change = GroupChangeScope::OutOfScope;
         if in_scope(&previous).ne(in_scope(&self.validity)) {
-            let valid = self
-                .valid_groups()
-                .map(|(name, group)| (name.to_owned(), group.clone()));
+            let valid = self.valid_groups().map(|(name, group)| (name.into(), group.clone()));
             ctx.ledger.set_groups(valid.collect());
             change = GroupChangeScope::InScope;
         }

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use crds::event::{Notice, Reason};
 use crds::record::Granted;
 use crds::servicegroup::{Detected, Group};
 use crds::{Family, ServiceGroup, ServiceGroupStatus, ServiceKey};
 use daemon::ApiError;
 use decisions::allocation::debouncer::AbsenceDebouncer;
-use decisions::allocation::events;
 use decisions::allocation::group_status::{
     EXCLUDED_CONDITION, GroupWarnings, NO_NODE_SELECTED, NO_ROUTING_DAEMON, OUT_OF_RANGE_CONDITION, REMOTE_IN_SUBNET,
     build_status,
@@ -158,12 +158,14 @@ impl GroupStatusWriter {
         if let Some(message) = condition_message(Some(status), EXCLUDED_CONDITION)
             && condition_message(previous, EXCLUDED_CONDITION) != Some(message)
         {
-            ctx.emit_event(object, events::addresses_excluded(message.to_owned()));
+            ctx.emit_event(object, Notice::normal(Reason::AddressesLeftOut, message));
         }
 
-        let remote_in_subnet = findings.remote_in_subnet.map(events::remote_in_subnet);
-        let no_routing_daemon = findings.no_routing_daemon.map(events::no_routing_daemon);
-        let no_node_selected = findings.no_node_selected.map(events::no_node_selected);
+        let warning = |reason, message: Option<String>| Some(Notice::warning(reason, message?));
+        let normal = |reason, message: Option<String>| Some(Notice::normal(reason, message?));
+        let remote_in_subnet = warning(Reason::RemoteInSubnet, findings.remote_in_subnet);
+        let no_routing_daemon = normal(Reason::NoRoutingDaemon, findings.no_routing_daemon);
+        let no_node_selected = warning(Reason::NoNodeSelected, findings.no_node_selected);
         for (type_, notice) in [
             (REMOTE_IN_SUBNET, remote_in_subnet),
             (NO_ROUTING_DAEMON, no_routing_daemon),
@@ -177,7 +179,7 @@ impl GroupStatusWriter {
         let was_out_of_range = condition_message(previous, OUT_OF_RANGE_CONDITION).is_some();
         let is_new = self.out_of_range.mark_reported(&key.1, was_out_of_range);
         if let Some(message) = findings.out_of_range.filter(|_| is_new) {
-            ctx.emit_event(object, events::addresses_out_of_range(message));
+            ctx.emit_event(object, Notice::warning(Reason::AddressesOutside, message));
         }
     }
 

@@ -19,7 +19,7 @@ use crate::lists::unique;
 type AddressResult = Result<Vec<IpAddr>, Refusal>;
 
 /// The addresses that a Service gets.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AddressGrant {
     /// In the order of the requested families, and within a family in that of the groups and their ranges.
     pub addresses: Vec<IpAddr>,
@@ -171,9 +171,7 @@ pub fn keep_addresses(ledger: &Ledger, service: &ServiceKey, addresses: Vec<IpAd
         addresses,
         origins,
         groups,
-        is_multi_pool: false,
-        selection: None,
-        shortfall: None,
+        ..AddressGrant::default()
     }
 }
 
@@ -187,16 +185,12 @@ fn candidate_group<'a>(
     let namespace = &request.service.namespace;
     ledger.namespace_rules().check_access(namespace, name, pin)?;
     let Some(group) = ledger.group(name) else {
-        if let Some(reason) = ledger.rejection_reason(name) {
-            return Err(Refusal::Rejected {
-                group: name.to_owned(),
-                reason: reason.to_owned(),
-            });
+        let group = name.to_owned();
+        if let Some(reason) = ledger.rejection_reason(name).map(ToOwned::to_owned) {
+            return Err(Refusal::Rejected { group, reason });
         }
-        return Err(Refusal::UnknownGroup {
-            group: name.to_owned(),
-            existing: ledger.group_names().map(ToOwned::to_owned).collect(),
-        });
+        let existing = ledger.group_names().map(ToOwned::to_owned).collect();
+        return Err(Refusal::UnknownGroup { group, existing });
     };
 
     // An external provider has its own ranges, and decides the number of addresses.
@@ -443,10 +437,8 @@ impl<'a> AllocationContext<'a> {
         for candidate in &self.candidates {
             let result = candidate.as_ref().map_err(Clone::clone);
             let result = result.and_then(|group| {
-                Ok((
-                    group.rule,
-                    self.take_new_addresses(group, family, &mut notes.shortfall)?,
-                ))
+                let addresses = self.take_new_addresses(group, family, &mut notes.shortfall)?;
+                Ok((group.rule, addresses))
             });
             match result {
                 Ok((rule, addresses)) => {

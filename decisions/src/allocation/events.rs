@@ -48,11 +48,8 @@ pub fn addresses_assigned(service: &Service, request: &AddressRequest, grant: &A
     }
 
     let is_requested = |ip: &IpAddr| request.families.is_empty() || request.families.contains(&Family::of(*ip));
-    let (replaced, released): (Vec<IpAddr>, Vec<IpAddr>) = before
-        .iter()
-        .copied()
-        .filter(|ip| !grant.addresses.contains(ip))
-        .partition(is_requested);
+    let removed = before.iter().copied().filter(|ip| !grant.addresses.contains(ip));
+    let (replaced, released): (Vec<IpAddr>, Vec<IpAddr>) = removed.partition(is_requested);
     if !released.is_empty() {
         let released = join_all(&released, " ");
         let message = format!("Released addresses no longer needed after IP family transition: [{released}]");
@@ -126,31 +123,6 @@ pub fn address_conflict(ip: IpAddr, refusal: &Refusal, instead: &[IpAddr]) -> No
         refusal => format!("Another Service also has {ip} and keeps it: {refusal}; {advice}"),
     };
     Notice::warning(Reason::AddressConflict, message)
-}
-
-/// Some addresses of a group are never assigned.
-pub fn addresses_excluded(message: String) -> Notice {
-    Notice::normal(Reason::AddressesLeftOut, message)
-}
-
-/// A remote group has addresses of the nodes' own subnets.
-pub fn remote_in_subnet(message: String) -> Notice {
-    Notice::warning(Reason::RemoteInSubnet, message)
-}
-
-/// A group's addresses are routed, and no agent has found a routing daemon.
-pub fn no_routing_daemon(message: String) -> Notice {
-    Notice::normal(Reason::NoRoutingDaemon, message)
-}
-
-/// The selector of a group selects no node.
-pub fn no_node_selected(message: String) -> Notice {
-    Notice::warning(Reason::NoNodeSelected, message)
-}
-
-/// Services keep addresses outside of a group's ranges.
-pub fn addresses_out_of_range(message: String) -> Notice {
-    Notice::warning(Reason::AddressesOutside, message)
 }
 
 /// Hosts outside the cluster have addresses that Services keep.

@@ -90,11 +90,7 @@ impl QuarantineTable {
             times.retain(is_recent);
             !times.is_empty()
         });
-        if self
-            .moves
-            .get(service)
-            .is_some_and(|times| times.len() >= MAX_MOVES_PER_SERVICE)
-        {
+        if self.moves.get(service).map_or(0, Vec::len) >= MAX_MOVES_PER_SERVICE {
             return Err(QuarantineLimit::ServiceMoves);
         }
 

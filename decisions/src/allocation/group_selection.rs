@@ -120,9 +120,7 @@ impl NamespaceRules {
         }
 
         let confined = by_name.values().filter(|namespace| namespace.is_confined);
-        let closed_groups = confined
-            .flat_map(|namespace| namespace.groups.iter().cloned())
-            .collect();
+        let closed_groups = confined.flat_map(|binding| binding.groups.clone()).collect();
 
         let rules = groups.iter().filter(|(_, group)| {
             let serves = &group.serves;
@@ -181,9 +179,7 @@ impl NamespaceRules {
             serving.into_iter().partition(|rule| rule.serves.order.is_some());
         candidates.add_in_order(ordered, |_| SelectionRule::Namespace);
         if unordered.len() > 1 {
-            let ambiguity = find_ambiguity(namespace_name, &defaults, &unordered);
-
-            match ambiguity {
+            match find_ambiguity(namespace_name, &defaults, &unordered) {
                 Some(ambiguity) if is_confined && candidates.groups.is_empty() => {
                     return Err(Refusal::Ambiguous(ambiguity));
                 }

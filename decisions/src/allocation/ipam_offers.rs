@@ -92,10 +92,7 @@ impl IpamOffers {
     }
 
     fn reserved_count(&self, group: &str, family: Family) -> u64 {
-        let reservations = self
-            .reservations
-            .values()
-            .filter_map(|reservations| reservations.get(group));
+        let reservations = self.reservations.values().filter_map(|by_group| by_group.get(group));
         let addresses: BTreeSet<IpAddr> = reservations
             .flat_map(|reservation| reservation.addresses.iter().chain(&reservation.releasing).copied())
             .filter(|ip| Family::of(*ip) == family)

@@ -194,12 +194,9 @@ impl IpamQuery {
 
         let mut addresses: Vec<IpAddr> = Vec::new();
         for text in texts {
-            let ip: IpAddr = text
-                .parse()
-                .map_err(|_| IpamError::InvalidAddress(sanitize_provider_text(text)))?;
-            if ip.is_unspecified() || ip.is_multicast() || ip.is_loopback() {
-                return Err(IpamError::InvalidAddress(sanitize_provider_text(text)));
-            }
+            let is_assignable = |ip: &IpAddr| !ip.is_unspecified() && !ip.is_multicast() && !ip.is_loopback();
+            let ip = text.parse::<IpAddr>().ok().filter(is_assignable);
+            let ip = ip.ok_or_else(|| IpamError::InvalidAddress(sanitize_provider_text(text)))?;
             if addresses.contains(&ip) {
                 return Err(IpamError::DuplicateAddress(ip));
             }

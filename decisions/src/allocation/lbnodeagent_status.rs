@@ -11,7 +11,7 @@ use crds::lbnodeagent::LBNodeAgentStatus;
 use kube::ResourceExt;
 use kube::core::{Selector, SelectorExt};
 
-use crate::allocation::message_parts;
+use crate::allocation::message_parts::{MAX_LISTED, join_limited};
 
 pub type NodeLabels = BTreeMap<String, String>;
 
@@ -57,18 +57,12 @@ pub fn build_agent_status(
         .collect();
 
     let interfaces: BTreeSet<&String> = users.values().flat_map(|usage| &usage.interfaces).collect();
+    let interfaces: Vec<String> = interfaces.into_iter().take(MAX_LISTED).cloned().collect();
     let (problem, warning) = find_problem(agent, nodes, usages, &users).unzip();
 
     let status = LBNodeAgentStatus {
         nodes: i64::try_from(users.len()).unwrap_or(i64::MAX),
-        interfaces: Some(
-            interfaces
-                .into_iter()
-                .take(message_parts::MAX_LISTED)
-                .cloned()
-                .collect(),
-        )
-        .filter(|names: &Vec<String>| !names.is_empty()),
+        interfaces: (!interfaces.is_empty()).then_some(interfaces),
         problem: problem.map(|problem| cut(&problem, LONGEST)),
     };
     (status, warning.flatten())
@@ -81,13 +75,10 @@ fn find_problem(
     usages: &BTreeMap<String, AgentConfigReport>,
     users: &BTreeMap<&String, &AgentConfigReport>,
 ) -> Option<(String, Option<Notice>)> {
-    if agent.spec.local.is_none() && agent.spec.bgp.is_some() {
-        // Nodes use it for their BGP sessions, and report its problems in their LBNodes.
-        return None;
-    }
     if agent.spec.local.is_none() {
         let problem = "it has neither spec.local nor spec.bgp, so it applies to no node: add local: {}";
-        return Some((problem.to_owned(), None));
+        // With spec.bgp, nodes use it for their BGP sessions, and report its problems in their LBNodes.
+        return agent.spec.bgp.is_none().then(|| (problem.to_owned(), None));
     }
 
     let selector = match agent.spec.selector() {
@@ -106,7 +97,7 @@ fn find_problem(
         let others = selected.filter_map(|(node, _)| usages.get(node)?.configuration.clone());
         let others: Vec<String> = others.collect::<BTreeSet<_>>().into_iter().collect();
         if !others.is_empty() {
-            let others = message_parts::join_limited(&others, ", ");
+            let others = join_limited(&others, ", ");
             let problem = format!("the nodes that it selects use another: {others}, which takes precedence");
             return Some((problem, None));
         }

@@ -396,17 +396,14 @@ impl Ledger {
     ) -> impl Iterator<Item = IpAddr> {
         let key = claim.sharing_key().map(|key| (key.to_owned(), family));
         let bound = key.and_then(|key| self.by_sharing_key.get(&key)).into_iter().flatten();
-        let bound = bound.copied();
-        let bound = bound.filter(|ip| self.has_sharing_partners(*ip, service, claim));
+        let bound = bound.filter(|ip| self.has_sharing_partners(**ip, service, claim));
 
         // The others may not have followed a new prefix yet.
-        let successors = bound
-            .clone()
-            .filter_map(|ip| Some(self.old_prefix_address(ip)?.successor));
+        let old = bound.clone().filter_map(|ip| self.old_prefix_address(*ip));
+        let successors = old.map(|old| old.successor);
         let successors = successors.filter(|ip| self.is_available(*ip, service, claim));
-        bound
-            .filter(|ip| self.old_prefix_address(*ip).is_none())
-            .chain(successors)
+        let current = bound.filter(|ip| self.old_prefix_address(**ip).is_none());
+        current.copied().chain(successors)
     }
 
     /// Whether an address has another holder that shares with `service`.
@@ -489,22 +486,17 @@ impl Ledger {
         if obstacles.iter().any(|(_, obstacle)| *obstacle == SharingObstacle::Key) {
             let others = self.services_holding(ip).filter(|holder| *holder != service);
             let holders = RedactedServices::visible_to(service, others);
-            return Some(Refusal::NotShared {
-                service: service.clone(),
-                ip,
-                holders,
-            });
+            let service = service.clone();
+            return Some(Refusal::NotShared { service, ip, holders });
         }
 
         let is_namespace = |(_, obstacle): &&(&AddressHolder, SharingObstacle)| *obstacle == SharingObstacle::Namespace;
         let (holder, obstacle) = obstacles.iter().find(is_namespace).or_else(|| obstacles.first())?;
         let holder = RedactedServices::visible_to(service, [&holder.service]);
+        let service = service.clone();
 
         Some(match obstacle {
-            SharingObstacle::Namespace | SharingObstacle::Key => Refusal::OtherNamespace {
-                service: service.clone(),
-                ip,
-            },
+            SharingObstacle::Namespace | SharingObstacle::Key => Refusal::OtherNamespace { service, ip },
             SharingObstacle::Port(port) => Refusal::PortInUse {
                 port: port.clone(),
                 ip,
@@ -673,10 +665,8 @@ impl Ledger {
     /// Forgets that the claim's sharing key is in use on `ip`, unless another holder still has it.
     fn unbind_sharing_key(&mut self, ip: IpAddr, removed: &AddressClaim) {
         let Some(key) = removed.sharing_key() else { return };
-        if self
-            .holders_of(ip)
-            .any(|holder| holder.claim.sharing_key() == Some(key))
-        {
+        let has_key = |holder: &AddressHolder| holder.claim.sharing_key() == Some(key);
+        if self.holders_of(ip).any(has_key) {
             return;
         }
 

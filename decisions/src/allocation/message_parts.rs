@@ -19,8 +19,7 @@ pub fn join_all<T: ToString>(items: impl IntoIterator<Item = T>, separator: &str
 pub fn join_limited<T: ToString>(items: &[T], separator: &str) -> String {
     let is_truncated = items.len() > MAX_LISTED;
     let names = items.iter().take(MAX_LISTED).map(ToString::to_string);
-    let names: Vec<String> = names.chain(is_truncated.then(|| "…".to_owned())).collect();
-    names.join(separator)
+    join_all(names.chain(is_truncated.then(|| "…".to_owned())), separator)
 }
 
 /// A text from a node, limited in length and on one line.
@@ -69,8 +68,7 @@ impl RedactedServices {
         }
 
         let named = (!parts.is_empty()).then(|| parts.join(separator));
-        let parts: Vec<String> = named.into_iter().chain(hidden).collect();
-        parts.join(" and ")
+        join_all(named.into_iter().chain(hidden), " and ")
     }
 }
 

@@ -357,13 +357,10 @@ fn check_forwarding(name: &str, node: &MonitoredNode) -> CheckResult {
 }
 
 fn check_routing_daemon(name: &str, node: &MonitoredNode) -> CheckResult {
-    match &node.health.daemon {
+    let daemon = node.health.daemon.as_ref();
+    match daemon.map(|daemon| (&daemon.name, &daemon.problem)) {
         None => CheckResult::Unknown,
-        Some(RoutingDaemon {
-            name: daemon,
-            problem: Some(problem),
-            ..
-        }) => CheckResult::Failed(format!(
+        Some((daemon, Some(problem))) => CheckResult::Failed(format!(
             "{daemon} on node {name} does not answer, so it is unknown whether routers learn the node's addresses: \
              {problem}"
         )),

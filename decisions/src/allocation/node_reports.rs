@@ -24,7 +24,7 @@ use smol_str::SmolStr;
 
 use crate::allocation::history::VipMoveReport;
 use crate::allocation::lbnodeagent_status::AgentConfigReport;
-use crate::allocation::message_parts::{self, truncate_node_text};
+use crate::allocation::message_parts::{self, join_all, truncate_node_text};
 use crate::allocation::node_health::HealthReport;
 use crate::lists::parse_valid;
 
@@ -321,12 +321,10 @@ impl NodeReports {
     /// Updates the summary after the reports about `ips` have changed, and returns all affected addresses.
     fn update_summary(&mut self, mut ips: BTreeSet<IpAddr>) -> AddressesToRecheck {
         let active_nodes = || self.nodes.values().filter(|node| !node.is_withdrawn);
+        let subnets = active_nodes().flat_map(|node| &node.subnets);
         let summary = NodeReportSummary {
             has_agent: active_nodes().next().is_some(),
-            subnets: active_nodes()
-                .flat_map(|node| &node.subnets)
-                .map(IpNet::trunc)
-                .collect(),
+            subnets: subnets.map(IpNet::trunc).collect(),
             routing_count: active_nodes().filter(|node| node.is_routing).count(),
         };
 
@@ -354,10 +352,8 @@ impl NodeReports {
         let mut reports = AnnouncementReports::default();
         for (ip, _) in &granted.addresses {
             let before = (owners.get(ip), conflicts.get(ip));
-            if let Some(announced_by) = self.announcement_status(*ip, granted.announce, before, &mut reports.conflicts)
-            {
-                reports.announced.0.insert(*ip, announced_by);
-            }
+            let announced_by = self.announcement_status(*ip, granted.announce, before, &mut reports.conflicts);
+            reports.announced.0.extend(announced_by.map(|voice| (*ip, voice)));
         }
         Some(reports)
     }
@@ -554,10 +550,8 @@ fn announced_by_node(node: &str, interface: &str) -> Voice {
 }
 
 fn announced_by_nobody(reason: &'static str, message: &str) -> Voice {
-    Voice::Nobody {
-        reason,
-        why: message.to_owned(),
-    }
+    let why = message.to_owned();
+    Voice::Nobody { reason, why }
 }
 
 impl AnnouncementReports {
@@ -582,15 +576,10 @@ impl AnnouncementReports {
     /// The annotations for these reports. With `is_short`, for groups of PureLB's v1, a single address is not named, as
     /// in PureLB.
     pub fn annotations(&self, is_short: bool) -> [(&'static str, Option<String>); 3] {
+        let announcing = |family| self.announcing_annotation(family, is_short);
         [
-            (
-                annotations::ANNOUNCING_IPV4,
-                self.announcing_annotation(Family::V4, is_short),
-            ),
-            (
-                annotations::ANNOUNCING_IPV6,
-                self.announcing_annotation(Family::V6, is_short),
-            ),
+            (annotations::ANNOUNCING_IPV4, announcing(Family::V4)),
+            (annotations::ANNOUNCING_IPV6, announcing(Family::V6)),
             (annotations::ADDRESS_CONFLICT, conflict::write(&self.conflicts)),
         ]
     }
@@ -604,10 +593,7 @@ impl AnnouncementReports {
         match local.collect::<Vec<_>>().as_slice() {
             [] => None,
             [(owner, _)] if is_short => Some(owner.clone()),
-            several => {
-                let entries: Vec<String> = several.iter().map(|(owner, ip)| format!("{owner},{ip}")).collect();
-                Some(entries.join(" "))
-            }
+            several => Some(join_all(several.iter().map(|(owner, ip)| format!("{owner},{ip}")), " ")),
         }
     }
 }

@@ -88,12 +88,10 @@ impl PoolAllocator {
             used: 0,
         };
 
-        for excluded_range in excluded {
-            if let Some(inside) = range.common(&excluded_range) {
-                let (first, last) = (number(inside.first()), number(inside.last()));
-                space.excluded.insert_range(first, last);
-                space.make_unavailable(first, last);
-            }
+        for inside in excluded.into_iter().filter_map(|excluded| range.common(&excluded)) {
+            let (first, last) = (number(inside.first()), number(inside.last()));
+            space.excluded.insert_range(first, last);
+            space.make_unavailable(first, last);
         }
         space
     }
@@ -124,9 +122,7 @@ impl PoolAllocator {
     /// The lowest free address.
     pub(crate) fn lowest_free(&self) -> Option<IpAddr> {
         let candidate = self.unavailable.first_gap(number(self.range.first()))?;
-        (candidate <= number(self.range.last()))
-            .then(|| address(self.family(), candidate))
-            .flatten()
+        address(self.family(), candidate).filter(|_| candidate <= number(self.range.last()))
     }
 
     /// Marks an address as in use. False when it lies outside the range or was in use.

@@ -283,9 +283,7 @@ impl ApiCache {
 
     /// A node's InternalIPs.
     pub fn internal_ips(&self, node: &str) -> Vec<IpAddr> {
-        self.node(node)
-            .map(|node| node.internal_ips.to_vec())
-            .unwrap_or_default()
+        self.node(node).map_or_else(Vec::new, |node| node.internal_ips.to_vec())
     }
 
     /// The other nodes and their InternalIPs.
@@ -553,6 +551,7 @@ fn parse_service(service: &Service, namespace: &str) -> Option<ManagedService> {
     let mut vips: Vec<IpAddr> = granted.addresses.iter().map(|(ip, _)| *ip).collect();
     vips.retain(|ip| ingress_ips.is_empty() || ingress_ips.contains(ip));
 
+    let owners = record::Announced::owners(service).into_iter();
     let affinity = annotation(service, annotations::NODE_AFFINITY);
     (!vips.is_empty()).then(|| ManagedService {
         vips: vips.into(),
@@ -563,18 +562,13 @@ fn parse_service(service: &Service, namespace: &str) -> Option<ManagedService> {
         preferred_labels: affinity.map(annotations::node_labels).unwrap_or_default().into(),
         node_selectors: NodeSelectors::read(service).by_address(&granted).into(),
         needs_endpoints: annotation(service, annotations::ANNOUNCE_WITHOUT_ENDPOINTS) == Some("false"),
-        has_endpoints: false,
-        are_endpoints_nodeless: false,
-        endpoint_nodes: Box::default(),
         cluster_ips: parse_valid(spec.cluster_ips.iter().flatten()).collect(),
-        owners: record::Announced::owners(service)
-            .into_iter()
-            .map(|(ip, (node, _))| (ip, node.into()))
-            .collect(),
+        owners: owners.map(|(ip, (node, _))| (ip, node.into())).collect(),
         ports: parse_ports(service),
         is_sticky: spec.session_affinity.as_deref() == Some("ClientIP"),
         has_other_proxy: service.labels().contains_key(PROXY_NAME_LABEL),
         is_restricted: spec.load_balancer_source_ranges.iter().flatten().next().is_some(),
+        ..ManagedService::default()
     })
 }
 

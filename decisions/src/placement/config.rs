@@ -138,10 +138,7 @@ pub(crate) fn select_agent_by<'a>(
     let mut matching = Vec::new();
     let mut ignored = Vec::new();
 
-    for agent in agents {
-        if agent.spec.local.is_none() {
-            continue;
-        }
+    for agent in agents.into_iter().filter(|agent| agent.spec.local.is_some()) {
         match agent.spec.selector() {
             Ok(None) => matching.push((true, agent.name_any(), agent)),
             Ok(Some(selector)) if selects(&selector) => matching.push((false, agent.name_any(), agent)),
@@ -174,6 +171,7 @@ impl NodeConfig {
         };
 
         let garp = config.garp_config.clone().unwrap_or_default();
+        let interval = garp.interval.as_ref().map(|_| garp.interval());
         let options = config.address_config.clone().unwrap_or_default();
         Ok(Self {
             local_interfaces,
@@ -182,10 +180,7 @@ impl NodeConfig {
             announcements: garp.enabled.unwrap_or(true).then(|| AnnounceSchedule {
                 initial_delay: garp.initial_delay(),
                 count: garp.count.unwrap_or(DEFAULT_GARP_COUNT).into(),
-                interval: garp
-                    .interval
-                    .as_ref()
-                    .map_or(DEFAULT_GARP_INTERVAL, |_| garp.interval()),
+                interval: interval.unwrap_or(DEFAULT_GARP_INTERVAL),
             }),
             verify_before_send: garp.verify_before_send.unwrap_or(true),
             detects_conflicts: config.detect_conflicts.unwrap_or(true),

@@ -85,13 +85,10 @@ impl ConflictDetector {
 
     /// The host that has an address which was announced because an earlier probe found it free.
     pub(crate) fn late_conflict_mac(&self, link: u32, ip: IpAddr) -> Option<Mac> {
-        let state = self.owned.get(&(ip, link));
-        match state
-            .filter(|state| state.confidence == ProbeConfidence::Refuted)?
-            .result?
-        {
-            ProbeResult::Taken(mac) => Some(mac),
-            ProbeResult::Free => None,
+        let state = self.owned.get(&(ip, link))?;
+        match (state.confidence, state.result?) {
+            (ProbeConfidence::Refuted, ProbeResult::Taken(mac)) => Some(mac),
+            _ => None,
         }
     }
 

@@ -257,16 +257,10 @@ impl VipPlan {
 
     /// The addresses that this node would announce on its own links, and those of them that wait for a conflict probe.
     pub fn conflict_probe_addresses(&self) -> (BTreeSet<LinkAddress>, BTreeSet<LinkAddress>) {
-        let mut owned = BTreeSet::new();
-        let mut pending = BTreeSet::new();
-        for placement in self.placements.values() {
-            let Some(key) = placement.owned_address() else { continue };
-            owned.insert(key);
-            if !matches!(placement, Placement::Local(_)) {
-                pending.insert(key);
-            }
-        }
-        (owned, pending)
+        let is_pending = |placement: &&Placement| !matches!(placement, Placement::Local(_));
+        let owned = self.placements.values().filter_map(Placement::owned_address);
+        let pending = self.placements.values().filter(is_pending);
+        (owned.collect(), pending.filter_map(Placement::owned_address).collect())
     }
 
     /// VIPs that another node owns now.
@@ -287,7 +281,6 @@ pub fn plan_vips(input: &PlanInput<'_>, vips: impl IntoIterator<Item = IpAddr>) 
     let subnets = LocalSubnets::new(input.kernel, input.config);
     let in_use = input.reserved_by_candidates();
     let (uses_selectors, forwarding) = (input.all_support_selectors(), input.forwarding());
-    let cluster_ip = ReservedBy::ClusterIp;
 
     let mut plan = VipPlan::default();
     for ip in vips {
@@ -304,7 +297,7 @@ pub fn plan_vips(input: &PlanInput<'_>, vips: impl IntoIterator<Item = IpAddr>) 
 
         let is_cluster_ip = input.services.is_cluster_ip(ip);
         let user = input.reserved.get(&ip).or_else(|| in_use.get(&ip));
-        let user = user.or_else(|| is_cluster_ip.then_some(&cluster_ip));
+        let user = user.or_else(|| is_cluster_ip.then_some(&ReservedBy::ClusterIp));
         let placement = match user {
             Some(user) => Placement::Unannounced(UnannouncedReason::InUse(*user)),
             None => place_vip(input, &subnets, &vip, &mut plan.probe_targets),
@@ -462,10 +455,8 @@ pub fn unreachable_services(
             |service| fits_forwarding_table(&sharers) && input.forwarding().forwards(input.groups, service);
 
         for (key, service) in input.services.services_with_vip(*ip) {
-            if !service.is_traffic_local
-                || service.endpoint_nodes.is_empty()
-                || service.has_endpoint_on(input.local_node)
-            {
+            let is_served_elsewhere = !service.endpoint_nodes.is_empty() && !service.has_endpoint_on(input.local_node);
+            if !service.is_traffic_local || !is_served_elsewhere {
                 continue;
             }
             if matches!(placement, Placement::Local(_)) && service.endpoint_nodes.iter().all(is_in_other_subnet) {
@@ -539,11 +530,8 @@ fn skips_dad(group: &Group, family: Family) -> bool {
 
 fn place_routed(input: &PlanInput<'_>, shared: &SharedVip<'_>, prefix_len: u8) -> Placement {
     let vip = shared.ip;
-    if input
-        .candidates
-        .get(input.local_node)
-        .is_none_or(|local| local.is_withdrawn)
-    {
+    let local = input.candidates.get(input.local_node);
+    if local.is_none_or(|local| local.is_withdrawn) {
         return Placement::Unannounced(UnannouncedReason::Withdrawn);
     }
 
@@ -602,10 +590,8 @@ fn find_pool<'a>(
     let in_host_part_pool =
         |(name, group): (&'a String, &'a Group)| Some((name.as_str(), group, group.following.pool_of(vip)?));
 
-    let named = service
-        .groups
-        .iter()
-        .filter_map(|name| groups.get_key_value(name.as_str()));
+    let group_names = service.groups.iter();
+    let named = group_names.filter_map(|name| groups.get_key_value(name.as_str()));
     let fixed = named.clone().chain(groups).find_map(in_fixed_pool);
     fixed.or_else(|| named.clone().find_map(in_host_part_pool))
 }

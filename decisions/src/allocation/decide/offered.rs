@@ -98,9 +98,8 @@ pub fn build_query(ledger: &Ledger, request: &AddressRequest, group: &str, curre
     let mut missing = families.clone();
     missing.retain(|family| !available.contains(family));
 
-    let shared = [Family::V4, Family::V6]
-        .into_iter()
-        .filter_map(|family| ledger.shared_address(&request.service, &request.claim, family));
+    let shared_address = |family| ledger.shared_address(&request.service, &request.claim, family);
+    let shared = [Family::V4, Family::V6].into_iter().filter_map(shared_address);
     IpamQuery {
         pool: group.to_owned(),
         service: request.service.clone(),

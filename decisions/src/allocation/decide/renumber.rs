@@ -36,9 +36,7 @@ impl RenumberedRequest {
             old_addresses.push((ip, retired.keeps_old && !request.re_evaluate));
             let pool = ledger.pool_of(retired.successor);
             let has_followed = staying.iter().any(|ip| ledger.pool_of(*ip) == pool)
-                || followed
-                    .iter()
-                    .any(|(followed_pool, old_prefix)| *followed_pool == pool && *old_prefix != retired.prefix);
+                || followed.iter().any(|(to, from)| *to == pool && *from != retired.prefix);
             if !has_followed && ledger.is_available(retired.successor, &request.service, &request.claim) {
                 current.push(retired.successor);
                 followed.push((pool, retired.prefix));
@@ -47,12 +45,7 @@ impl RenumberedRequest {
 
         // Without a group or a prefix, the Service keeps its address.
         let held_address = |pin: IpAddr| held.iter().copied().find(|ip| host_part(*ip) == pin);
-        let complete = |&pin: &IpAddr| {
-            ledger
-                .complete_host_part(pin)
-                .or_else(|| held_address(pin))
-                .unwrap_or(pin)
-        };
+        let complete = |&pin: &IpAddr| ledger.complete_host_part(pin).or(held_address(pin)).unwrap_or(pin);
         let mut request = request.clone();
         request.pinned = unique(request.pinned.iter().map(complete));
 

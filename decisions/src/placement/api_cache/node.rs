@@ -119,10 +119,8 @@ impl From<RawNode> for SlimNode {
 }
 
 fn addresses_of_type(addresses: &[RawAddress], type_: &str) -> Box<[IpAddr]> {
-    let texts = addresses
-        .iter()
-        .filter(|raw| raw.r#type == type_)
-        .map(|raw| &raw.address);
+    let of_type = addresses.iter().filter(|raw| raw.r#type == type_);
+    let texts = of_type.map(|raw| &raw.address);
     parse_valid(texts).take(MAX_ADDRESSES).collect()
 }
 

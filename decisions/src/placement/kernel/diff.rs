@@ -76,16 +76,12 @@ impl VipAddress {
 
     /// A VIP with the properties of an existing address.
     pub fn from_kernel(address: &KernelAddress) -> Self {
+        let expires_in = address.expires_in;
         Self {
-            link: address.link,
-            ip: address.ip,
-            prefix_len: address.prefix_len,
-            valid: address
-                .expires_in
-                .map_or(AddressLifetime::Forever, AddressLifetime::Seconds),
-            preferred: AddressLifetime::Forever,
+            valid: expires_in.map_or(AddressLifetime::Forever, AddressLifetime::Seconds),
             is_deprecated: address.is_deprecated,
             no_prefix_route: address.has_no_prefix_route,
+            ..Self::local(address.link, address.ip, address.prefix_len)
         }
     }
 
@@ -173,11 +169,9 @@ pub fn diff_addresses(desired: &BTreeSet<VipAddress>, actual: &KernelSnapshot) -
     let mut removals = Vec::new();
     for (key, vip) in &wanted {
         // IPv4 allows one address several times with different masks: all but one are surplus.
-        let (matching, mut others): (Vec<&KernelAddress>, Vec<&KernelAddress>) = held
-            .remove(key)
-            .unwrap_or_default()
-            .into_iter()
-            .partition(|address| vip.is_satisfied_by(address) && !misplaced.contains(key));
+        let present = held.remove(key).unwrap_or_default().into_iter();
+        let (matching, mut others): (Vec<&KernelAddress>, Vec<&KernelAddress>) =
+            present.partition(|address| vip.is_satisfied_by(address) && !misplaced.contains(key));
 
         if matching.is_empty() {
             match others.pop() {
@@ -205,10 +199,8 @@ pub fn next_refresh_in(desired: &BTreeSet<VipAddress>, actual: &KernelSnapshot) 
     let mut expiring = expiring.peekable();
     expiring.peek()?;
 
-    let held: BTreeMap<(u32, IpAddr), &KernelAddress> = actual
-        .managed_addresses()
-        .map(|address| ((address.link, address.ip), address))
-        .collect();
+    let managed = actual.managed_addresses();
+    let held: BTreeMap<_, _> = managed.map(|address| ((address.link, address.ip), address)).collect();
     expiring
         .filter_map(|vip| vip.time_to_refresh(held.get(&(vip.link, vip.ip)).copied()))
         .min()

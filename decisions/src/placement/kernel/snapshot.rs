@@ -218,24 +218,14 @@ impl KernelSnapshot {
     /// tentative, failed duplicate address detection, or are deprecated and in no expiring /64. A /32 or /128 counts
     /// only if its family has nothing wider on the link.
     pub fn usable_subnets(&self, link: u32) -> BTreeSet<IpNet> {
-        let candidates: Vec<&KernelAddress> = self
-            .addresses_on(link)
-            .filter(|address| address.makes_subnet_usable())
-            .collect();
+        let usable = self.addresses_on(link).filter(|address| address.makes_subnet_usable());
+        let (mut hosts, wider): (Vec<&KernelAddress>, Vec<_>) = usable.partition(|address| address.is_host_prefix());
+        let wider_families: BTreeSet<Family> = wider.iter().map(|address| Family::of(address.ip)).collect();
+        hosts.retain(|host| !wider_families.contains(&Family::of(host.ip)));
 
-        let has_wider = |family| {
-            candidates
-                .iter()
-                .any(|address| Family::of(address.ip) == family && !address.is_host_prefix())
-        };
-        let (v4, v6) = (has_wider(Family::V4), has_wider(Family::V6));
-
-        candidates
-            .iter()
-            .filter(|address| !address.is_host_prefix() || !(if address.ip.is_ipv4() { v4 } else { v6 }))
-            .filter_map(|address| address.subnet())
-            .filter(|subnet| !self.damped_subnets.contains(&(link, *subnet)))
-            .collect()
+        let subnets = wider.into_iter().chain(hosts).filter_map(KernelAddress::subnet);
+        let is_undamped = |subnet: &IpNet| !self.damped_subnets.contains(&(link, *subnet));
+        subnets.filter(is_undamped).collect()
     }
 
     /// The node's own address in one of [`KernelSnapshot::usable_subnets`]: the first the kernel lists, which is the

@@ -41,9 +41,8 @@ impl NodeRanking {
         let mut ranking = Self::default();
         for (tier, nodes) in by_weight.into_values().rev().enumerate() {
             ranking.tiers.push(ElectionCache::for_nodes(nodes.iter().copied()));
-            ranking
-                .tier_by_node
-                .extend(nodes.into_iter().map(|node| (node.clone(), tier)));
+            let tiers = nodes.into_iter().map(|node| (node.clone(), tier));
+            ranking.tier_by_node.extend(tiers);
         }
         ranking
     }

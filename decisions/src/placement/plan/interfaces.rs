@@ -42,13 +42,11 @@ impl LocalSubnets {
 
         let is_down = |link: &&Link| !link.is_usable() && link.name != config.dummy_interface;
         let down = kernel.links.iter().filter(is_down);
+        let down = down.flat_map(|link| kernel.usable_subnets(link.index));
 
         Self {
             interfaces: entries.collect(),
-            down_subnets: down
-                .flat_map(|link| kernel.usable_subnets(link.index))
-                .chain(kernel.damped_subnets.iter().map(|(_, net)| *net))
-                .collect(),
+            down_subnets: down.chain(kernel.damped_subnets.iter().map(|(_, net)| *net)).collect(),
         }
     }
 
@@ -149,11 +147,8 @@ pub fn local_subnets(kernel: &KernelSnapshot, config: &NodeConfig) -> BTreeSet<I
 /// reason.
 pub fn unused_interfaces<'a>(kernel: &'a KernelSnapshot, config: &NodeConfig) -> Vec<(&'a Link, String)> {
     let by_interface = subnets_by_interface(kernel, config);
-    let configured: BTreeSet<u32> = [Family::V4, Family::V6]
-        .into_iter()
-        .flat_map(|family| configured_interfaces(kernel, config, family))
-        .map(|link| link.index)
-        .collect();
+    let configured = [Family::V4, Family::V6].map(|family| configured_interfaces(kernel, config, family));
+    let configured: BTreeSet<u32> = configured.iter().flatten().map(|link| link.index).collect();
 
     let is_unused = |link: &&Link| !link.is_loopback && !by_interface.contains_key(&link.name);
     let is_relevant = |link: &&Link| configured.contains(&link.index) || !kernel.usable_subnets(link.index).is_empty();
