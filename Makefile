@@ -185,7 +185,8 @@ cgroups: ## Prepare the control groups of a forge's container for the labs
 
 # The selected targets decide the features of dependencies, so e2e/labs selects the same ones. The tests of labs are one program,
 # e2e/tests/labs.rs. The demo contains tests, too.
-UNITS := --lib --bin demo $(patsubst %,--test %,$(notdir $(basename $(filter-out e2e/%,$(wildcard */tests/*.rs)))))
+TEST_ROOTS := $(filter-out e2e/%,$(wildcard */tests/*.rs */tests/*/main.rs))
+UNITS := --lib --bin demo $(patsubst %,--test %,$(notdir $(basename $(TEST_ROOTS:/main.rs=))))
 
 unit: needs-unit ## Run unit and property tests, and test the node agent against the kernel
 	cargo test --quiet --locked --workspace $(UNITS) $(LABS) --bench decisions --no-run
