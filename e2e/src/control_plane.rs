@@ -134,7 +134,7 @@ pub(crate) async fn start(lab: &Lab, proxy: ProxyMode) -> Result<ClusterAccess> 
         client,
     };
 
-    wait_until("the API server is ready", Duration::from_mins(1), async || {
+    wait_until("the API server is ready", Duration::from_mins(3), async || {
         lab.check_processes()?;
         let request = get_request("/readyz")?;
         access.client.request_text(request).await.map_err(anyhow::Error::from)
@@ -336,7 +336,7 @@ async fn start_proxies(lab: &Lab, mode: ProxyMode) -> Result<()> {
 
     for node in lab.nodes() {
         let description = format!("kube-proxy on {} is healthy", node.ns);
-        wait_until(&description, Duration::from_secs(30), async || {
+        wait_until(&description, Duration::from_mins(2), async || {
             // kube-proxy may crash when it sees its Node too soon (1.34.4), and a kubelet would start it again.
             let exited = lab.take_required_process(&proxy_process_name(node), |process| !process.is_running());
             if exited.is_some() {

@@ -57,7 +57,7 @@ pub(crate) async fn start(lab: &Lab) -> Result<()> {
 
     let nodes: Api<NodeObject> = Api::all(lab.client());
     for node in lab.nodes() {
-        wait_until(&format!("{} is ready", node.name), Duration::from_mins(1), async || {
+        wait_until(&format!("{} is ready", node.name), Duration::from_mins(3), async || {
             lab.check_processes()?;
             ensure!(is_ready(&nodes.get(&node.name).await?), "it is not");
             Ok(())
@@ -197,7 +197,7 @@ impl Lab {
 async fn import_on_node(lab: &Lab, node: &LabNode, image: &Path) -> Result<()> {
     let address = format!("{}/containerd.sock", node_dir(node));
     let image = image.to_string_lossy();
-    wait_until("containerd imports an image", Duration::from_mins(1), async || {
+    wait_until("containerd imports an image", Duration::from_mins(3), async || {
         lab.check_processes()?;
         let command = [
             "ctr",

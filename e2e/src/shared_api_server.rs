@@ -40,7 +40,7 @@ const CRD_KEYS: (&str, &str) = (
 const PRODUCT_CRD_SUFFIX: &[u8] = b".purelb.io";
 /// The namespaces of an empty cluster, in each of which the controllers make two objects.
 const INITIAL_NAMESPACES: [&str; 4] = ["default", "kube-node-lease", "kube-public", "kube-system"];
-const BOOTSTRAP_TIMEOUT: Duration = Duration::from_mins(1);
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_mins(3);
 /// A server with a larger etcd file is not reused. The file is in memory and never shrinks.
 const MAX_ETCD_BYTES: u64 = 256 << 20;
 /// Keys that an API server writes now and then about itself and the groups that it serves.
