@@ -28,7 +28,7 @@ use super::service_events::ServiceEventEmitter;
 pub(super) struct AddressAssigner {
     /// Services whose request is not fully met.
     waiting: BTreeSet<ServiceKey>,
-    /// Those of `waiting` that have no address at all.
+    /// The waiting Services that have no address at all.
     without_address: BTreeSet<ServiceKey>,
     /// Services into whose status another controller writes.
     foreign: BTreeSet<ServiceKey>,

@@ -1,4 +1,4 @@
-//! What all parts of the controller share: the configuration, the time, the ledger, the timers and the effects.
+//! State that all parts of the controller share: configuration, time, ledger, timers and effects.
 
 use std::time::Duration;
 

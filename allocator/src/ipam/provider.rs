@@ -139,7 +139,7 @@ impl IpamProvider {
     }
 }
 
-/// What to release after an invalid response: everything that the Service has there, unless some addresses are in use.
+/// The scope to release after an invalid response: all that the Service has at the provider, unless some is in use.
 fn addresses_to_release(addresses: &[String], in_use: &[IpAddr]) -> Vec<ReleaseTarget> {
     if in_use.is_empty() {
         return vec![ReleaseTarget::All];

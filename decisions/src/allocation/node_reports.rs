@@ -246,7 +246,7 @@ impl Default for AddressesToRecheck {
 pub struct AnnouncementReports {
     /// The announcing node of each.
     pub announced: Announced,
-    /// Those of the addresses that foreign hosts have.
+    /// The addresses that foreign hosts use.
     pub conflicts: BTreeMap<IpAddr, Conflict>,
 }
 
@@ -358,7 +358,7 @@ impl NodeReports {
         Some(reports)
     }
 
-    /// Those of a Service's addresses that foreign hosts have. During the initial sync, the Service's condition is
+    /// The addresses of a Service that foreign hosts use. During the initial sync, the Service's condition is
     /// used.
     pub fn conflicts(&self, service: &Service, addresses: &[IpAddr]) -> BTreeMap<IpAddr, Conflict> {
         let before = conflict::read(service);

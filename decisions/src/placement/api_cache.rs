@@ -112,11 +112,11 @@ pub struct ApiCache {
     node_names: BTreeMap<NodeNameHash, SmolStr>,
     /// Slices with usable endpoints, by Service and name.
     endpoints: BTreeMap<ServiceKey, BTreeMap<SmolStr, Arc<CachedSlice>>>,
-    /// What [`Self::take_removed`] returns next.
+    /// Pending changes for [`Self::take_removed`].
     removed: RemovedObjects,
-    /// What [`Self::take_dirty_scope`] returns next.
+    /// Pending changes for [`Self::take_dirty_scope`].
     dirty_scope: ReconcileScope,
-    /// What [`Self::take_changed_services`] returns next.
+    /// Pending changes for [`Self::take_changed_services`].
     changed_services: BTreeSet<ServiceKey>,
 }
 

@@ -305,7 +305,7 @@ async fn create_services(lab: &Lab, count: usize) -> Result<()> {
         .await
 }
 
-/// What the baseline client writes to each Service.
+/// The patch that the baseline client writes to each Service.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum BaselineWrite {
     /// Writes what the allocator writes.

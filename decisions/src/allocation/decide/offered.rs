@@ -66,7 +66,7 @@ pub fn check_offer(
     ip: IpAddr,
 ) -> Result<(), Refusal> {
     let refuse = |error| provider_refusal(ledger, group, error);
-    // It was checked when it was taken. A pool that was added later releases no address.
+    // The address was checked when it was taken. A pool that was added later releases no address.
     if ledger.addresses_of(service).contains(&ip) {
         return Ok(());
     }
