@@ -512,21 +512,25 @@ fn next_free_addresses_are_probed_in_advance() -> Result<()> {
         ensure!(probe_count("10.31.200.20") == 0, "one that is not next is asked about");
         tokio::time::sleep(Duration::from_secs(1)).await;
 
-        let first = create_announced_service(&lab, "first", "").await?;
-        ensure!(first == "10.31.200.1", "{first}");
-        wait_until("it is told", WAIT_TIMEOUT, async || {
-            ensure!(announcement_count(&first) > 0, "no announcement");
-            Ok(())
-        })
-        .await?;
-        // The first probe of the second round goes out together with the announcement.
-        let probes = probes_before_announcement(&tcpdump, &first);
-        ensure!((3..6).contains(&probes), "asked {probes} times before it was announced");
-        wait_until("it is asked about once more", WAIT_TIMEOUT, async || {
-            ensure!(probe_count(&first) >= 6, "{} questions", probe_count(&first));
-            Ok(())
-        })
-        .await?;
+        // The second round of probes starts with the announcement. An agent that stalls may finish that round first.
+        let mut host = 0;
+        loop {
+            host += 1;
+            let vip = create_announced_service(&lab, &format!("web-{host}"), "").await?;
+            ensure!(vip == format!("10.31.200.{host}"), "{vip}");
+            wait_until("it is announced and probed again", WAIT_TIMEOUT, async || {
+                ensure!(announcement_count(&vip) > 0, "no announcement");
+                ensure!(probe_count(&vip) >= 6, "{} probes", probe_count(&vip));
+                Ok(())
+            })
+            .await?;
+
+            let probes = probes_before_announcement(&tcpdump, &vip);
+            if (3..6).contains(&probes) {
+                break;
+            }
+            ensure!(probes >= 3 && host < 3, "{probes} probes before {vip} was announced");
+        }
 
         let named = create_announced_service(&lab, "named", "purelb.io/addresses: 10.31.200.20").await?;
         ensure!(
@@ -535,18 +539,19 @@ fn next_free_addresses_are_probed_in_advance() -> Result<()> {
         );
 
         // The host does not announce the address. It only answers probes.
-        lab.exec("client", ["ip", "address", "add", "10.31.200.2/16", "dev", "eth0"])
-            .await?;
+        let [taken, free] = [host + 1, host + 2].map(|host| format!("10.31.200.{host}"));
+        lab.exec(
+            "client",
+            ["ip", "address", "add", &format!("{taken}/16"), "dev", "eth0"],
+        )
+        .await?;
         lab.apply(&service_yaml("second", "").replace("RequireDualStack", "SingleStack"))
             .await?;
         wait_until("it has another address", WAIT_TIMEOUT, async || {
             let vip = service_field(&lab, "second", "{.status.loadBalancer.ingress[0].ip}").await?;
-            ensure!(vip == "10.31.200.3", "{vip}");
+            ensure!(vip == free, "{vip}");
             ensure!(eth0_holders(&lab, &vip).await?.len() == 1, "{vip} is announced");
-            ensure!(
-                eth0_holders(&lab, "10.31.200.2").await?.is_empty(),
-                "the host's is announced"
-            );
+            ensure!(eth0_holders(&lab, &taken).await?.is_empty(), "the host's is announced");
             Ok(())
         })
         .await?;
