@@ -310,7 +310,7 @@ async fn send_requests(target: ProbeSettings, log: &Arc<Mutex<ProbeSamples>>, mu
                 requests.spawn(async move {
                     let answer = async {
                         match session {
-                            Some(session) => request_on_connection(target, &session).await,
+                            Some(session) => request_on_connection(target, session).await,
                             None => request_once(target).await,
                         }
                     };
@@ -337,14 +337,18 @@ async fn open_connection(server: SocketAddr) -> Result<http_client::HttpConnecti
 }
 
 /// Sends one request over a connection that is there, and returns the node that answered.
-async fn request_on_connection(target: ProbeSettings, session: &SharedConnection) -> Result<String> {
-    let mut slot = session.lock().await;
-    // The connection goes back when the answer is there.
-    let mut connection = slot.take().context("it broke before")?;
+async fn request_on_connection(target: ProbeSettings, session: SharedConnection) -> Result<String> {
     let uri: Uri = format!("http://{}/", target.server).parse()?;
-    let answer = connection.request(&uri, "keep-alive", Instant::now()).await?;
-    *slot = Some(connection);
-    Ok(answer.node)
+    let mut slot = session.lock_owned().await;
+    let mut connection = slot.take().context("it broke before")?;
+
+    // The task outlives the caller's timeout, so a late response does not cost the connection.
+    let request = tokio::spawn(async move {
+        let response = connection.request(&uri, "keep-alive", Instant::now()).await?;
+        *slot = Some(connection);
+        Ok(response.node)
+    });
+    request.await?
 }
 
 /// Sends one request and returns the node that answered.
@@ -369,6 +373,9 @@ async fn request_once(target: ProbeSettings) -> Result<String> {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
     use super::*;
 
     /// Report of a probe that ran for `end` ms, sent a request each 10 ms and was answered at these times.
@@ -402,5 +409,30 @@ mod tests {
             assert_eq!(report.outage_start, Duration::from_millis(began), "{name}");
             assert_eq!(report.lost, 50 - answers.len(), "{name}");
         }
+    }
+
+    #[tokio::test]
+    async fn late_response_keeps_session() -> Result<()> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let target = ProbeSettings {
+            protocol: ProbeMode::Sessions,
+            server: listener.local_addr()?,
+            interval: Duration::ZERO,
+        };
+        let session = Arc::new(Some(open_connection(target.server).await?).into());
+        let (mut stream, _) = listener.accept().await?;
+
+        let late = request_on_connection(target, Arc::clone(&session));
+        assert!(tokio::time::timeout(Duration::from_millis(10), late).await.is_err());
+
+        tokio::spawn(async move {
+            while stream.read(&mut [0; 512]).await? > 0 {
+                let response = b"HTTP/1.1 200 OK\r\nx-node: w11\r\ncontent-length: 0\r\n\r\n";
+                stream.write_all(response).await?;
+            }
+            std::io::Result::Ok(())
+        });
+        assert_eq!(request_on_connection(target, session).await?, "w11");
+        Ok(())
     }
 }
