@@ -67,7 +67,7 @@ fn doc_pages() -> Result<Vec<PathBuf>> {
 }
 
 /// Blocks of YAML with whole objects, of kinds that this cluster has. Blocks in lists are indented.
-fn extract_manifests(page: &str) -> Vec<String> {
+pub(crate) fn extract_manifests(page: &str) -> Vec<String> {
     let mut manifests = Vec::new();
     let mut block: Option<(&str, Vec<&str>)> = None;
     for line in page.lines() {

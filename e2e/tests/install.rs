@@ -5,4 +5,5 @@ pub(crate) mod cluster;
 mod gossip_key;
 mod helm;
 pub(crate) mod plugin;
+mod quick_start;
 mod registry;
