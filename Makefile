@@ -18,6 +18,25 @@ vm := $(cluster) busybox-static iputils-arping kmod qemu-system-x86
 # The packages of `make setup`.
 PACKAGES := $(test)
 
+ifneq ($(shell id -u),0)
+# Fail before minutes of compiling.
+ifneq ($(filter demo lab test unit e2e versions conformance calico vm bench% soak% %-test,$(MAKECMDGOALS)),)
+$(error The tests and the lab create network namespaces and need root: sudo make $(MAKECMDGOALS))
+endif
+# Cargo cannot replace the files that `sudo make` left in target/.
+ifneq ($(shell find target -maxdepth 4 -user root -print -quit 2>/dev/null),)
+check check-tests lint: export CARGO_TARGET_DIR ?= $(HOME)/.cache/purelb/target
+endif
+else ifdef SUDO_USER
+# sudo resets PATH and HOME. Use the caller's Rust, and Go in its usual place.
+caller_home := $(shell getent passwd "$$SUDO_USER" | cut -d: -f6)
+export PATH := $(PATH):/usr/local/go/bin
+ifneq ($(wildcard $(caller_home)/.cargo/bin/rustup),)
+export PATH := $(caller_home)/.cargo/bin:$(PATH)
+export RUSTUP_HOME ?= $(caller_home)/.rustup
+endif
+endif
+
 # Errors list their causes, which a backtrace would hide. RUST_LIB_BACKTRACE=1 shows it.
 export RUST_LIB_BACKTRACE ?= 0
 

@@ -88,6 +88,67 @@ fn tools_are_fetched_before_tests() {
     }
 }
 
+/// Runs the Makefile in `work` as the user `uid`, who has the home directory `work` and a cargo that prints its
+/// environment.
+fn make_as(work: &Path, uid: u32, arguments: &[&str]) -> Output {
+    let (bin, cargo_bin) = (work.join("bin"), work.join(".cargo/bin"));
+    fs::create_dir_all(&bin).unwrap();
+    fs::create_dir_all(&cargo_bin).unwrap();
+    write_script(&bin.join("id"), &format!("echo {uid}"));
+    write_script(
+        &bin.join("getent"),
+        &format!("echo 'caller:x:1:1::{}:'", work.display()),
+    );
+    write_script(&cargo_bin.join("rustup"), ":");
+    write_script(
+        &cargo_bin.join("cargo"),
+        "echo \"rustup=$RUSTUP_HOME target=$CARGO_TARGET_DIR.\"",
+    );
+
+    let mut make = Command::new("make");
+    make.arg("--file").arg(repo_root().join("Makefile")).args(arguments);
+    make.current_dir(work).env_clear();
+    let path = format!("{}:/usr/bin:/bin", bin.display());
+    if uid == 0 {
+        make.env("PATH", path).env("SUDO_USER", "caller");
+    } else {
+        make.env("PATH", format!("{}:{path}", cargo_bin.display()));
+        make.env("HOME", work);
+    }
+    make.output().unwrap()
+}
+
+#[test]
+fn sudo_make_uses_callers_rust() {
+    let work = temp_dir("sudo");
+    let output = combined_output(&make_as(&work, 0, &["format"]));
+    let expected = format!("rustup={}/.rustup ", work.display());
+    assert!(output.contains(&expected), "{output}");
+}
+
+#[test]
+fn labs_without_root_fail_before_compiling() {
+    let work = temp_dir("no-root");
+    for target in ["demo", "test", "bench-failover"] {
+        let output = make_as(&work, 1000, &[target]);
+        let text = combined_output(&output);
+        assert!(!output.status.success() && output.stdout.is_empty(), "{text}");
+        assert!(text.contains(&format!("sudo make {target}")), "{text}");
+    }
+}
+
+#[test]
+fn check_avoids_target_directory_of_root() {
+    let work = temp_dir("root-target");
+    let output = combined_output(&make_as(&work, 1000, &["check"]));
+    assert!(output.contains("target=.") && !output.contains("/target."), "{output}");
+
+    // This test runs as root.
+    fs::create_dir(work.join("target")).unwrap();
+    let output = combined_output(&make_as(&work, 1000, &["check"]));
+    assert!(output.contains("/target.") && !output.contains("target=."), "{output}");
+}
+
 #[test]
 fn ci_uses_a_temporary_empty_cache() {
     let bin = temp_dir("ci");
