@@ -93,9 +93,9 @@ spec:
                           pattern: ^external$
                           x-kubernetes-int-or-string: true
                         bfd:
-                          description: >-
-                            Detect a failed router or node within a second by BFD. The router needs BFD for
-                            this session, too.
+                          description: |-
+                            Detect a failed router or node by BFD, within a second with the default timers.
+                            The router needs BFD for this session, too.
                           type: boolean
                         gracefulRestart:
                           description: |-
@@ -300,8 +300,8 @@ spec:
                     type: array
                   localInterface:
                     description: |-
-                      default (the interface of the default route, for each family) or a regular expression for
-                      interface names, unanchored. Absent: default.
+                      default (the interfaces with a default route or an address of the Node, for each family) or a regular
+                      expression for interface names, unanchored. Absent: default.
                     maxLength: 256
                     type: string
                   localint:
@@ -451,9 +451,9 @@ spec:
                           pattern: ^external$
                           x-kubernetes-int-or-string: true
                         bfd:
-                          description: >-
-                            Detect a failed router or node within a second by BFD. The router needs BFD for
-                            this session, too.
+                          description: |-
+                            Detect a failed router or node by BFD, within a second with the default timers.
+                            The router needs BFD for this session, too.
                           type: boolean
                         gracefulRestart:
                           description: |-
@@ -657,8 +657,8 @@ spec:
                     type: array
                   localInterface:
                     description: |-
-                      default (the interface of the default route, for each family) or a regular expression for
-                      interface names, unanchored. Absent: default.
+                      default (the interfaces with a default route or an address of the Node, for each family) or a regular
+                      expression for interface names, unanchored. Absent: default.
                     maxLength: 256
                     type: string
                   localint:
@@ -823,7 +823,7 @@ spec:
               apiAddress:
                 description: >-
                   The API server's address, while `lbnodeagent api-address` holds it on this
-                  node. No Service gets or keeps it.
+                  node. No Service is given it.
                 properties:
                   addresses:
                     description: The addresses.
@@ -1087,7 +1087,9 @@ spec:
                 description: Assign no more addresses of this group. Services keep those that they have.
                 type: boolean
               enforceNamespaces:
-                description: Confine the listed namespaces to this group, and this group to them.
+                description: >-
+                  Confine the listed namespaces to the groups that list them, and close all these
+                  groups to unlisted namespaces.
                 type: boolean
               external:
                 description: Addresses given out by another program behind a Unix socket.
@@ -1156,7 +1158,7 @@ spec:
                       aggregation:
                         description: |-
                           Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. Absent: `default`.
+                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
@@ -1204,7 +1206,7 @@ spec:
                         aggregation:
                           description: |-
                             Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. Absent: `default`.
+                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
@@ -1253,7 +1255,7 @@ spec:
                       aggregation:
                         description: |-
                           Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. Absent: `default`.
+                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
@@ -1301,7 +1303,7 @@ spec:
                         aggregation:
                           description: |-
                             Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. Absent: `default`.
+                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
@@ -1558,7 +1560,7 @@ spec:
                       aggregation:
                         description: |-
                           Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. Absent: `default`.
+                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
@@ -1606,7 +1608,7 @@ spec:
                         aggregation:
                           description: |-
                             Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. Absent: `default`.
+                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
@@ -1655,7 +1657,7 @@ spec:
                       aggregation:
                         description: |-
                           Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. Absent: `default`.
+                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
@@ -1703,7 +1705,7 @@ spec:
                         aggregation:
                           description: |-
                             Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. Absent: `default`.
+                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
@@ -2063,7 +2065,9 @@ spec:
                 description: Assign no more addresses of this group. Services keep those that they have.
                 type: boolean
               enforceNamespaces:
-                description: Confine the listed namespaces to this group, and this group to them.
+                description: >-
+                  Confine the listed namespaces to the groups that list them, and close all these
+                  groups to unlisted namespaces.
                 type: boolean
               external:
                 description: Addresses given out by another program behind a Unix socket.
@@ -2132,7 +2136,7 @@ spec:
                       aggregation:
                         description: |-
                           Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. Absent: `default`.
+                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
@@ -2180,7 +2184,7 @@ spec:
                         aggregation:
                           description: |-
                             Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. Absent: `default`.
+                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
@@ -2229,7 +2233,7 @@ spec:
                       aggregation:
                         description: |-
                           Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. Absent: `default`.
+                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
@@ -2277,7 +2281,7 @@ spec:
                         aggregation:
                           description: |-
                             Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. Absent: `default`.
+                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
@@ -2534,7 +2538,7 @@ spec:
                       aggregation:
                         description: |-
                           Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. Absent: `default`.
+                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
@@ -2582,7 +2586,7 @@ spec:
                         aggregation:
                           description: |-
                             Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. Absent: `default`.
+                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
@@ -2631,7 +2635,7 @@ spec:
                       aggregation:
                         description: |-
                           Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. Absent: `default`.
+                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
@@ -2679,7 +2683,7 @@ spec:
                         aggregation:
                           description: |-
                             Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. Absent: `default`.
+                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string

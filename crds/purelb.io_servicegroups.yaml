@@ -41,7 +41,9 @@ spec:
                 description: Assign no more addresses of this group. Services keep those that they have.
                 type: boolean
               enforceNamespaces:
-                description: Confine the listed namespaces to this group, and this group to them.
+                description: >-
+                  Confine the listed namespaces to the groups that list them, and close all these
+                  groups to unlisted namespaces.
                 type: boolean
               external:
                 description: Addresses given out by another program behind a Unix socket.
@@ -110,7 +112,7 @@ spec:
                       aggregation:
                         description: |-
                           Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. Absent: `default`.
+                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
@@ -158,7 +160,7 @@ spec:
                         aggregation:
                           description: |-
                             Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. Absent: `default`.
+                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
@@ -207,7 +209,7 @@ spec:
                       aggregation:
                         description: |-
                           Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. Absent: `default`.
+                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
@@ -255,7 +257,7 @@ spec:
                         aggregation:
                           description: |-
                             Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. Absent: `default`.
+                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
@@ -512,7 +514,7 @@ spec:
                       aggregation:
                         description: |-
                           Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. Absent: `default`.
+                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
@@ -560,7 +562,7 @@ spec:
                         aggregation:
                           description: |-
                             Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. Absent: `default`.
+                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
@@ -609,7 +611,7 @@ spec:
                       aggregation:
                         description: |-
                           Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. Absent: `default`.
+                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
@@ -657,7 +659,7 @@ spec:
                         aggregation:
                           description: |-
                             Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. Absent: `default`.
+                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
@@ -1017,7 +1019,9 @@ spec:
                 description: Assign no more addresses of this group. Services keep those that they have.
                 type: boolean
               enforceNamespaces:
-                description: Confine the listed namespaces to this group, and this group to them.
+                description: >-
+                  Confine the listed namespaces to the groups that list them, and close all these
+                  groups to unlisted namespaces.
                 type: boolean
               external:
                 description: Addresses given out by another program behind a Unix socket.
@@ -1086,7 +1090,7 @@ spec:
                       aggregation:
                         description: |-
                           Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. Absent: `default`.
+                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
@@ -1134,7 +1138,7 @@ spec:
                         aggregation:
                           description: |-
                             Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. Absent: `default`.
+                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
@@ -1183,7 +1187,7 @@ spec:
                       aggregation:
                         description: |-
                           Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. Absent: `default`.
+                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
@@ -1231,7 +1235,7 @@ spec:
                         aggregation:
                           description: |-
                             Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. Absent: `default`.
+                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
@@ -1488,7 +1492,7 @@ spec:
                       aggregation:
                         description: |-
                           Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. Absent: `default`.
+                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
@@ -1536,7 +1540,7 @@ spec:
                         aggregation:
                           description: |-
                             Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. Absent: `default`.
+                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
@@ -1585,7 +1589,7 @@ spec:
                       aggregation:
                         description: |-
                           Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. Absent: `default`.
+                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
@@ -1633,7 +1637,7 @@ spec:
                         aggregation:
                           description: |-
                             Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. Absent: `default`.
+                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string

@@ -20,7 +20,7 @@ nameOverride: ""
 # No effect: the workloads are always called allocator and lbnodeagent. PureLB's chart has this value.
 fullnameOverride: ""
 
-# PriorityClass of all Pods. Empty: system-cluster-critical for the allocator and system-node-critical for the node agents, because a node
+# PriorityClass of all workloads. Empty: system-cluster-critical for the allocator and system-node-critical for the node agents, because a node
 # whose agent is evicted loses its addresses.
 priorityClassName: ""
 
@@ -48,7 +48,7 @@ probes:
   enabled: true
 
 # Run a Job before each installation and upgrade that updates the CustomResourceDefinitions, since Helm never updates existing ones. Its
-# ServiceAccount can only patch and create these, and is deleted with the Job. false: apply the chart's directory crds/ yourself.
+# ServiceAccount can patch these and create any, and is deleted when the Job has succeeded. false: apply the chart's directory crds/ yourself.
 crds:
   upgrade: true
 
@@ -136,7 +136,7 @@ lbnodeagent:
   # The next six values are the LBNodeAgent "default". It is written as purelb.io/v1 with localint and extlbint. If localInterface,
   # dummyInterface, garpConfig or addressConfig is set, it is written as purelb.io/v2.
   #
-  # Interface for addresses in the nodes' own subnets: default (the one with the default route) or a regular expression for names.
+  # Interface for addresses in the nodes' own subnets: default (those with a default route or the Node's address) or a regular expression.
   localint: default
   # Dummy interface for routed addresses.
   extlbint: kube-lb0
@@ -162,7 +162,7 @@ lbnodeagent:
   sendFlowsOn: true
 
   # Seconds after which open connections to Pods on a dead node are reset, so that clients do not wait for an answer. Choose more than your
-  # usual network interruptions: connections survive those. 0: never.
+  # usual network interruptions: connections survive those. 0: never, but forwarded connections wait five minutes at most.
   resetAfterSeconds: 30
 
   # Port on which kube-proxy reports its health on each node (healthzBindAddress), or its replacement does
@@ -239,8 +239,8 @@ frr:
 # off: set it if another program announces the routed addresses, or if there are none.
 gobgp: {}
 
-# BGP settings for bird and frr. They become spec.bgp of the LBNodeAgent "default", so changes do not interrupt sessions. Leave them empty to
-# write your own LBNodeAgents. BIRD and FRR announce the addresses of the dummy interface only and accept no routes.
+# BGP settings for bird and frr. They become spec.bgp of the LBNodeAgent "default"; some changes reopen a session (docs/routing.md). Leave them
+# empty to write your own LBNodeAgents. BIRD and FRR announce the addresses of the dummy interface only and accept no routes.
 bgp:
   # AS number of the nodes.
   localAS: 0
@@ -291,7 +291,7 @@ Prometheus:
       extraLabels: {}
       # Endpoints, as in a ServiceMonitor. Empty: /metrics on the port metrics.
       endpoints: []
-    # Create a PodMonitor for the Prometheus Operator. It needs no Service; use it instead of the ServiceMonitor.
+    # Create a PodMonitor for the Prometheus Operator. It needs no Service; use it instead of the ServiceMonitor. Not with auth.enabled.
     podMonitor:
       enabled: false
       # Labels that your Prometheus selects PodMonitors by.

@@ -36,7 +36,7 @@ pub const RE_EVALUATE: &str = "purelb.io/re-evaluate";
 pub const SKIP_IPV6_DAD: &str = "purelb.io/skip-ipv6-dad";
 
 /// Preferred nodes for local addresses: `service-endpoints` for those with a ready endpoint, or `LABEL=VALUE` for those
-/// with this label. Several labels are separated by commas: the nodes have all of them.
+/// with this label. Several labels are separated by commas: the nodes have all of them. Ignored for a shared address.
 pub const NODE_AFFINITY: &str = "purelb.io/node-affinity";
 /// `false` announces the addresses only while the Service has an endpoint.
 pub const ANNOUNCE_WITHOUT_ENDPOINTS: &str = "purelb.io/announce-without-endpoints";

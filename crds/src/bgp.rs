@@ -102,7 +102,8 @@ pub struct BgpNeighbor {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 255))]
     pub multihop: Option<u8>,
-    /// Detect a failed router or node within a second by BFD. The router needs BFD for this session, too.
+    /// Detect a failed router or node by BFD, within a second with the default timers.
+    /// The router needs BFD for this session, too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bfd: Option<bool>,
     /// Password of the session (TCP MD5, RFC 2385).

@@ -125,7 +125,7 @@ pub struct LBNodeStatus {
     /// Addresses on the node that the agent did not add, such as the node's own and keepalived's. No Service gets them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<String>,
-    /// The API server's address, while `lbnodeagent api-address` holds it on this node. No Service gets or keeps it.
+    /// The API server's address, while `lbnodeagent api-address` holds it on this node. No Service is given it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub api_address: Option<Announcing>,
     /// Number of local addresses that the node announces.

@@ -71,8 +71,8 @@ pub struct LBNodeAgentSpec {
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LocalConfig {
-    /// default (the interface of the default route, for each family) or a regular expression for
-    /// interface names, unanchored. Absent: default.
+    /// default (the interfaces with a default route or an address of the Node, for each family) or a regular
+    /// expression for interface names, unanchored. Absent: default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 256))]
     pub local_interface: Option<String>,

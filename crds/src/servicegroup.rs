@@ -75,7 +75,7 @@ pub struct ServiceGroupSpec {
         inner(length(max = 63), regex(pattern = r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$"))
     )]
     pub namespaces: Option<Vec<String>>,
-    /// Confine the listed namespaces to this group, and this group to them.
+    /// Confine the listed namespaces to the groups that list them, and close all these groups to unlisted namespaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub enforce_namespaces: Option<bool>,
     /// Make this group the default of its namespaces where several groups list the same one.
@@ -261,7 +261,7 @@ pub struct AddressPool {
     #[schemars(length(max = 49))]
     pub subnet: String,
     /// Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-    /// `/32`. Absent: `default`.
+    /// `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(max = 7),

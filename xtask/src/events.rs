@@ -95,7 +95,7 @@ const SERVICE_EVENTS: EventSection = EventSection {
         warning_entry(
             Reason::StatusOverwritten,
             EventSource::Allocator,
-            "Another controller overwrote the Service's status.",
+            "Another controller overwrote the Service's addresses or their `ipMode`, or gave it an address first.",
         ),
         normal_entry(
             Reason::AddressReleased,
@@ -116,7 +116,8 @@ const SERVICE_EVENTS: EventSection = EventSection {
         normal_entry(
             Reason::ConfigurationWarning,
             EventSource::Allocator,
-            "The Service names addresses and a group. The group is ignored.",
+            "The Service names addresses and a group. The group is ignored, unless it is an [external \
+             IPAM](ipam.md).",
         ),
         warning_entry(
             Reason::ConfigurationWarning,
@@ -304,8 +305,8 @@ const LBNODE_EVENTS: EventSection = EventSection {
         warning_entry(
             Reason::NodeProblem,
             EventSource::Allocator,
-            "The node has the problem in its column PROBLEM: \
-             no usable interface, no LBNodeAgent, kube-proxy, or [UDP port \
+            "The node has the problem in its column PROBLEM, such as no usable interface, no valid LBNodeAgent, \
+             kube-proxy, IPVS without `strictARP`, node ports open on addresses of Services, or [UDP port \
              7935](failover.md#how-a-failure-is-detected).",
         ),
         normal_entry(Reason::NodeRight, EventSource::Allocator, "All problems are resolved."),

@@ -80,9 +80,9 @@ spec:
                           pattern: ^external$
                           x-kubernetes-int-or-string: true
                         bfd:
-                          description: >-
-                            Detect a failed router or node within a second by BFD. The router needs BFD for
-                            this session, too.
+                          description: |-
+                            Detect a failed router or node by BFD, within a second with the default timers.
+                            The router needs BFD for this session, too.
                           type: boolean
                         gracefulRestart:
                           description: |-
@@ -287,8 +287,8 @@ spec:
                     type: array
                   localInterface:
                     description: |-
-                      default (the interface of the default route, for each family) or a regular expression for
-                      interface names, unanchored. Absent: default.
+                      default (the interfaces with a default route or an address of the Node, for each family) or a regular
+                      expression for interface names, unanchored. Absent: default.
                     maxLength: 256
                     type: string
                   localint:
@@ -438,9 +438,9 @@ spec:
                           pattern: ^external$
                           x-kubernetes-int-or-string: true
                         bfd:
-                          description: >-
-                            Detect a failed router or node within a second by BFD. The router needs BFD for
-                            this session, too.
+                          description: |-
+                            Detect a failed router or node by BFD, within a second with the default timers.
+                            The router needs BFD for this session, too.
                           type: boolean
                         gracefulRestart:
                           description: |-
@@ -644,8 +644,8 @@ spec:
                     type: array
                   localInterface:
                     description: |-
-                      default (the interface of the default route, for each family) or a regular expression for
-                      interface names, unanchored. Absent: default.
+                      default (the interfaces with a default route or an address of the Node, for each family) or a regular
+                      expression for interface names, unanchored. Absent: default.
                     maxLength: 256
                     type: string
                   localint:

@@ -93,7 +93,7 @@ spec:
               apiAddress:
                 description: >-
                   The API server's address, while `lbnodeagent api-address` holds it on this
-                  node. No Service gets or keeps it.
+                  node. No Service is given it.
                 properties:
                   addresses:
                     description: The addresses.

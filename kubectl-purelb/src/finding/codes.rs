@@ -42,7 +42,7 @@ codes! {
          `CrashLoopBackOff`, the last lines of the log name the cause.";
     PLB104 Error "a node has no working agent"
         "Each agent updates the LBNode of its node once a minute. This one never did, has stopped, or has been silent \
-         for more than two and a half minutes. Other nodes took over its addresses."
+         for more than two and a half minutes. If it is down, other nodes take over its addresses."
         "`kubectl get lbnodes -n purelb` and `kubectl get pods -n purelb -l component=lbnodeagent -o wide`"
         "Check whether the node is up and reaches the API server, then look at the agent's Pod there.";
     PLB105 Warning "agents of different versions are running"
@@ -65,8 +65,8 @@ codes! {
         "Run `kubectl purelb import purelb --values > bgp.yaml` and install with these values, or have a [routing \
          daemon](routing.md) of your own announce `kube-lb0` before.";
     PLB109 Warning "the allocator does not take over an address that PureLB gave out"
-        "The address is in no ServiceGroup that the allocator reads, for example since it came from Netbox or another \
-         provider. The agents remove such an address from the nodes."
+        "The address is in no ServiceGroup that the allocator reads, for example since its group was deleted. \
+         The agents remove such an address from the nodes."
         "`kubectl purelb explain SERVICE`"
         "Create a ServiceGroup that contains the address before you install, or give the Service a new address.";
     PLB110 Warning "a field of an object cannot be read"
@@ -79,7 +79,7 @@ codes! {
          announces. The check reports an agent that has just died, too, until its LBNode is out of date."
         "The column MEMBERS of `kubectl purelb nodes`"
         "Open TCP and UDP port 7934 between all nodes. All agents need the same key, which is in the Secret \
-         `purelb-memberlist`. The [ports](security.md) are listed in the docs.";
+         `purelb-memberlist`. The [ports](install.md#ports) are listed in the docs.";
     PLB202 Warning "there is no LBNodeAgent"
         "Somebody deleted it, or a tool pruned it. The nodes announce on the interface of their default route."
         "`kubectl get lbnodeagents -A`"
@@ -135,8 +135,8 @@ codes! {
         "`kubectl get lbnodes -n purelb`, column PROBLEM"
         "Open UDP port 7935 between all nodes. See [failover](failover.md).";
     PLB214 Error "kube-proxy does not work on a node"
-        "kube-proxy answered at its health port before. For half a minute it has not answered, or has reported an \
-         error. Connections to addresses of this node can fail."
+        "kube-proxy answered at its health port before, or its rules are in the kernel. For half a minute it has not \
+         answered, or has reported an error. Connections to addresses of this node can fail."
         "`kubectl get pods -n kube-system -o wide --field-selector spec.nodeName=NODE`"
         "Read the log of kube-proxy on that node and restart it.";
     PLB215 Warning "the host or the network prevents forwarding"
@@ -157,12 +157,13 @@ codes! {
         "Open UDP ports 7937 and 7938 between the nodes. Give all of them the same addresses and the same key.";
     PLB301 Error "no node has the subnet of a local group"
         "Addresses of a `local` group are announced on an interface in their subnet. No node has one, so the group's \
-         addresses are not announced."
+         addresses are not announced. Or a range of host parts waits for an IPv6 prefix of the nodes."
         "`kubectl purelb nodes` lists the subnets of all nodes."
         "Correct the `subnet` of the range. Or let `localInterface` of the LBNodeAgent match the interface that has \
          the subnet. Or make the group `remote`.";
     PLB302 Error "a ServiceGroup assigns no addresses"
-        "It cannot be parsed, or an older group has some of its addresses. Services keep the addresses that they have."
+        "It cannot be parsed, an older group has some of its addresses, or its provider has a problem. Services keep \
+         the addresses that they have."
         "`kubectl describe servicegroup -n purelb NAME`"
         "Correct the field that the message names, or remove the common addresses from one of the groups.";
     PLB303 Warning "a range contains addresses of nodes or of the API server"
@@ -226,10 +227,10 @@ codes! {
         "`kubectl purelb pools`"
         "The message lists the groups that exist. Correct the annotation `purelb.io/service-group`, or create the \
          group.";
-    PLB411 Error "the ServiceGroup is invalid"
-        "The Service waits for a group that assigns no addresses."
-        "`kubectl purelb check` reports the group with PLB302."
-        "Correct the group.";
+    PLB411 Error "the Service has no usable ServiceGroup"
+        "Its group is invalid, is disabled or waits for an IPv6 prefix. Or no group is open to the Service."
+        "The message has the cause. `kubectl purelb check` reports an invalid group with PLB302."
+        "Correct the group, or name another one in `purelb.io/service-group`.";
     PLB412 Error "the ServiceGroup is full"
         "The Service waits for a free address."
         "`kubectl purelb pools`"
@@ -248,7 +249,8 @@ codes! {
         "`kubectl purelb explain ADDRESS`"
         "The rules for shared addresses are in [allocation](allocation.md).";
     PLB416 Error "the namespace cannot use the ServiceGroup"
-        "The group accepts only other namespaces, or the namespace is bound to other groups (`enforceNamespaces`)."
+        "The group accepts only other namespaces, or the namespace is bound to other groups (`enforceNamespaces`). \
+         Or it is bound to several groups, and not exactly one has `namespaceDefault`."
         "`kubectl get servicegroups -n purelb -o yaml`"
         "Add the namespace to `spec.namespaces` of the group, or name another group.";
     PLB417 Error "the provider gives the Service no address"
@@ -307,7 +309,7 @@ codes! {
         "`kubectl purelb nodes`"
         "Check the node, and the connection of the agents to the API server.";
     PLB435 Note "the Service has no ready endpoint"
-        "The address is announced. Connections are refused, because no Pod of the Service is ready."
+        "Connections are refused, because no Pod of the Service is ready."
         "`kubectl get endpointslices -n NAMESPACE -l kubernetes.io/service-name=NAME`"
         "Check the Service's selector and its Pods.";
     PLB436 Error "an address does not answer inside the cluster"
