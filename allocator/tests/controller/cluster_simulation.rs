@@ -90,6 +90,8 @@ enum WatchDelivery {
     ByRelist,
 }
 
+const IMMEDIATE: WatchDelivery = WatchDelivery::Immediate { is_one_per_step: false };
+
 #[derive(Clone, Debug)]
 struct ServiceParams {
     group: u8,
@@ -205,6 +207,17 @@ struct ClusterSimulation {
 }
 
 impl ClusterSimulation {
+    fn with_default_group() -> Self {
+        let pools = GroupParams {
+            v4: vec![(0, 2)],
+            v6: Some((0, 1)),
+            mode: 0,
+        };
+        let mut simulation = Self::default();
+        simulation.set_group("default", &pools);
+        simulation
+    }
+
     fn has_write_fault(&self) -> bool {
         self.cluster.write_fault != WriteFault::None
     }
@@ -878,6 +891,43 @@ fn expand_range(range: &str) -> Vec<IpAddr> {
     (number(first)..=number(last)).map(ip).collect()
 }
 
+/// A re-evaluation waits for a family that the new group lacks. A Service that joins the old address ends the wait.
+#[test]
+fn sharing_partner_ends_waiting_reevaluation() -> Result<(), TestCaseError> {
+    let put_service = |index, group, families, ports| ClusterAction::PutService {
+        index,
+        spec: ServiceParams {
+            group,
+            families,
+            sharing_key: 4,
+            ports,
+            pin: None,
+            multi_pool: false,
+        },
+    };
+    let pools = GroupParams {
+        v4: Vec::new(),
+        v6: Some((0, 0)),
+        mode: 0,
+    };
+
+    let mut simulation = ClusterSimulation::with_default_group();
+    for action in [
+        put_service(0, 0, 3, 1),
+        put_service(0, 1, 3, 1),
+        ClusterAction::ReEvaluate { index: 0 },
+        ClusterAction::DeleteGroup { name: 0 },
+        ClusterAction::PutGroup { name: 1, pools },
+    ] {
+        simulation.run_action(&action, IMMEDIATE)?;
+    }
+    prop_assert!(ClusterSimulation::is_waiting(&simulation.services()[&numbered_key(0)]));
+
+    simulation.run_action(&put_service(1, 1, 2, 2), IMMEDIATE)?;
+    prop_assert!(!ClusterSimulation::is_waiting(&simulation.services()[&numbered_key(0)]));
+    Ok(())
+}
+
 proptest! {
     #![proptest_config(proptest_settings())]
 
@@ -885,10 +935,7 @@ proptest! {
     /// twice, and no state of deleted Services remains.
     #[test]
     fn random_actions_keep_invariants(history in arbitrary_actions()) {
-        const IMMEDIATE: WatchDelivery = WatchDelivery::Immediate { is_one_per_step: false };
-        let mut simulation = ClusterSimulation::default();
-        simulation.set_group("default", &GroupParams { v4: vec![(0, 2)], v6: Some((0, 1)), mode: 0 });
-
+        let mut simulation = ClusterSimulation::with_default_group();
         for (action, delivery) in &history {
             simulation.run_action(action, *delivery)?;
         }

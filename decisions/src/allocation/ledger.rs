@@ -555,7 +555,7 @@ impl Ledger {
     }
 
     /// Makes `service` hold exactly `addresses`, in this order, and releases its others. Returns whether a waiting
-    /// Service may fit now: an address became free, its ports changed, or it got a sharing key.
+    /// Service may fit now: an address became free, its ports changed, or it got a holder with a sharing key.
     pub fn hold_addresses(&mut self, service: &ServiceKey, addresses: &[IpAddr], claim: &AddressClaim) -> bool {
         let before = self.by_service.remove(service).unwrap_or_default();
         let mut made_room = false;
@@ -577,6 +577,8 @@ impl Ledger {
             let is_local = claim.sharing.is_some() && self.is_in_local_group(ip);
             let holders = self.holders.entry(ip).or_default();
             let old = holders.insert(service, claim.clone(), self.sequence, is_local);
+            // A re-evaluated Service may keep an address as soon as another Service shares it.
+            made_room |= old.is_none() && claim.sharing.is_some();
             if let Some(old) = old.filter(|old| old != claim) {
                 made_room = true;
                 self.unbind_sharing_key(ip, &old);
@@ -584,7 +586,7 @@ impl Ledger {
 
             if let Some(key) = claim.sharing_key() {
                 let map_key = (key.to_owned(), Family::of(ip));
-                made_room |= self.by_sharing_key.entry(map_key).or_default().insert(ip);
+                self.by_sharing_key.entry(map_key).or_default().insert(ip);
             }
             self.update_usage(ip);
         }

@@ -344,9 +344,10 @@ fn shared_address_is_freed_by_last_holder() {
         "others may join it"
     );
     assert!(
-        !ledger.hold_addresses(&b, &[ip("10.0.0.1")], &claim("k", 81)),
-        "as they might before"
+        ledger.hold_addresses(&b, &[ip("10.0.0.1")], &claim("k", 81)),
+        "the first holder may stay now"
     );
+    assert!(!ledger.hold_addresses(&b, &[ip("10.0.0.1")], &claim("k", 81)));
 
     assert!(ledger.release(&service_key("a")));
     assert_eq!(ledger.lowest_free_address("g", Family::V4), None);
