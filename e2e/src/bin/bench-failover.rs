@@ -401,6 +401,14 @@ spec:
     lab.apply(&objects).await?;
 
     wait_for_many_vips(lab, "w11", &addresses).await?;
+    // Until a Service reports its address as announced, a node that takes over first probes it for a second.
+    wait_until("all Services are announced", SETTLE_TIMEOUT, async || {
+        let path = "jsonpath={.items[*].status.conditions[?(@.type=='purelb.io/Announced')].status}";
+        let statuses = lab.kubectl(["get", "services", "-o", path]).await?;
+        ensure!(statuses.matches("True").count() > MANY_VIP_COUNT, "{statuses}");
+        Ok(())
+    })
+    .await?;
 
     for _ in 0..rounds {
         let probes: Vec<TrafficProbe> = addresses
