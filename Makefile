@@ -278,8 +278,8 @@ bench-service: needs-test kubernetes ## Count failed connections when the node o
 	cargo test --quiet --locked --workspace --test forwarding -- --ignored measured_tenfold
 
 bench-watch: needs-test kubernetes ## Measure monitoring cost and failover time with many nodes (NODES=60 VIPS=100 MINUTES=1)
-	cargo build --quiet --locked --release --workspace --bin allocator --bin lbnodeagent
-	PURELB_BIN_DIR=$(CURDIR)/target/release NODES=$(or $(NODES),60) VIPS=$(or $(VIPS),100) e2e/labs --ignored --nocapture many_nodes::bench
+	$(if $(PURELB_BIN_DIR),,cargo build --quiet --locked --release --workspace --bin allocator --bin lbnodeagent)
+	PURELB_BIN_DIR=$(abspath $(or $(PURELB_BIN_DIR),target/release)) NODES=$(or $(NODES),60) VIPS=$(or $(VIPS),100) e2e/labs --ignored --nocapture many_nodes::bench
 
 soak: kubernetes ## Check for false failovers while all processors are busy (MINUTES=30)
 	@cargo build --quiet --locked --workspace --bins
