@@ -1,10 +1,10 @@
 //! Addresses that hosts outside the cluster have: when to probe for them, and what the answers mean.
 //!
-//! An address is probed before its first announcement in the cluster. The Service's record shows whether it was
-//! announced before, so a takeover never waits for a probe. An address that a foreign host has is not announced: the
-//! owner reports the host in its LBNode and probes again from time to time, and the allocator assigns another address.
-//! If a foreign host claims an announced address, the node defends it and reports the conflict. This module is pure:
-//! the caller passes the time.
+//! An address is probed before its first announcement in the cluster. The Service's record shows whether it is
+//! announced now, and a takeover of such an address waits for no probe. An address that a foreign host has is not
+//! announced: the owner reports the host in its LBNode and probes again from time to time, and the allocator assigns
+//! another address. If a foreign host claims an announced address, the node defends it and reports the conflict. This
+//! module is pure: the caller passes the time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
