@@ -143,18 +143,20 @@ fn members_exchange_metadata() {
 fn member_leaves_at_once_and_can_rejoin() {
     /// Gossip needs longer than this to remove a member that is only silent.
     const MIN_DETECTION_TIME: Duration = Duration::from_secs(1);
+    const MAX_LEAVE_TIME: Duration = Duration::from_millis(600);
 
     in_namespace(async || {
         let [(mut first, _), (_second, mut second), (_third, mut third)] = start_three_members().await;
 
-        // A busy machine may delay some rounds, so the fastest counts.
-        let mut fastest = Duration::MAX;
+        // A busy machine may delay some rounds, so one fast round is enough.
+        let mut slow_rounds = Vec::new();
         for _ in 0..5 {
             let started = Instant::now();
             first.leave().await;
+            let leave_time = started.elapsed();
             wait_for_members(&mut second, &[3, 4]).await;
             wait_for_members(&mut third, &[3, 4]).await;
-            fastest = fastest.min(started.elapsed());
+            let removal_time = started.elapsed();
 
             let meta = NodeMeta {
                 generation: 9,
@@ -170,11 +172,13 @@ fn member_leaves_at_once_and_can_rejoin() {
             for receiver in [&mut receiver, &mut second, &mut third] {
                 wait_for_members(receiver, &[2, 3, 4]).await;
             }
-            if fastest < MIN_DETECTION_TIME {
-                break;
+
+            if leave_time < MAX_LEAVE_TIME && removal_time < MIN_DETECTION_TIME {
+                return;
             }
+            slow_rounds.push((leave_time, removal_time));
         }
-        assert!(fastest < MIN_DETECTION_TIME, "the others saw it after {fastest:?}");
+        panic!("times until it had left, and until the others removed it: {slow_rounds:?}");
     });
 }
 
