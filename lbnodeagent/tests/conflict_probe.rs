@@ -94,6 +94,35 @@ fn node_with_the_vip_is_not_foreign() {
 }
 
 #[test]
+fn former_owner_does_not_hide_a_foreign_host() {
+    in_namespace(async || {
+        create_veth_pair();
+        let hosts = NeighborHost::new();
+        let link = find_link("eth0").await;
+        let announcer = NeighborAnnouncer::open().unwrap();
+
+        // Both interfaces answer for the address.
+        let (lower, higher) = ([2, 0, 0, 0, 0, 1], [2, 0, 0, 0, 0, 2]);
+        hosts.ip(&format!("link set far0 address {}", format_mac(lower)));
+        hosts.ip(&format!(
+            "link add far1 link far0 address {} up type macvlan",
+            format_mac(higher)
+        ));
+        hosts.ip("address add 10.31.188.64/16 dev far0");
+        let vip = addr(VIPS[0]);
+
+        for (peer, foreign) in [(lower, higher), (higher, lower)] {
+            let probe = ConflictProbeParams {
+                peer_macs: BTreeSet::from([peer]),
+                ..conflict_probe(&link, &[vip], &[])
+            };
+            let taken = find_foreign_hosts(&announcer, &probe).await.unwrap();
+            assert_eq!(taken, BTreeMap::from([(vip, foreign)]));
+        }
+    });
+}
+
+#[test]
 fn claiming_host_is_foreign_unless_a_node() {
     in_namespace(async || {
         create_veth_pair();

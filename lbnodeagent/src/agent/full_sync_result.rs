@@ -33,9 +33,11 @@ impl FullSyncResult {
     /// A probe for these addresses that every answer of another host counts against, also that of a node.
     pub(super) fn conflict_probe(&self, addresses: &[LinkAddress]) -> ConflictProbeParams {
         let targets = addresses.iter().filter_map(|address| self.announce_target(*address));
+        let nodes = self.nodes.candidates.values();
         ConflictProbeParams {
             targets: targets.collect(),
             local_macs: self.kernel.links.iter().filter_map(|link| link.mac).collect(),
+            peer_macs: nodes.flat_map(|node| node.all_macs().copied()).collect(),
             ..ConflictProbeParams::default()
         }
     }

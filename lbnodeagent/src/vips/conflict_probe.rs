@@ -40,6 +40,8 @@ pub struct ConflictProbeParams {
     pub claims: BTreeMap<IpAddr, Mac>,
     /// Answers from these Ethernet addresses are not foreign.
     pub local_macs: BTreeSet<Mac>,
+    /// The answers of these nodes count only if no other host answers.
+    pub peer_macs: BTreeSet<Mac>,
     /// Addresses of the other nodes. A host that has one of them is that node.
     pub node_addresses: BTreeSet<IpAddr>,
 }
@@ -78,7 +80,9 @@ pub async fn find_hosts(
         let sending = send_rounds(announcer, &PROBE_WAITS, &probe.targets, None);
         collector.listen_during(sending).await;
         let is_target = |(ip, _): &(IpAddr, Mac)| probe.targets.iter().any(|target| target.ip == *ip);
-        collector.received.iter().copied().filter(is_target).collect()
+        let answers = collector.received.iter().copied().filter(is_target);
+        let (peers, others): (Vec<_>, Vec<_>) = answers.partition(|(_, mac)| probe.peer_macs.contains(mac));
+        peers.into_iter().chain(others).collect()
     } else {
         probe.claims.clone()
     };
