@@ -1,6 +1,7 @@
 //! Heartbeats that this node sends to nodes that probe it: one probe a second requests twenty answers.
 //!
-//! Each answer has its own number, which the probe has reserved, so a replayed answer is worthless.
+//! Each answer has its own number, which the probe has reserved, so a replayed answer is worthless. If the next probe is
+//! late, the last answer is repeated for half a second: that probe may wait in a full queue.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -51,7 +52,9 @@ pub(super) struct HeartbeatSender(Vec<HeartbeatSubscription>);
 #[derive(Clone, Copy, Debug)]
 struct HeartbeatSubscription {
     probe: IncomingProbe,
+    /// The answers still to send, with the repeats of the last one.
     remaining: u32,
+    repeats: u32,
     next_at: Duration,
 }
 
@@ -60,21 +63,29 @@ impl HeartbeatSender {
         // No agent requests a shorter interval.
         if !probe.answer_interval.is_zero() {
             probe.answer_interval = probe.answer_interval.max(HEARTBEAT_INTERVAL);
+            for former in self.0.iter_mut().filter(|former| former.probe.source == probe.source) {
+                // A repeat that is due is still sent, since the new heartbeats begin with the next tick.
+                let regular = former.remaining.saturating_sub(std::mem::take(&mut former.repeats));
+                former.remaining = regular.max(u32::from(former.next_at <= now));
+            }
+            self.0.retain(|subscription| subscription.remaining > 0);
         }
-        let remaining = if self.0.len() < MAX_SUBSCRIPTIONS {
+
+        let count = if self.0.len() < MAX_SUBSCRIPTIONS {
             answer_count(probe.answer_interval)
         } else {
             1
         };
         // All heartbeats are sent at the same time, since waking up costs more than an answer.
-        let next_at = if remaining > 1 {
+        let next_at = if count > 1 {
             next_tick(now, probe.answer_interval)
         } else {
             now
         };
         self.0.push(HeartbeatSubscription {
             probe,
-            remaining,
+            remaining: count + count / 2,
+            repeats: count / 2,
             next_at,
         });
     }
@@ -90,7 +101,8 @@ impl HeartbeatSender {
             answered.push(subscription.probe);
             subscription.remaining -= 1;
             // The first sequence number may be `u64::MAX`.
-            subscription.probe.sequence = subscription.probe.sequence.wrapping_add(1);
+            let step = u64::from(subscription.remaining > subscription.repeats);
+            subscription.probe.sequence = subscription.probe.sequence.wrapping_add(step);
             subscription.next_at = next_tick(now, subscription.probe.answer_interval);
         }
         self.0.retain(|subscription| subscription.remaining > 0);
@@ -129,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn heartbeats_are_aligned_and_last_a_second() {
+    fn heartbeats_are_aligned_and_only_the_very_last_is_repeated() {
         let mut heartbeats = HeartbeatSender::default();
         heartbeats.subscribe(3 * MS, probe(7, Duration::ZERO));
         assert_eq!(drain(heartbeats), [(3 * MS, 7)]);
@@ -138,7 +150,8 @@ mod tests {
         heartbeats.subscribe(3 * MS, probe(100, 50 * MS));
         heartbeats.subscribe(49 * MS, probe(200, 50 * MS));
         let expected = (1..=20).flat_map(|tick| [100, 200].map(|first| (50 * MS * tick, first + u64::from(tick) - 1)));
-        assert_eq!(drain(heartbeats), expected.collect::<Vec<_>>());
+        let repeats = (21..=30).map(|tick| (50 * MS * tick, 219));
+        assert_eq!(drain(heartbeats), expected.chain(repeats).collect::<Vec<_>>());
     }
 
     #[test]

@@ -182,8 +182,9 @@ impl FailureDetector {
     /// Handles an authenticated answer to a probe of this process.
     pub fn handle_agent_answer(&mut self, now: Duration, sequence: u64, penalty: u8) {
         self.discount_lag(now);
-        // Each answer counts once: a second one is a replay.
-        let Some((index, at)) = self.pending_answers.remove(&sequence) else {
+        // Each answer counts once, except the last heartbeat while the next ones are outstanding.
+        let pending = self.pending_answers.remove(&sequence);
+        let Some((index, at)) = pending.or_else(|| self.find_repeated_heartbeat(sequence)) else {
             return;
         };
 
@@ -199,6 +200,7 @@ impl FailureDetector {
                 self.kernel_probes.loss_seen_at = Some(now);
             }
 
+            monitor.repeated_heartbeat.take_if(|(repeated, _)| *repeated < sequence);
             monitor.handle_agent_answer(now, self.timing.interval);
             self.revision += u64::from(std::mem::replace(&mut monitor.penalty, penalty) != penalty);
             if sequence == monitor.last_heartbeat {
@@ -207,6 +209,14 @@ impl FailureDetector {
             }
         }
         self.postpone_deadline();
+    }
+
+    /// The index of the monitor whose target may repeat this heartbeat, and since when.
+    fn find_repeated_heartbeat(&self, sequence: u64) -> Option<(usize, Duration)> {
+        self.active.iter().find_map(|index| {
+            let (repeated, since) = self.monitors.get(*index)?.1.repeated_heartbeat?;
+            (repeated == sequence).then_some((*index, since))
+        })
     }
 
     /// Handles an ARP reply or a neighbour advertisement. An answer also counts for the node's other addresses of the
@@ -388,6 +398,7 @@ impl FailureDetector {
                     .insert(self.sequence, (*index, now + answer_interval * answer));
             }
             if !answer_interval.is_zero() {
+                monitor.repeated_heartbeat.get_or_insert((monitor.last_heartbeat, now));
                 monitor.last_heartbeat = self.sequence;
             }
         }

@@ -142,6 +142,9 @@ pub(super) struct TargetMonitor {
     probed_at: Option<Duration>,
     /// Sequence number of the last requested heartbeat.
     pub(super) last_heartbeat: u64,
+    /// The same for the request before, and the time of the new one, until a newer answer comes. The target repeats that
+    /// heartbeat while the new request is delayed.
+    pub(super) repeated_heartbeat: Option<(u64, Duration)>,
     pub(super) next_probe_at: Duration,
     pub(super) gaps: AnswerGapStats,
     answer_streak: u32,
@@ -171,6 +174,7 @@ impl TargetMonitor {
             kernel_seen_at: None,
             probed_at: None,
             last_heartbeat: 0,
+            repeated_heartbeat: None,
             next_probe_at: first_probe_at,
             gaps: AnswerGapStats::default(),
             answer_streak: 0,

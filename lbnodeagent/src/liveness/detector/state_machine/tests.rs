@@ -88,6 +88,9 @@ struct ContinuousFixture {
     lag: Duration,
     agent_answers: bool,
     kernel_answers: bool,
+    /// How long messages wait in the detector's queue, and those that wait, each with its time of arrival.
+    queue_delay: Duration,
+    queue: Vec<(Duration, OutgoingMessage)>,
     sent: Vec<(Duration, OutgoingMessage)>,
     answers_received: Vec<u64>,
     /// Whether the detector receives as many probes as it sends.
@@ -108,6 +111,8 @@ impl ContinuousFixture {
             lag: Duration::ZERO,
             agent_answers: true,
             kernel_answers: true,
+            queue_delay: Duration::ZERO,
+            queue: Vec::new(),
             sent: Vec::new(),
             answers_received: Vec::new(),
             is_mutual: false,
@@ -118,7 +123,9 @@ impl ContinuousFixture {
     fn run(&mut self, time: Duration, until: Option<PeerState>) -> Duration {
         let start = self.now;
         while self.now < start + time {
-            for message in self.detector.poll(self.now) {
+            let messages = self.detector.poll(self.now).into_iter();
+            self.queue.extend(messages.map(|it| (self.now + self.queue_delay, it)));
+            for (_, message) in self.queue.extract_if(.., |(at, _)| *at <= self.now) {
                 self.agent.receive(self.now, &message);
                 match &message {
                     OutgoingMessage::Probe { .. } if self.is_mutual => {
@@ -483,9 +490,52 @@ fn false_alarm_does_not_recur_while_queues_come_and_go() {
 }
 
 #[test]
+fn own_full_queue_does_not_interrupt_the_heartbeats() {
+    for delay in [60, 120, 400] {
+        let mut fixture = ContinuousFixture::new();
+        fixture.run(Duration::from_secs(3), None);
+
+        fixture.queue_delay = delay * MS;
+        for _ in 0..500 {
+            fixture.run(10 * MS, None);
+            assert_eq!(fixture.state(), PeerState::Agent, "{delay} ms, at {:?}", fixture.now);
+        }
+
+        fixture.disconnect();
+        let detection = fixture.run(Duration::from_secs(1), Some(PeerState::Silent));
+        assert!(detection <= 100 * MS, "{delay} ms: {detection:?}");
+    }
+}
+
+#[test]
+fn replays_delay_detection_only_between_two_requests_and_by_a_second_at_most() {
+    let mut detections = Vec::new();
+    for phase in 0..20 {
+        let mut fixture = ContinuousFixture::new();
+        fixture.run((3010 + 50 * phase) * MS, None);
+
+        fixture.disconnect();
+        let start = fixture.now;
+        while fixture.state() != PeerState::Silent && fixture.now < start + 3000 * MS {
+            for number in &fixture.answers_received {
+                fixture.detector.handle_agent_answer(fixture.now, *number, 0);
+            }
+            fixture.run(10 * MS, None);
+        }
+        detections.push(fixture.now.saturating_sub(start));
+    }
+
+    detections.sort_unstable();
+    assert!(
+        detections[18] <= 100 * MS && detections[19] <= 1200 * MS,
+        "{detections:?}"
+    );
+}
+
+#[test]
 fn replayed_and_unrequested_answers_are_ignored() {
     let mut fixture = ContinuousFixture::new();
-    fixture.run(Duration::from_secs(1), None);
+    fixture.run(Duration::from_millis(1500), None);
     let Some((_, OutgoingMessage::Probe { sequence, .. })) = fixture.sent.last().cloned() else {
         panic!("no probe");
     };
