@@ -308,14 +308,18 @@ impl Agent {
     /// Runs a round of the health checks, if one is due.
     fn check_health(&mut self, host: &mut impl HostOperations) {
         let (ctx, effects, health) = (&self.ctx, &mut self.effects, &mut self.health);
-        let Some(mut round) = health.due_round(ctx, self.takeovers.has_cut_off_link()) else {
+        if !health.is_due(ctx.now.uptime) {
+            return;
+        }
+
+        let before = (health.health(), health.problem(ctx));
+        let Some(mut round) = health.plan_round(ctx, self.takeovers.has_cut_off_link()) else {
             return;
         };
         round.listens_to_all = self.takeovers.awaits_any_frame();
         let readings = host.read_health(&round);
         self.takeovers.record_round(ctx, &readings, effects);
 
-        let before = (health.health(), health.problem(ctx));
         let missed_since = health.record_round(ctx, &round, &readings);
         host.send_health_requests(&health.plan_requests(ctx));
         if missed_since.is_some_and(|since| self.vips.last_takeover_at >= Some(since)) {

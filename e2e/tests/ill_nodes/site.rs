@@ -200,7 +200,7 @@ impl<'a> Site<'a> {
         Ok(())
     }
 
-    fn complaints(&self) -> KubectlQuery<'a> {
+    pub(super) fn complaints(&self) -> KubectlQuery<'a> {
         let path =
             r#"{.items[*].status.demotedSubnets}{.items[*].status.problems[?(@.reason=="CannotServe")].message}"#;
         KubectlQuery::field(self.lab, "purelb", "lbnodes", path)

@@ -1,5 +1,7 @@
 //! Healthy nodes with an unusual set-up, and faults that concern only some clients. No guard may harm the others.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use e2e::{Lab, LabOptions, NODES, ProbeMode, ServiceManifest, join_manifests};
 use futures::future::try_join_all;
@@ -11,6 +13,8 @@ use crate::vlan::site::run_script;
 
 /// Longer than any check needs to demote a node.
 const QUIET_SECONDS: u64 = 7;
+/// Less than the time until a periodic full sync would correct the report.
+const MAX_REPORT_DELAY: Duration = Duration::from_secs(15);
 
 #[test]
 fn other_forms_of_the_default_route_move_nothing() -> Result<()> {
@@ -96,6 +100,27 @@ fn fault_of_one_family_drops_no_connection() -> Result<()> {
         site.wait_until_served(VIP, ProbeMode::Http, LONG_TIMEOUT)
             .await
             .map(drop)
+    })
+}
+
+#[test]
+fn demotion_and_problem_end_with_the_last_address_of_their_family() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let site = Site::start(&lab).await?;
+        let demoted = KubectlQuery::lbnode(&lab, "w12", "{.status.demotedSubnets[*]}")?;
+
+        for (setting, subnet, service) in [
+            ("net.ipv6.conf.all.forwarding", "fd00:10:31::188:12/64", "web"),
+            ("net.ipv4.ip_forward", "10.31.188.12/16", "other"),
+        ] {
+            run_script(&lab, "w12", &format!("sysctl -qw {setting}=0")).await?;
+            demoted.wait_for_value(subnet, LONG_TIMEOUT).await?;
+            site.problem("w12")?.wait_for_text(setting, LONG_TIMEOUT).await?;
+
+            lab.kubectl(["delete", "service", service]).await?;
+            site.complaints().wait_for_value("", MAX_REPORT_DELAY).await?;
+        }
+        Ok(())
     })
 }
 

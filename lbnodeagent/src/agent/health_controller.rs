@@ -84,11 +84,15 @@ impl HealthController {
         (is_needed || !self.in_use.is_empty()).then_some(self.next_round_at)
     }
 
-    pub(super) fn due_round(&mut self, ctx: &Context, is_needed: bool) -> Option<HealthRound> {
-        if ctx.now.uptime >= self.next_round_at {
-            self.update_usage(ctx);
-        }
-        self.next_deadline(is_needed).filter(|at| *at <= ctx.now.uptime)?;
+    pub(super) fn is_due(&self, now: Duration) -> bool {
+        now >= self.next_round_at
+    }
+
+    /// The round that is due, if one is needed. One more follows the last VIP, so that the reports are withdrawn.
+    pub(super) fn plan_round(&mut self, ctx: &Context, is_needed: bool) -> Option<HealthRound> {
+        let had_vips = !self.in_use.is_empty();
+        self.update_usage(ctx);
+        self.next_deadline(is_needed || had_vips)?;
 
         let mut round = HealthRound::default();
         for (subnet, monitor) in self.checked() {
