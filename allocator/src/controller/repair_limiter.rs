@@ -1,6 +1,7 @@
 //! Backoff for Services whose annotations, status or finalizers another client changes back after each write.
 //!
-//! A *repair* is a write with the same result as the last one. All other writes have news, and never wait.
+//! A *repair* is a write with the same result as the last one, or one that restores the same record. All other writes
+//! have news, and never wait.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -29,10 +30,25 @@ const TARGETS: [PatchTarget; 2] = [PatchTarget::Status, PatchTarget::Finalizers]
 #[derive(Debug, Default)]
 pub(super) struct RepairLimiter {
     /// The digest of the last successful write, by [`slot_of`]. Every Service has an entry, so it is small.
-    written: HashMap<u64, u64>,
-    /// The slot and the digest of each write in flight.
-    in_flight: HashMap<ServiceKey, (u64, u64)>,
+    written: HashMap<u64, WriteDigest>,
+    in_flight: HashMap<ServiceKey, PendingWrite>,
     series: HashMap<ServiceKey, RepairSeries>,
+}
+
+/// The result of a write.
+#[derive(Debug)]
+struct WriteDigest {
+    /// Covers addresses, finalizers, and the conditions that the allocator decides.
+    decision: u64,
+    /// Covers the conditions that repeat the agents' reports.
+    reports: u64,
+}
+
+#[derive(Debug)]
+struct PendingWrite {
+    slot: u64,
+    digest: WriteDigest,
+    is_repair: bool,
 }
 
 #[derive(Debug, Default)]
@@ -55,14 +71,26 @@ impl RepairLimiter {
         let slot = slot_of(key, target);
         let digest = match target {
             PatchTarget::Status => status_digest(service, &patch),
-            PatchTarget::Finalizers => digest_of(patch.pointer("/metadata/finalizers").map(Value::to_string)),
+            PatchTarget::Finalizers => WriteDigest {
+                decision: digest_of(patch.pointer("/metadata/finalizers").map(Value::to_string)),
+                reports: 0,
+            },
         };
 
+        // Agents withdraw an address that has lost its record. Their reports are then no news.
+        let has_record = record::condition(service, record::GRANTED).is_some();
+        let last = self.written.get(&slot).filter(|last| last.decision == digest.decision);
+        let is_repair = last.is_some_and(|last| !has_record || last.reports == digest.reports);
+
         let now = ctx.now.uptime;
-        let is_repair = self.written.get(&slot) == Some(&digest);
         let series = self.series.get_mut(key).filter(|_| is_repair);
         let Some(series) = series.filter(|series| now < series.next_repair_at) else {
-            self.in_flight.insert(key.clone(), (slot, digest));
+            let write = PendingWrite {
+                slot,
+                digest,
+                is_repair,
+            };
+            self.in_flight.insert(key.clone(), write);
             return Some(patch);
         };
 
@@ -78,10 +106,11 @@ impl RepairLimiter {
 
     /// Records the result of a write. Only a successful one counts.
     pub(super) fn finish_write(&mut self, ctx: &mut Context, key: &ServiceKey, is_applied: bool) {
-        let Some((slot, digest)) = self.in_flight.remove(key).filter(|_| is_applied) else {
+        let Some(write) = self.in_flight.remove(key).filter(|_| is_applied) else {
             return;
         };
-        if self.written.insert(slot, digest) != Some(digest) {
+        self.written.insert(write.slot, write.digest);
+        if !write.is_repair {
             return;
         }
 
@@ -125,14 +154,7 @@ fn slot_of(key: &ServiceKey, target: PatchTarget) -> u64 {
 }
 
 /// A digest of the addresses and the allocator's conditions after a patch. Annotations only repeat these.
-fn status_digest(service: &Service, patch: &Value) -> u64 {
-    // Agents withdraw an address that has lost its record. Their reports are then no news.
-    let has_record = record::condition(service, record::GRANTED).is_some();
-    let counts = |type_: &str| {
-        let is_report = [record::ANNOUNCED, record::OWNERS, conflict::CONDITION].contains(&type_);
-        type_.starts_with(annotations::OURS) && (has_record || !is_report)
-    };
-
+fn status_digest(service: &Service, patch: &Value) -> WriteDigest {
     let patched = patch.pointer("/status/conditions").and_then(Value::as_array);
     let conditions: Vec<[&str; 3]> = if let Some(patched) = patched {
         let fields = |condition| ["type", "reason", "message"].map(|field| text_of(condition, field));
@@ -154,8 +176,18 @@ fn status_digest(service: &Service, patch: &Value) -> u64 {
     };
 
     // The other client may have changed the order of the conditions.
-    let counted = conditions.into_iter().filter(|[type_, ..]| counts(type_));
-    counted.map(digest_of).fold(digest_of(addresses), u64::wrapping_add)
+    let mut digest = WriteDigest {
+        decision: digest_of(addresses),
+        reports: 0,
+    };
+    for condition @ [type_, ..] in conditions {
+        if [record::ANNOUNCED, record::OWNERS, conflict::CONDITION].contains(&type_) {
+            digest.reports ^= digest_of(condition);
+        } else if type_.starts_with(annotations::OURS) {
+            digest.decision ^= digest_of(condition);
+        }
+    }
+    digest
 }
 
 fn text_of<'a>(object: &'a Value, field: &str) -> &'a str {

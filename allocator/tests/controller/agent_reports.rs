@@ -8,35 +8,12 @@ use decisions::allocation::lbnodeagent_status::NodeLabels;
 use decisions::allocation::readiness::ready_condition;
 use decisions::allocation::reserved::NodeAddresses;
 use kube::runtime::watcher::Event;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::fake_cluster::FakeCluster;
-use crate::fixtures::{MINUTE, event_lines, node_report, service_key, service_manifest};
-
-/// Starts an allocator that finds no LBNode.
-fn restart_without_lbnodes(cluster: &mut FakeCluster) {
-    cluster.has_agents = true;
-    cluster.restart();
-    cluster.push_input(Input::LBNode(Event::Init));
-    cluster.push_input(Input::LBNode(Event::InitDone));
-    cluster.push_input(Input::LBNodeAgent(Event::Init));
-    cluster.push_input(Input::LBNodeAgent(Event::InitDone));
-}
-
-/// The agents `a`, `b` and `c` have just reported.
-fn cluster_with_agents() -> FakeCluster {
-    let mut cluster = FakeCluster::default();
-    restart_without_lbnodes(&mut cluster);
-    for node in ["a", "b", "c"] {
-        report(&mut cluster, node, json!({"members": 3}));
-    }
-    cluster
-}
-
-fn report(cluster: &mut FakeCluster, node: &str, mut status: Value) {
-    status["renewed"] = cluster.wall_clock().to_string().into();
-    cluster.push_input(Input::LBNode(Event::Apply((node.to_owned(), node_report(&status)))));
-}
+use crate::fixtures::{
+    MINUTE, cluster_with_agents, event_lines, report, restart_without_lbnodes, service_key, service_manifest,
+};
 
 #[test]
 fn agent_is_down_after_missed_write() {

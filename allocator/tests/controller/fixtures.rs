@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
-use allocator::controller::Effect;
+use allocator::controller::{Effect, Input};
 use allocator::ipam::IpamResponse;
 use crds::ServiceKey;
 use decisions::allocation::node_reports::NodeReport;
 use k8s_openapi::api::core::v1::Service;
+use kube::runtime::watcher::Event;
 use proptest::prelude::ProptestConfig;
 use serde_json::{Value, json};
+
+use crate::fake_cluster::FakeCluster;
 
 pub(crate) const MINUTE: Duration = Duration::from_mins(1);
 
@@ -73,6 +76,31 @@ pub(crate) fn event_lines(effects: &[Effect]) -> Vec<String> {
 pub(crate) fn node_report(status: &Value) -> NodeReport {
     let lbnode = json!({"metadata": {}, "spec": {}, "status": status});
     NodeReport::from_lbnode(&serde_json::from_value(lbnode).unwrap())
+}
+
+/// Starts an allocator that finds no LBNode.
+pub(crate) fn restart_without_lbnodes(cluster: &mut FakeCluster) {
+    cluster.has_agents = true;
+    cluster.restart();
+    cluster.push_input(Input::LBNode(Event::Init));
+    cluster.push_input(Input::LBNode(Event::InitDone));
+    cluster.push_input(Input::LBNodeAgent(Event::Init));
+    cluster.push_input(Input::LBNodeAgent(Event::InitDone));
+}
+
+/// The agents `a`, `b` and `c` have just reported.
+pub(crate) fn cluster_with_agents() -> FakeCluster {
+    let mut cluster = FakeCluster::default();
+    restart_without_lbnodes(&mut cluster);
+    for node in ["a", "b", "c"] {
+        report(&mut cluster, node, json!({"members": 3}));
+    }
+    cluster
+}
+
+pub(crate) fn report(cluster: &mut FakeCluster, node: &str, mut status: Value) {
+    status["renewed"] = cluster.wall_clock().to_string().into();
+    cluster.push_input(Input::LBNode(Event::Apply((node.to_owned(), node_report(&status)))));
 }
 
 /// Fewer cases than usual, since histories are long. `SIMULATION_PERCENT` scales their number, and `PROPTEST_CASES` sets

@@ -4,12 +4,15 @@ use std::time::Duration;
 
 use allocator::controller::{Effect, Input};
 use crds::ServiceKey;
-use crds::record::Granted;
+use crds::record::{Announced, Granted};
 use crds::service::{annotation, ingress};
 use serde_json::{Value, json};
 
 use crate::fake_cluster::FakeCluster;
-use crate::fixtures::{MINUTE, event_lines, provider_group_spec, provider_response, service_key, service_manifest};
+use crate::fixtures::{
+    MINUTE, event_lines, provider_group_spec, provider_response, report, restart_without_lbnodes, service_key,
+    service_manifest,
+};
 
 const MOMENT: Duration = Duration::from_millis(1);
 
@@ -141,6 +144,86 @@ fn slow_operator_gets_one_write_a_minute() {
         run_with_operator(&mut cluster, MINUTE / 3, None).0
     });
     assert_eq!(writes.collect::<Vec<_>>()[30..].iter().sum::<usize>(), 10);
+}
+
+/// The agent of `node` reports whether it announces the address of `web`.
+fn report_announcement(cluster: &mut FakeCluster, node: &str, is_announcing: bool) {
+    let addresses = Vec::from_iter(is_announcing.then(|| json!({"ip": "10.0.0.1"})));
+    let status = json!({
+        "interfaces": [{"name": "eth0", "subnets": ["10.0.0.0/24"]}],
+        "announcing": [{"interface": "eth0", "addresses": addresses}],
+    });
+    report(cluster, node, status);
+}
+
+/// The node `a` announces the address of `web`.
+fn cluster_with_owner() -> FakeCluster {
+    let mut cluster = cluster_with_pool();
+    restart_without_lbnodes(&mut cluster);
+    cluster.run_for(MOMENT);
+    report_announcement(&mut cluster, "a", true);
+    cluster.run_for(MOMENT);
+    assert_eq!(owners_of_web(&cluster), ["a"]);
+    cluster
+}
+
+fn owners_of_web(cluster: &FakeCluster) -> Vec<String> {
+    let owners = Announced::owners(&cluster.services[&web_key()]);
+    owners.into_values().map(|(node, _)| node).collect()
+}
+
+/// Runs an operator that applies one of `undos` each second, in turn. The agent of `a` announces the address while the
+/// Service has its record. Returns the number of writes, and the events.
+fn run_with_periodic_operator(cluster: &mut FakeCluster, minutes: usize, undos: &[Value]) -> (usize, Vec<String>) {
+    let (mut writes, mut events) = (0, Vec::new());
+    for undo in undos.iter().cycle().take(60 * minutes) {
+        cluster.patch_service(&web_key(), undo);
+        for _ in 0..2 {
+            let has_record = Granted::read(&cluster.services[&web_key()]).is_some();
+            report_announcement(cluster, "a", has_record);
+            let (new_writes, new_events) = run_with_operator(cluster, Duration::from_millis(500), None);
+            writes += new_writes;
+            events.extend(new_events);
+        }
+    }
+    (writes, events)
+}
+
+#[test]
+fn repairs_slow_down_while_agents_report() {
+    let without_status = json!({"status": null});
+    let without_conditions = json!({"status": {"conditions": null}});
+    let without_ingress = json!({"status": {"loadBalancer": null}});
+    // An address that has lost its record needs a second write, for its new owner.
+    for (undos, max_writes) in [
+        (vec![without_annotations()], 10),
+        (vec![without_annotations(), without_ingress.clone()], 10),
+        (vec![without_status.clone()], 20),
+        (vec![without_conditions.clone()], 20),
+        (vec![without_annotations(), without_status], 20),
+        (vec![without_ingress, without_conditions], 20),
+    ] {
+        let mut cluster = cluster_with_owner();
+        let (_, events) = run_with_periodic_operator(&mut cluster, 2, &undos);
+        let (writes, _) = run_with_periodic_operator(&mut cluster, 10, &undos);
+
+        assert!((9..=max_writes).contains(&writes), "{undos:?}: {writes} writes");
+        let warnings = events.iter().filter(|event| event.starts_with("web WriteUndone"));
+        assert_eq!(warnings.count(), 1, "{undos:?}: {events:?}");
+    }
+}
+
+#[test]
+fn new_owner_does_not_wait_for_repairs() {
+    let mut cluster = cluster_with_owner();
+    run_with_periodic_operator(&mut cluster, 2, &[without_annotations()]);
+
+    for (from, to) in [("a", "b"), ("b", "a")].repeat(20) {
+        report_announcement(&mut cluster, from, false);
+        report_announcement(&mut cluster, to, true);
+        run_with_operator(&mut cluster, MOMENT, Some(&without_annotations()));
+        assert_eq!(owners_of_web(&cluster), [to]);
+    }
 }
 
 #[test]
