@@ -1,7 +1,8 @@
 //! Measures the allocator's throughput, and that of a baseline client that only sends the same requests.
 //!
 //! Both run in one lab, one after the other, and write to the same Services. The baseline client runs first and then
-//! removes what it wrote. The ratio means more than the rates.
+//! removes what it wrote. The ratio means more than the rates. The API server limits both, so compare two allocators by
+//! their processor time.
 //! `make bench` builds both optimised and runs it; `make bench SERVICES=10000` with as many Services.
 
 use std::collections::BTreeMap;
@@ -126,6 +127,11 @@ async fn run_benchmark(lab: &Lab, flags: &Flags) -> Result<()> {
 
     wait_for_writes(lab, count).await?;
     print_requests_per_service(lab, &requests_before, count).await?;
+    let (user_time, system_time) = allocator.user_and_system_time()?;
+    println!(
+        "  processor time per Service     {:8.3} ms",
+        1e3 / per_second(count, user_time + system_time)
+    );
     println!(
         "  peak resident memory           {:8.1} MiB",
         allocator.peak_memory_mib()?
