@@ -186,7 +186,7 @@ async fn bind_listener(address: Option<IpAddr>, port: u16) -> anyhow::Result<Tcp
     let deadline = Instant::now() + BIND_TIMEOUT;
     let bind_with_retry = async |address: IpAddr| {
         loop {
-            match TcpListener::bind(SocketAddr::new(address, port)).await {
+            match http_server::listen(SocketAddr::new(address, port)) {
                 Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < deadline => {
                     sleep(RETRY_DELAY).await;
                 }

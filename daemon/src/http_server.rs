@@ -5,7 +5,8 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::net::IpAddr;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
@@ -28,6 +29,11 @@ pub(crate) const MAX_HEADER_BYTES: usize = 16 * 1024;
 pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after `accept` fails, as without file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Connections that wait for `accept`. If the queue is full, the kernel drops the SYNs of all peers, and a kubelet's
+/// probe times out before its retransmission.
+const LISTEN_BACKLOG: u32 = 1024;
+/// Limits the kernel's memory for each waiting connection.
+const RECEIVE_BUFFER_BYTES: u32 = 16 * 1024;
 
 pub type HttpResponse = Response<UnsyncBoxBody<Bytes, Infallible>>;
 
@@ -38,6 +44,18 @@ pub trait HttpHandler: Send + Sync + 'static {
     const CONNECTION_TIMEOUT: Duration;
 
     fn respond(&self, request: Request<Incoming>) -> impl Future<Output = HttpResponse> + Send;
+}
+
+/// Opens a listener with a longer queue than the 128 connections of [`TcpListener::bind`].
+pub(crate) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    socket.set_reuseaddr(true)?;
+    socket.set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
+    socket.bind(address)?;
+    socket.listen(LISTEN_BACKLOG)
 }
 
 /// Accepts connections until the future is dropped.

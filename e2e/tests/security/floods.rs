@@ -135,6 +135,15 @@ async fn check_http_ok(lab: &Lab, process: &Process, ns: &str, url: &str) -> Res
     Ok(())
 }
 
+/// Checks that no accept queue was full. A probe fails by chance if one is.
+async fn check_no_listen_overflow(lab: &Lab, ns: &str) -> Result<()> {
+    let command = "nstat --ignore --noupdate --zeros TcpExtListenOverflows";
+    let output = lab.exec(ns, command.split(' ')).await?;
+    let count = output.lines().last().and_then(|line| line.split_whitespace().nth(1));
+    ensure!(count == Some("0"), "{ns}: {output}");
+    Ok(())
+}
+
 /// A Pod's network namespace on a node.
 async fn pod_namespace_on(lab: &Lab, node: &str) -> Result<String> {
     let pods = lab.exec("root", ["ip", "netns", "list"]).await?;
@@ -303,6 +312,9 @@ fn held_connections_block_no_probe_or_scrape() -> Result<()> {
         }
         println!("{opened} connections");
         ensure!(opened > 1000, "only {opened} connections");
+        for ns in ["w11", ALLOCATOR_NS] {
+            check_no_listen_overflow(&lab, ns).await?;
+        }
         fixture.check_sole_owner("w11").await
     })
 }
