@@ -225,8 +225,8 @@ test: PARTS := fetch format shellcheck deny unit chart e2e versions vm simulatio
 smoke test: export CARGO_INCREMENTAL := 0
 # Compile the labs together with the unit tests: alone they would leave one processor idle for a minute.
 smoke test: export LABS = $(if $(filter e2e smoke-labs,$(PARTS)),--test labs)
-# Labs often wait, and the agent of `make vm` is compiled meanwhile.
-test: export BESIDE_LABS = $(if $(and $(IS_AMD64),$(filter vm,$(PARTS))),nice -n 19 $(build_guest_agent) &)
+# Unit tests and labs often wait, and the agent of `make vm` is compiled meanwhile. Cargo's lock makes later parts wait for that build.
+test: export BESIDE_TESTS = $(if $(and $(IS_AMD64),$(filter vm,$(PARTS))),nice -n 19 $(build_guest_agent) &)
 test: ## Run all tests, and list the result and the time of each part
 	+@$(run_parts)
 
@@ -259,7 +259,7 @@ UNITS := --lib --bin demo $(patsubst %,--test %,$(notdir $(basename $(TEST_ROOTS
 
 unit: needs-unit ## Run unit and property tests, and test the node agent against the kernel
 	cargo test --quiet --locked --workspace $(UNITS) $(LABS) --bench decisions --no-run
-	status=0; \
+	$(BESIDE_TESTS) status=0; \
 	cargo test --quiet --locked --no-fail-fast --workspace $(UNITS) || status=1; \
 	PURELB_WITHOUT_DUP=true cargo test --quiet --locked --workspace --test forwarding || status=1; \
 	cargo test --quiet --locked --no-fail-fast --workspace --doc || status=1; \
@@ -299,7 +299,7 @@ e2e: lab-tools ## Test on real clusters in network namespaces, as root (KUBERNET
 	  skipped='$(RELEASE_TESTS:%=--skip %)'; \
 	  .ci/not-run 'this clone lacks the releases (git fetch --unshallow)' $(RELEASE_TESTS); \
 	fi; \
-	$(BESIDE_LABS) \
+	$(BESIDE_TESTS) \
 	SHARD=$(SHARD) e2e/labs --test-threads $(THREADS) $$skipped $(if $(SHARD),,&& target/debug/e2e-rights) || status=1; \
 	wait; \
 	KEEP= target/debug/demo | tail -n 20 || status=1; \
