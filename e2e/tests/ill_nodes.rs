@@ -16,8 +16,8 @@ use e2e::{Lab, LabOptions, NODES, ProbeMode, SpeakerConfig, SpeakerKind, assert_
 use futures::future::try_join_all;
 
 use self::site::{
-    FIREWALL, NO_FORWARDING, NO_ROUTE, NO_ROUTER, NO_VLAN, OTHER_VIP, PACKET_LOSS, RECEIVES_NOTHING, Site, VIP, VIP6,
-    preferring,
+    FIREWALL, Fault, FaultAction, NO_FORWARDING, NO_ROUTE, NO_ROUTER, NO_VLAN, OTHER_VIP, PACKET_LOSS,
+    RECEIVES_NOTHING, Site, VIP, VIP6, preferring,
 };
 use crate::fixtures::{KubectlQuery, LONG_TIMEOUT, SHORT_TIMEOUT, mac_address, open_sessions, routed_group};
 use crate::vlan::site::{
@@ -133,8 +133,13 @@ fn node_that_receives_nothing_takes_no_address() -> Result<()> {
         site.check_stays_elsewhere(OTHER_VIP, "w11", 4).await?;
         site.wait_until_served(VIP, ProbeMode::Http, SHORT_TIMEOUT).await?;
 
-        // Agents that have started since the fault do not know the node.
-        check_owner_refutes_claim(&lab).await?;
+        assert_stays("the owner answers each claim", Duration::from_secs(6), async || {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            check_owner_refutes_claim(&lab).await
+        })
+        .await?;
+
+        // Agents that have started since the fault may not know the node.
         for node in ["m", "w12"] {
             site.stop_agent(node).await?;
             site.start_agent(node).await?;
@@ -144,6 +149,44 @@ fn node_that_receives_nothing_takes_no_address() -> Result<()> {
 
         RECEIVES_NOTHING.set(&lab, "w11", false).await?;
         site.wait_for_owner(VIP, "w11").await
+    })
+}
+
+#[test]
+fn owner_refutes_claim_of_node_that_never_answered() -> Result<()> {
+    const NO_PROBES: Fault = Fault {
+        name: "no-probes",
+        problem: "",
+        action: FaultAction::InSwitch(
+            "iifname NODE udp dport 7935 drop; iifname NODE arp operation reply drop; \
+             iifname NODE arp saddr ip 10.31.188.11 drop",
+        ),
+    };
+
+    Lab::run(LabOptions::default(), async |lab| {
+        let mut site = Site::start(&lab).await?;
+
+        // The new agents learn of w11 by gossip alone, which must work without ARP.
+        for (from, to) in [("m", "w11"), ("w12", "w11"), ("w11", "m"), ("w11", "w12")] {
+            let (ip, mac) = (lab.node(to)?.ipv4, mac_address(&lab, to, "eth0").await?);
+            run_script(&lab, from, &format!("ip neighbour replace {ip} lladdr {mac} dev eth0")).await?;
+        }
+        try_join_all(["m", "w12"].map(|node| site.stop_agent(node))).await?;
+        NO_PROBES.set(&lab, "w11", true).await?;
+        for node in ["m", "w12"] {
+            site.start_agent(node).await?;
+        }
+
+        RECEIVES_NOTHING.set(&lab, "w11", true).await?;
+        site.product.agents.get("w11").context("no agent")?.kill().await?;
+        site.wait_until_served(VIP, ProbeMode::Http, LONG_TIMEOUT).await?;
+
+        // The announcements of the takeover must not be the only answers.
+        assert_stays("the owner answers each claim", Duration::from_secs(10), async || {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            check_owner_refutes_claim(&lab).await
+        })
+        .await
     })
 }
 

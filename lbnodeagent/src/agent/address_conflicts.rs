@@ -31,10 +31,11 @@ const DEFENSE_ANNOUNCEMENT: AnnounceSchedule = AnnounceSchedule {
 /// Time from a change until the addresses that Services will get next are probed.
 const UPCOMING_PROBE_DELAY: Duration = Duration::from_millis(100);
 
-/// Claims of a failed node are answered for this long, and then not until [`DEFENSE_INTERVAL`] is over. Otherwise two
-/// nodes that consider each other dead would announce in turn for ever.
-const DEFENSE_PERIOD: Duration = Duration::from_secs(3);
-const DEFENSE_INTERVAL: Duration = Duration::from_secs(5);
+/// So many claims of a failed node are answered in a row. Otherwise two nodes that consider each other dead would
+/// announce in turn for ever. They need about three seconds for these.
+const MAX_DEFENSES: u32 = 30;
+/// After this time without a defense, the count starts again.
+const DEFENSE_PAUSE: Duration = Duration::from_secs(5);
 
 /// The state of a node that counts as one without an agent.
 const LONG_GONE: MemberState = MemberState::Departed(DepartureAge::LongAgo);
@@ -44,17 +45,23 @@ const LONG_GONE: MemberState = MemberState::Departed(DepartureAge::LongAgo);
 pub(super) struct ConflictTracker {
     pub(super) detector: ConflictDetector,
     pub(super) upcoming_probe_at: Option<Duration>,
-    /// When this node began to answer the recent claims of failed nodes to each VIP.
-    defended_since: BTreeMap<IpAddr, Duration>,
+    defenses: BTreeMap<IpAddr, RecentDefenses>,
     /// For each running probe, the addresses of the nodes that had an agent when it started. An agent that answers and
     /// then leaves the gossip is no longer known when the probe ends.
     agents_at_probe_start: BTreeMap<LinkAddress, Arc<BTreeSet<IpAddr>>>,
 }
 
+/// The answers to claims of failed nodes to one VIP.
+#[derive(Debug, Default)]
+struct RecentDefenses {
+    count: u32,
+    expires_at: Duration,
+}
+
 impl ConflictTracker {
     pub(super) fn expire_results(&mut self, now: Duration) {
         self.detector.expire(now);
-        self.defended_since.retain(|_, since| now < *since + DEFENSE_INTERVAL);
+        self.defenses.retain(|_, defenses| now < defenses.expires_at);
     }
 
     /// Probes addresses that were never announced, and periodically those that are.
@@ -86,11 +93,14 @@ impl ConflictTracker {
 
     /// Announces a VIP again, because a node that cannot serve it has claimed it.
     pub(super) fn defend(&mut self, now: Duration, target: AnnounceTarget, effects: &mut EffectQueue) {
-        let since = self.defended_since.entry(target.ip).or_insert(now);
-        if now >= *since + DEFENSE_INTERVAL {
-            *since = now;
+        let defenses = self.defenses.entry(target.ip).or_default();
+        if now >= defenses.expires_at {
+            defenses.count = 0;
         }
-        if now < *since + DEFENSE_PERIOD {
+
+        if defenses.count < MAX_DEFENSES {
+            defenses.count += 1;
+            defenses.expires_at = now + DEFENSE_PAUSE;
             effects.push(Effect::Reannounce(vec![target]));
         }
     }
@@ -215,4 +225,40 @@ fn agent_addresses(ctx: &Context, last_sync: Option<&FullSyncResult>) -> BTreeSe
 fn may_be_retained(ctx: &Context, ip: IpAddr) -> bool {
     let cluster = &ctx.cluster;
     cluster.managed_services().has_vip(ip) && !cluster.is_new_vip(ip) && !cluster.has_conflict(ip)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_defended(tracker: &mut ConflictTracker, millisecond: u64) -> bool {
+        let target = AnnounceTarget {
+            link: 1,
+            mac: [2; 6],
+            ip: [10, 0, 0, 1].into(),
+            is_router: false,
+        };
+        let mut effects = EffectQueue::default();
+        tracker.defend(Duration::from_millis(millisecond), target, &mut effects);
+        !effects.take_effects().is_empty()
+    }
+
+    #[test]
+    fn few_claims_are_answered_at_any_interval() {
+        for interval in (100..12_000_u64).step_by(100) {
+            let mut tracker = ConflictTracker::default();
+            let is_answered = |claim: u64| is_defended(&mut tracker, claim * interval);
+            assert!((0..10).all(is_answered), "every {interval} ms");
+        }
+    }
+
+    #[test]
+    fn exchange_of_claims_ends_and_later_claim_is_answered() {
+        for interval in [100_u64, 1000, 4900] {
+            let mut tracker = ConflictTracker::default();
+            let unanswered = (0..100_u64).find(|claim| !is_defended(&mut tracker, claim * interval));
+            assert_eq!(unanswered, Some(30), "every {interval} ms");
+            assert!(is_defended(&mut tracker, 30 * interval + 5000));
+        }
+    }
 }

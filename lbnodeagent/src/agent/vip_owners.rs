@@ -54,12 +54,7 @@ impl Takeover {
 }
 
 /// The address at which the owner of a VIP is silent, if it is. Where it is probed in the VIP's subnet, only that counts.
-pub(super) fn silent_target(
-    ctx: &Context,
-    owner: &str,
-    candidate: &CandidateNode,
-    vip: LinkAddress,
-) -> Option<ProbeTarget> {
+fn silent_target(ctx: &Context, owner: &str, candidate: &CandidateNode, vip: LinkAddress) -> Option<ProbeTarget> {
     let first = ProbeTarget {
         node: owner.to_owned(),
         link: 0,
@@ -79,6 +74,15 @@ pub(super) fn silent_target(
 /// Whether the owner of a VIP has stopped answering, without a notice.
 pub(super) fn has_failed(ctx: &Context, owner: &str, candidate: &CandidateNode, address: LinkAddress) -> bool {
     silent_target(ctx, owner, candidate, address).is_some() || candidate.state != MemberState::Member
+}
+
+/// Whether a node is silent, or has left the gossip and answers no probe. A node that failed before this agent started
+/// has never answered it, and so never counts as silent.
+pub(super) fn is_unreachable(ctx: &Context, name: &str, candidate: &CandidateNode, address: LinkAddress) -> bool {
+    let mut states = ctx.peer_view.peer_states.iter();
+    let is_answering = states.any(|(target, state)| target.node == name && state.is_answering());
+    let is_member = ctx.peer_view.live_members.contains_key(name);
+    silent_target(ctx, name, candidate, address).is_some() || !(is_member || is_answering)
 }
 
 /// The owners of VIPs, as far as this node knows.

@@ -608,7 +608,7 @@ impl VipPlanner {
         if self.isolated.yield_vip(ip) {
             effects.mark_dirty([ip]);
         } else if let Some(target) = target
-            && vip_owners::silent_target(ctx, name, node, address).is_some()
+            && vip_owners::is_unreachable(ctx, name, node, address)
         {
             self.conflicts.defend(ctx.now.uptime, *target, effects);
             if self.rival.replace(name.clone()).is_none() {
