@@ -146,7 +146,7 @@ impl From<SlimEndpointSlice> for Arc<CachedSlice> {
         }
         if wire.service.is_none() {
             wire.usable.endpoints = Box::default();
-            wire.usable.ports = Box::default();
+            wire.usable.ports = SlicePorts::default();
         }
 
         Self::new(CachedSlice {
@@ -179,7 +179,7 @@ pub struct SliceEndpoints {
     /// The first of the endpoints themselves.
     pub endpoints: Box<[Endpoint]>,
     /// The ports that all of them have.
-    pub ports: Box<[NamedPort]>,
+    pub ports: SlicePorts,
     /// Whether `endpoints` and `ports` are complete.
     pub is_complete: bool,
     /// Whether endpoints have topology hints, as with `trafficDistribution`.
@@ -196,6 +196,33 @@ pub struct Endpoint {
     pub is_ready: bool,
 }
 
+/// The ports of a slice, sorted for lookups: each port of a Service is looked up in each of its slices.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SlicePorts(Box<[NamedPort]>);
+
+impl SlicePorts {
+    /// The port with the name and the protocol of a Service's port.
+    pub fn find(&self, service_port: &NamedPort) -> Option<&NamedPort> {
+        let key = service_port.key();
+        let index = self.0.partition_point(|port| port.key() < key);
+        self.0.get(index).filter(|port| port.key() == key)
+    }
+}
+
+impl FromIterator<NamedPort> for SlicePorts {
+    fn from_iter<I: IntoIterator<Item = NamedPort>>(ports: I) -> Self {
+        let mut ports: Box<[NamedPort]> = ports.into_iter().collect();
+        ports.sort_by(|left, right| left.key().cmp(&right.key()));
+        Self(ports)
+    }
+}
+
+impl<const N: usize> From<[NamedPort; N]> for SlicePorts {
+    fn from(ports: [NamedPort; N]) -> Self {
+        ports.into_iter().collect()
+    }
+}
+
 /// A port of all endpoints of a slice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NamedPort {
@@ -207,6 +234,10 @@ pub struct NamedPort {
 }
 
 impl NamedPort {
+    fn key(&self) -> (&str, u8) {
+        (&self.name, self.protocol)
+    }
+
     /// Whether it is the port of FTP or TFTP. Their data arrives at other ports, and only the node with the first
     /// connection expects it.
     pub const fn needs_conntrack_helper(&self) -> bool {

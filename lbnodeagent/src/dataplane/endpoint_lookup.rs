@@ -9,8 +9,7 @@ pub(super) const MAX_SLICE_SEARCHES: usize = 1 << 14;
 /// The target port of a Service's port in a slice. A slice with many ports is truncated and may lack it. Then the
 /// Service's port stands in: only the target ports of complete slices reach the kernel.
 pub(super) fn target_port(slice: &SliceEndpoints, port: &NamedPort) -> Option<u16> {
-    let mut ports = slice.ports.iter();
-    let found = ports.find(|other| other.name == port.name && other.protocol == port.protocol);
+    let found = slice.ports.find(port);
     Some(found.or((!slice.is_complete).then_some(port))?.port)
 }
 

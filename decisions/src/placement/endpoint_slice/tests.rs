@@ -67,7 +67,7 @@ fn only_usable_endpoints_and_ports_are_kept() {
         protocol,
         port,
     };
-    assert_eq!(*cached.endpoints.ports, [port("http", 6, 8080), port("", 17, 53)]);
+    assert_eq!(cached.endpoints.ports, [port("http", 6, 8080), port("", 17, 53)].into());
     assert!(cached.endpoints.is_complete);
     assert!(slice(json!({})).endpoints.endpoints.is_empty(), "of no Service");
 }
@@ -124,5 +124,23 @@ fn optional_fields_may_be_missing() {
             (ready, has_usable),
             "{name}"
         );
+    }
+}
+
+#[test]
+fn ports_are_found_by_name_and_protocol_in_any_order() {
+    let named = |number: u16, protocol, port| NamedPort {
+        name: format!("p{number}").into(),
+        protocol,
+        port,
+    };
+    let shuffled = (0..100).map(|number| number * 37 % 100);
+    let ports: SlicePorts = shuffled.map(|number| named(number, UDP, 8_000 + number)).collect();
+    let target_port = |number, protocol| ports.find(&named(number, protocol, 80)).map(|found| found.port);
+
+    for number in 0..100 {
+        assert_eq!(target_port(number, UDP), Some(8_000 + number));
+        assert_eq!(target_port(number, TCP), None);
+        assert_eq!(target_port(900 + number, UDP), None);
     }
 }

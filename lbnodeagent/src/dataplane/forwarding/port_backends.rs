@@ -291,8 +291,10 @@ mod tests {
     const AUTO_INACTIVE: FixtureChange = |fixture| fixture.is_auto_mode_active = false;
     const TOPOLOGY_HINTS: FixtureChange = |fixture| fixture.slices[0].has_hints = true;
     const FTP_PORT: FixtureChange = |fixture| fixture.service.ports[0].port = 21;
-    const UDP_PORT: FixtureChange =
-        |fixture| (fixture.service.ports[0].protocol, fixture.slices[0].ports[0].protocol) = (UDP, UDP);
+    const UDP_PORT: FixtureChange = |fixture| {
+        fixture.service.ports[0].protocol = UDP;
+        fixture.slices[0].ports = [port("http", UDP, 8080)].into();
+    };
     const REMOTE_PODS: FixtureChange = |fixture| fixture.slices = vec![http_slice(&[("b", true), ("d", true)])];
     const EDGE_NODES: FixtureChange = |fixture| fixture.eligible = &["a", "c"];
 

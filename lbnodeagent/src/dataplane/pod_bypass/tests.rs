@@ -251,7 +251,7 @@ fn large_service(ports: u16) -> (ManagedService, Vec<SliceEndpoints>) {
         let pods: Vec<String> = (0..100).map(|n| format!("10.1.0.{n}")).collect();
         let pods = pods.iter().zip(["a", "b"].into_iter().cycle());
         let mut slice = endpoint_slice(&pods.map(|(ip, node)| (ip.as_str(), node)).collect::<Vec<_>>());
-        slice.ports = ports.into();
+        slice.ports = ports.iter().cloned().collect();
         slice
     });
     let slices = slices.collect();
