@@ -11,7 +11,7 @@ use crds::event::LBNODEAGENT;
 use crds::state::AgentState;
 use daemon::{EventRecorder, Readiness, StateRequest, StateRequestReceiver, WatchSelector, spawn_watch};
 use decisions::placement::api_cache::{self, WatchEvent};
-use futures::future::{LocalBoxFuture, OptionFuture};
+use futures::future::{FutureExt, LocalBoxFuture, OptionFuture};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::Client;
@@ -132,7 +132,9 @@ async fn run_event_loop(
 
     let mut inbound_check = tokio::time::interval(INBOUND_CHECK_INTERVAL);
     inbound_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
+    // `select!` picks among ready branches at random. A busy agent would take further steps, and be killed before it
+    // has handed its VIPs over.
+    while stop.as_mut().now_or_never().is_none() {
         let deadline = agent.next_deadline().map(|at| host.started + at);
         let mut is_full_sync = true;
         tokio::select! {
