@@ -88,15 +88,25 @@ async fn check_program_state_shown(lab: &Lab, vip: &str) -> Result<()> {
         );
     }
 
-    // Both programs name it, the allocator first.
-    let logged = plugin_stdout(lab, &["logs", vip]).await?;
-    let allocated_at = logged.find("allocator-").context("the allocator does not name it")?;
     let owner = row.and_then(|row| row.get("owner")?.as_str()).context("no owner")?;
-    let announced_at = logged.find(owner).context("its owner does not name it")?;
-    ensure!(
-        allocated_at < announced_at && logged.lines().all(|line| line.contains(vip)),
-        "{logged}"
-    );
+    check_merged_logs(lab, vip, owner).await
+}
+
+/// Both programs name the VIP, in the order of the kubelets' timestamps. The agent may be first: its watch can deliver
+/// the address before the allocator has the response to its write.
+async fn check_merged_logs(lab: &Lab, vip: &str, owner: &str) -> Result<()> {
+    let logged = plugin_stdout(lab, &["logs", vip]).await?;
+    ensure!(logged.contains("allocator-") && logged.contains(owner), "{logged}");
+    ensure!(logged.lines().all(|line| line.contains(vip)), "{logged}");
+
+    let read_all = "logs -n purelb -l !job-name --timestamps --tail=-1";
+    let all = lab.kubectl(read_all.split(' ')).await?;
+    let time_of = |line: &str| {
+        let mut entries = all.lines().filter_map(|entry| entry.split_once(' '));
+        Some(entries.find(|(_, text)| text.contains(vip) && line.ends_with(text))?.0)
+    };
+    let times: Option<Vec<&str>> = logged.lines().map(time_of).collect();
+    ensure!(times.is_some_and(|times| times.is_sorted()), "{logged}\n{all}");
     Ok(())
 }
 
