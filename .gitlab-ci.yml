@@ -17,7 +17,7 @@ variables:
   key:
     prefix: $CI_JOB_NAME
     files: [Cargo.lock, Cargo.toml]
-  paths: [target/debug, target/emulated]
+  paths: [target/debug, target/optimised]
 
 check:
   timeout: 45m
@@ -46,7 +46,7 @@ test:
     - key:
         prefix: test-$CI_NODE_INDEX
         files: [Cargo.lock, Cargo.toml]
-      paths: [target/debug, target/emulated]
+      paths: [target/debug, target/optimised]
     - key:
         prefix: fetched-$CI_NODE_INDEX
         files: [e2e/kubernetes/build, images/routing.packages]

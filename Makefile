@@ -55,7 +55,10 @@ SHARD ?=
 
 # The virtual machine of `make vm` runs this machine's programs on a kernel for amd64.
 IS_AMD64 := $(filter x86_64,$(shell uname -m))
-build_guest_agent := cargo build --quiet --locked --profile emulated --package lbnodeagent --bins --test simulation
+
+# One build for `make e2e`, `make vm` and `make simulation`. Another selection would compile dependencies again, with other features.
+optimised := --quiet --locked --profile optimised --package allocator --package lbnodeagent --test simulation
+build_optimised := cargo build $(optimised) --bins
 
 # Rounds of `make bench-failover`.
 ROUNDS ?= 20
@@ -225,8 +228,8 @@ test: PARTS := fetch format shellcheck deny unit chart e2e versions vm simulatio
 smoke test: export CARGO_INCREMENTAL := 0
 # Compile the labs together with the unit tests: alone they would leave one processor idle for a minute.
 smoke test: export LABS = $(if $(filter e2e smoke-labs,$(PARTS)),--test labs)
-# Unit tests and labs often wait, and the agent of `make vm` is compiled meanwhile. Cargo's lock makes later parts wait for that build.
-test: export BESIDE_TESTS = $(if $(and $(IS_AMD64),$(filter vm,$(PARTS))),nice -n 19 $(build_guest_agent) &)
+# Unit tests often wait, and the optimised programs are compiled meanwhile. Cargo's lock makes later parts wait for that build.
+test: export BESIDE_TESTS = $(if $(filter e2e vm simulation,$(PARTS)),nice -n 19 $(build_optimised) &)
 test: ## Run all tests, and list the result and the time of each part
 	+@$(run_parts)
 
@@ -267,9 +270,8 @@ unit: needs-unit ## Run unit and property tests, and test the node agent against
 
 .PHONY: simulation
 
-# Optimised, and from the same build as the agent of `make vm`.
 simulation: needs-compile ## Run clusters of agents in virtual time, with all seeds
-	cargo test --quiet --locked --profile emulated --package lbnodeagent --test simulation -- --include-ignored
+	cargo test $(optimised) -- --include-ignored
 
 new-seeds: first_seed := $(or $(SEED),$(shell date +%s))
 new-seeds: needs-compile ## Run property tests with a new seed, and the simulations with five times as many new ones (SEED=1 repeats a run)
@@ -293,15 +295,15 @@ lab-tools: needs-test kubernetes
 	@charts/monitoring/prometheus >/dev/null
 
 e2e: lab-tools ## Test on real clusters in network namespaces, as root (KUBERNETES=1.31: the oldest version; SHARD=2/3: a third)
+	$(if $(PURELB_BIN_DIR),,$(build_optimised))
 	rm -rf target/e2e-rights
 	@last=$$(e2e/released/build | tail -n 1); older=$$(e2e/released/build $(RELEASE_0_2) | tail -n 1); skipped=; status=0; \
 	if [[ ! $$last || ! $$older ]]; then \
 	  skipped='$(RELEASE_TESTS:%=--skip %)'; \
 	  .ci/not-run 'this clone lacks the releases (git fetch --unshallow)' $(RELEASE_TESTS); \
 	fi; \
-	$(BESIDE_TESTS) \
-	SHARD=$(SHARD) e2e/labs --test-threads $(THREADS) $$skipped $(if $(SHARD),,&& target/debug/e2e-rights) || status=1; \
-	wait; \
+	PURELB_BIN_DIR=$(abspath $(or $(PURELB_BIN_DIR),target/optimised)) SHARD=$(SHARD) \
+	  e2e/labs --test-threads $(THREADS) $$skipped $(if $(SHARD),,&& target/debug/e2e-rights) || status=1; \
 	KEEP= target/debug/demo | tail -n 20 || status=1; \
 	$(if $(SHARD),.ci/not-run 'it needs target/e2e-rights of all shards' make rights;) \
 	exit $$status
@@ -394,7 +396,7 @@ docs: ## Build the book in target/book (and mdBook itself, once: some minutes); 
 vm: needs-vm kubernetes ## Test the dummy driver, IPVS, a bond and a VLAN on a virtual machine (KERNEL_SUITE=sid: the newest kernel)
 	@$(MAKE) --no-print-directory fetch-vm
 ifdef IS_AMD64
-	$(build_guest_agent)
+	$(build_optimised)
 	e2e/labs --ignored --nocapture --test-threads 1 vm::
 else
 	@.ci/not-run 'the virtual machine needs an amd64 host' vm::

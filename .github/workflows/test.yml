@@ -57,7 +57,7 @@ jobs:
           path: |
             /usr/local/cargo/registry
             target/debug
-            target/emulated
+            target/optimised
           key: rust-${{ matrix.PARTS }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.github/workflows/test.yml') }}
       # Passes the requests of this shard to the job rights.
       - uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5

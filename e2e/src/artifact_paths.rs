@@ -77,7 +77,7 @@ fn cached_path(script: &str, arguments: &[&str]) -> Result<String> {
 }
 
 /// The directory of the workspace's own programs: `PURELB_BIN_DIR`, else that of the running program's cargo profile.
-pub fn workspace_bin_dir() -> Result<PathBuf> {
+pub(crate) fn workspace_bin_dir() -> Result<PathBuf> {
     if let Some(directory) = std::env::var_os("PURELB_BIN_DIR") {
         return Ok(directory.into());
     }
@@ -85,7 +85,7 @@ pub fn workspace_bin_dir() -> Result<PathBuf> {
 }
 
 /// One of the workspace's own programs. `PURELB_BIN_DIR` needs only the two that the images have.
-pub(crate) fn workspace_binary(name: &str) -> Result<PathBuf> {
+pub fn workspace_binary(name: &str) -> Result<PathBuf> {
     let mut path = workspace_bin_dir()?.join(name);
     if !path.exists() && !["allocator", "lbnodeagent"].contains(&name) {
         path = profile_dir()?.join(name);
@@ -103,7 +103,7 @@ pub(crate) fn guest_agent() -> Result<PathBuf> {
     if std::env::var_os("PURELB_BIN_DIR").is_some() {
         return workspace_binary("lbnodeagent");
     }
-    let path = target_dir()?.join("emulated/lbnodeagent");
+    let path = target_dir()?.join("optimised/lbnodeagent");
     ensure!(path.exists(), "{} is missing: run `make vm`", path.display());
     Ok(path)
 }
@@ -142,13 +142,17 @@ pub fn routing_images() -> Result<[PathBuf; 2]> {
 
 /// Packs the images of the programs as they are now.
 fn build_images() -> Result<PathBuf> {
-    let directory = target_dir()?.join("e2e-images");
+    // An archive is kept while it is newer than its program, so each build needs its own.
+    let programs = workspace_bin_dir()?;
+    let build_name = programs.file_name().unwrap_or_default();
+    let directory = target_dir()?.join("e2e-images").join(build_name);
     std::fs::create_dir_all(&directory)?;
     let lock = std::fs::File::create(directory.join(".lock"))?;
     lock.lock().context("waiting for another who packs images")?;
 
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("images/build");
-    let status = Command::new(&script).arg(workspace_bin_dir()?).arg(&directory).status();
+    let backend = workspace_binary("e2e-backend")?;
+    let status = Command::new(&script).args([&programs, &backend, &directory]).status();
     let status = status.with_context(|| format!("running {}", script.display()))?;
     ensure!(status.success(), "{} failed ({status})", script.display());
     Ok(directory)

@@ -44,7 +44,7 @@ mod traffic_probe;
 mod wait;
 
 pub use allocation_invariants::check_allocations;
-pub use artifact_paths::{cni_dir, kubernetes_dir, prometheus_path, routing_images, workspace_bin_dir};
+pub use artifact_paths::{cni_dir, kubernetes_dir, prometheus_path, routing_images, workspace_binary};
 pub use bgp_speaker::{BgpSpeaker, SpeakerConfig, SpeakerKind};
 pub use browser::Browser;
 pub use cni::CniPlugin;

@@ -5,7 +5,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::product_launcher::{NAMESPACE, ProductProcesses};
 use e2e::{
     GroupManifest, Lab, LabOptions, ProductVersion, ServiceManifest, collect_manifests, join_manifests,
-    workspace_bin_dir,
+    workspace_binary,
 };
 use serde_json::json;
 
@@ -53,7 +53,7 @@ async fn start_isolated_api_address(lab: &Lab, node: &str) -> Result<()> {
     );
     lab.exec(node, ["nft", &table]).await?;
 
-    let program = workspace_bin_dir()?.join("lbnodeagent");
+    let program = workspace_binary("lbnodeagent")?;
     let argv = [&*program.to_string_lossy(), "api-address", API_ADDRESS].map(ToOwned::to_owned);
     lab.start_process(node, &format!("api-address-{node}"), argv, &[])
         .map(drop)

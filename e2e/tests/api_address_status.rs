@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use crds::annotations;
-use e2e::{Lab, LabOptions, Process, assert_stays, wait_until, workspace_bin_dir};
+use e2e::{Lab, LabOptions, Process, assert_stays, wait_until, workspace_binary};
 use serde_json::{Value, json};
 
 use crate::fixtures::{
@@ -18,7 +18,7 @@ const API_ADDRESSES: [&str; 2] = ["10.31.200.1", "fd00:10:31::c8:1"];
 const REFUSAL: (&str, &str, &str) = ("False", "AddressReserved", "is the API server's address");
 
 fn start_api_address(lab: &Lab, node: &str) -> Result<Process> {
-    let program = workspace_bin_dir()?.join("lbnodeagent");
+    let program = workspace_binary("lbnodeagent")?;
     let argv = [&*program.to_string_lossy(), "api-address", &API_ADDRESSES.join(",")].map(ToOwned::to_owned);
     lab.start_process(node, &format!("api-address-{node}"), argv, &[])
 }

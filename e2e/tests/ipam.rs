@@ -37,7 +37,7 @@ fn groups_yaml() -> String {
 
 /// Starts the reference provider with these pools.
 fn start_provider(lab: &Lab, pools: &str) -> Result<Process> {
-    let program = e2e::workspace_bin_dir()?.join("e2e-ipam").display().to_string();
+    let program = e2e::workspace_binary("e2e-ipam")?.display().to_string();
     let argv = [
         &program,
         "--socket",

@@ -180,7 +180,7 @@ fn idle_agent_writes_nothing_and_uses_little_cpu() -> Result<()> {
         ensure!(monitor.log().trim().is_empty(), "{}", monitor.log());
         let (ticks, writes) = (after.0 - before.0, after.1 - before.1);
         println!("in 5 s at rest: {ticks} hundredths of CPU time, {writes} system calls that write to files");
-        // Gossip and heartbeats continue in an unoptimised build. `bench-watch` and `bench-scale` measure the real
+        // Gossip and heartbeats continue, perhaps in a debug build. `bench-watch` and `bench-scale` measure the real
         // figure.
         ensure!(ticks < 250, "{ticks} hundredths of a second of 5 s");
         monitor.kill().await?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use e2e::{
     DeploymentManifest, GroupManifest, HttpSession, Lab, LabOptions, ProxyMode, ServiceManifest, join_manifests,
-    wait_until, workspace_bin_dir,
+    wait_until, workspace_binary,
 };
 use serde_json::json;
 
@@ -122,7 +122,7 @@ fn vip_opens_only_service_ports() -> Result<()> {
         let product = lab.start_product().await?;
         lab.apply(&objects_yaml()).await?;
 
-        let backend = workspace_bin_dir()?.join("e2e-backend");
+        let backend = workspace_binary("e2e-backend")?;
         let daemon = [&backend.to_string_lossy(), "host/daemon", "m", "22", "8080"];
         let _daemon = lab.start_process("m", "daemon", daemon, &[])?;
         for (vip, node) in ROUTED_VIPS.into_iter().zip(["10.31.188.1", "fd00:10:31::188:1"]) {
@@ -202,7 +202,7 @@ fn daemon_stays_hidden_while_proxy_rules_are_missing() -> Result<()> {
             &web,
         ]))
         .await?;
-        let backend = workspace_bin_dir()?.join("e2e-backend");
+        let backend = workspace_binary("e2e-backend")?;
         let _daemon = lab.start_process(
             "m",
             "daemon",

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::Result;
-use e2e::{CniPlugin, HttpSession, Lab, join_manifests, wait_until, workspace_bin_dir};
+use e2e::{CniPlugin, HttpSession, Lab, join_manifests, wait_until, workspace_binary};
 use serde_json::json;
 
 use super::site::{BGP_NODES, CniSite, NODE_PORT, OWNER, SERVICES, wait_for_attached_pods};
@@ -102,7 +102,7 @@ async fn create_routed_services(lab: &Lab) -> Result<()> {
 }
 
 pub(super) async fn check_node_ports(site: &mut CniSite<'_>) -> Result<()> {
-    let backend = workspace_bin_dir()?.join("e2e-backend");
+    let backend = workspace_binary("e2e-backend")?;
     let argv = [&backend.to_string_lossy(), "sshd", OWNER, &SSH_PORT.to_string()];
     site.lab.start_process(OWNER, "sshd", argv, &[])?;
 
