@@ -128,7 +128,8 @@ impl Lab {
             "-initrd",
             "/run/lab/guest.initrd",
             "-append",
-            "console=ttyS0 quiet panic=-1",
+            // An emulated processor does not speculate, so mitigations would only cost time.
+            "console=ttyS0 quiet panic=-1 mitigations=off",
             "-qmp",
             &monitor,
         ]
