@@ -76,10 +76,12 @@ pub(crate) struct OpenFlows {
 
 impl OpenFlows {
     pub(crate) fn open(lab: &Lab, vip: &str, streams: usize, datagrams: usize) -> Result<Self> {
-        let mut flows = Self::open_streams(lab, vip, streams, RESPONSE_TIMEOUT)?;
+        let mut flows = Self::open_streams(lab, vip, streams, RESPONSE_TIMEOUT)
+            .with_context(|| format!("opening TCP connections to {vip}"))?;
         let server = (vip.parse::<IpAddr>()?, QUIC_PORT).into();
         let open = || (0..datagrams).map(|_| open_udp_flow(server)).collect::<Result<_>>();
-        flows.datagrams = lab.in_netns("outside", open)??;
+        let opened = lab.in_netns("outside", open)?;
+        flows.datagrams = opened.with_context(|| format!("opening UDP flows to {vip}"))?;
         Ok(flows)
     }
 
