@@ -273,6 +273,44 @@ fn ci_uses_a_temporary_empty_cache() {
     );
 }
 
+#[test]
+fn ci_reuses_only_compiled_dependencies() {
+    let work = temp_dir("ci-dependencies");
+    let checkout = work.join("checkout");
+    for (name, rest) in [("library", ""), ("checkout", "library.path = '../library'")] {
+        let manifest = format!("[workspace]\n[package]\nname = '{name}'\nedition = '2024'\n[dependencies]\n{rest}");
+        fs::create_dir_all(work.join(name).join("src")).unwrap();
+        fs::write(work.join(name).join("Cargo.toml"), manifest).unwrap();
+        fs::write(work.join(name).join("src/lib.rs"), "").unwrap();
+    }
+
+    fs::write(
+        checkout.join("Makefile"),
+        "test:\n\tcargo build --offline --color never\n",
+    )
+    .unwrap();
+    fs::create_dir(checkout.join(".ci")).unwrap();
+    for script in [".ci/run", ".ci/dependency-cache"] {
+        std::os::unix::fs::symlink(repo_root().join(script), checkout.join(script)).unwrap();
+    }
+
+    let compiled_crates = || {
+        let run = Command::new(checkout.join(".ci/run"))
+            .env("XDG_CACHE_HOME", work.join("cache"))
+            .env_remove("CARGO_TARGET_DIR")
+            .env_remove("MAKEFLAGS")
+            .output()
+            .unwrap();
+        let output = combined_output(&run);
+        assert!(run.status.success(), "{output}");
+
+        fs::remove_dir_all(checkout.join("target")).unwrap();
+        ["library", "checkout"].map(|name| output.contains(&format!("Compiling {name} ")))
+    };
+    assert_eq!(compiled_crates(), [true, true]);
+    assert_eq!(compiled_crates(), [false, true]);
+}
+
 /// Runs the script that fetches the lab's Kubernetes, with an empty cache, the given files in place of the internet,
 /// and no Go that works.
 fn fetch_kubernetes(name: &str, corrupt_file: &str) -> (Vec<String>, Output) {
