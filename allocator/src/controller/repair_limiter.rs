@@ -1,7 +1,8 @@
 //! Backoff for Services whose annotations, status or finalizers another client changes back after each write.
 //!
-//! A *repair* is a write with the same result as the last one, or one that restores the same record. All other writes
-//! have news, and never wait.
+//! A *repair* is a write with the same result as the last one, or one that restores the same record. Once repairs
+//! wait, so does the report that follows a record restored without an announcement. All other writes have news, and
+//! never wait.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -49,6 +50,8 @@ struct PendingWrite {
     slot: u64,
     digest: WriteDigest,
     is_repair: bool,
+    /// It restores the record of addresses that the agents have withdrawn, and will announce again.
+    causes_report: bool,
 }
 
 #[derive(Debug, Default)]
@@ -56,6 +59,8 @@ struct RepairSeries {
     count: usize,
     next_repair_at: Duration,
     next_report_at: Duration,
+    /// The agents' next report results from the last repair, and counts as one.
+    expects_report: bool,
 }
 
 impl RepairLimiter {
@@ -80,7 +85,8 @@ impl RepairLimiter {
         // Agents withdraw an address that has lost its record. Their reports are then no news.
         let has_record = record::condition(service, record::GRANTED).is_some();
         let last = self.written.get(&slot).filter(|last| last.decision == digest.decision);
-        let is_repair = last.is_some_and(|last| !has_record || last.reports == digest.reports);
+        let expects_report = self.series.get(key).is_some_and(|series| series.expects_report);
+        let is_repair = last.is_some_and(|last| !has_record || expects_report || last.reports == digest.reports);
 
         let now = ctx.now.uptime;
         let series = self.series.get_mut(key).filter(|_| is_repair);
@@ -89,6 +95,7 @@ impl RepairLimiter {
                 slot,
                 digest,
                 is_repair,
+                causes_report: !has_record && is_unannounced(service, &patch),
             };
             self.in_flight.insert(key.clone(), write);
             return Some(patch);
@@ -111,6 +118,9 @@ impl RepairLimiter {
         };
         self.written.insert(write.slot, write.digest);
         if !write.is_repair {
+            if let Some(series) = self.series.get_mut(key) {
+                series.expects_report = false;
+            }
             return;
         }
 
@@ -119,6 +129,7 @@ impl RepairLimiter {
         if let Some(index) = series.count.checked_sub(IMMEDIATE_REPAIRS) {
             let seconds = REPAIR_DELAY_SECONDS.get(index).or(REPAIR_DELAY_SECONDS.last());
             series.next_repair_at = ctx.now.uptime + Duration::from_secs(seconds.copied().unwrap_or_default());
+            series.expects_report = write.causes_report;
         }
         ctx.set_timer(TimerKey::EndRepairs(key.clone()), SERIES_TIMEOUT);
     }
@@ -188,6 +199,16 @@ fn status_digest(service: &Service, patch: &Value) -> WriteDigest {
         }
     }
     digest
+}
+
+/// Whether a Service does not count as announced after a patch.
+fn is_unannounced(service: &Service, patch: &Value) -> bool {
+    let Some(conditions) = patch.pointer("/status/conditions").and_then(Value::as_array) else {
+        return record::condition(service, record::ANNOUNCED).is_none_or(|condition| condition.status != "True");
+    };
+    !conditions
+        .iter()
+        .any(|condition| text_of(condition, "type") == record::ANNOUNCED && text_of(condition, "status") == "True")
 }
 
 fn text_of<'a>(object: &'a Value, field: &str) -> &'a str {

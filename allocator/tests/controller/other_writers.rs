@@ -194,23 +194,63 @@ fn repairs_slow_down_while_agents_report() {
     let without_status = json!({"status": null});
     let without_conditions = json!({"status": {"conditions": null}});
     let without_ingress = json!({"status": {"loadBalancer": null}});
-    // An address that has lost its record needs a second write, for its new owner.
-    for (undos, max_writes) in [
-        (vec![without_annotations()], 10),
-        (vec![without_annotations(), without_ingress.clone()], 10),
-        (vec![without_status.clone()], 20),
-        (vec![without_conditions.clone()], 20),
-        (vec![without_annotations(), without_status], 20),
-        (vec![without_ingress, without_conditions], 20),
+    for undos in [
+        vec![without_annotations()],
+        vec![without_annotations(), without_ingress.clone()],
+        vec![without_status.clone()],
+        vec![without_conditions.clone()],
+        vec![without_annotations(), without_status],
+        vec![without_ingress, without_conditions],
     ] {
         let mut cluster = cluster_with_owner();
         let (_, events) = run_with_periodic_operator(&mut cluster, 2, &undos);
         let (writes, _) = run_with_periodic_operator(&mut cluster, 10, &undos);
 
-        assert!((9..=max_writes).contains(&writes), "{undos:?}: {writes} writes");
+        assert!((9..=10).contains(&writes), "{undos:?}: {writes} writes");
         let warnings = events.iter().filter(|event| event.starts_with("web WriteUndone"));
         assert_eq!(warnings.count(), 1, "{undos:?}: {events:?}");
     }
+}
+
+#[test]
+fn owner_is_reported_after_the_last_removal_of_the_record() {
+    let mut cluster = cluster_with_owner();
+    run_with_periodic_operator(&mut cluster, 2, &[json!({"status": null})]);
+
+    // One minute for the record, and one for its owner.
+    run_with_periodic_operator(&mut cluster, 2, &[json!({})]);
+    assert_eq!(owners_of_web(&cluster), ["a"]);
+
+    report_announcement(&mut cluster, "a", false);
+    report_announcement(&mut cluster, "b", true);
+    cluster.run_for(MOMENT);
+    assert_eq!(owners_of_web(&cluster), ["b"]);
+}
+
+#[test]
+fn single_removal_of_the_record_delays_no_owner() {
+    let mut cluster = cluster_with_owner();
+    cluster.patch_service(&web_key(), &json!({"status": null}));
+    for is_announcing in [false, true] {
+        report_announcement(&mut cluster, "a", is_announcing);
+        cluster.run_for(MOMENT);
+    }
+    assert_eq!(owners_of_web(&cluster), ["a"]);
+}
+
+#[test]
+fn restored_owner_is_corrected_at_once() {
+    let mut cluster = cluster_with_owner();
+    let undo = json!({"status": null});
+    cluster.patch_service(&web_key(), &undo);
+    run_with_operator(&mut cluster, MINUTE / 6, Some(&undo));
+    run_with_operator(&mut cluster, MINUTE / 3, None);
+    assert_eq!(owners_of_web(&cluster), ["a"]);
+
+    report_announcement(&mut cluster, "a", false);
+    report_announcement(&mut cluster, "b", true);
+    cluster.run_for(MOMENT);
+    assert_eq!(owners_of_web(&cluster), ["b"]);
 }
 
 #[test]
