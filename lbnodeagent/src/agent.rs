@@ -192,7 +192,7 @@ impl Agent {
                 }
             }
             AgentInput::OtherService(event) => self.port_filter.apply_non_lb_event(ctx, &event, effects),
-            AgentInput::TakenOver => effects.request_reannounce(),
+            AgentInput::TakenOver => self.vips.announcements.handle_takeover_notice(effects),
             AgentInput::PreviousPeers(peers) => {
                 self.forwarding.previous_peers = peers;
                 effects.requeue_all(uptime);

@@ -146,7 +146,6 @@ async fn run_event_loop(
             Ok(()) = host.peer_states.changed() => {}
             () = kernel.changed() => {}
             () = detector.wait_for_takeover_notice() => {
-                tracing::info!("another node announced addresses of this node meanwhile: announcing them again");
                 agent.handle_input(host.now(), AgentInput::TakenOver);
                 is_full_sync = false;
             }

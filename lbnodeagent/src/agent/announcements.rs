@@ -88,6 +88,14 @@ impl VipAnnouncements {
         moved
     }
 
+    /// Reclaims the local VIPs. Each standby repeats its notice many times a second, so only the first is logged.
+    pub(super) fn handle_takeover_notice(&self, effects: &mut EffectQueue) {
+        if !self.local.is_empty() && !self.schedule.is_reclaiming() && !effects.is_reannounce_requested {
+            tracing::info!("another node announced addresses of this node meanwhile: announcing them again");
+        }
+        effects.request_reannounce();
+    }
+
     pub(super) fn reannounce_due(&mut self, now: Duration, pace: &mut RoutinePace, effects: &mut EffectQueue) {
         if std::mem::take(&mut effects.is_refresh_requested) {
             self.schedule.refresh(now);

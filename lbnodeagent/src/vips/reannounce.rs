@@ -91,6 +91,11 @@ impl ReannounceSchedule {
         next.and_then(|ip| announced.get(&ip)).into_iter().copied().collect()
     }
 
+    /// Whether rounds that reclaim the VIPs are under way.
+    pub const fn is_reclaiming(&self) -> bool {
+        self.reclaim_rounds.is_some()
+    }
+
     /// When to call [`Self::poll`] again.
     pub const fn next_deadline(&self) -> Option<Duration> {
         self.deadline
@@ -182,6 +187,20 @@ mod tests {
             next_polls(&mut schedule, &announced),
             [(120_250, 5), (121_000, 5), (122_000, 0), (242_000, 1)]
         );
+    }
+
+    #[test]
+    fn repeated_requests_continue_one_reclaim() {
+        let (mut schedule, announced) = (ReannounceSchedule::default(), announced_vips(1));
+        assert!(!schedule.is_reclaiming());
+
+        for millis in (0..3000).step_by(50) {
+            poll(&mut schedule, Duration::from_millis(millis), &announced, true);
+            assert!(schedule.is_reclaiming(), "{millis}");
+        }
+
+        next_polls::<5>(&mut schedule, &announced);
+        assert!(!schedule.is_reclaiming());
     }
 
     #[test]
