@@ -1,11 +1,14 @@
 //! Clients that work with plain layer 2 work with forwarding, and none of them turns it off for the others.
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::{HttpSession, Lab, LabOptions, ProxyMode, ROOT, assert_stays, wait_until};
-use tokio::time::sleep;
+use tokio::net::TcpSocket;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
 
 use super::networks::{PODS, filter_script, start_site};
 use super::site::{BURST_SIZE, ForwardingFixture, answering_pods, check_alive};
@@ -48,37 +51,92 @@ async fn stall_link(lab: &Lab, is_stalled: bool) -> Result<()> {
     lab.exec("router", ["sh", "-ec", script]).await.map(drop)
 }
 
+/// Opens a connection from `outside`, from any port unless `source` is given.
+async fn open_session(lab: Lab, source: Option<SocketAddr>, server: SocketAddr) -> Result<HttpSession> {
+    let new_socket = if server.is_ipv4() {
+        TcpSocket::new_v4
+    } else {
+        TcpSocket::new_v6
+    };
+    let stream = loop {
+        let socket = lab.in_netns("outside", new_socket)??;
+        socket.set_reuseaddr(true)?;
+        if let Some(source) = source {
+            socket.bind(source)?;
+        }
+        match timeout(LONG_TIMEOUT, socket.connect(server)).await? {
+            // The port's last connection is still closing.
+            Err(error) if source.is_some() && error.kind() == ErrorKind::AddrNotAvailable => {
+                sleep(Duration::from_millis(50)).await;
+            }
+            result => break result?.into_std()?,
+        }
+    };
+
+    stream.set_nonblocking(false)?;
+    Ok(spawn_blocking(|| HttpSession::from_stream(stream, LONG_TIMEOUT)).await??)
+}
+
 /// Opens connections from `outside`, whose answers arrive after `delay`.
 async fn open_slowly(lab: &Lab, server: SocketAddr, delay: Duration) -> Result<Vec<HttpSession>> {
     stall_link(lab, true).await?;
-    let open = |_| {
-        let lab = lab.clone();
-        let connect =
-            move || HttpSession::from_stream(TcpStream::connect_timeout(&server, LONG_TIMEOUT)?, LONG_TIMEOUT);
-        tokio::task::spawn_blocking(move || lab.in_netns("outside", connect))
-    };
+    let open = |_| tokio::spawn(open_session(lab.clone(), None, server));
     let clients: Vec<_> = (0..BURST_SIZE).map(open).collect();
     sleep(delay).await;
     stall_link(lab, false).await?;
 
     let mut sessions = Vec::new();
     for client in clients {
-        sessions.push(client.await??.with_context(|| format!("{server}, after {delay:?}"))?);
+        sessions.push(client.await?.with_context(|| format!("{server}, after {delay:?}"))?);
     }
     Ok(sessions)
+}
+
+/// Neighbour discovery must not wait in the stalled link.
+async fn add_permanent_neighbors(lab: &Lab) -> Result<()> {
+    let script = "mac=$(ip -n outside -br link show eth0 | awk '{print $3}')
+        for ip in 172.31.0.2 fd00:172:31::2; do
+          ip neighbour replace $ip lladdr $mac dev outside
+          ip -n outside neighbour replace ${ip%2}1 lladdr $(ip -br link show outside | awk '{print $3}') dev eth0
+        done";
+    lab.exec("router", ["sh", "-ec", script]).await.map(drop)
+}
+
+/// w11 has answered these connections too, and its Pod keeps them half-open for a minute.
+#[test]
+fn slow_client_can_reuse_its_ports() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let (site, services) = start_site(&lab).await?;
+        add_permanent_neighbors(&lab).await?;
+
+        for server in services.cluster {
+            site.wait_for_pods(server, &PODS).await?;
+            let sessions = open_slowly(&lab, server, Duration::from_millis(3_500)).await?;
+            ensure!(sessions.iter().any(|session| session.pod != "default/w11"));
+
+            let mut clients = Vec::new();
+            for session in sessions {
+                let source = session.local_addr()?;
+                drop(session);
+                let open = open_session(lab.clone(), Some(source), server);
+                clients.push((source, tokio::spawn(timeout(Duration::from_secs(15), open))));
+            }
+
+            let mut sessions = Vec::new();
+            for (source, client) in clients {
+                sessions.push(client.await?.with_context(|| format!("{source} is blocked"))??);
+            }
+            check_alive(&mut sessions, "the ports were reused")?;
+        }
+        Ok(())
+    })
 }
 
 #[test]
 fn slow_client_is_not_reset() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         let (site, services) = start_site(&lab).await?;
-        // Neighbour discovery must not wait in the stalled link.
-        let neighbors = "mac=$(ip -n outside -br link show eth0 | awk '{print $3}')
-            for ip in 172.31.0.2 fd00:172:31::2; do
-              ip neighbour replace $ip lladdr $mac dev outside
-              ip -n outside neighbour replace ${ip%2}1 lladdr $(ip -br link show outside | awk '{print $3}') dev eth0
-            done";
-        lab.exec("router", ["sh", "-ec", neighbors]).await?;
+        add_permanent_neighbors(&lab).await?;
 
         // Clients repeat a SYN after 1 s, and again after 2 or 3 s.
         for (milliseconds, is_liberal) in [(1_500, 0), (3_500, 0), (3_500, 1)] {

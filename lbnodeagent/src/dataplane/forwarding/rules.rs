@@ -403,6 +403,9 @@ impl<'a> ChainWriter<'a> {
             is_from_peer(), go_to(ServeLocally);
             self.has_any_signal(), self.set_signal(DscpSignal::None);
             self.compare_ttl(AtMost, MIN_TTL), go_to(ServeLocally);
+            // A reset may be for the half-open connection of this node, which keeps the client from reusing its port.
+            is_tcp_reset(), self.lookup_flow(FLOWS_MAP), increment(FlowCounter::Forwarded), jump(CopyToPeer);
+            is_tcp_reset(), self.lookup_flow(FLOWS_MAP), go_to(ServeLocally);
             go_to(ContinueFlow);
         }
 

@@ -13,6 +13,7 @@ use super::{NetlinkAttr, be32_attr, bytes_attr, data_attr, nested_attr, nfproto,
 /// The index of the loopback interface in every network namespace.
 pub(crate) const LOOPBACK_IFINDEX: u32 = 1;
 pub(crate) const TCP_SYN: u8 = 0x2;
+const TCP_RST: u8 = 0x4;
 pub(crate) const TCP_ACK: u8 = 0x10;
 const IPV4_CHECKSUM_OFFSET: u32 = 10;
 /// Without a seed each rule gets a random one, and nodes would compute different hashes.
@@ -229,6 +230,10 @@ pub(crate) fn is_tcp_without_syn() -> NftExpr {
 
 pub(crate) fn is_tcp_syn_ack() -> NftExpr {
     has_tcp_flags(TCP_SYN | TCP_ACK, TCP_SYN | TCP_ACK)
+}
+
+pub(crate) fn is_tcp_reset() -> NftExpr {
+    has_tcp_flags(TCP_RST, TCP_RST)
 }
 
 fn has_tcp_flags(mask: u8, flags: u8) -> NftExpr {
