@@ -1,9 +1,10 @@
 //! Hosts of the VLAN that use a node as their router.
 
-use std::net::{IpAddr, UdpSocket};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use anyhow::{Context, Result, ensure};
 use e2e::{Lab, LabOptions, ROOT, wait_until};
+use socket2::{Domain, Socket, Type};
 
 use super::site::{
     CLIENTS, CLUSTER_VIP, DEFAULT_ROUTES, HOME_VIPS, IPV6_VIP, OWNER, RP_FILTERS, VIPS, change_addresses,
@@ -13,6 +14,14 @@ use super::site::{
 use crate::fixtures::{LONG_TIMEOUT, WAIT_TIMEOUT, get_field, get_ok, http_url, mac_address, wait_for_ready_agent};
 
 const SOURCE_PORT: u16 = 4555;
+
+/// Shares the port with the previous socket, which a child process of another lab may still hold.
+fn bind_source_port() -> std::io::Result<UdpSocket> {
+    let socket = Socket::new(Domain::IPV6, Type::DGRAM, None)?;
+    socket.set_reuse_address(true)?;
+    socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, SOURCE_PORT)).into())?;
+    Ok(socket.into())
+}
 
 /// Sends a datagram to each target. Returns how many have come as far as connection tracking on the owner, and how many
 /// it has received or routed. Answers would not show the ways that lead only in.
@@ -27,7 +36,7 @@ async fn count_passing(lab: &Lab, client: &str, targets: &[IpAddr], port: u16) -
     lab.exec(OWNER, ["nft", &table]).await?;
 
     lab.in_netns(client, || {
-        let socket = UdpSocket::bind(("::", SOURCE_PORT))?;
+        let socket = bind_source_port()?;
         socket.set_broadcast(true)?;
         targets
             .iter()
@@ -115,8 +124,9 @@ fn vlan_without_node_addresses_reaches_only_its_services() -> Result<()> {
         lab.apply(&group).await?;
         wait_for_answers(&lab, &CLIENTS, &VIPS).await?;
         check_closed(&lab, &targets).await?;
+
+        let _listener = lab.in_netns(OWNER, || std::net::TcpListener::bind("[::]:2222"))??;
         for vip in [CLUSTER_VIP, IPV6_VIP] {
-            let _listener = lab.in_netns(OWNER, || std::net::TcpListener::bind("[::]:2222"))??;
             let server = (vip.parse::<IpAddr>()?, 2222).into();
             lab.in_netns("outside", || {
                 std::net::TcpStream::connect_timeout(&server, WAIT_TIMEOUT)
