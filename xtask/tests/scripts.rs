@@ -2,9 +2,10 @@
 //! source, and forges run targets of the Makefile.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may panic")]
 
+mod common;
+
 use std::collections::BTreeSet;
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
@@ -21,8 +22,7 @@ fn temp_dir(name: &str) -> PathBuf {
 
 /// Writes a program for /bin/sh.
 fn write_script(path: &Path, script: &str) {
-    fs::write(path, format!("#!/bin/sh\n{script}\n")).unwrap();
-    fs::set_permissions(path, Permissions::from_mode(0o755)).unwrap();
+    common::write_executable(path, &format!("#!/bin/sh\n{script}\n"));
 }
 
 fn combined_output(output: &Output) -> String {

@@ -2,8 +2,9 @@
 //! replace the programs that would do so, and log their arguments.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+mod common;
+
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -26,8 +27,7 @@ impl FakeTools {
         let path = self.directory.join("bin").join(name);
         let log = self.directory.join("log");
         let script = format!("#!/bin/bash\nlog='{}'\n{script}\n", log.display());
-        fs::write(&path, script).unwrap();
-        fs::set_permissions(&path, Permissions::from_mode(0o755)).unwrap();
+        common::write_executable(&path, &script);
     }
 
     /// Runs a script of the repository. Returns whether it succeeded, its output, and the log of the fakes.
