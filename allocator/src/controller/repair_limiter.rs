@@ -50,7 +50,7 @@ struct PendingWrite {
     slot: u64,
     digest: WriteDigest,
     is_repair: bool,
-    /// It restores the record of addresses that the agents have withdrawn, and will announce again.
+    /// The write restores the record of addresses that the agents have withdrawn, and will announce again.
     causes_report: bool,
 }
 

@@ -156,6 +156,11 @@ fn report_announcement(cluster: &mut FakeCluster, node: &str, is_announcing: boo
     report(cluster, node, status);
 }
 
+fn report_move(cluster: &mut FakeCluster, from: &str, to: &str) {
+    report_announcement(cluster, from, false);
+    report_announcement(cluster, to, true);
+}
+
 /// The node `a` announces the address of `web`.
 fn cluster_with_owner() -> FakeCluster {
     let mut cluster = cluster_with_pool();
@@ -221,8 +226,7 @@ fn owner_is_reported_after_the_last_removal_of_the_record() {
     run_with_periodic_operator(&mut cluster, 2, &[json!({})]);
     assert_eq!(owners_of_web(&cluster), ["a"]);
 
-    report_announcement(&mut cluster, "a", false);
-    report_announcement(&mut cluster, "b", true);
+    report_move(&mut cluster, "a", "b");
     cluster.run_for(MOMENT);
     assert_eq!(owners_of_web(&cluster), ["b"]);
 }
@@ -247,8 +251,7 @@ fn restored_owner_is_corrected_at_once() {
     run_with_operator(&mut cluster, MINUTE / 3, None);
     assert_eq!(owners_of_web(&cluster), ["a"]);
 
-    report_announcement(&mut cluster, "a", false);
-    report_announcement(&mut cluster, "b", true);
+    report_move(&mut cluster, "a", "b");
     cluster.run_for(MOMENT);
     assert_eq!(owners_of_web(&cluster), ["b"]);
 }
@@ -259,8 +262,7 @@ fn new_owner_does_not_wait_for_repairs() {
     run_with_periodic_operator(&mut cluster, 2, &[without_annotations()]);
 
     for (from, to) in [("a", "b"), ("b", "a")].repeat(20) {
-        report_announcement(&mut cluster, from, false);
-        report_announcement(&mut cluster, to, true);
+        report_move(&mut cluster, from, to);
         run_with_operator(&mut cluster, MOMENT, Some(&without_annotations()));
         assert_eq!(owners_of_web(&cluster), [to]);
     }
