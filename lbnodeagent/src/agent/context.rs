@@ -222,3 +222,26 @@ impl Context {
         self.peer_view.live_members.len() > 1 || self.job_results.is_api_reachable
     }
 }
+
+#[cfg(test)]
+impl Context {
+    /// The context of node "a".
+    pub(super) fn for_test() -> Self {
+        let settings = AgentSettings {
+            node: "a".into(),
+            host: [192, 0, 2, 1].into(),
+            api_server: None,
+            namespace: "purelb".into(),
+            route_withdrawal_delay: Duration::ZERO,
+            routing_daemon: None,
+            bypass_dead_nodes: false,
+            rank_by_health: true,
+            arp_burst_rate: 0,
+            forward_connections: false,
+            reset_after: None,
+            proxy_port: None,
+            reply_routing: crate::dataplane::reply_routing::RoutingSettings::DEFAULT,
+        };
+        Self::new(settings, AgentMetrics::default())
+    }
+}

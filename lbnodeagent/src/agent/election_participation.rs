@@ -469,10 +469,8 @@ mod tests {
     use kube::runtime::watcher;
     use serde_json::json;
 
-    use super::super::context::AgentSettings;
     use super::*;
     use crate::liveness::members::{LiveMembers, Member};
-    use crate::report::metrics::AgentMetrics;
     use crate::vips::kernel::Link;
 
     fn live_members(names: &[&str]) -> LiveMembers {
@@ -486,32 +484,13 @@ mod tests {
         names.iter().map(member).collect()
     }
 
-    fn test_context() -> Context {
-        let settings = AgentSettings {
-            node: "a".into(),
-            host: [192, 0, 2, 1].into(),
-            api_server: None,
-            namespace: "purelb".into(),
-            route_withdrawal_delay: Duration::ZERO,
-            routing_daemon: None,
-            bypass_dead_nodes: false,
-            rank_by_health: true,
-            arp_burst_rate: 0,
-            forward_connections: false,
-            reset_after: None,
-            proxy_port: None,
-            reply_routing: crate::dataplane::reply_routing::RoutingSettings::DEFAULT,
-        };
-        Context::new(settings, AgentMetrics::default())
-    }
-
     #[test]
     fn waits_for_proxy_only_if_peers_have_one() {
         use ProxyProbeResult::{Healthy, NoResponse, Replacement, Unhealthy};
         // Each node: whether it has kube-proxy's rules, the answer of its health port, and whether it has Cilium's
         // interface.
         let evaluate = |(has_rules, answer, has_cilium), peer: NodeMeta| {
-            let mut ctx = test_context();
+            let mut ctx = Context::for_test();
             ctx.settings.proxy_port = Some(kube_proxy::DEFAULT_HEALTH_PORT);
             (ctx.job_results.has_proxy_rules, ctx.job_results.proxy_answer) = (Some(has_rules), Some(answer));
             ctx.peer_view.live_members = live_members(&["b"]);
@@ -600,7 +579,7 @@ mod tests {
             (None, true, "cilium_host", ServiceProxy::KubeProxy),
             (None, false, "eth0", ServiceProxy::KubeProxy),
         ] {
-            let mut ctx = test_context();
+            let mut ctx = Context::for_test();
             ctx.job_results.has_proxy_rules = Some(has_rules);
             let mut kernel = KernelSnapshot::default();
             kernel.links.push(Link {
@@ -619,7 +598,7 @@ mod tests {
 
     #[test]
     fn unadopted_addresses_delay_joining() {
-        let mut ctx = test_context();
+        let mut ctx = Context::for_test();
         let service = |conditions: serde_json::Value| {
             let object = json!({
                 "metadata": {

@@ -102,10 +102,12 @@ impl PeerTracker {
             }
         }
 
-        // The gossip of a departed node is outdated. Its heartbeats have its rank.
+        // The gossip of a departed node is outdated. Its heartbeats have its rank. A restarting node keeps its rank
+        // until it gossips its health: without that, a penalty in one subnet would count in all.
         for (target, _) in states.iter().filter(|(_, state)| **state == PeerState::Agent) {
             if let Some(node) = candidates.get_mut(&target.node)
                 && node.state != MemberState::Member
+                && !node.is_restarting
                 && let Some(subnet) = node.addresses.iter().find(|net| net.addr() == target.address)
             {
                 let penalty = ctx.peer_view.peer_penalties.get(target).copied().unwrap_or(0);
@@ -322,4 +324,44 @@ impl PeerTracker {
 /// Counts the distinct subnets of these addresses.
 fn count_subnets<'a>(addresses: impl Iterator<Item = &'a IpNet>) -> i64 {
     gauge_value(addresses.map(IpNet::trunc).collect::<BTreeSet<_>>().len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::liveness::members::{Member, NodeMeta};
+
+    /// A restarted agent is on probation in the nodes' network if all its VIPs are elsewhere.
+    #[test]
+    fn heartbeats_rank_a_departed_node_but_not_a_starting_one() {
+        let meta = NodeMeta {
+            generation: 2,
+            is_starting: true,
+            ranks_by_health: true,
+            subnets: ["192.0.2.2/24", "10.1.0.2/24"].map(|net| net.parse().unwrap()).into(),
+            unnumbered_subnets: ["10.2.0.0/24".parse().unwrap()].into(),
+            ..NodeMeta::default()
+        };
+        let target = ProbeTarget {
+            node: "b".into(),
+            link: 1,
+            address: [192, 0, 2, 2].into(),
+        };
+
+        let mut ctx = Context::for_test();
+        ctx.peer_view.live_members = [Member::for_test("b", "192.0.2.2", meta).into_entry()].into();
+        ctx.peer_view.peer_states.insert(target.clone(), PeerState::Agent);
+        ctx.peer_view.peer_penalties.insert(target, 1);
+
+        let mut tracker = PeerTracker::default();
+        for is_newcomer in [true, false] {
+            let candidates = tracker.peer_candidates(&ctx, is_newcomer);
+            let penalties = [[10, 1, 0, 9], [10, 2, 0, 9]].map(|vip| candidates["b"].penalty(vip.into()));
+            assert_eq!(penalties, [0, 0], "newcomer: {is_newcomer}");
+        }
+
+        ctx.peer_view.live_members.clear();
+        let candidates = tracker.peer_candidates(&ctx, false);
+        assert_eq!(candidates["b"].penalty([192, 0, 2, 9].into()), 1);
+    }
 }
