@@ -36,6 +36,7 @@ RUN emulator=qemu-user-static && \
     apt-get update && apt-get install --yes --no-install-recommends debian-archive-keyring jq $emulator
 WORKDIR /src
 COPY Cargo.toml ./
+COPY .ci/tools.sh .ci/
 COPY images images
 RUN PROCESSOR=$TARGETARCH images/routing --files /out
 

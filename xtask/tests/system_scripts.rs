@@ -1,5 +1,5 @@
-//! Tests of scripts that change something outside the repository: the machine's packages, and a forge's releases. Fakes
-//! replace the programs that would do so, and log their arguments.
+//! Tests of scripts that change something outside the repository: the machine's packages, the cache of tools, and a
+//! forge's releases. Fakes replace the programs that would do so, and log their arguments.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod common;
@@ -100,6 +100,152 @@ fn conflicting_packages_are_not_installed() {
         output.contains("apt would remove containerd.io. Nothing was changed."),
         "{output}"
     );
+}
+
+/// Serves the releases of Kubernetes and etcd. A program's content is its name, except for the file `CORRUPT`.
+const RELEASE_SERVER: &str = r#"for last; do url=$last; done
+while [ "$1" != --output ]; do shift; done
+file=${url##*/}; release=$(basename "${file%.sha256}" .tar.gz)
+mkdir -p "$2.d/$release"; echo "$release" >"$2.d/$release/etcd"
+pack() { tar --create --gzip --directory "$2" --mtime @0 "$1"; }
+case $file in
+SHA256SUMS) release=$(echo "$url" | sed 's,.*/download/\(.*\)/SHA256SUMS,etcd-\1-linux-amd64,')
+  mkdir -p "$2.d/$release"; echo "$release" >"$2.d/$release/etcd"
+  pack "$release" "$2.d" | sha256sum | sed "s/-$/$release.tar.gz/" >"$2" ;;
+*.tar.gz) pack "$release" "$2.d" >"$2" ;;
+*.sha256) echo "$release" | sha256sum | cut -d ' ' -f 1 >"$2" ;;
+CORRUPT) echo other >"$2" ;;
+*) echo "$file" >"$2" ;;
+esac
+rm -r "$2.d""#;
+
+/// A micromamba that has the programs of Kubernetes and Helm.
+const CONDA: &str = r#"echo "conda $*" >>"$log"
+while [ "$1" != --prefix ]; do shift; done
+mkdir -p "$2/bin"
+for name in etcd kube-apiserver kube-controller-manager kube-proxy kubectl helm; do cp /bin/true "$2/bin/$name"; done"#;
+
+const KUBERNETES_PROGRAMS: [&str; 5] = [
+    "etcd",
+    "kube-apiserver",
+    "kube-controller-manager",
+    "kube-proxy",
+    "kubectl",
+];
+
+/// A machine with an empty cache, these two sources of tools, and a Go that fails.
+fn fake_sources(name: &str, curl: &str, micromamba: &str) -> FakeTools {
+    let tools = FakeTools::new(name);
+    tools.add_program("curl", curl);
+    tools.add_program("micromamba", micromamba);
+    tools.add_program("go", r#"echo "go $1" >>"$log"; exit 1"#);
+    tools.add_program("uname", "echo x86_64");
+    tools
+}
+
+/// Runs a script that fetches a tool, with this value of `KUBERNETES`.
+fn fetch(tools: &FakeTools, script: &str, kubernetes: &str) -> (bool, String, String) {
+    let cache = tools.directory.join("cache");
+    let variables = [
+        ("PURELB_CACHE", cache.to_str().unwrap()),
+        ("KUBERNETES", kubernetes),
+        ("KUBEBUILDER_ASSETS", ""),
+        ("PREBUILT", ""),
+        ("HELM", ""),
+    ];
+    tools.run(script, &[], &variables)
+}
+
+/// The directories of the cache, each with its files.
+fn cached_files(tools: &FakeTools) -> Vec<(String, Vec<String>)> {
+    let list = |directory: &Path| {
+        let names = fs::read_dir(directory).unwrap();
+        let names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+        let mut names: Vec<_> = names.filter(|name| !name.starts_with('.')).collect();
+        names.sort();
+        names
+    };
+
+    let cache = tools.directory.join("cache");
+    let directories = list(&cache).into_iter();
+    directories
+        .map(|name| (name.clone(), list(&cache.join(name))))
+        .collect()
+}
+
+#[test]
+fn kubernetes_is_downloaded_if_possible() {
+    let tools = fake_sources("kubernetes-released", RELEASE_SERVER, CONDA);
+    let (passed, output, log) = fetch(&tools, "e2e/kubernetes/build", "");
+    assert!(passed && log.is_empty(), "{output}{log}");
+    assert!(matches!(&cached_files(&tools)[..], [(_, files)] if files == &KUBERNETES_PROGRAMS));
+}
+
+#[test]
+fn bad_kubernetes_download_falls_back_to_build() {
+    let server = RELEASE_SERVER.replace("CORRUPT", "kube-proxy");
+    let tools = fake_sources("kubernetes-corrupt", &server, "exit 1");
+    let (passed, output, _) = fetch(&tools, "e2e/kubernetes/build", "");
+
+    assert!(!passed, "Go does not work: {output}");
+    assert!(matches!(&cached_files(&tools)[..], [(_, files)] if !files.contains(&"kube-proxy".into())));
+    assert!(output.contains("kube-proxy is not what its checksum says"), "{output}");
+    assert!(
+        output.contains("building kube-proxy, kubectl of Kubernetes"),
+        "{output}"
+    );
+}
+
+#[test]
+fn packaged_kubernetes_replaces_the_build_unless_newest_is_required() {
+    let tools = fake_sources("kubernetes-packaged", "exit 6", CONDA);
+    let (passed, output, log) = fetch(&tools, "e2e/kubernetes/build", "");
+    assert!(passed && !log.contains("go "), "{output}{log}");
+    assert!(matches!(&cached_files(&tools)[..], [(_, files)] if files == &KUBERNETES_PROGRAMS));
+
+    let (passed, output, log) = fetch(&tools, "e2e/kubernetes/build", "newest");
+    assert!(!passed && log.ends_with("go list\n"), "{output}{log}");
+}
+
+#[test]
+fn tool_directory_names_the_version_in_it() {
+    for (script, package) in [
+        ("e2e/kubernetes/build", "kubernetes-server=="),
+        ("charts/helm/build", "kubernetes-helm=="),
+        ("charts/helm/build4", "kubernetes-helm=="),
+    ] {
+        let tools = fake_sources("tool-version", "exit 6", CONDA);
+        let (passed, output, log) = fetch(&tools, script, "");
+        assert!(passed, "{output}");
+
+        let version = log.split_whitespace().find_map(|word| word.strip_prefix(package));
+        let files = cached_files(&tools);
+        assert!(
+            matches!(&files[..], [(name, _)] if name.ends_with(version.unwrap())),
+            "{files:?}"
+        );
+    }
+}
+
+#[test]
+fn concurrent_callers_fetch_a_tool_once() {
+    let tools = fake_sources("tool-lock", "exit 6", &format!("sleep 0.5\n{CONDA}"));
+    std::thread::scope(|scope| {
+        for _ in 0..3 {
+            scope.spawn(|| assert!(fetch(&tools, "charts/helm/build", "").0));
+        }
+    });
+
+    let (passed, output, log) = fetch(&tools, "charts/helm/build", "");
+    assert!(passed && log.lines().count() == 1, "{output}{log}");
+}
+
+#[test]
+fn failed_build_leaves_no_tool() {
+    let tools = fake_sources("tool-failure", "exit 6", "exit 1");
+    tools.add_program("go", r#"echo half >"$GOBIN/helm"; exit 1"#);
+    let (passed, output, _) = fetch(&tools, "charts/helm/build4", "");
+    assert!(!passed && cached_files(&tools).is_empty(), "{output}");
 }
 
 /// The files of a release, and a curl that logs requests and answers them with `script`.

@@ -99,6 +99,8 @@ fn run_shell(screen: &DemoPrinter) -> Result<DemoOutcome> {
         let mut signals = ShutdownSignals::new()?;
         let mut code = 0;
         let session = async {
+            let version = lab.client().apiserver_version().await?.git_version;
+            screen.print_line(&format!("It runs Kubernetes {version}."));
             lab.install().await.context("installing")?;
             let _product = lab.start_product().await.context("starting the product")?;
             code = lab_shell::run_shell(&lab).await?;

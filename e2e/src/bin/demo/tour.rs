@@ -125,7 +125,8 @@ async fn show_cluster(lab: &Lab, screen: &mut DemoPrinter) -> Result<()> {
     screen.print_output(lab.kubectl(["get", "nodes"]).await?.lines());
     lab.check_processes()?;
     let (_, elapsed) = lab.timeline().last().copied().context("an empty timeline")?;
-    screen.end_step(CLUSTER_STEP.0, "3 nodes".to_owned(), elapsed);
+    let version = lab.client().apiserver_version().await?.git_version;
+    screen.end_step(CLUSTER_STEP.0, format!("3 nodes, Kubernetes {version}"), elapsed);
     Ok(())
 }
 
