@@ -124,10 +124,13 @@ impl<'a> FailoverFixture<'a> {
     }
 
     /// Checks whether a node has an address.
+    #[expect(clippy::unused_async, reason = "tests poll it with `wait_until`")]
     pub async fn check_has_address(&self, node: &str, address: Ipv4Addr, expected: bool) -> Result<()> {
-        let output = self.lab.exec(node, ["ip", "-4", "address", "show"]).await?;
-        let is_present = output.contains(&format!("inet {address}/"));
-        ensure!(is_present == expected, "{node}:\n{output}");
+        let addresses = self.lab.addresses(node, None)?;
+        ensure!(
+            addresses.contains(&address.into()) == expected,
+            "{node} has {addresses:?}"
+        );
         Ok(())
     }
 

@@ -4,6 +4,7 @@ use std::fmt::{Display, Write as _};
 use std::fs::{File, TryLockError};
 use std::future::Future;
 use std::io::Write as _;
+use std::net::IpAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
@@ -16,6 +17,7 @@ use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, T
 use k8s_openapi::api::core::v1::{Node as NodeObject, ServiceAccount};
 use kube::api::PostParams;
 use kube::{Api, Client};
+use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 
 use crate::artifact_paths;
 use crate::audit_log;
@@ -334,17 +336,29 @@ impl Lab {
         self.try_exec(ns, argv).await?.into_stdout()
     }
 
+    /// The addresses of a network namespace, on `interface` or on any.
+    pub fn addresses(&self, ns: &str, interface: Option<&str>) -> Result<Vec<IpAddr>> {
+        self.in_netns(ns, || {
+            let is_selected = |entry: &InterfaceAddress| interface.is_none_or(|name| entry.interface_name == name);
+            let entries: Vec<_> = getifaddrs()?.filter(is_selected).collect();
+            ensure!(!entries.is_empty(), "{ns} has no interface {interface:?}");
+
+            let addresses = entries.iter().filter_map(|entry| {
+                let address = entry.address?;
+                let ipv4 = address.as_sockaddr_in().map(|address| address.ip().into());
+                ipv4.or(address.as_sockaddr_in6().map(|address| address.ip().into()))
+            });
+            Ok(addresses.collect())
+        })?
+    }
+
     /// The namespaces of the nodes that have an address, on `interface` or on any.
+    #[expect(clippy::unused_async, reason = "tests poll it with `wait_until`")]
     pub async fn nodes_with_address(&self, address: &str, interface: Option<&str>) -> Result<Vec<String>> {
+        let address = address.parse().with_context(|| format!("the address {address:?}"))?;
         let mut nodes = Vec::new();
         for node in self.nodes() {
-            let show = ["ip", "-brief", "address", "show"].into_iter();
-            let device_args = interface.into_iter().flat_map(|interface| ["dev", interface]);
-            if self
-                .exec(&node.ns, show.chain(device_args))
-                .await?
-                .contains(&format!(" {address}/"))
-            {
+            if self.addresses(&node.ns, interface)?.contains(&address) {
                 nodes.push(node.ns.clone());
             }
         }

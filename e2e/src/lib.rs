@@ -21,6 +21,7 @@ mod extra_hosts;
 pub mod failover_fixture;
 pub mod fake_netbox;
 mod fault_proxy;
+mod field_reader;
 pub mod guest_vm;
 mod http_client;
 mod http_session;

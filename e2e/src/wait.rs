@@ -6,6 +6,8 @@ use anyhow::{Result, bail};
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(25);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest pause of [`assert_stays`], which misses a fault that is shorter.
+const MAX_OBSERVATION_GAP: Duration = Duration::from_millis(200);
 
 /// Polls a condition until it holds, and returns its value. After `timeout`, fails with the last error.
 ///
@@ -68,13 +70,17 @@ where
 {
     let started = Instant::now();
     while started.elapsed() < duration {
+        let check_started = Instant::now();
         if let Err(reason) = condition().await {
             bail!(
                 "after {:.1} s no longer {description}: {reason:#}",
                 started.elapsed().as_secs_f64()
             );
         }
-        tokio::time::sleep(MIN_POLL_INTERVAL).await;
+
+        // A check that starts programs would otherwise occupy a processor.
+        let pause = check_started.elapsed() * 3;
+        tokio::time::sleep(pause.clamp(MIN_POLL_INTERVAL, MAX_OBSERVATION_GAP)).await;
     }
     Ok(())
 }

@@ -56,6 +56,32 @@ fn lab_starts_quickly_with_all_nodes() -> Result<()> {
     })
 }
 
+#[test]
+fn fields_are_read_as_kubectl_reads_them() -> Result<()> {
+    Lab::run(LabOptions::one_node(), async |lab| {
+        deploy_backends(&lab).await?;
+        for (object, template) in [
+            (
+                "service/web",
+                "{.spec.clusterIPs[*]}|{.spec.ports[0].port} {.spec.missing}",
+            ),
+            ("service/web", "{.spec.ports}{.spec.selector}"),
+            ("service/web", r#"{.spec.ports[?(@.protocol=="UDP")].name}"#),
+            ("service/web", "{.spec.ports[?(@.name=='http')]['port','protocol']}"),
+            ("pods", "{.items[*].status.podIPs[*].ip}"),
+            ("pods", "{range .items[*]}{.metadata.name},{end}"),
+        ] {
+            let output = format!("--output=jsonpath={template}");
+            let expected = lab.kubectl(["get", object, "--namespace=web", &output]).await?;
+            let actual = lab.read_field("web", object, template).await?;
+            ensure!(actual == expected && !actual.is_empty(), "{actual} is not {expected}");
+        }
+
+        ensure!(lab.read_field("web", "service/missing", "{.spec}").await.is_err());
+        Ok(())
+    })
+}
+
 fn check_service_reaches_all_pods(proxy: e2e::ProxyMode) -> Result<()> {
     Lab::run(options_with_proxy(proxy), async |lab| {
         for address in deploy_backends(&lab).await? {
