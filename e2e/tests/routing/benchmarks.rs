@@ -4,6 +4,7 @@
 //! it uses a resilient group. The fate of those flows is measured with and without forwarding.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -193,7 +194,7 @@ async fn measure_outcomes(cluster: &RoutedCluster, mode: EcmpMode, vip: &str) ->
     cluster.wait_for_outside_http(vip).await?;
 
     let mut before = OpenFlows::open(lab, vip, CONNECTIONS, 0)?;
-    let request_all = |flows: &mut OpenFlows| tokio::task::block_in_place(|| flows.request_all());
+    let request_all = |flows: &mut OpenFlows| tokio::task::block_in_place(|| flows.request_all_quietly());
     ensure!(request_all(&mut before).alive == CONNECTIONS);
 
     mode.set_next_hops(lab, vip, &[1, 2]).await?;
@@ -240,6 +241,10 @@ async fn start_agents(lab: &Lab, forwards: bool) -> Result<Vec<Process>> {
     Ok(agents)
 }
 
+fn print_row([forwarding, policy, vip, mode]: [&str; 4], [gone, back, meanwhile, added]: [impl Display; 4]) {
+    println!("{forwarding:<12}{policy:<9}{vip:<20}{mode:<42}{gone:>6}{back:>6}{meanwhile:>19}{added:>7}");
+}
+
 #[test]
 #[ignore = "a measurement: make bench-routing"]
 fn next_hop_changes_break_only_unforwarded_flows() -> Result<()> {
@@ -255,6 +260,14 @@ fn next_hop_changes_break_only_unforwarded_flows() -> Result<()> {
             EcmpMode::Group("type resilient buckets 96 idle_timer 300"),
         );
         let nodes: Vec<&str> = lab.nodes().iter().map(|node| node.ns.as_str()).collect();
+
+        println!(
+            "\nBroken connections of {CONNECTIONS}, when one of three next hops goes or is back, or a fourth is added:"
+        );
+        print_row(
+            ["forwarding", "policy", "address", "ECMP"],
+            ["gone", "back", "opened while gone", "added"],
+        );
         let mut totals = BTreeMap::<(bool, &str), usize>::new();
         for forwards in [false, true] {
             let agents = start_agents(&lab, forwards).await?;
@@ -265,15 +278,10 @@ fn next_hop_changes_break_only_unforwarded_flows() -> Result<()> {
                         .await?;
                     for mode in [plain, EcmpMode::Modulo, resilient] {
                         let outcomes = measure_outcomes(&cluster, mode, vip).await?;
-                        let how = if forwards { "sent on" } else { "not sent on" };
-                        let [gone, back, meanwhile, added] = outcomes;
-                        println!(
-                            "{how}, policy {policy}, {vip}, {}: of {CONNECTIONS} connections over three next hops, \
-                             when one had gone: {gone}; when it was back: {back}; \
-                             of {CONNECTIONS} opened meanwhile: {meanwhile}; \
-                             of {CONNECTIONS} others when a fourth was added: {added}",
-                            mode.name()
-                        );
+                        let forwarding = if forwards { "on" } else { "off" };
+                        let counts = outcomes.map(|outcome| outcome.broken().to_string());
+                        print_row([forwarding, policy, vip, mode.name()], counts);
+
                         let broken: usize = outcomes.iter().map(FlowCounts::broken).sum();
                         *totals.entry((forwards, mode.name())).or_default() += broken;
                     }

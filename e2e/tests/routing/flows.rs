@@ -110,15 +110,24 @@ impl OpenFlows {
         self.streams.len() + self.datagrams.len()
     }
 
-    /// Sends a request over each connection, and counts the results.
+    /// Sends a request over each connection, and counts the results. Prints each reset connection.
     pub(crate) fn request_all(&mut self) -> FlowCounts {
+        self.count_results(|flow, error| println!("{:?}, to {}: {error}", flow.local_addr(), flow.node))
+    }
+
+    /// Like [`Self::request_all`], for measurements that expect many resets.
+    pub(crate) fn request_all_quietly(&mut self) -> FlowCounts {
+        self.count_results(|_, _| ())
+    }
+
+    fn count_results(&mut self, on_reset: impl Fn(&HttpSession, &std::io::Error)) -> FlowCounts {
         let mut outcome = FlowCounts::default();
         for flow in &mut self.streams {
             match flow.round_trip() {
                 Ok(()) => outcome.alive += 1,
                 Err(error) if is_timeout(&error) => outcome.silent += 1,
                 Err(error) => {
-                    println!("{:?}, to {}: {error}", flow.local_addr(), flow.node);
+                    on_reset(flow, &error);
                     outcome.reset += 1;
                 }
             }
