@@ -13,8 +13,8 @@ use super::site::{NO_FORWARDING, NO_ROUTE, NO_ROUTER, Site, VIP, preferring};
 use crate::fixtures::{LONG_TIMEOUT, SHORT_TIMEOUT, wait_for_ready_agent};
 use crate::vlan::site::run_script;
 
-/// Longer than any check needs to demote a node.
-const QUIET_SECONDS: u64 = 6;
+/// Longer than any check needs to demote a node. The slowest, that of packet loss, needs 10 s.
+const QUIET_SECONDS: u64 = 12;
 
 #[test]
 fn dropped_clients_and_shared_faults_move_nothing() -> Result<()> {

@@ -11,7 +11,8 @@ use e2e::{
 use serde_json::json;
 
 use crate::fixtures::{
-    KubectlQuery, LONG_TIMEOUT, apply_with_retries, dual_stack_group, wait_for_http, wait_for_ready_agent,
+    KubectlQuery, LONG_TIMEOUT, SHORT_TIMEOUT, apply_with_retries, dual_stack_group, wait_for_http,
+    wait_for_ready_agent,
 };
 use crate::forwarding::site::tcp_and_udp_ports;
 use crate::vlan::site::run_script;
@@ -250,7 +251,7 @@ impl<'a> Site<'a> {
     pub(super) async fn fail(&self, fault: Fault, node: &str, vip: &str) -> Result<()> {
         fault.set(self.lab, node, true).await?;
         let outage = self
-            .wait_until_served(vip, ProbeMode::Http, LONG_TIMEOUT)
+            .wait_until_served(vip, ProbeMode::Http, SHORT_TIMEOUT)
             .await
             .context(fault.name)?;
         println!("{} on {node}: {vip} serves all after {outage:.1?}", fault.name);
