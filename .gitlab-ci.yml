@@ -28,7 +28,7 @@ check:
   script:
     - make check
 
-# The parts of `make test`, side by side.
+# The parts of `make test-all`, side by side.
 test:
   timeout: 90m
   parallel:
@@ -56,7 +56,7 @@ test:
     expire_in: 1 day
   script:
     - make cgroups
-    - make test PARTS="$PARTS" SHARD="$SHARD"
+    - make test-all PARTS="$PARTS" SHARD="$SHARD"
 
 # Compares the chart's roles with the requests of all shards.
 rights:
@@ -72,6 +72,8 @@ rights:
 # GitLab keeps schedules in the project's settings. Add a weekly one for the default branch under Build > Pipeline schedules: 17 2 * * 0.
 platforms:
   timeout: 4h
+  # 0.1 is built from its commit, to test the upgrade.
+  variables: {GIT_DEPTH: 0}
   rules:
     - if: $CI_PIPELINE_SOURCE == "schedule"
   script:

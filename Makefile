@@ -11,7 +11,8 @@ cluster := $(compile) curl iproute2 iptables nftables procps
 demo := $(cluster) bird2 frr
 unit := $(images) conntrack curl iproute2 iptables nftables openssl procps
 vm := $(cluster) bird2 busybox-static conntrack containernetworking-plugins frr ipset iputils-arping kmod qemu-system-x86 tcpdump
-test := $(unit) $(vm) avahi-daemon chromium containerd gobgpd iputils-ping python3-pip runc shellcheck
+smoke := $(unit) $(demo) gobgpd iputils-arping iputils-ping shellcheck tcpdump
+test := $(smoke) $(vm) avahi-daemon chromium containerd python3-pip runc
 conformance := $(cluster) bird2 containerd containernetworking-plugins jq netcat-openbsd runc wget
 failover := $(cluster) keepalived
 api := $(failover) containerd runc
@@ -23,7 +24,7 @@ PACKAGES := $(test)
 
 ifneq ($(shell id -u),0)
 # Fail before minutes of compiling.
-ifneq ($(filter demo lab test smoke smoke-labs unit e2e versions conformance calico cilium flannel vm kubeadm firewalls without-dup platforms bench% soak% %-test,$(MAKECMDGOALS)),)
+ifneq ($(filter demo lab test test-all smoke smoke-labs slow-tests unit e2e versions conformance calico cilium flannel vm kubeadm firewalls without-dup platforms bench% soak% %-test,$(MAKECMDGOALS)),)
 $(error The tests and the lab create network namespaces and need root: sudo make $(MAKECMDGOALS))
 endif
 # Cargo cannot replace the files that `sudo make` left in target/.
@@ -44,11 +45,16 @@ endif
 export RUST_LIB_BACKTRACE ?= 0
 
 # These report all failures, and not only the first.
-ifneq ($(filter test smoke check,$(MAKECMDGOALS)),)
+ifneq ($(filter test test-all smoke check,$(MAKECMDGOALS)),)
 MAKEFLAGS += --keep-going
 endif
 
-# Number of labs that run at a time. Labs mostly wait, so two cores are enough for four.
+# The demo and the short tests run on any Kubernetes that needs no compiler (e2e/kubernetes/build). All other targets need the newest.
+ifeq ($(filter demo% lab test smoke% prepare%,$(MAKECMDGOALS)),)
+export KUBERNETES ?= newest
+endif
+
+# Number of labs that run at a time. Four keep two cores busy.
 THREADS ?= 4
 # The part of the labs that `make e2e` runs, such as 2/3. All of them unless set.
 SHARD ?=
@@ -59,6 +65,14 @@ IS_AMD64 := $(filter x86_64,$(shell uname -m))
 # One build for `make e2e`, `make vm` and `make simulation`. Another selection would compile dependencies again, with other features.
 optimised := --quiet --locked --profile optimised --package allocator --package lbnodeagent --test simulation
 build_optimised := cargo build $(optimised) --bins
+
+# The one debug build of all tests, which e2e/labs shares. Clippy runs while it compiles: a separate run would check all dependencies
+# again. Each command selects the whole workspace, since the selection decides the features of dependencies.
+cargo_test := RUSTC_WORKSPACE_WRAPPER="$(CURDIR)/.cargo/lint" cargo test --locked --workspace
+
+# The programs of `make unit`. The demo contains tests, too.
+TEST_ROOTS := $(filter-out e2e/% %/simulation.rs,$(wildcard */tests/*.rs */tests/*/main.rs))
+UNITS := --lib --bin demo $(patsubst %,--test %,$(notdir $(basename $(TEST_ROOTS:/main.rs=))))
 
 # Rounds of `make bench-failover`.
 ROUNDS ?= 20
@@ -73,6 +87,8 @@ VERSIONS := 1.31
 
 # The last build of 0.2, which some labs run beside the last release. e2e/src/product_launcher.rs names it too.
 RELEASE_0_2 := 4a2ec1f
+# The oldest build from which an upgrade works. e2e/tests/upgrade.rs names it too.
+RELEASE_0_1 := 7429643
 
 # How long `make fuzz` takes for each parser, and for which: all of them unless TARGET names some.
 SECONDS ?= 20
@@ -87,129 +103,10 @@ VIPS ?=
 # Aggregation of the pool in `make bench-scale`.
 AGGREGATION ?=
 
-.PHONY: check check-tests rustdoc shellcheck cgroups needs-rust help setup fetch images images-routing images-test release release-test publish build kubernetes demo lab test lint format unit fuzz e2e versions conformance chart bench bench-api bench-failover bench-scale bench-service bench-watch soak soak-api bench-routing calico cilium flannel vm docs plugin crds manifest protocol deny clean
+# No target is a file.
+.PHONY: $(shell sed -nE 's/^([a-z][a-z0-9-]*):.*/\1/p' $(lastword $(MAKEFILE_LIST)))
 
-help: ## List the targets
-	@grep -hE '^[a-z][a-z0-9-]*:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
-
-setup: ## Install the system packages of `make test` that are missing (apt, as root). Other targets install their own
-	@.ci/packages $(PACKAGES)
-
-NEEDS := $(addprefix needs-,compile chart images cluster demo unit test conformance failover api vm cilium flannel firewalls)
-.PHONY: $(NEEDS)
-
-$(NEEDS): needs-%:
-	@.ci/packages $($*)
-	@command -v cargo >/dev/null || { echo "make: cargo is missing: install Rust 1.95 (rustup.rs)" >&2; exit 1; }
-
-# Images of Rust for containers lack these two components.
-needs-rust:
-	@command -v cargo >/dev/null || { echo "make: cargo is missing: install Rust 1.95 (rustup.rs)" >&2; exit 1; }
-	@{ cargo fmt --version && cargo clippy --version; } >/dev/null 2>&1 || rustup component add rustfmt clippy
-
-# Labs have no way to the Internet: everything that they take from the cache (PURELB_CACHE, else ~/.cache/purelb) is there before one starts.
-# Two jobs run at a time. Kubernetes starts beside the jobs without Go: two Go builds would both compile the standard library.
-fetch: needs-test ## Download or build the tools of the tests, which then need no network
-	@$(MAKE) --no-print-directory -j 2 fetch-kubernetes fetch-images fetch-advisories fetch-released fetch-promtool fetch-helm fetch-vm $(VERSIONS:%=fetch-kubernetes-%)
-
-.PHONY: fetch-kubernetes $(VERSIONS:%=fetch-kubernetes-%) fetch-images fetch-helm fetch-promtool fetch-advisories fetch-released fetch-vm
-
-fetch-kubernetes:
-	@e2e/kubernetes/build --all >/dev/null
-
-$(VERSIONS:%=fetch-kubernetes-%): fetch-kubernetes-%:
-	@KUBERNETES=$* e2e/kubernetes/build >/dev/null
-
-fetch-images:
-	@images/routing --lab >/dev/null
-
-fetch-helm:
-	@charts/helm/build >/dev/null
-	@charts/helm/build4 >/dev/null
-
-fetch-promtool:
-	@charts/monitoring/promtool >/dev/null
-	@charts/monitoring/prometheus >/dev/null
-
-fetch-released:
-	@e2e/released/build >/dev/null
-	@e2e/released/build $(RELEASE_0_2) >/dev/null
-
-fetch-vm:
-	@[[ ! "$(IS_AMD64)" ]] || e2e/vm/build >/dev/null
-
-fetch-advisories:
-	@.ci/deny --fetch
-
-images: needs-images ## Build the images of the two programs, without Docker: OCI archives in target/images
-	images/build
-
-images-routing: needs-images ## Build the images of BIRD and FRR from Debian's packages: OCI archives in target/images
-	images/routing
-
-images-test: needs-test kubernetes ## Check that the images are reproducible, and install them on real kubelets (two optimised builds)
-	images/test --install
-
-# Version, registry and signing key of a release, and the URL of the plugin's archives (images/release).
-VERSION ?=
-REGISTRY ?=
-KEY ?=
-DOWNLOAD ?=
-# Directory of the release to publish.
-FROM ?=
-
-release: needs-images ## Build a release for amd64 and arm64 in target/release-VERSION (VERSION=1.2.3 REGISTRY=HOST/PATH KEY=FILE)
-	@REGISTRY="$(REGISTRY)" KEY="$(KEY)" DOWNLOAD="$(DOWNLOAD)" images/release "$(VERSION)"
-
-publish: needs-images ## Push a release to the registry that it names (FROM=target/release-1.2.3), or another one (REGISTRY=HOST/PATH)
-	@REGISTRY="$(REGISTRY)" images/publish "$(FROM)"
-
-release-test: needs-test kubernetes ## Build a release twice, push it to a registry on loopback, and install it from there on kubelets
-	images/test-release --install
-
-build: needs-compile ## Build the two programs, optimised
-	cargo build --release --locked --package allocator --package lbnodeagent
-
-plugin: needs-compile ## Build kubectl-purelb, optimised, for this machine: target/release/kubectl-purelb
-	cargo build --release --locked --package kubectl-purelb
-	@echo "target/release/kubectl-purelb: put it into a directory of PATH, and kubectl purelb finds it"
-
-kubernetes: needs-cluster ## Build the Kubernetes programs of the lab and Helm, once (some minutes, then cached)
-	@e2e/kubernetes/build >/dev/null
-	@charts/helm/build >/dev/null
-
-demo: demo-build ## Show a cluster with six Services and a node failure (KEEP=1 leaves it running)
-	@KEEP=$(KEEP) target/debug/demo
-
-lab: demo-build ## Open a shell in a cluster with Bellwether installed
-	@target/debug/demo --shell
-
-.PHONY: demo-build demo-kubernetes demo-programs
-
-# Build only the programs of `demo` and `lab`. Go takes the longest, and Rust fills the processor that it leaves idle.
-demo-build: needs-demo
-	@PROGRESS=$$(mktemp -d); export PROGRESS; trap 'rm -r "$$PROGRESS"' EXIT; \
-	$(MAKE) --no-print-directory -j 2 demo-kubernetes demo-programs
-
-demo-kubernetes:
-	@e2e/kubernetes/build >/dev/null
-
-demo-programs:
-	@unset MAKEFLAGS; \
-	crates=$$(cargo tree --quiet --locked --package allocator --package e2e --edges normal,build --prefix none --no-dedupe | sort -u | wc -l); \
-	cargo build --locked --workspace --bin allocator --bin lbnodeagent --bin e2e-backend --bin demo 2>&1 | \
-	  e2e/progress "crates compiled" "$$crates"
-
-# Clippy runs while the tests are compiled: a separate run would check all dependencies again.
-check smoke test: export RUSTC_WORKSPACE_WRAPPER := $(CURDIR)/.cargo/lint
-
-check: format check-tests ## Check format and lints, and run the tests that need only Rust: no root, no cluster
-
-# The simulations run a fifth of their seeds here, and all in `make simulation`.
-check-tests: needs-rust
-	SIMULATION_PERCENT=20 cargo test --quiet --locked --workspace --no-fail-fast
-
-# Makes each of PARTS, also after a failure, and ends with their results and times, and with the tests that could not run (.ci/not-run).
+# Makes each of PARTS, also after a failure. Ends with their results and times, the tests that could not run (.ci/not-run), and LEFT_OUT.
 define run_parts
 summary=; status=0; began=$$SECONDS; \
 NOT_RUN_LIST=$$(mktemp); export NOT_RUN_LIST; trap 'rm "$$NOT_RUN_LIST"' EXIT; \
@@ -221,22 +118,62 @@ for part in $(PARTS); do \
 done; \
 echo "$$summary$$(line total '' $$((SECONDS - began)))"; \
 cat "$$NOT_RUN_LIST"; \
+$(if $(filter file,$(origin PARTS)),$(if $(LEFT_OUT),printf '%s\n' $(LEFT_OUT);)) \
 exit $$status
 endef
 
-test: PARTS := fetch format shellcheck deny unit chart e2e versions vm simulation
-smoke test: export CARGO_INCREMENTAL := 0
-# Compile the labs together with the unit tests: alone they would leave one processor idle for a minute.
-smoke test: export LABS = $(if $(filter e2e smoke-labs,$(PARTS)),--test labs)
-# Unit tests often wait, and the optimised programs are compiled meanwhile. Cargo's lock makes later parts wait for that build.
-test: export BESIDE_TESTS = $(if $(filter e2e vm simulation,$(PARTS)),nice -n 19 $(build_optimised) &)
-test: ## Run all tests, and list the result and the time of each part
+# Makes two targets at a time, which share the terminal's line of progress (e2e/progress).
+define side_by_side
+PROGRESS=$$(mktemp -d); export PROGRESS; trap 'rm -r "$$PROGRESS"' EXIT; \
+$(MAKE) --no-print-directory -j 2 $(1)
+endef
+
+##@ Every day
+
+demo: demo-build ## Show a cluster with six Services and a node failure (KEEP=1 leaves it running)
+	@KEEP=$(KEEP) target/debug/demo
+
+test smoke: PARTS := prepare format shellcheck unit chart some-seeds smoke-labs
+test smoke: LEFT_OUT := '' \
+  'Left out: the labs that e2e/smoke.txt lacks, such as those of upgrades, kubelets and the browser; most seeds of the simulation;' \
+  'the oldest Kubernetes; the virtual machine; and the check of the dependencies. To run them: sudo make test-all'
+test: ## Run the short tests: format, lints, unit, kernel and chart tests, some simulations, and the labs of e2e/smoke.txt
 	+@$(run_parts)
 
-.PHONY: smoke smoke-labs lab-tools rights new-seeds
+check: format check-tests ## Check format and lints, and run the tests that need only Rust: no root, no cluster
 
-smoke: PARTS := format unit chart smoke-labs
-smoke: ## Run the unit tests, those of the chart, and the labs of e2e/smoke.txt
+lab: demo-build ## Open a shell in a cluster with Bellwether installed
+	@target/debug/demo --shell
+
+test-all: PARTS := fetch format shellcheck deny unit chart e2e versions vm simulation
+test-all: LEFT_OUT := '' 'Left out: other network plugins, firewalls, kubeadm, conformance and the slow tests. To run them: sudo make platforms'
+# Compile the labs together with the unit tests: alone they would leave one processor idle for a minute.
+test test-all: export LABS = $(if $(filter e2e,$(PARTS)),--test labs)
+# Unit tests often wait, and the optimised programs are compiled meanwhile. Cargo's lock makes later parts wait for that build.
+test test-all: export BESIDE_TESTS = $(if $(filter e2e vm simulation,$(PARTS)),nice -n 19 $(build_optimised) &)
+test-all: ## Run all tests and labs on the newest Kubernetes (PARTS="unit chart" runs some parts, also with `make test`)
+	+@$(run_parts)
+
+check-tests: needs-rust
+	@$(cargo_test) --no-run 2>&1 | e2e/progress "crates compiled"
+	SIMULATION_PERCENT=20 $(cargo_test) --quiet --no-fail-fast
+
+# Builds only the programs of `demo` and `lab`.
+demo-build: needs-demo
+	+@$(call side_by_side,demo-kubernetes demo-programs)
+
+demo-kubernetes:
+	@e2e/kubernetes/build >/dev/null
+
+demo-programs:
+	@unset MAKEFLAGS; \
+	crates=$$(cargo tree --quiet --locked --package allocator --package e2e --edges normal,build --prefix none --no-dedupe | sort -u | wc -l); \
+	cargo build --locked --workspace --bin allocator --bin lbnodeagent --bin e2e-backend --bin demo 2>&1 | \
+	  e2e/progress "crates compiled" "$$crates"
+
+##@ Parts of the tests
+
+smoke: ## The same as `make test`
 	+@$(run_parts)
 
 lint: format rustdoc ## Check formatting, and run rustdoc and clippy, also on the tests that need root
@@ -250,39 +187,41 @@ format: needs-rust
 
 shellcheck: ## Check the shell scripts
 	@.ci/packages shellcheck
-	git grep -l -E '^#!(/usr/bin/env |/bin/)(ba)?sh' -- ':!*.rs' ':!*.md' ':!*.yaml' | xargs shellcheck --severity warning
+	git grep -l -E '^#!(/usr/bin/env |/bin/)(ba)?sh|^# shellcheck shell=' -- ':!*.rs' ':!*.md' ':!*.yaml' | xargs shellcheck --severity warning
 
-cgroups: ## Prepare the control groups of a forge's container for the labs
-	@.ci/cgroups
+# Compiles the tests of `make test` while their tools arrive.
+prepare: needs-smoke needs-rust
+	+@$(call side_by_side,prepare-tools prepare-tests)
 
-# The selected targets decide the features of dependencies, so e2e/labs selects the same ones. The tests of labs are one program,
-# e2e/tests/labs.rs. The demo contains tests, too.
-TEST_ROOTS := $(filter-out e2e/% %/simulation.rs,$(wildcard */tests/*.rs */tests/*/main.rs))
-UNITS := --lib --bin demo $(patsubst %,--test %,$(notdir $(basename $(TEST_ROOTS:/main.rs=))))
+prepare-tools: needs-smoke
+	@e2e/kubernetes/build >/dev/null
+	@charts/helm/build >/dev/null
+	@charts/monitoring/promtool >/dev/null
+	@charts/monitoring/prometheus >/dev/null
+	@images/routing --lab >/dev/null
 
-unit: needs-unit ## Run unit and property tests, and test the node agent against the kernel
-	cargo test --quiet --locked --workspace $(UNITS) $(LABS) --bench decisions --no-run
+prepare-tests:
+	@unset MAKEFLAGS; $(cargo_test) $(UNITS) --test labs --test simulation --bench decisions --no-run 2>&1 | e2e/progress "crates compiled"
+
+unit: needs-unit needs-rust ## Run unit and property tests, and test the node agent against the kernel
+	@$(cargo_test) $(UNITS) $(LABS) --bench decisions --no-run 2>&1 | e2e/progress "crates compiled"
 	$(BESIDE_TESTS) status=0; \
-	cargo test --quiet --locked --no-fail-fast --workspace $(UNITS) || status=1; \
-	PURELB_WITHOUT_DUP=true cargo test --quiet --locked --workspace --test forwarding || status=1; \
-	cargo test --quiet --locked --no-fail-fast --workspace --doc || status=1; \
+	$(cargo_test) --quiet --no-fail-fast $(UNITS) || status=1; \
+	PURELB_WITHOUT_DUP=true $(cargo_test) --quiet --test forwarding || status=1; \
+	$(cargo_test) --quiet --no-fail-fast --doc || status=1; \
 	exit $$status
 
-.PHONY: simulation
+chart: needs-chart ## Test the chart, and check that install.yaml matches it
+	charts/test
+
+some-seeds: needs-compile needs-rust
+	SIMULATION_PERCENT=20 $(cargo_test) --quiet --test simulation
 
 simulation: needs-compile ## Run clusters of agents in virtual time, with all seeds
 	cargo test $(optimised) -- --include-ignored
 
-new-seeds: first_seed := $(or $(SEED),$(shell date +%s))
-new-seeds: needs-compile ## Run property tests with a new seed, and the simulations with five times as many new ones (SEED=1 repeats a run)
-	SIMULATION_FIRST_SEED=$(first_seed) PROPTEST_RNG_SEED=$(first_seed) SIMULATION_PERCENT=500 \
-	  cargo test --quiet --locked --no-fail-fast --workspace --lib --test simulation --test controller
-
-fuzz: needs-compile ## Fuzz the parsers of untrusted input (SECONDS=20 for each, TARGET=pool for one)
-	fuzz/run $(SECONDS) $(TARGET)
-
-chart: needs-chart ## Test the chart, and check that install.yaml matches it
-	charts/test
+smoke-labs: prepare-tools needs-rust
+	@e2e/labs --test-threads $(THREADS) --exact $$(grep -v '^#' e2e/smoke.txt)
 
 # Labs that need the commit of a release.
 RELEASE_TESTS := alerts::upgrade distributions::last_release distributions::release_0_2 install::released_charts \
@@ -311,87 +250,10 @@ e2e: lab-tools ## Test on real clusters in network namespaces, as root (KUBERNET
 rights: needs-compile ## Check that the labs have used every permission of the chart, once all shards have filled target/e2e-rights
 	cargo run --quiet --locked --package e2e --bin e2e-rights
 
-smoke-labs: lab-tools
-	@released=$$(e2e/released/build | tail -n 1); labs=$$(grep -v '^#' e2e/smoke.txt); \
-	if [[ ! $$released ]]; then \
-	  .ci/not-run 'this clone lacks the last release (git fetch --unshallow)' $$(grep ^upgrade:: <<<"$$labs"); \
-	  labs=$$(grep -v ^upgrade:: <<<"$$labs"); \
-	fi; \
-	e2e/labs --test-threads $(THREADS) --exact $$labs
-
 versions: needs-test kubernetes ## Test the API and the walkthrough on the oldest supported Kubernetes
 	for version in $(VERSIONS); do KUBERNETES=$$version e2e/kubernetes/build >/dev/null; done
 	for version in $(VERSIONS); do echo "Kubernetes $$version"; \
 	  KUBERNETES=$$version e2e/labs --test-threads $(THREADS) crd_validation:: docs_examples:: walkthrough::; done
-
-conformance: needs-conformance ## Run Kubernetes' own load-balancer tests on the lab, as root (12 minutes; needs Go)
-	@e2e/conformance/run
-
-bench: kubernetes ## Measure the allocator's throughput and the time of one decision (SERVICES=2000)
-	cargo build --quiet --locked --release --workspace --bin allocator --bin bench-allocator --bin e2e-backend --bin kubectl-purelb
-	PURELB_BIN_DIR=target/release target/release/bench-allocator --services $(or $(SERVICES),2000)
-	cargo bench --quiet --locked --package allocator --bench decisions
-
-bench-failover: needs-failover kubernetes ## Measure the outage of an address, and compare it with the last release and keepalived (ROUNDS=20)
-	@e2e/released/build >/dev/null
-	@cargo build --quiet --locked --workspace --bins
-	@target/debug/bench-failover $(ROUNDS)
-	e2e/labs --nocapture --test-threads 1 ill_nodes::
-
-.PHONY: api-build
-
-api-build: needs-api
-	@e2e/kubernetes/build --all >/dev/null
-	cargo build --quiet --locked --release --workspace --bin lbnodeagent
-	cargo build --quiet --locked --workspace --bin bench-api
-
-bench-api: api-build ## Measure how long clients of the API server's address see no change, beside keepalived (6 minutes)
-	PURELB_BIN_DIR=$${PURELB_BIN_DIR:-target/release} target/debug/bench-api
-
-soak-api: api-build ## Check that the API server's address stays while all processors are busy (MINUTES=30; BUSY=0 adds no load)
-	PURELB_BIN_DIR=$${PURELB_BIN_DIR:-target/release} target/debug/bench-api --soak $(MINUTES) $(BUSY:%=--busy-threads %)
-
-bench-scale: kubernetes ## Measure processor time and memory with many Services (SERVICES=10000 NODES=3 AGGREGATION=/32)
-	cargo build --quiet --locked --release --workspace --bin allocator --bin lbnodeagent --bin bench-scale --bin e2e-backend --bin kubectl-purelb
-	PURELB_BIN_DIR=target/release target/release/bench-scale --services $(or $(SERVICES),10000) --nodes $(or $(NODES),3) --aggregation $(or $(AGGREGATION),/32)
-
-bench-service: needs-test kubernetes ## Count failed connections when the node of a Pod or of the address dies (ROUNDS=10)
-	@e2e/released/build >/dev/null
-	ROUNDS=$(if $(filter command line,$(origin ROUNDS)),$(ROUNDS),10) e2e/labs --ignored --nocapture --test-threads 1 dead_nodes::benchmarks forwarding::benchmarks vlan::benchmark
-	cargo test --quiet --locked --workspace --test forwarding -- --ignored measured_tenfold
-
-bench-watch: needs-test kubernetes ## Measure monitoring cost and failover time with many nodes (NODES=60 VIPS=100 MINUTES=1)
-	$(if $(PURELB_BIN_DIR),,cargo build --quiet --locked --release --workspace --bin allocator --bin lbnodeagent)
-	PURELB_BIN_DIR=$(abspath $(or $(PURELB_BIN_DIR),target/release)) NODES=$(or $(NODES),60) VIPS=$(or $(VIPS),100) e2e/labs --ignored --nocapture many_nodes::bench
-
-soak: kubernetes ## Check for false failovers while all processors are busy, then apply random faults (MINUTES=30 each, SEED=1)
-	@cargo build --quiet --locked --workspace --bins
-	@target/debug/soak $(MINUTES)
-	MINUTES=$(MINUTES) e2e/labs --ignored --nocapture ill_nodes::soak
-
-bench-routing: needs-test kubernetes ## Measure outages and broken connections when next hops fail, leave or join
-	e2e/labs --ignored --nocapture --test-threads 1 routing::benchmarks
-	cargo test --quiet --locked --workspace --test forwarding -- --ignored --nocapture measured_a_packet
-
-calico: needs-test kubernetes ## Test moves and failures with Calico's routing: direct, VXLAN and IP-in-IP (needs an idle machine)
-	e2e/labs --ignored --nocapture --test-threads 1 routing::calico_pods::
-
-cilium: needs-cilium kubernetes ## Test beside real Cilium: with kube-proxy, in its place, and with DSR (needs Go)
-	@e2e/cni/build cilium >/dev/null
-	@e2e/cni/build gateway >/dev/null
-	e2e/labs --ignored --nocapture --test-threads 1 cni::cilium_ docs_examples::gateway_
-
-flannel: needs-flannel kubernetes ## Test beside real Flannel (needs Go)
-	@e2e/cni/build flannel >/dev/null
-	e2e/labs --ignored --nocapture --test-threads 1 cni::flannel_
-
-# The address of the repository's files for links from the book, such as https://github.com/OWNER/REPOSITORY/blob/main.
-SOURCES ?= ../..
-
-docs: ## Build the book in target/book (and mdBook itself, once: some minutes); unit tests check its links
-	"$$(docs/mdbook | tail -n 1)" build docs
-	@sed -i 's#href="\.\./#href="$(SOURCES)/#g' target/book/*.html
-	@rm -f target/book/mdbook target/book/book.toml
 
 vm: needs-vm kubernetes ## Test the dummy driver, IPVS, a bond and a VLAN on a virtual machine (KERNEL_SUITE=sid: the newest kernel)
 	@$(MAKE) --no-print-directory fetch-vm
@@ -402,27 +264,156 @@ else
 	@.ci/not-run 'the virtual machine needs an amd64 host' vm::
 endif
 
-.PHONY: kubeadm firewalls without-dup platforms
+deny: needs-compile ## Check licences and sources of the dependencies, and known vulnerabilities if their database is reachable
+	@.ci/deny
 
-without-dup: needs-test kubernetes ## Run the labs of forwarding with the target TEE, as on the kernel of Talos
-	PURELB_WITHOUT_DUP=true e2e/labs --test-threads $(THREADS) forwarding::
+##@ Further tests
 
-kubeadm: needs-test ## Test the API server's address with real kubeadm: init, join, upgrade, reset and a cold start
+# The targets of `make platforms`.
+PLATFORMS := cilium flannel kubeadm calico firewalls without-dup conformance slow-tests
+
+platforms: PARTS = $(PLATFORMS)
+platforms: ## Run what `make test-all` leaves out: the next eight targets
+	+@$(run_parts)
+
+cilium: needs-cilium kubernetes ## Test beside real Cilium: with kube-proxy, in its place, and with DSR (needs Go)
+	@e2e/cni/build cilium >/dev/null
+	@e2e/cni/build gateway >/dev/null
+	e2e/labs --ignored --nocapture --test-threads 1 cni::cilium_ docs_examples::gateway_
+
+flannel: needs-flannel kubernetes ## Test beside real Flannel (needs Go)
+	@e2e/cni/build flannel >/dev/null
+	e2e/labs --ignored --nocapture --test-threads 1 cni::flannel_
+
+kubeadm: needs-test needs-rust ## Test the API server's address with real kubeadm: init, join, upgrade, reset and a cold start
 	@e2e/kubernetes/build --all --kubeadm >/dev/null
 	e2e/labs --ignored --nocapture --test-threads 1 kubeadm::
+
+calico: needs-test kubernetes ## Test moves and failures with Calico's routing: direct, VXLAN and IP-in-IP (needs an idle machine)
+	e2e/labs --ignored --nocapture --test-threads 1 routing::calico_pods::
 
 firewalls: needs-firewalls kubernetes ## Test behind real ufw and firewalld, which run only in the lab's namespaces
 	e2e/labs --ignored --test-threads 1 vlan::firewalls::
 
-# The targets of `make platforms`.
-PLATFORMS := cilium flannel kubeadm calico firewalls without-dup conformance
+without-dup: needs-test kubernetes ## Run the labs of forwarding with the target TEE, as on the kernel of Talos
+	PURELB_WITHOUT_DUP=true e2e/labs --test-threads $(THREADS) forwarding::
 
-platforms: PARTS = $(PLATFORMS)
-platforms: ## Run the labs that `make test` leaves out: Cilium, Flannel, kubeadm, Calico, firewalls, TEE and conformance
-	+@$(run_parts)
+conformance: needs-conformance ## Run Kubernetes' own load-balancer tests on the lab, as root (12 minutes; needs Go)
+	@e2e/conformance/run
+
+slow-tests: needs-test kubernetes ## Test the upgrade from 0.1, and the log of `api-address` after minutes without an API server
+	@e2e/released/build $(RELEASE_0_1) >/dev/null
+	e2e/labs --ignored upgrade::first_release
+	$(cargo_test) --quiet --test api_address -- --ignored minutes_without_ready_server
+
+new-seeds: first_seed := $(or $(SEED),$(shell date +%s))
+new-seeds: needs-compile ## Run property tests with a new seed, and the simulations with five times as many new ones (SEED=1 repeats a run)
+	SIMULATION_FIRST_SEED=$(first_seed) PROPTEST_RNG_SEED=$(first_seed) SIMULATION_PERCENT=500 \
+	  cargo test --quiet --locked --no-fail-fast --workspace --lib --test simulation --test controller
+
+fuzz: needs-compile ## Fuzz the parsers of untrusted input (SECONDS=20 for each, TARGET=pool for one)
+	fuzz/run $(SECONDS) $(TARGET)
+
+soak: kubernetes ## Check for false failovers while all processors are busy, then apply random faults (MINUTES=30 each, SEED=1)
+	@cargo build --quiet --locked --workspace --bins
+	@target/debug/soak $(MINUTES)
+	MINUTES=$(MINUTES) e2e/labs --ignored --nocapture ill_nodes::soak
+
+soak-api: api-build ## Check that the API server's address stays while all processors are busy (MINUTES=30; BUSY=0 adds no load)
+	PURELB_BIN_DIR=$${PURELB_BIN_DIR:-target/release} target/debug/bench-api --soak $(MINUTES) $(BUSY:%=--busy-threads %)
+
+images-test: needs-test kubernetes ## Check that the images are reproducible, and install them on real kubelets (two optimised builds)
+	images/test --install
+
+release-test: needs-test kubernetes ## Build a release twice, push it to a registry on loopback, and install it from there on kubelets
+	images/test-release --install
+
+##@ Benchmarks
+
+bench: kubernetes ## Measure the allocator's throughput and the time of one decision (SERVICES=2000)
+	cargo build --quiet --locked --release --workspace --bin allocator --bin bench-allocator --bin e2e-backend --bin kubectl-purelb
+	PURELB_BIN_DIR=target/release target/release/bench-allocator --services $(or $(SERVICES),2000)
+	cargo bench --quiet --locked --package allocator --bench decisions
+
+bench-scale: kubernetes ## Measure processor time and memory with many Services (SERVICES=10000 NODES=3 AGGREGATION=/32)
+	cargo build --quiet --locked --release --workspace --bin allocator --bin lbnodeagent --bin bench-scale --bin e2e-backend --bin kubectl-purelb
+	PURELB_BIN_DIR=target/release target/release/bench-scale --services $(or $(SERVICES),10000) --nodes $(or $(NODES),3) --aggregation $(or $(AGGREGATION),/32)
+
+bench-failover: needs-failover kubernetes ## Measure the outage of an address, and compare it with the last release and keepalived (ROUNDS=20)
+	@e2e/released/build >/dev/null
+	@cargo build --quiet --locked --workspace --bins
+	@target/debug/bench-failover $(ROUNDS)
+	e2e/labs --nocapture --test-threads 1 ill_nodes::
+
+bench-gossip: needs-unit needs-rust ## Measure how soon gossip detects a dead node, and its false alarms (2 minutes)
+	$(cargo_test) --quiet --test members -- --ignored --nocapture measure_detection_time
+
+bench-service: needs-test kubernetes ## Count failed connections when the node of a Pod or of the address dies (ROUNDS=10)
+	@e2e/released/build >/dev/null
+	ROUNDS=$(if $(filter command line,$(origin ROUNDS)),$(ROUNDS),10) e2e/labs --ignored --nocapture --test-threads 1 dead_nodes::benchmarks forwarding::benchmarks vlan::benchmark
+	$(cargo_test) --quiet --test forwarding -- --ignored measured_tenfold
+
+bench-routing: needs-test kubernetes ## Measure outages and broken connections when next hops fail, leave or join
+	e2e/labs --ignored --nocapture --test-threads 1 routing::benchmarks
+	$(cargo_test) --quiet --test forwarding -- --ignored --nocapture measured_a_packet
+
+bench-watch: needs-test kubernetes ## Measure monitoring cost and failover time with many nodes (NODES=60 VIPS=100 MINUTES=1)
+	$(if $(PURELB_BIN_DIR),,cargo build --quiet --locked --release --workspace --bin allocator --bin lbnodeagent)
+	PURELB_BIN_DIR=$(abspath $(or $(PURELB_BIN_DIR),target/release)) NODES=$(or $(NODES),60) VIPS=$(or $(VIPS),100) e2e/labs --ignored --nocapture many_nodes::bench
+
+bench-api: api-build ## Measure how long clients of the API server's address see no change, beside keepalived (6 minutes)
+	PURELB_BIN_DIR=$${PURELB_BIN_DIR:-target/release} target/debug/bench-api
+
+api-build: needs-api
+	@e2e/kubernetes/build --all >/dev/null
+	cargo build --quiet --locked --release --workspace --bin lbnodeagent
+	cargo build --quiet --locked --workspace --bin bench-api
+
+##@ Build and release
+
+build: needs-compile ## Build the two programs, optimised
+	cargo build --release --locked --package allocator --package lbnodeagent
+
+plugin: needs-compile ## Build kubectl-purelb, optimised, for this machine: target/release/kubectl-purelb
+	cargo build --release --locked --package kubectl-purelb
+	@echo "target/release/kubectl-purelb: put it into a directory of PATH, and kubectl purelb finds it"
+
+images: needs-images ## Build the images of the two programs, without Docker: OCI archives in target/images
+	images/build
+
+images-routing: needs-images ## Build the images of BIRD and FRR from Debian's packages: OCI archives in target/images
+	images/routing
+
+# Version, registry and signing key of a release, and the URL of the plugin's archives (images/release).
+VERSION ?=
+REGISTRY ?=
+KEY ?=
+DOWNLOAD ?=
+# Directory of the release to publish.
+FROM ?=
+
+release: needs-images ## Build a release for amd64 and arm64 in target/release-VERSION (VERSION=1.2.3 REGISTRY=HOST/PATH KEY=FILE)
+	@REGISTRY="$(REGISTRY)" KEY="$(KEY)" DOWNLOAD="$(DOWNLOAD)" images/release "$(VERSION)"
+
+publish: needs-images ## Push a release to the registry that it names (FROM=target/release-1.2.3), or another one (REGISTRY=HOST/PATH)
+	@REGISTRY="$(REGISTRY)" images/publish "$(FROM)"
+
+# The address of the repository's files for links from the book, such as https://github.com/OWNER/REPOSITORY/blob/main.
+SOURCES ?= ../..
+
+docs: ## Build the book in target/book (and mdBook itself, once: some minutes); unit tests check its links
+	"$$(docs/mdbook | tail -n 1)" build docs
+	@sed -i 's#href="\.\./#href="$(SOURCES)/#g' target/book/*.html
+	@rm -f target/book/mdbook target/book/book.toml
+
+##@ Generated files
 
 crds: ## Generate crds/*.yaml, install.yaml and the reference pages of the manual from the Rust sources
 	cargo run --quiet --locked --package xtask
+	charts/render >install.yaml
+	charts/test --golden
+
+manifest: ## Write install.yaml and charts/golden from the chart
 	charts/render >install.yaml
 	charts/test --golden
 
@@ -430,12 +421,66 @@ protocol: ## Generate ipam/src/generated.rs from ipam.proto
 	cargo run --quiet --locked --package ipam --features generate
 	cargo fmt --package ipam
 
-manifest: ## Write install.yaml and charts/golden from the chart
-	charts/render >install.yaml
-	charts/test --golden
+##@ The machine
 
-deny: needs-compile ## Check licences and sources of the dependencies, and known vulnerabilities if their database is reachable
-	@.ci/deny
+setup: ## Install the system packages of `make test-all` that are missing (apt, as root). Other targets install their own
+	@.ci/packages $(PACKAGES)
+
+NEEDS := $(addprefix needs-,compile chart images cluster demo unit smoke test conformance failover api vm cilium flannel firewalls)
+.PHONY: $(NEEDS)
+
+$(NEEDS): needs-%:
+	@.ci/packages $($*)
+	@command -v cargo >/dev/null || { echo "make: cargo is missing: install Rust 1.95 (rustup.rs)" >&2; exit 1; }
+
+# Images of Rust for containers lack these two components.
+needs-rust:
+	@command -v cargo >/dev/null || { echo "make: cargo is missing: install Rust 1.95 (rustup.rs)" >&2; exit 1; }
+	@{ cargo fmt --version && cargo clippy --version; } >/dev/null 2>&1 || rustup component add rustfmt clippy
+
+# Labs have no way to the Internet: everything that they take from the cache (PURELB_CACHE, else ~/.cache/purelb) is there before one starts.
+# Two jobs run at a time. Kubernetes starts beside the jobs without Go: two Go builds would both compile the standard library.
+fetch: needs-test ## Download or build the tools of the tests, which then need no network
+	@$(MAKE) --no-print-directory -j 2 fetch-kubernetes fetch-images fetch-advisories fetch-released fetch-promtool fetch-helm fetch-vm $(VERSIONS:%=fetch-kubernetes-%)
+
+.PHONY: $(VERSIONS:%=fetch-kubernetes-%)
+
+fetch-kubernetes:
+	@e2e/kubernetes/build --all >/dev/null
+
+$(VERSIONS:%=fetch-kubernetes-%): fetch-kubernetes-%:
+	@KUBERNETES=$* e2e/kubernetes/build >/dev/null
+
+fetch-images:
+	@images/routing --lab >/dev/null
+
+fetch-helm:
+	@charts/helm/build >/dev/null
+	@charts/helm/build4 >/dev/null
+
+fetch-promtool:
+	@charts/monitoring/promtool >/dev/null
+	@charts/monitoring/prometheus >/dev/null
+
+fetch-released:
+	@e2e/released/build >/dev/null
+	@e2e/released/build $(RELEASE_0_2) >/dev/null
+
+fetch-vm:
+	@[[ ! "$(IS_AMD64)" ]] || e2e/vm/build >/dev/null
+
+fetch-advisories:
+	@.ci/deny --fetch
+
+kubernetes: needs-cluster needs-rust ## Download or build the newest Kubernetes and Helm, once
+	@e2e/kubernetes/build >/dev/null
+	@charts/helm/build >/dev/null
+
+cgroups: ## Prepare the control groups of a forge's container for the labs
+	@.ci/cgroups
 
 clean: ## Remove target/ (the Kubernetes programs stay in their cache)
 	cargo clean
+
+help: ## List the targets
+	@sed -nE 's/^##@ (.*)/\n\1/p; s/^([a-z][a-z0-9-]*):.*## /  \1\t/p' $(MAKEFILE_LIST) | expand -t 18 | tail -n +2

@@ -26,7 +26,7 @@ jobs:
             target/debug
           key: rust-${{ github.job }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.github/workflows/test.yml') }}
       - run: make check
-  # The parts of `make test`, side by side.
+  # The parts of `make test-all`, side by side.
   test:
     strategy:
       fail-fast: false
@@ -51,7 +51,7 @@ jobs:
       - uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
         with:
           path: ~/.cache/purelb
-          key: fetched-${{ matrix.PARTS }}-${{ hashFiles('e2e/kubernetes/**', 'e2e/released/**', 'e2e/vm/**', 'charts/helm/**', 'charts/monitoring/**', 'images/routing*', '.ci/deny') }}
+          key: fetched-${{ matrix.PARTS }}-${{ hashFiles('e2e/kubernetes/**', 'e2e/released/**', 'e2e/vm/**', 'charts/helm/**', 'charts/monitoring/**', 'images/routing*', '.ci/deny', '.ci/tools.sh') }}
       - uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
         with:
           path: |
@@ -64,7 +64,7 @@ jobs:
         if: matrix.SHARD
         with: {path: target/e2e-rights, key: "rights-${{ github.run_id }}-${{ matrix.SHARD }}"}
       - run: make cgroups
-      - run: make test PARTS="${{ matrix.PARTS }}" SHARD=${{ matrix.SHARD }}
+      - run: make test-all PARTS="${{ matrix.PARTS }}" SHARD=${{ matrix.SHARD }}
   # Compares the chart's roles with the requests of all shards.
   rights:
     needs: test
@@ -101,6 +101,8 @@ jobs:
     timeout-minutes: 240
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        # 0.1 is built from its commit, to test the upgrade.
+        with: {fetch-depth: 0}
       - uses: actions/setup-go@b7ad1dad31e06c5925ef5d2fc7ad053ef454303e # v7.0.0
         with: {go-version: "1.26"}
       - run: make cgroups

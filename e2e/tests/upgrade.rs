@@ -266,7 +266,7 @@ fn release_0_2_upgrade_keeps_connections() -> Result<()> {
 const FIRST_RELEASE: &str = "7429643";
 
 #[test]
-#[ignore = "compiles the first release, which takes minutes: e2e/released/build 7429643"]
+#[ignore = "compiles the first release, which takes minutes: make slow-tests"]
 fn first_release_upgrade_keeps_connections() -> Result<()> {
     // Its Services have no record, so a new agent is not ready until the new allocator has written one.
     roll_back_and_forth(Some(FIRST_RELEASE), ["allocator", "m", "w11", "w12"])

@@ -418,7 +418,7 @@ fn only_failed_decryptions_are_counted() {
 
 /// Prints the figures in the comment of `memberlist_options`.
 #[test]
-#[ignore = "takes two minutes and all cores; run it alone"]
+#[ignore = "takes two minutes and all cores: make bench-gossip"]
 fn measure_detection_time_and_false_alarms() {
     in_namespace(async || {
         for busy in [0, 4] {

@@ -218,7 +218,7 @@ fn supported_kubernetes_versions_are_tested() {
             "docs/install.md",
             format!("Kubernetes 1.{oldest} or later: tested on 1.{oldest} and 1.{newest}."),
         ),
-        // `make e2e` runs the newest, `make versions` the oldest, and `make test` both.
+        // `make e2e` runs the newest, `make versions` the oldest, and `make test-all` both.
         ("Makefile", format!("\nVERSIONS := 1.{oldest}\n")),
         ("e2e/kubernetes/build", format!("\nusual=1.{newest}\n")),
     ] {
@@ -226,7 +226,7 @@ fn supported_kubernetes_versions_are_tested() {
     }
 
     let makefile = read_repo_file("Makefile");
-    let test = makefile.lines().find(|line| line.starts_with("test:")).unwrap();
+    let test = makefile.lines().find(|line| line.starts_with("test-all:")).unwrap();
     assert!(test.contains(" e2e ") && test.contains(" versions "), "{test}");
 }
 

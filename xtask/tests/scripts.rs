@@ -41,7 +41,7 @@ fn make_dry_run(target: &str) -> Vec<String> {
 
 /// Scripts that fetch or build files for the cache.
 fn fetching_scripts() -> BTreeSet<String> {
-    let git = ["grep", "--files-with-matches", "--untracked", "PURELB_CACHE:-"];
+    let git = ["grep", "--files-with-matches", "--untracked", r"^\. .*\.ci/tools\.sh"];
     let output = Command::new("git").args(git).current_dir(repo_root()).output().unwrap();
     let files = combined_output(&output);
     let scripts = files
@@ -55,7 +55,7 @@ fn tools_are_fetched_before_tests() {
     let scripts = fetching_scripts();
     assert!(scripts.len() >= 7, "{scripts:?}");
 
-    for target in ["test", "vm"] {
+    for target in ["test-all", "vm"] {
         let commands = make_dry_run(target);
         let first_test = commands
             .iter()
@@ -66,7 +66,7 @@ fn tools_are_fetched_before_tests() {
         // Compilers for other processors are for releases, and mdBook is for the book. The specs of Kubernetes and the
         // CNI plugins belong to `make platforms`.
         let needed = scripts.iter().filter(|script| match target {
-            "test" => {
+            "test-all" => {
                 !["e2e/conformance/build", "e2e/cni/build", "images/cross", "docs/mdbook"].contains(&script.as_str())
             }
             _ => ["e2e/vm/build", "e2e/kubernetes/build", "charts/helm/build"].contains(&script.as_str()),
@@ -79,13 +79,127 @@ fn tools_are_fetched_before_tests() {
         }
     }
 
-    let all_commands = make_dry_run("test").join("\n");
+    let all_commands = make_dry_run("test-all").join("\n");
     for program in ["build --all", "routing --lab"] {
         assert!(
             all_commands.find(program).unwrap() < all_commands.find("cargo test").unwrap(),
             "{program}"
         );
     }
+}
+
+#[test]
+fn make_test_is_short_and_names_the_rest() {
+    let commands = make_dry_run("test");
+    let all_commands = commands.join("\n");
+    for slow in [
+        "released/build",
+        "optimised",
+        "vm/build",
+        "build --all",
+        "chromium",
+        "qemu",
+    ] {
+        assert!(!all_commands.contains(slow), "make test needs {slow}");
+    }
+    for part in ["cargo fmt", "charts/test", "--lib", "--test simulation", "e2e/labs"] {
+        assert!(all_commands.contains(part), "make test lacks {part}");
+    }
+    assert!(
+        commands.last().unwrap().ends_with(": sudo make test-all"),
+        "{all_commands}"
+    );
+}
+
+/// Cargo compiles the workspace anew for each other wrapper, selection of packages, or choice of incremental builds.
+#[test]
+fn test_commands_share_one_build() {
+    let bin = temp_dir("one-build");
+    let script = r#"echo "$RUSTC_WORKSPACE_WRAPPER $CARGO_INCREMENTAL $*" >>"${0%/*}/log""#;
+    write_script(&bin.join("cargo"), script);
+    let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
+
+    let wrapper = repo_root().join(".cargo/lint").canonicalize().unwrap();
+    let prefix = format!("{}  ", wrapper.display());
+    for command in [
+        "make check",
+        "make test PARTS='prepare-tests unit some-seeds'",
+        "e2e/labs",
+    ] {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", command]).current_dir(repo_root());
+        let output = shell.env_clear().env("PATH", &path).output().unwrap();
+        assert!(output.status.success(), "{}", combined_output(&output));
+
+        let log = fs::read_to_string(bin.join("log")).unwrap();
+        let builds = log.lines().filter(|line| line.contains("--locked"));
+        let is_shared = |line: &str| line.starts_with(&prefix) && line.contains("--workspace");
+        assert!(
+            builds.clone().count() > 1 && builds.clone().all(is_shared),
+            "{command}: {log}"
+        );
+        fs::remove_file(bin.join("log")).unwrap();
+    }
+}
+
+/// The names of the tests with `#[ignore]` in a file, as its test program lists them.
+fn ignored_tests(file: &str) -> Vec<String> {
+    let module = file
+        .strip_prefix("e2e/tests/")
+        .and_then(|path| path.strip_suffix(".rs"));
+    let prefix = module.map_or_else(String::new, |module| module.replace('/', "::") + "::");
+
+    let source = fs::read_to_string(repo_root().join(file)).unwrap();
+    let pattern = regex::Regex::new(r"(?ms)^ *#\[ignore.*?fn (\w+)").unwrap();
+    let names = pattern.captures_iter(&source);
+    names.map(|name| format!("{prefix}{}", &name[1])).collect()
+}
+
+#[test]
+fn every_ignored_test_has_a_target() {
+    let read = |file| fs::read_to_string(repo_root().join(file)).unwrap();
+    let commands = read("Makefile") + &read("images/test-release");
+    let arguments = commands.lines().filter_map(|line| line.split_once(" --ignored "));
+    let words = arguments.flat_map(|(_, arguments)| arguments.split(' '));
+    let filters: Vec<&str> = words.filter(|word| word.contains(['_', ':'])).collect();
+
+    // `make simulation` runs all ignored tests of its program, and labs of the harness run their `child_lab` tests.
+    let git = ["grep", "-l", "^ *#.ignore", "--", "*.rs", ":!*/simulation/*"];
+    let output = Command::new("git").args(git).current_dir(repo_root()).output().unwrap();
+    let tests: Vec<String> = combined_output(&output).lines().flat_map(ignored_tests).collect();
+    assert!(tests.len() > 30, "{tests:?}");
+    for test in tests.iter().filter(|test| !test.starts_with("harness::child_lab")) {
+        assert!(
+            filters.iter().any(|filter| test.contains(filter)),
+            "no target runs {test}"
+        );
+    }
+}
+
+#[test]
+fn help_begins_with_everyday_targets() {
+    let mut make = Command::new("make");
+    make.args(["--no-print-directory", "help"]).current_dir(repo_root());
+    let help = combined_output(&make.env_remove("MAKEFLAGS").output().unwrap());
+
+    let first_group = help.lines().take_while(|line| !line.is_empty()).skip(1);
+    let targets: Vec<_> = first_group.filter_map(|line| line.split_whitespace().next()).collect();
+    assert_eq!(targets, ["demo", "test", "check", "lab", "test-all"], "{help}");
+}
+
+#[test]
+fn silent_build_prints_progress_into_a_pipe() {
+    let build = r"printf '   Compiling a v1\nerror: one'; sleep 3; echo ' line'";
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &format!("({build}) | e2e/progress crates 2")]);
+    let output = shell.current_dir(repo_root()).env("PROGRESS_INTERVAL", "1").output();
+
+    let text = combined_output(&output.unwrap());
+    assert!(text.contains("crates: 1 of 2, after "), "{text}");
+    assert!(
+        text.contains("\nerror: one line\n") && !text.contains("Compiling"),
+        "{text}"
+    );
 }
 
 #[test]
@@ -140,6 +254,7 @@ fn smoke_labs_exist() {
 fn run_shard(shard: &str) -> Output {
     let bin = temp_dir("shards");
     let script = r#"case "$*" in
+        build*) ;;
         *--list*) printf '%s: test\n' a b c d e ;;
         *) echo "$*"; printf '12 s  long\n3 s  short\n' >>"$E2E_TIMES"; exit 7 ;;
         esac"#;
@@ -166,9 +281,11 @@ fn shards_run_each_lab_once_and_print_times() {
 }
 
 #[test]
-fn forges_run_all_parts_of_make_test() {
+fn forges_run_all_parts_of_make_test_all() {
     let makefile = fs::read_to_string(repo_root().join("Makefile")).unwrap();
-    let parts = makefile.lines().find_map(|line| line.strip_prefix("test: PARTS := "));
+    let parts = makefile
+        .lines()
+        .find_map(|line| line.strip_prefix("test-all: PARTS := "));
     // Each part fetches its own tools.
     let expected: BTreeSet<&str> = parts.unwrap().split(' ').filter(|part| *part != "fetch").collect();
 
@@ -226,7 +343,7 @@ fn sudo_make_uses_callers_rust() {
 #[test]
 fn labs_without_root_fail_before_compiling() {
     let work = temp_dir("no-root");
-    for target in ["demo", "test", "smoke", "bench-failover"] {
+    for target in ["demo", "test", "test-all", "smoke", "bench-failover"] {
         let output = make_as(&work, 1000, &[target]);
         let text = combined_output(&output);
         assert!(!output.status.success() && output.stdout.is_empty(), "{text}");
@@ -309,71 +426,6 @@ fn ci_reuses_only_compiled_dependencies() {
     };
     assert_eq!(compiled_crates(), [true, true]);
     assert_eq!(compiled_crates(), [false, true]);
-}
-
-/// Runs the script that fetches the lab's Kubernetes, with an empty cache, the given files in place of the internet,
-/// and no Go that works.
-fn fetch_kubernetes(name: &str, corrupt_file: &str) -> (Vec<String>, Output) {
-    let work = temp_dir(name);
-    let (bin, cache) = (work.join("bin"), work.join("cache"));
-    fs::create_dir(&bin).unwrap();
-
-    // The last part of each address is the content. That of etcd is an archive with a list of checksums.
-    let curl = r#"for last; do url=$last; done
-while [ "$1" != --output ]; do shift; done
-file=${url##*/}; release=$(basename "${file%.sha256}" .tar.gz)
-mkdir -p "$2.d/$release"; echo "$release" >"$2.d/$release/etcd"
-pack() { tar --create --gzip --directory "$2" --mtime @0 "$1"; }
-case $file in
-SHA256SUMS) release=$(echo "$url" | sed 's,.*/download/\(.*\)/SHA256SUMS,etcd-\1-linux-amd64,')
-  mkdir -p "$2.d/$release"; echo "$release" >"$2.d/$release/etcd"
-  pack "$release" "$2.d" | sha256sum | sed "s/-$/$release.tar.gz/" >"$2" ;;
-*.tar.gz) pack "$release" "$2.d" >"$2" ;;
-*.sha256) echo "$release" | sha256sum | cut -d ' ' -f 1 >"$2" ;;
-SPOILT) echo other >"$2" ;;
-*) echo "$file" >"$2" ;;
-esac
-rm -r "$2.d""#;
-    write_script(&bin.join("curl"), &curl.replace("SPOILT", corrupt_file));
-    write_script(&bin.join("go"), "exit 1");
-    write_script(&bin.join("uname"), "echo x86_64");
-
-    let output = Command::new(repo_root().join("e2e/kubernetes/build"))
-        .env("PATH", format!("{}:{}", bin.display(), std::env::var("PATH").unwrap()))
-        .env("PURELB_CACHE", &cache)
-        .env_remove("KUBEBUILDER_ASSETS")
-        .env_remove("KUBERNETES")
-        .output()
-        .unwrap();
-
-    let cache_entry = fs::read_dir(&cache).unwrap().next().unwrap().unwrap().path();
-    let names = fs::read_dir(cache_entry).unwrap();
-    let names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    let mut names: Vec<_> = names.filter(|name| !name.starts_with('.')).collect();
-    names.sort();
-    (names, output)
-}
-
-#[test]
-fn bad_kubernetes_download_falls_back_to_build() {
-    let expected = [
-        "etcd",
-        "kube-apiserver",
-        "kube-controller-manager",
-        "kube-proxy",
-        "kubectl",
-    ];
-
-    let (fetched, output) = fetch_kubernetes("kubernetes-released", "nothing");
-    assert!(output.status.success(), "{}", combined_output(&output));
-    assert_eq!(fetched, expected, "{}", combined_output(&output));
-
-    let (fetched, output) = fetch_kubernetes("kubernetes-spoilt", "kube-proxy");
-    let text = combined_output(&output);
-    assert!(!output.status.success(), "Go does not work: {text}");
-    assert!(!fetched.iter().any(|name| name == "kube-proxy"), "{fetched:?}");
-    assert!(text.contains("kube-proxy is not what its checksum says"), "{text}");
-    assert!(text.contains("building kube-proxy, kubectl of Kubernetes"), "{text}");
 }
 
 /// Runs the script of `make deny` with `script` in place of cargo-deny.

@@ -213,7 +213,7 @@ fn proxy_on_address_and_server_on_own_address_are_both_checked() {
 }
 
 #[test]
-#[ignore = "takes two minutes"]
+#[ignore = "takes two minutes: make slow-tests"]
 fn minutes_without_ready_server_are_logged() {
     let network = Network::new();
     let [node] = Node::start_all(&network, [1], VIP_V4);
