@@ -105,6 +105,9 @@ pub struct BgpNeighbor {
     /// Let the router keep the node's routes while the routing daemon starts again after a crash (RFC 4724). The router also keeps
     /// them for 30 seconds if the node fails, unless BFD detects the failure. Absent: false.
     pub graceful_restart: Option<bool>,
+    /// Wait for the router's connection on TCP port 179 instead of connecting to it. Set it for a router that accepts no
+    /// connections. FRR restarts if it does not listen yet. Absent: false.
+    pub passive: Option<bool>,
 }
 
 impl BgpNeighbor {

@@ -147,6 +147,11 @@ spec:
                               description: Required labels, each with its value.
                               type: object
                           type: object
+                        passive:
+                          description: |-
+                            Wait for the router's connection on TCP port 179 instead of connecting to it. Set it for a router that accepts no
+                            connections. FRR restarts if it does not listen yet. Absent: false.
+                          type: boolean
                         passwordSecret:
                           description: Password of the session (TCP MD5, RFC 2385).
                           properties:
@@ -544,6 +549,11 @@ spec:
                               description: Required labels, each with its value.
                               type: object
                           type: object
+                        passive:
+                          description: |-
+                            Wait for the router's connection on TCP port 179 instead of connecting to it. Set it for a router that accepts no
+                            connections. FRR restarts if it does not listen yet. Absent: false.
+                          type: boolean
                         passwordSecret:
                           description: Password of the session (TCP MD5, RFC 2385).
                           properties:

@@ -20,8 +20,12 @@ pub(super) struct DaemonSite {
 
 /// Starts BIRD on the router, with all nodes as its neighbors.
 pub(super) async fn start_restart_helper(lab: &Lab) -> Result<BgpSpeaker> {
-    let config = SpeakerConfig::from_file("sessions/restart-helper.conf")?.with_nodes(lab.nodes());
-    lab.start_speaker(SpeakerKind::Bird, "router", &config).await
+    lab.start_speaker(SpeakerKind::Bird, "router", &restart_helper_config(lab)?)
+        .await
+}
+
+pub(super) fn restart_helper_config(lab: &Lab) -> Result<SpeakerConfig> {
+    Ok(SpeakerConfig::from_file("sessions/restart-helper.conf")?.with_nodes(lab.nodes()))
 }
 
 impl DaemonSite {
@@ -65,6 +69,16 @@ impl DaemonSite {
             self.processes.extend(self.lab.run_daemon_set(set).await?);
         }
         Ok(())
+    }
+
+    /// The workers on which a program listens on port 179.
+    pub(super) async fn listening_nodes(&self) -> Result<Vec<&'static str>> {
+        let mut nodes = Vec::new();
+        for (node, ..) in DAEMONS {
+            let listeners = self.lab.exec(node, ["ss", "-Hltn", "sport = 179"]).await?;
+            nodes.extend(listeners.contains("LISTEN").then_some(node));
+        }
+        Ok(nodes)
     }
 
     /// Waits until the router has all routes from exactly these nodes.

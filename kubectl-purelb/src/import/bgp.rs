@@ -63,6 +63,7 @@ impl BgpSessionSettings {
             password_secret: self.secret.clone(),
             hold_time: self.hold_time,
             graceful_restart: self.has_graceful_restart.then_some(true),
+            passive: None,
         };
         if self.selectors.is_empty() {
             return vec![neighbor(None)];

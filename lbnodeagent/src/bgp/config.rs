@@ -8,6 +8,7 @@ mod bird;
 mod frr;
 mod kernel_addresses;
 mod kernel_routes;
+mod kernel_sockets;
 mod listen_port;
 mod loader;
 mod route_policy;
@@ -158,6 +159,7 @@ impl fmt::Display for SessionPeer {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(clippy::struct_excessive_bools, reason = "independent options")]
 struct BgpSession {
     /// The neighbor's name in the `routes` of groups.
     name: String,
@@ -172,6 +174,9 @@ struct BgpSession {
     password: Option<String>,
     hold_time: u16,
     graceful_restart: bool,
+    /// Only the neighbor opens connections.
+    #[serde(default)]
+    is_passive: bool,
     /// The neighbor is in a subnet of the node.
     is_on_link: bool,
 }
@@ -382,6 +387,7 @@ fn neighbor_sessions(
             password: password.clone(),
             hold_time,
             graceful_restart: neighbor.graceful_restart.unwrap_or_default(),
+            is_passive: neighbor.passive.unwrap_or_default(),
             is_on_link: true,
         };
 
@@ -545,7 +551,7 @@ mod tests {
         }
     }
 
-    fn valid_config(bgp: &Value) -> DaemonConfig {
+    pub(super) fn valid_config(bgp: &Value) -> DaemonConfig {
         let plan = plan_for(DaemonKind::Bird, &[agent("default", &json!({"bgp": bgp}))]);
         assert_eq!((plan.problems, plan.warnings), (Vec::new(), Vec::new()));
         config_without_groups(plan.settings)
@@ -631,6 +637,7 @@ mod tests {
                 "\n  graceful restart on;",
                 "neighbor 10.0.0.1 graceful-restart",
             ),
+            (json!({"passive": true}), "\n  passive;", "neighbor 10.0.0.1 passive"),
             (
                 secret,
                 "\n  password \"correct-horse\";",

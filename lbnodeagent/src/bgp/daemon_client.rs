@@ -129,11 +129,13 @@ async fn query_bird<S: AsyncRead + AsyncWrite + Unpin>(mut bird: BirdClient<S>) 
         let since = age.and_then(|age| now.checked_sub(age).ok());
         let neighbor = Some(protocol.neighbor).filter(|address| !address.is_empty());
         let neighbor = neighbor.unwrap_or(protocol.name);
-        let down = Err(protocol.state);
+        let down = Err(protocol.state_text);
         for (family, is_up) in protocol.channels {
             sessions.push(SessionState {
                 neighbor: neighbor.clone(),
                 family,
+                state: protocol.state,
+                has_wrong_as: protocol.has_wrong_as,
                 exported: if is_up { prefixes.clone() } else { down.clone() },
                 since,
                 error: protocol.error.clone(),

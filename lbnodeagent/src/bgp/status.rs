@@ -18,7 +18,7 @@ use crds::lbnode::{ESTABLISHED, RoutingDaemon, Session};
 use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
-use strum::{IntoStaticStr, VariantNames};
+use strum::{EnumString, IntoStaticStr, VariantNames};
 
 /// How long a cause must last, or be gone, before that is reported. A restarted daemon, as in an upgrade, has its
 /// sessions back within this time.
@@ -67,12 +67,30 @@ impl FromStr for DaemonSocket {
     }
 }
 
+/// The states of BGP (RFC 4271 section 8.2.2).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, EnumString, IntoStaticStr, VariantNames)]
+#[strum(serialize_all = "lowercase", ascii_case_insensitive)]
+pub enum BgpState {
+    Idle,
+    Connect,
+    Active,
+    OpenSent,
+    OpenConfirm,
+    Established,
+    /// A state that only this daemon has, such as BIRD's `Passive` or FRR's `Clearing`.
+    #[default]
+    Other,
+}
+
 /// One address family of a BGP session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionState {
     /// The other end: an address, or an interface's name.
     pub neighbor: String,
     pub family: Family,
+    pub state: BgpState,
+    /// The last error is that one end has rejected the AS number of the other.
+    pub has_wrong_as: bool,
     /// The exported prefixes, or the daemon's text for a state other than established.
     pub exported: Result<BTreeSet<IpNet>, String>,
     /// Time of the last change of its state.
@@ -162,24 +180,19 @@ fn neighbor_states(sessions: &[SessionState]) -> BTreeMap<&str, &str> {
     states
 }
 
-/// The states of BGP (RFC 4271 section 8.2.2) as label values, and one for all other texts.
-pub(crate) const BGP_STATE_LABELS: [&str; 7] = [
-    "idle",
-    "connect",
-    "active",
-    "opensent",
-    "openconfirm",
-    "established",
-    "other",
-];
-
+/// The number of neighbors in each state. A neighbor is established if any of its families is.
 pub fn count_peers_by_state(sessions: &[SessionState]) -> BTreeMap<&'static str, usize> {
-    let mut counts: BTreeMap<_, _> = BGP_STATE_LABELS.iter().map(|state| (*state, 0)).collect();
-    for state in neighbor_states(sessions).values() {
-        let word = state.split(|letter: char| !letter.is_alphabetic()).next();
-        let word = word.unwrap_or_default().to_lowercase();
-        let label = BGP_STATE_LABELS.into_iter().find(|state| *state == word);
-        *counts.entry(label.unwrap_or("other")).or_default() += 1;
+    let mut states = BTreeMap::new();
+    for session in sessions {
+        let state = states.entry(&session.neighbor).or_insert(session.state);
+        if session.state == BgpState::Established {
+            *state = session.state;
+        }
+    }
+
+    let mut counts: BTreeMap<_, _> = BgpState::VARIANTS.iter().map(|state| (*state, 0)).collect();
+    for state in states.into_values() {
+        *counts.entry(state.into()).or_default() += 1;
     }
     counts
 }
@@ -356,9 +369,12 @@ mod tests {
 
     fn session(neighbor: &str, family: Family, exported: Result<&str, &str>) -> SessionState {
         let nets = |text: &str| text.split_whitespace().map(|net| net.parse().unwrap()).collect();
+        let parse_state = |text: &str| text.split(',').next().unwrap().parse().unwrap_or_default();
         SessionState {
             neighbor: neighbor.into(),
             family,
+            state: exported.map_or_else(parse_state, |_| BgpState::Established),
+            has_wrong_as: false,
             exported: exported.map(nets).map_err(str::to_owned),
             since: None,
             error: None,
@@ -472,7 +488,7 @@ mod tests {
             nonzero,
             [(&"active", &1), (&"established", &1), (&"opensent", &1), (&"other", &2)]
         );
-        assert_eq!(counts.len(), BGP_STATE_LABELS.len());
+        assert_eq!(counts.len(), BgpState::VARIANTS.len());
         assert!(count_peers_by_state(&[]).values().all(|count| *count == 0));
     }
 

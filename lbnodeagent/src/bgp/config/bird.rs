@@ -166,6 +166,7 @@ fn render_protocol(session: &BgpSession, config: &DaemonConfig, filters: &mut BT
     lines.push("connect delay time 1".to_owned());
     lines.push("connect retry time 5".to_owned());
     lines.push("error wait time 5, 30".to_owned());
+    lines.extend(session.is_passive.then(|| "passive".to_owned()));
     lines.extend(session.bfd.then(|| "bfd".to_owned()));
     lines.extend(session.password.iter().map(|text| format!("password \"{text}\"")));
     if session.graceful_restart {

@@ -401,6 +401,7 @@ fn neighbor_options(session: &BgpSession, router_as: u32) -> Vec<String> {
 
     lines.push(format!("timers {} {}", session.keepalive_secs(), session.hold_time));
     lines.push("timers connect 5".to_owned());
+    lines.extend(session.is_passive.then(|| "passive".to_owned()));
     lines.extend(session.multihop.map(|hops| format!("ebgp-multihop {hops}")));
     lines.extend(session.bfd.then(|| BFD_OPTION.to_owned()));
     lines.extend(session.graceful_restart.then(|| "graceful-restart".to_owned()));

@@ -1,36 +1,44 @@
 //! Selects the sessions for which the routing daemon listens on TCP port 179.
 //!
-//! The Pod network may need that port for its own BGP, and may start later. So the daemon only connects, unless a
-//! session cannot open that way.
+//! The Pod network may need that port for its own BGP, and may start later. So the daemon only connects, unless its
+//! settings need the port, or a neighbor connects while the daemon's own connections fail. The latter is a guess: a
+//! wrong password looks the same. So it never restarts an FRR that has a session, and only a connection that the
+//! neighbor has really opened is remembered for the next Pod.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::{self, BufRead, BufReader};
+use std::io;
 use std::net::{IpAddr, UdpSocket};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Instant;
 
 use crds::Family;
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
+use super::kernel_sockets::{TcpConnection, established_connections, has_listener};
 use super::state_file::PersistedValue;
-use super::{DaemonSettings, SessionPeer};
+use super::{BgpSession, DaemonSettings, SessionPeer};
 use crate::bgp::status::frr::family_keyword;
-use crate::bgp::status::{REPORT_DELAY, SessionState};
+use crate::bgp::status::{BgpState, DaemonKind, REPORT_DELAY, SessionState};
 
-const BGP_PORT: u32 = 179;
+const BGP_PORT: u16 = 179;
 /// Limits the work that a flood of SYNs causes.
 const MAX_SYNS_PER_READ: usize = 1024;
 
 pub(super) struct ListenPort {
+    kind: DaemonKind,
     /// The Pod's directory. It has a file for each family in which the daemon may listen, which FRR's script reads.
     directory: PathBuf,
     /// Receive copies of the SYNs for port 179. Empty without `NET_RAW`: the daemon then listens for all sessions.
     syn_sockets: Vec<UdpSocket>,
     /// Neighbors that have tried to connect, with the time of the first SYN.
     attempts: BTreeMap<IpAddr, Instant>,
-    /// Neighbors that connect and accept no connection. The next Pod listens for them at once.
-    active_neighbors: PersistedValue<BTreeSet<IpAddr>>,
+    /// Neighbors that connect while the daemon's own connections fail, and for which FRR would have to restart.
+    deferred: BTreeSet<IpAddr>,
+    /// Such neighbors that the daemon listens for. They stay as long as the Pod, because a change ends their sessions.
+    detected: PersistedValue<BTreeSet<IpAddr>>,
+    /// Neighbors that have opened their sessions with an earlier Pod of this node.
+    remembered: PersistedValue<BTreeSet<IpAddr>>,
     /// Families in which another program had the port. It stays that program's while the program restarts.
     taken: BTreeSet<Family>,
     /// Sessions that need a port which is taken.
@@ -38,13 +46,16 @@ pub(super) struct ListenPort {
 }
 
 impl ListenPort {
-    pub(super) fn new(directory: PathBuf, neighbors_file: PathBuf) -> Self {
+    pub(super) fn new(kind: DaemonKind, directory: PathBuf, neighbors_file: PathBuf) -> Self {
         let sockets = [Family::V4, Family::V6].map(open_syn_socket);
         Self {
-            directory,
+            kind,
             syn_sockets: sockets.into_iter().flatten().collect(),
             attempts: BTreeMap::new(),
-            active_neighbors: PersistedValue::from_file(neighbors_file),
+            deferred: BTreeSet::new(),
+            detected: PersistedValue::from_file(directory.join("detected-neighbors.json")),
+            remembered: PersistedValue::from_file(neighbors_file),
+            directory,
             taken: BTreeSet::new(),
             blocked: Vec::new(),
         }
@@ -52,21 +63,29 @@ impl ListenPort {
 
     /// Returns the peers to listen for, and claims the port in their families.
     pub(super) fn select_peers(&mut self, settings: &DaemonSettings) -> BTreeSet<SessionPeer> {
-        let peers = settings.sessions.iter().map(|session| &session.peer);
-        let needed = peers.filter(|peer| settings.is_mesh || self.needs_port(peer));
-        let needed: Vec<SessionPeer> = needed.cloned().collect();
+        let sessions = settings.sessions.iter();
+        let needed = sessions.filter(|session| settings.is_mesh || self.needs_port(session));
+        let needed: Vec<SessionPeer> = needed.map(|session| session.peer.clone()).collect();
 
         let (listening, blocked): (Vec<_>, _) = needed.into_iter().partition(|peer| self.claim_port(peer));
         self.blocked = blocked;
         listening.into_iter().collect()
     }
 
-    pub(super) fn problem(&self) -> Option<String> {
-        Some(format!(
-            "another program has TCP port {BGP_PORT}, which the session with {} needs: let the neighbor accept \
-             connections to its address, or free the port and restart the routing daemon's Pod",
-            self.blocked.first()?
-        ))
+    pub(super) fn problems(&self) -> impl Iterator<Item = String> {
+        let blocked = self.blocked.first().map(|peer| {
+            format!(
+                "another program has TCP port {BGP_PORT}, which the session with {peer} needs: let the node connect to \
+                 the neighbor, or free the port and restart the routing daemon's Pod"
+            )
+        });
+        let deferred = self.deferred.first().map(|ip| {
+            format!(
+                "the neighbor {ip} tries to connect, but the node's own connections to it fail: check the password, \
+                 or set passive: true if this neighbor accepts no connections"
+            )
+        });
+        blocked.into_iter().chain(deferred)
     }
 
     /// Reads the SYNs of neighbors. Returns whether [`Self::record_sessions`] is due.
@@ -74,49 +93,90 @@ impl ListenPort {
         for socket in &self.syn_sockets {
             let senders = std::iter::from_fn(|| socket.recv_from(&mut [0]).ok());
             for ip in senders.take(MAX_SYNS_PER_READ).map(|(_, sender)| sender.ip()) {
-                let mut sessions = settings.iter().flat_map(|settings| &settings.sessions);
-                if sessions.any(|session| session.peer.ip() == Some(ip)) {
+                if settings.is_some_and(|settings| connects_to(settings, ip)) {
                     self.attempts.entry(ip).or_insert_with(Instant::now);
                 }
             }
         }
-        !self.blocked.is_empty() || self.attempts.values().any(is_overdue)
+        !self.blocked.is_empty() || !self.deferred.is_empty() || self.attempts.values().any(is_overdue)
     }
 
     /// Detects neighbors that tried to connect a while ago, and that the daemon still cannot connect to.
-    pub(super) fn record_sessions(&mut self, sessions: &[SessionState]) {
-        let state_of = |ip: IpAddr| {
+    pub(super) fn record_sessions(&mut self, settings: &DaemonSettings, sessions: &[SessionState]) {
+        let session_with = |ip: IpAddr| {
             let has_ip = |session: &&SessionState| session.neighbor.split('%').next() == Some(&ip.to_string());
-            sessions.iter().find(has_ip).map(|session| &session.exported)
+            sessions.iter().find(has_ip)
         };
+        let is_up = |ip: IpAddr| session_with(ip).is_some_and(is_established);
 
-        let mut neighbors = self.active_neighbors.value.clone();
-        for (ip, _) in self.attempts.extract_if(.., |_, since| is_overdue(since)) {
-            if matches!(state_of(ip), Some(Err(state)) if is_connecting(state)) {
-                neighbors.insert(ip);
+        let overdue = self.attempts.extract_if(.., |_, since| is_overdue(since));
+        let mut candidates: BTreeSet<IpAddr> = overdue.map(|(ip, _)| ip).collect();
+        candidates.retain(|ip| session_with(*ip).is_some_and(fails_to_connect));
+        candidates.append(&mut self.deferred);
+        candidates.retain(|ip| connects_to(settings, *ip) && !is_up(*ip));
+
+        // FRR reads its listening addresses only when it starts. So it gets all families while it has no session to lose.
+        if self.kind == DaemonKind::Frr && !candidates.is_empty() {
+            if sessions.iter().any(is_established) {
+                let needs_restart = |ip: &IpAddr| !self.claim_file(Family::of(*ip)).exists();
+                (self.deferred, candidates) = candidates.into_iter().partition(needs_restart);
+            } else {
+                for session in &settings.sessions {
+                    self.claim_port(&session.peer);
+                }
             }
         }
-        for ip in self.blocked.iter().filter_map(SessionPeer::ip) {
-            if matches!(state_of(ip), Some(Ok(_))) {
-                neighbors.remove(&ip);
-            }
+
+        // A session that is up without the port does not need it.
+        let blocked = self.blocked.iter().filter_map(SessionPeer::ip);
+        let connected: BTreeSet<IpAddr> = blocked.filter(|ip| is_up(*ip)).collect();
+        self.detected.set(&(&self.detected.value | &candidates) - &connected);
+        self.remembered.set(&self.remembered.value - &connected);
+    }
+
+    /// Stores the neighbors that the next Pod listens for from its start. The daemon must still have its connections.
+    pub(super) fn remember_neighbors(&mut self, settings: &DaemonSettings) {
+        if !self.detected.value.is_empty() || !self.remembered.value.is_empty() {
+            let neighbors = self.neighbors_to_remember(settings, &established_connections());
+            self.remembered.set(neighbors);
         }
-        self.active_neighbors.set(neighbors);
+    }
+
+    /// A neighbor without any connection stays as it was.
+    fn neighbors_to_remember(&self, settings: &DaemonSettings, connections: &[TcpConnection]) -> BTreeSet<IpAddr> {
+        let neighbors = settings.sessions.iter().filter_map(|session| {
+            let ip = session.peer.ip()?;
+            let mut connections = connections.iter().filter(|connection| connection.remote.ip() == ip);
+            let is_incoming = connections
+                .clone()
+                .any(|connection| connection.local.port() == BGP_PORT);
+            let is_outgoing =
+                connections.any(|connection| connection.remote.port() == session.port.unwrap_or(BGP_PORT));
+
+            let is_known = self.remembered.value.contains(&ip) || is_incoming && self.detected.value.contains(&ip);
+            (is_known && !is_outgoing).then_some(ip)
+        });
+        neighbors.collect()
     }
 
     /// BIRD does not connect to a neighbor whose address it does not know.
-    fn needs_port(&self, peer: &SessionPeer) -> bool {
-        self.syn_sockets.is_empty() || peer.ip().is_none_or(|ip| self.active_neighbors.value.contains(&ip))
+    fn needs_port(&self, session: &BgpSession) -> bool {
+        let is_active = |ip| self.detected.value.contains(&ip) || self.remembered.value.contains(&ip);
+        session.is_passive || self.syn_sockets.is_empty() || session.peer.ip().is_none_or(is_active)
+    }
+
+    fn claim_file(&self, family: Family) -> PathBuf {
+        self.directory.join(format!("listen-{}", family_keyword(family)))
     }
 
     /// Returns whether the daemon may listen in the family of this peer.
     fn claim_port(&mut self, peer: &SessionPeer) -> bool {
         let family = peer.ip().map_or(Family::V6, Family::of);
-        let claim = self.directory.join(format!("listen-{}", family_keyword(family)));
+        let claim = self.claim_file(family);
         if claim.exists() {
             return true;
         }
-        if self.taken.contains(&family) || has_listener(family) {
+        if self.taken.contains(&family) || has_listener(family, BGP_PORT) {
             self.taken.insert(family);
             return false;
         }
@@ -129,26 +189,24 @@ impl ListenPort {
     }
 }
 
+/// Whether the daemon opens connections to this address.
+fn connects_to(settings: &DaemonSettings, ip: IpAddr) -> bool {
+    let mut sessions = settings.sessions.iter();
+    sessions.any(|session| session.peer.ip() == Some(ip) && !session.is_passive)
+}
+
 /// The daemon has tried to connect at least once in this time.
 fn is_overdue(since: &Instant) -> bool {
     since.elapsed() >= REPORT_DELAY
 }
 
-/// Whether a session's state shows that the daemon's connections fail. A wrong AS number fails in both directions.
-fn is_connecting(state: &str) -> bool {
-    let state = state.to_lowercase();
-    (state.starts_with("active") || state.starts_with("connect")) && !state.contains("peer as")
+fn is_established(session: &SessionState) -> bool {
+    session.state == BgpState::Established
 }
 
-/// Whether a program listens on port 179. The kernel lists listening sockets (state `0A`) first.
-fn has_listener(family: Family) -> bool {
-    let name = if family == Family::V4 { "tcp" } else { "tcp6" };
-    let Ok(file) = File::open(Path::new("/proc/net").join(name)) else {
-        return false;
-    };
-    let lines = BufReader::new(file).lines().skip(1).map_while(Result::ok);
-    let mut listeners = lines.take_while(|line| line.contains(" 0A "));
-    listeners.any(|line| line.contains(&format!(":{BGP_PORT:04X} ")))
+/// Whether the daemon's connections fail. With a wrong AS number they succeed, and the session fails afterwards.
+fn fails_to_connect(session: &SessionState) -> bool {
+    matches!(session.state, BgpState::Active | BgpState::Connect) && !session.has_wrong_as
 }
 
 /// Opens a raw socket, which takes the calls of a UDP socket.
@@ -162,7 +220,7 @@ fn open_syn_socket(family: Family) -> io::Result<UdpSocket> {
         SockFilter::new(load_offset, 0, 0, 0),
         // The destination port.
         SockFilter::new(0x48, 0, 0, 2),
-        SockFilter::new(0x15, 0, 4, BGP_PORT),
+        SockFilter::new(0x15, 0, 4, BGP_PORT.into()),
         // SYN without ACK.
         SockFilter::new(0x50, 0, 0, 13),
         SockFilter::new(0x54, 0, 0, 0x12),
@@ -178,20 +236,174 @@ fn open_syn_socket(family: Family) -> io::Result<UdpSocket> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
+    use super::super::tests::valid_config;
     use super::*;
+
+    const FIRST: &str = "10.0.0.1";
+    const SECOND: &str = "10.0.0.2";
+    const FIRST_V6: &str = "fd00::1";
+
+    /// A Pod whose daemon has three neighbors.
+    struct TestPod {
+        port: ListenPort,
+        settings: DaemonSettings,
+    }
+
+    impl TestPod {
+        fn new(kind: DaemonKind) -> Self {
+            let thread = std::thread::current().id();
+            let directory = std::env::temp_dir().join(format!("listen-port-{}-{thread:?}", std::process::id()));
+            std::fs::create_dir_all(&directory).unwrap();
+            let mut port = ListenPort::new(kind, directory.clone(), directory.join("neighbors.json"));
+            // Stands in for the raw sockets, which need a capability.
+            port.syn_sockets = vec![UdpSocket::bind("127.0.0.1:0").unwrap()];
+
+            let neighbors: [Value; 3] = [FIRST, SECOND, FIRST_V6].map(|ip| json!({"address": ip, "as": 64512}));
+            let settings = valid_config(&json!({"as": 64515, "neighbors": neighbors})).settings;
+            Self { port, settings }
+        }
+
+        fn add_overdue_attempt(&mut self, ip: &str) {
+            let since = Instant::now().checked_sub(REPORT_DELAY).unwrap();
+            self.port.attempts.insert(ip.parse().unwrap(), since);
+        }
+
+        /// Returns the peers that the daemon listens for afterwards.
+        fn record(&mut self, sessions: &[SessionState]) -> Vec<String> {
+            self.port.record_sessions(&self.settings, sessions);
+            let peers = self.port.select_peers(&self.settings);
+            peers.iter().map(ToString::to_string).collect()
+        }
+
+        fn claims(&self) -> [bool; 2] {
+            [Family::V4, Family::V6].map(|family| self.port.claim_file(family).exists())
+        }
+
+        fn problems(&self) -> String {
+            self.port.problems().collect()
+        }
+    }
+
+    impl Drop for TestPod {
+        fn drop(&mut self) {
+            let _ = std::fs::remove_dir_all(&self.port.directory);
+        }
+    }
+
+    fn session(neighbor: &str, state: BgpState) -> SessionState {
+        SessionState {
+            neighbor: neighbor.to_owned(),
+            family: Family::of(neighbor.parse().unwrap()),
+            state,
+            has_wrong_as: false,
+            exported: Err(String::new()),
+            since: None,
+            error: None,
+        }
+    }
+
+    fn only_first_is_up() -> [SessionState; 2] {
+        [
+            session(FIRST, BgpState::Established),
+            session(SECOND, BgpState::Connect),
+        ]
+    }
 
     #[test]
     fn only_failing_connections_need_the_port() {
-        for (state, expected) in [
-            ("Active, Socket: Connection refused", true),
-            ("Connect", true),
-            ("Active, Waiting for peer OPEN", true),
-            ("Idle, BFD down received", false),
-            ("OpenSent", false),
-            ("Active, Received: Bad peer AS", false),
-            ("Connect, OPEN Message Error/Bad Peer AS", false),
+        for (state, has_wrong_as, expected) in [
+            (BgpState::Active, false, true),
+            (BgpState::Connect, false, true),
+            (BgpState::Idle, false, false),
+            (BgpState::OpenSent, false, false),
+            (BgpState::Established, false, false),
+            (BgpState::Active, true, false),
+            (BgpState::Connect, true, false),
         ] {
-            assert_eq!(is_connecting(state), expected, "{state}");
+            let mut pod = TestPod::new(DaemonKind::Bird);
+            pod.add_overdue_attempt(FIRST);
+            let session = SessionState {
+                has_wrong_as,
+                ..session(FIRST, state)
+            };
+            assert_eq!(pod.record(&[session]) == [FIRST], expected, "{state:?}, {has_wrong_as}");
+        }
+    }
+
+    #[test]
+    fn frr_with_a_session_reports_instead_of_restarting() {
+        let mut pod = TestPod::new(DaemonKind::Frr);
+        pod.add_overdue_attempt(SECOND);
+        for _ in 0..2 {
+            pod.record(&only_first_is_up());
+            assert_eq!(pod.claims(), [false, false]);
+            assert!(pod.problems().contains(SECOND), "{}", pod.problems());
+        }
+
+        pod.record(&[FIRST, SECOND].map(|ip| session(ip, BgpState::Established)));
+        assert_eq!((pod.claims(), pod.problems()), ([false, false], String::new()));
+    }
+
+    #[test]
+    fn passive_neighbor_gets_the_port_and_ends_the_report() {
+        let mut pod = TestPod::new(DaemonKind::Frr);
+        pod.add_overdue_attempt(SECOND);
+        pod.record(&only_first_is_up());
+
+        pod.settings.sessions[1].is_passive = true;
+        assert_eq!(pod.record(&only_first_is_up()), [SECOND]);
+        assert_eq!((pod.claims(), pod.problems()), ([true, false], String::new()));
+    }
+
+    #[test]
+    fn frr_without_sessions_restarts_once_for_all_families() {
+        let mut pod = TestPod::new(DaemonKind::Frr);
+        pod.add_overdue_attempt(FIRST);
+        pod.record(&[FIRST, FIRST_V6].map(|ip| session(ip, BgpState::Active)));
+        assert_eq!(pod.claims(), [true, true]);
+
+        pod.add_overdue_attempt(FIRST_V6);
+        let peers = pod.record(&[
+            session(FIRST, BgpState::Established),
+            session(FIRST_V6, BgpState::Active),
+        ]);
+        assert_eq!(peers, [FIRST, FIRST_V6]);
+        assert_eq!(pod.problems(), "");
+    }
+
+    #[test]
+    fn bird_listens_beside_an_established_session() {
+        let mut pod = TestPod::new(DaemonKind::Bird);
+        pod.add_overdue_attempt(SECOND);
+        assert_eq!(pod.record(&only_first_is_up()), [SECOND]);
+        assert_eq!(pod.record(&[session(SECOND, BgpState::Established)]), [SECOND]);
+    }
+
+    #[test]
+    fn next_pod_listens_only_for_neighbors_that_opened_their_session() {
+        let ip: IpAddr = FIRST.parse().unwrap();
+        let (incoming, outgoing, unrelated) = ((BGP_PORT, 40000), (40000, BGP_PORT), (22, 40000));
+
+        for (was_remembered, (local_port, remote_port), expected) in [
+            (false, incoming, true),
+            (false, outgoing, false),
+            (false, unrelated, false),
+            (true, incoming, true),
+            (true, outgoing, false),
+            (true, unrelated, true),
+        ] {
+            let mut pod = TestPod::new(DaemonKind::Bird);
+            pod.port.detected.value.insert(ip);
+            pod.port.remembered.value.extend(was_remembered.then_some(ip));
+            let connection = TcpConnection {
+                local: ([10, 0, 0, 11], local_port).into(),
+                remote: (ip, remote_port).into(),
+            };
+
+            let neighbors = pod.port.neighbors_to_remember(&pod.settings, &[connection]);
+            assert_eq!(neighbors.contains(&ip), expected, "{was_remembered}, {connection:?}");
         }
     }
 }

@@ -85,7 +85,7 @@ impl ConfigLoader {
         Self {
             last_valid: PersistedValue::from_file(directory.join("valid.json")),
             policies: PersistedValue::from_file(node_file("routes.json")),
-            listen_port: ListenPort::new(directory.clone(), node_file("active-neighbors.json")),
+            listen_port: ListenPort::new(daemon.kind, directory.clone(), node_file("active-neighbors.json")),
             daemon,
             directory,
             passwords,
@@ -131,7 +131,7 @@ impl ConfigLoader {
         }
 
         problems.extend(plan.warnings);
-        problems.extend(self.listen_port.problem());
+        problems.extend(self.listen_port.problems());
         problems
     }
 
@@ -144,9 +144,17 @@ impl ConfigLoader {
     pub(super) async fn detect_active_neighbors(&mut self) {
         let settings = self.loaded.as_ref().map(|loaded| &loaded.settings);
         if self.listen_port.record_attempts(settings)
+            && let Some(settings) = settings
             && let Ok(Ok(sessions)) = timeout(COMMAND_TIMEOUT, query_daemon(&self.daemon)).await
         {
-            self.listen_port.record_sessions(&sessions);
+            self.listen_port.record_sessions(settings, &sessions);
+        }
+    }
+
+    /// Stores the neighbors that the next Pod listens for. The daemon must still run.
+    pub(super) fn remember_active_neighbors(&mut self) {
+        if let Some(loaded) = &self.loaded {
+            self.listen_port.remember_neighbors(&loaded.settings);
         }
     }
 

@@ -119,6 +119,7 @@ pub async fn run(arguments: impl Iterator<Item = std::ffi::OsString>) -> anyhow:
                 loader.detect_active_neighbors().await;
             }
             signal = &mut stop => {
+                loader.remember_active_neighbors();
                 let is_upgrade = is_being_updated(client, &flags.common.namespace, flags.daemon_set).await;
                 tracing::info!(signal = signal?, is_upgrade, "stopping");
                 write_problem_file(&problem_file, "");

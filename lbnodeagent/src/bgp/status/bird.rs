@@ -12,6 +12,8 @@ use ipnet::IpNet;
 use k8s_openapi::jiff::ToSpan;
 use k8s_openapi::jiff::civil::{DateTime, Time};
 
+use super::BgpState;
+
 /// Makes BIRD reject all further commands of this connection that could change it.
 pub(crate) const RESTRICT_COMMAND: &str = "restrict";
 
@@ -36,8 +38,10 @@ pub(crate) fn parse_reply_end(line: &str) -> Option<Result<(), String>> {
 pub(crate) struct ProtocolStatus {
     pub(crate) name: String,
     pub(crate) neighbor: String,
-    /// The state of BGP's state machine, with the last error if it is not established.
-    pub(crate) state: String,
+    pub(crate) state: BgpState,
+    /// BIRD's name of the state, with the last error if it is not established.
+    pub(crate) state_text: String,
+    pub(crate) has_wrong_as: bool,
     /// Its address families, and whether each channel is up.
     pub(crate) channels: Vec<(Family, bool)>,
     /// When its state changed last, as BIRD writes it.
@@ -100,12 +104,16 @@ pub(crate) fn parse_protocols(reply: &str) -> Vec<ProtocolStatus> {
             // A channel of another table, such as flow4. Its state does not matter here.
             (_, Some(_)) => is_bgp = false,
             (Some(("Neighbor address", address)), None) => address.trim().clone_into(&mut protocol.neighbor),
-            (Some(("BGP state", state)), None) => state.trim().clone_into(&mut protocol.state),
+            (Some(("BGP state", state)), None) => {
+                protocol.state = state.trim().parse().unwrap_or_default();
+                state.trim().clone_into(&mut protocol.state_text);
+            }
             (Some(("Last error", error)), None) => {
                 let error = error
                     .trim()
                     .replace("No listening socket", "another program has its TCP port");
-                protocol.state = format!("{}, {error}", protocol.state);
+                protocol.state_text = format!("{}, {error}", protocol.state_text);
+                protocol.has_wrong_as = error.ends_with("Bad peer AS");
                 protocol.error = Some(error);
             }
             (Some(("State", state)), None) => {
@@ -137,11 +145,11 @@ mod tests {
     fn bird_protocols_are_parsed() {
         let refused = Some("Socket: Connection refused".to_owned());
 
-        for (name, reply, state, is_up, times, error) in [
+        for (name, reply, (state, state_text), is_up, times, error) in [
             (
                 "established",
                 ESTABLISHED_REPLY,
-                "Established",
+                (BgpState::Established, "Established"),
                 true,
                 ["12:47:51.411", "12:47:51.378"],
                 None,
@@ -149,7 +157,7 @@ mod tests {
             (
                 "down",
                 ACTIVE_REPLY,
-                "Active, Socket: Connection refused",
+                (BgpState::Active, "Active, Socket: Connection refused"),
                 false,
                 ["12:48:11.955"; 2],
                 refused,
@@ -158,7 +166,9 @@ mod tests {
             let expected = |protocol: &str, neighbor: &str, family, since: &str| ProtocolStatus {
                 name: protocol.into(),
                 neighbor: neighbor.into(),
-                state: state.into(),
+                state,
+                state_text: state_text.into(),
+                has_wrong_as: false,
                 channels: vec![(family, is_up)],
                 since: since.into(),
                 error: error.clone(),
@@ -170,6 +180,14 @@ mod tests {
             assert_eq!(parse_protocols(reply), expected, "{name}");
         }
         assert!(parse_protocols("").is_empty());
+    }
+
+    #[test]
+    fn bird_reports_wrong_as_of_either_end() {
+        for error in ["Received: Bad peer AS", "BGP Error: Bad peer AS"] {
+            let reply = ACTIVE_REPLY.replace("Socket: Connection refused", error);
+            assert!(parse_protocols(&reply)[0].has_wrong_as, "{error}");
+        }
     }
 
     #[test]

@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use k8s_openapi::jiff::Timestamp;
 use serde_json::Value;
 
-use super::{SessionQueryResult, SessionState};
+use super::{BgpState, SessionQueryResult, SessionState};
 
 pub(crate) const SHOW_NEIGHBORS: &str = "show bgp neighbors json";
 
@@ -29,6 +29,8 @@ pub(crate) fn show_advertised_command(family: Family, neighbor: &str) -> String 
 
 /// Reasons of a reset that are no errors: the session has not been up yet.
 const INITIAL_RESET_REASONS: [&str; 2] = ["Waiting for peer OPEN", "No AFI/SAFI activated for peer"];
+/// Code and subcode of the notification "Bad Peer AS" (RFC 4271 section 4.5).
+const BAD_PEER_AS: &str = "0202";
 
 /// The sessions in a reply to [`SHOW_NEIGHBORS`], one for each family of a neighbor. The reply lists no prefixes.
 ///
@@ -40,12 +42,16 @@ pub(crate) fn parse_neighbors(reply: &str) -> SessionQueryResult {
     for (name, neighbor) in reply.as_object().into_iter().flatten() {
         let text_of = |key: &str| neighbor.get(key).and_then(Value::as_str);
         let reason = text_of("lastResetDueTo");
-        let exported = match (text_of("bgpState"), reason) {
-            (None, _) => continue,
-            (Some("Established"), _) => Ok(BTreeSet::new()),
-            (Some(state), Some(reason)) => Err(format!("{state}, {reason}")),
-            (Some(state), None) => Err(state.to_owned()),
+        let Some(state_text) = text_of("bgpState") else {
+            continue;
         };
+        let state = state_text.parse().unwrap_or_default();
+        let exported = match (state, reason) {
+            (BgpState::Established, _) => Ok(BTreeSet::new()),
+            (_, Some(reason)) => Err(format!("{state_text}, {reason}")),
+            (_, None) => Err(state_text.to_owned()),
+        };
+
         let error = text_of("lastNotificationReason").or(reason);
         let error = error.filter(|reason| !INITIAL_RESET_REASONS.contains(reason));
         let since = neighbor.get("bgpTimerUpEstablishedEpoch").and_then(Value::as_i64);
@@ -55,6 +61,8 @@ pub(crate) fn parse_neighbors(reply: &str) -> SessionQueryResult {
             sessions.extend(family_info.and_then(|info| info.get(key)).map(|_| SessionState {
                 neighbor: name.clone(),
                 family,
+                state,
+                has_wrong_as: text_of("lastErrorCodeSubcode") == Some(BAD_PEER_AS),
                 exported: exported.clone(),
                 since: since.and_then(|second| Timestamp::from_second(second).ok()),
                 error: error.map(ToOwned::to_owned),
@@ -95,6 +103,8 @@ mod tests {
         let neighbor = |name: &str, family, state: Result<(), &str>| SessionState {
             neighbor: name.into(),
             family,
+            state: state.map_or(BgpState::Active, |()| BgpState::Established),
+            has_wrong_as: false,
             exported: state.map(|()| BTreeSet::new()).map_err(str::to_owned),
             since: None,
             error: None,
@@ -137,6 +147,12 @@ mod tests {
             (down.since, down.error.as_deref()),
             (None, Some("Cease/Administrative Shutdown"))
         );
+    }
+
+    #[test]
+    fn frr_reports_wrong_as() {
+        let reply = ACTIVE_REPLY.replace(r#""0602""#, r#""0202""#);
+        assert!(parse_neighbors(&reply).unwrap()[0].has_wrong_as);
     }
 
     #[test]
