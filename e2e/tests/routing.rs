@@ -18,6 +18,7 @@ mod graceful_withdrawal;
 mod handover;
 mod home_router;
 mod listen_port;
+mod router_restart;
 mod sessions;
 
 use std::collections::BTreeMap;

@@ -976,9 +976,29 @@ mod tests {
                 "10.0.0.1": {"bgpState": state, "peerBfdInfo": {"status": bfd}},
                 "10.0.0.2": {"bgpState": "Idle"},
             });
-            let commands = config.bfd_restart_commands(&states, may_restart);
+            let commands = config.restart_commands(&states, may_restart);
             assert_eq!(commands.get(1).map(String::as_str), expected, "{states}");
             assert!(!commands.concat().contains("10.0.0.2"), "{commands:?}");
+        }
+    }
+
+    #[test]
+    fn frr_session_that_waits_for_a_restarting_router_is_restarted() {
+        let restart = [
+            "router bgp 64515",
+            "neighbor 10.0.0.1 shutdown",
+            "no neighbor 10.0.0.1 shutdown",
+        ];
+
+        for options in [json!({}), json!({"gracefulRestart": true}), json!({"bfd": true})] {
+            let config = valid_config(&json!({"as": 64515, "neighbors": [neighbor_with(&options)]}));
+            let config = frr::FrrConfig::new(&config, None).unwrap();
+
+            for (detail, expected) in [(Some("passiveNSF"), &restart[..]), (Some("passive"), &[]), (None, &[])] {
+                let state = json!({"bgpState": "Active", "bgpStateIs": detail, "peerBfdInfo": {"status": "Up"}});
+                let commands = config.restart_commands(&json!({"10.0.0.1": state}), false);
+                assert_eq!(commands, expected, "{options}, {detail:?}");
+            }
         }
     }
 

@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use super::route_policy::{Community, ExportRule, export_rules};
 use super::{BgpSession, DaemonConfig, DaemonSettings, GRACEFUL_RESTART_SECS, SessionPeer, content_hash};
+use crate::bgp::status::BgpState;
 use crate::bgp::status::frr::family_keyword;
 
 /// A configuration that bgpd and bfdd can have.
@@ -62,6 +63,8 @@ pub(super) struct FrrCommands {
 const DENY_ALL_MAP: &str = "NOTHING";
 /// The option that enables BFD for a neighbor.
 const BFD_OPTION: &str = "bfd profile node";
+/// The detail of the state `Active` in which FRR's connect timer is off, because the neighbor restarts gracefully.
+const WAITS_FOR_RESTARTING_PEER: &str = "passiveNSF";
 
 impl FrrConfig {
     /// The configuration that replaces the `running` one.
@@ -230,23 +233,35 @@ impl FrrConfig {
         commands
     }
 
-    /// The commands that open sessions which wait for BFD. `states` is the reply to `show bgp neighbors json`.
+    /// The commands that open sessions which FRR does not open by itself. `states` is the reply to
+    /// `show bgp neighbors json`.
     ///
-    /// FRR 10.3 opens no session while BFD is down, and many routers start BFD only for an open session. If
-    /// `may_restart`, such a session is restarted without BFD. The next call enables BFD again.
-    pub(super) fn bfd_restart_commands(&self, states: &Value, may_restart: bool) -> Vec<String> {
+    /// - FRR 10.3 opens no session while BFD is down, and many routers start BFD only for an open session. If
+    ///   `may_pause_bfd`, such a session is restarted without BFD. The next call enables BFD again.
+    /// - FRR does not connect to a router that restarts gracefully, although it may not listen either. Only a shutdown
+    ///   of the neighbor ends that wait. It discards the router's routes, of which the node accepts none.
+    pub(super) fn restart_commands(&self, states: &Value, may_pause_bfd: bool) -> Vec<String> {
         let mut commands = Vec::new();
-        for (name, _) in self.neighbors.iter().filter(|(_, neighbor)| neighbor.has_bfd()) {
+        for (name, neighbor) in &self.neighbors {
             let Some(state) = states.get(name) else { continue };
             let text_at = |pointer: &str| state.pointer(pointer).and_then(Value::as_str);
-            match (text_at("/bgpState"), text_at("/peerBfdInfo/status")) {
-                (_, None) => commands.push(format!("neighbor {name} {BFD_OPTION}")),
-                (Some("Idle"), Some(bfd)) if may_restart && bfd.ends_with("Down") => commands.extend([
-                    format!("no neighbor {name} bfd"),
+            let is_idle = text_at("/bgpState").map(str::parse) == Some(Ok(BgpState::Idle));
+            let mut needs_restart = text_at("/bgpStateIs") == Some(WAITS_FOR_RESTARTING_PEER);
+
+            match text_at("/peerBfdInfo/status") {
+                _ if !neighbor.has_bfd() => {}
+                None => commands.push(format!("neighbor {name} {BFD_OPTION}")),
+                Some(bfd) if is_idle && may_pause_bfd && bfd.ends_with("Down") => {
+                    commands.push(format!("no neighbor {name} bfd"));
+                    needs_restart = true;
+                }
+                Some(_) => {}
+            }
+            if needs_restart {
+                commands.extend([
                     format!("neighbor {name} shutdown"),
                     format!("no neighbor {name} shutdown"),
-                ]),
-                _ => {}
+                ]);
             }
         }
 

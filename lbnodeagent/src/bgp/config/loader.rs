@@ -166,11 +166,9 @@ impl ConfigLoader {
         }
     }
 
-    /// Opens the sessions of FRR that wait for BFD: see [`frr::FrrConfig::bfd_restart_commands`].
-    pub(super) async fn restart_sessions_awaiting_bfd(&mut self) {
-        let mut sessions = self.loaded.iter().flat_map(|loaded| &loaded.settings.sessions);
-        let has_frr_with_bfd = self.daemon.kind == DaemonKind::Frr && sessions.any(|session| session.bfd);
-        if !has_frr_with_bfd || Instant::now() < self.next_bfd_check {
+    /// Opens the sessions that FRR does not open by itself: see [`frr::FrrConfig::restart_commands`].
+    pub(super) async fn restart_stalled_sessions(&mut self) {
+        if self.daemon.kind != DaemonKind::Frr || !self.is_loaded() || Instant::now() < self.next_bfd_check {
             return;
         }
         let Some(saved) = read_json::<SavedFrrState>(&self.directory.join(FRR_STATE_FILE)) else {
@@ -182,7 +180,7 @@ impl ConfigLoader {
         let sent = timeout(COMMAND_TIMEOUT, async {
             let mut frr = FrrClient::new(connect_to_daemon(socket).await.ok()?);
             let states = serde_json::from_str(&frr.query(SHOW_NEIGHBORS).await.ok()?).ok()?;
-            let commands = saved.config.bfd_restart_commands(&states, may_restart);
+            let commands = saved.config.restart_commands(&states, may_restart);
             let rejected = send_frr_commands(socket, &commands).await.ok()?;
             Some((commands, rejected))
         });
@@ -190,7 +188,7 @@ impl ConfigLoader {
         if let Ok(Some((commands, rejected))) = sent.await
             && !commands.is_empty()
         {
-            tracing::debug!(?commands, ?rejected, "restarting sessions that wait for BFD");
+            tracing::debug!(?commands, ?rejected, "restarting sessions that FRR does not open");
             if may_restart {
                 self.next_bfd_restart = Instant::now() + BFD_RESTART_INTERVAL;
             }

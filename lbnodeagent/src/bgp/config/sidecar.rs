@@ -115,7 +115,7 @@ pub async fn run(arguments: impl Iterator<Item = std::ffi::OsString>) -> anyhow:
             }
             () = kernel.changed() => kernel.refresh_snapshot().await,
             _ = ticks.tick() => {
-                loader.restart_sessions_awaiting_bfd().await;
+                loader.restart_stalled_sessions().await;
                 loader.detect_active_neighbors().await;
             }
             signal = &mut stop => {
