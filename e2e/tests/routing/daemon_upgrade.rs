@@ -43,6 +43,24 @@ fn routes_stay_in_an_upgrade_and_are_withdrawn_otherwise() -> Result<()> {
     })
 }
 
+#[test]
+fn node_that_shuts_down_withdraws_routes_of_outdated_pod() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let site = DaemonSite::start(&lab, true).await?;
+        site.wait_for_routes(&["w11", "w12"]).await?;
+        begin_upgrade(&lab).await?;
+
+        let status = r#"{"status": {"conditions": [{"type": "Ready", "message": "node is shutting down"}]}}"#;
+        for (node, remaining) in [("w11", &["w12"][..]), ("w12", &[])] {
+            let name = &lab.node(node)?.name;
+            lab.kubectl(["patch", "node", name, "--subresource=status", "-p", status])
+                .await?;
+            check_withdrawal(&site, node, remaining).await?;
+        }
+        Ok(())
+    })
+}
+
 /// Makes the Pods outdated, and leaves it to the test to replace them.
 async fn begin_upgrade(lab: &Lab) -> Result<()> {
     // The Role of `install.yaml` names BIRD only.

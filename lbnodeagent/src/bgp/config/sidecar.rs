@@ -5,15 +5,17 @@
 
 use std::iter;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Parser;
 use crds::store::Store;
 use crds::{LBNodeAgent, ServiceGroup};
 use daemon::WatchSelector;
+use decisions::placement::api_cache::node::{CachedNode, SlimNode};
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::Node;
-use kube::api::{ApiResource, DynamicObject};
+use kube::api::{ApiResource, DynamicObject, ListParams};
 use kube::runtime::watcher::Event;
 use kube::{Api, Client};
 use tokio::sync::mpsc;
@@ -120,7 +122,8 @@ pub async fn run(arguments: impl Iterator<Item = std::ffi::OsString>) -> anyhow:
             }
             signal = &mut stop => {
                 loader.remember_active_neighbors();
-                let is_upgrade = is_being_updated(client, &flags.common.namespace, flags.daemon_set).await;
+                let daemon_set = flags.daemon_set.as_deref();
+                let is_upgrade = is_being_updated(client, &flags.common.namespace, daemon_set, &flags.node_name).await;
                 tracing::info!(signal = signal?, is_upgrade, "stopping");
                 write_problem_file(&problem_file, "");
                 write_private_file(&stop_file, if is_upgrade { b"upgrade" } else { b"withdraw" })?;
@@ -148,18 +151,34 @@ pub async fn run(arguments: impl Iterator<Item = std::ffi::OsString>) -> anyhow:
     }
 }
 
-/// Whether a DaemonSet has outdated Pods. That it exists is not enough: a node that shuts down stops its Pods too.
-async fn is_being_updated(client: Client, namespace: &str, name: Option<String>) -> bool {
-    let Some(name) = name else { return false };
-    let sets = Api::<DynamicObject>::namespaced_with(client, namespace, &ApiResource::erase::<DaemonSet>(&()));
-    let Ok(Ok(set)) = timeout(POLL_INTERVAL, sets.get(&name)).await else {
+/// Whether a newer Pod follows this one. Without answers of the API server, none is expected.
+///
+/// A node that shuts down stops its Pods too, also outdated ones. Its Node is read anew, because the kubelet reports
+/// the shutdown only just before.
+async fn is_being_updated(client: Client, namespace: &str, daemon_set: Option<&str>, node_name: &str) -> bool {
+    let Some(daemon_set) = daemon_set else { return false };
+    let resource = ApiResource::erase::<DaemonSet>(&());
+    let sets = Api::<DynamicObject>::namespaced_with(client.clone(), namespace, &resource);
+    let nodes = Api::<SlimNode>::all(client);
+    // The account may list Nodes, but not get them.
+    let local_node = ListParams::default().fields(&format!("metadata.name={node_name}"));
+
+    let requests = async { tokio::try_join!(sets.get(daemon_set), nodes.list(&local_node)) };
+    let Ok(Ok((set, nodes))) = timeout(POLL_INTERVAL, requests).await else {
         return false;
     };
 
+    let mut nodes = nodes.into_iter().map(Arc::<CachedNode>::from);
+    nodes.any(|node| !node.is_shutting_down) && has_outdated_pods(&set) && set.metadata.deletion_timestamp.is_none()
+}
+
+/// A node without a Pod counts as desired but not as updated, so the comparison is with the Pods that exist.
+fn has_outdated_pods(set: &DynamicObject) -> bool {
     let status = |field: &str| set.data.get("status")?.get(field)?.as_i64();
-    let is_outdated = status("observedGeneration") < set.metadata.generation
-        || status("updatedNumberScheduled") < status("desiredNumberScheduled");
-    is_outdated && set.metadata.deletion_timestamp.is_none()
+    // The API server leaves out a count of 0.
+    let count = |field: &str| status(field).unwrap_or_default();
+    status("observedGeneration") < set.metadata.generation
+        || count("updatedNumberScheduled") < count("currentNumberScheduled")
 }
 
 fn spawn_watches(client: Client, flags: &SidecarFlags) -> mpsc::UnboundedReceiver<SidecarWatchEvent> {
@@ -235,5 +254,57 @@ fn write_problem_file(file: &Path, problems: &str) {
 
     if let Err(error) = written {
         tracing::warn!(file = %file.display(), %error, "the node agent cannot report this");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use kube::client::Body;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// A client whose API server has a DaemonSet with this status, and these Nodes.
+    fn fake_client(status: &Value, nodes: &[Value]) -> Client {
+        let set = json!({"metadata": {"generation": 2}, "status": status}).to_string();
+        let nodes = json!({"metadata": {}, "items": nodes}).to_string();
+        let respond = move |request: http::Request<Body>| {
+            let body = if request.uri().path().ends_with("/nodes") {
+                &nodes
+            } else {
+                &set
+            };
+            let response = http::Response::new(Body::from(body.clone().into_bytes()));
+            std::future::ready(Ok::<_, Infallible>(response))
+        };
+        Client::new(tower::service_fn(respond), "purelb")
+    }
+
+    #[tokio::test]
+    async fn upgrade_needs_outdated_pods_and_a_node_that_stays() {
+        const READY: Option<&str> = Some("kubelet is posting ready status");
+        const SHUTDOWN: Option<&str> = Some("node is shutting down");
+
+        for (name, observed, current, updated, message, expected) in [
+            ("up to date", 2, 3, Some(3), READY, false),
+            ("one Pod is outdated", 2, 3, Some(2), READY, true),
+            ("all Pods are outdated", 2, 3, None, READY, true),
+            ("the status is outdated", 1, 3, Some(3), READY, true),
+            ("one Pod is missing", 2, 2, Some(2), READY, false),
+            ("all Pods are missing", 2, 0, None, READY, false),
+            ("shutdown with an outdated Pod", 2, 3, Some(2), SHUTDOWN, false),
+            ("shutdown with an outdated status", 1, 3, Some(3), SHUTDOWN, false),
+            ("the Node is deleted", 2, 3, Some(2), None, false),
+        ] {
+            let status = json!({"observedGeneration": observed, "desiredNumberScheduled": 3,
+                "currentNumberScheduled": current, "updatedNumberScheduled": updated});
+            let node = message.map(|text| json!({"status": {"conditions": [{"type": "Ready", "message": text}]}}));
+            let client = fake_client(&status, node.as_slice());
+
+            let is_upgrade = is_being_updated(client, "purelb", Some("bird"), "n1").await;
+            assert_eq!(is_upgrade, expected, "{name}");
+        }
     }
 }
