@@ -90,7 +90,6 @@ fn any_neighbors() -> impl Strategy<Value = Vec<Value>> {
         "bfd": [null, true],
         "holdTime": [null, 0, 3, 65535],
         "gracefulRestart": [null, true],
-        "passive": [null, true],
         "passwordSecret": [null, null, secrets[0], secrets[1]],
     }));
 
