@@ -8,6 +8,7 @@ mod bird;
 mod frr;
 mod kernel_addresses;
 mod kernel_routes;
+mod kernel_sockets;
 mod listen_port;
 mod loader;
 mod route_policy;
@@ -158,6 +159,7 @@ impl fmt::Display for SessionPeer {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(clippy::struct_excessive_bools, reason = "independent options")]
 struct BgpSession {
     /// The neighbor's name in the `routes` of groups.
     name: String,
@@ -172,6 +174,9 @@ struct BgpSession {
     password: Option<String>,
     hold_time: u16,
     graceful_restart: bool,
+    /// Only the neighbor opens connections.
+    #[serde(default)]
+    is_passive: bool,
     /// The neighbor is in a subnet of the node.
     is_on_link: bool,
 }
@@ -382,6 +387,7 @@ fn neighbor_sessions(
             password: password.clone(),
             hold_time,
             graceful_restart: neighbor.graceful_restart.unwrap_or_default(),
+            is_passive: neighbor.passive.unwrap_or_default(),
             is_on_link: true,
         };
 
@@ -545,7 +551,7 @@ mod tests {
         }
     }
 
-    fn valid_config(bgp: &Value) -> DaemonConfig {
+    pub(super) fn valid_config(bgp: &Value) -> DaemonConfig {
         let plan = plan_for(DaemonKind::Bird, &[agent("default", &json!({"bgp": bgp}))]);
         assert_eq!((plan.problems, plan.warnings), (Vec::new(), Vec::new()));
         config_without_groups(plan.settings)
@@ -631,6 +637,7 @@ mod tests {
                 "\n  graceful restart on;",
                 "neighbor 10.0.0.1 graceful-restart",
             ),
+            (json!({"passive": true}), "\n  passive;", "neighbor 10.0.0.1 passive"),
             (
                 secret,
                 "\n  password \"correct-horse\";",
@@ -969,9 +976,29 @@ mod tests {
                 "10.0.0.1": {"bgpState": state, "peerBfdInfo": {"status": bfd}},
                 "10.0.0.2": {"bgpState": "Idle"},
             });
-            let commands = config.bfd_restart_commands(&states, may_restart);
+            let commands = config.restart_commands(&states, may_restart);
             assert_eq!(commands.get(1).map(String::as_str), expected, "{states}");
             assert!(!commands.concat().contains("10.0.0.2"), "{commands:?}");
+        }
+    }
+
+    #[test]
+    fn frr_session_that_waits_for_a_restarting_router_is_restarted() {
+        let restart = [
+            "router bgp 64515",
+            "neighbor 10.0.0.1 shutdown",
+            "no neighbor 10.0.0.1 shutdown",
+        ];
+
+        for options in [json!({}), json!({"gracefulRestart": true}), json!({"bfd": true})] {
+            let config = valid_config(&json!({"as": 64515, "neighbors": [neighbor_with(&options)]}));
+            let config = frr::FrrConfig::new(&config, None).unwrap();
+
+            for (detail, expected) in [(Some("passiveNSF"), &restart[..]), (Some("passive"), &[]), (None, &[])] {
+                let state = json!({"bgpState": "Active", "bgpStateIs": detail, "peerBfdInfo": {"status": "Up"}});
+                let commands = config.restart_commands(&json!({"10.0.0.1": state}), false);
+                assert_eq!(commands, expected, "{options}, {detail:?}");
+            }
         }
     }
 

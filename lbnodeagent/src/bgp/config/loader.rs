@@ -85,7 +85,7 @@ impl ConfigLoader {
         Self {
             last_valid: PersistedValue::from_file(directory.join("valid.json")),
             policies: PersistedValue::from_file(node_file("routes.json")),
-            listen_port: ListenPort::new(directory.clone(), node_file("active-neighbors.json")),
+            listen_port: ListenPort::new(daemon.kind, directory.clone(), node_file("active-neighbors.json")),
             daemon,
             directory,
             passwords,
@@ -131,7 +131,7 @@ impl ConfigLoader {
         }
 
         problems.extend(plan.warnings);
-        problems.extend(self.listen_port.problem());
+        problems.extend(self.listen_port.problems());
         problems
     }
 
@@ -144,9 +144,17 @@ impl ConfigLoader {
     pub(super) async fn detect_active_neighbors(&mut self) {
         let settings = self.loaded.as_ref().map(|loaded| &loaded.settings);
         if self.listen_port.record_attempts(settings)
+            && let Some(settings) = settings
             && let Ok(Ok(sessions)) = timeout(COMMAND_TIMEOUT, query_daemon(&self.daemon)).await
         {
-            self.listen_port.record_sessions(&sessions);
+            self.listen_port.record_sessions(settings, &sessions);
+        }
+    }
+
+    /// Stores the neighbors that the next Pod listens for. The daemon must still run.
+    pub(super) fn remember_active_neighbors(&mut self) {
+        if let Some(loaded) = &self.loaded {
+            self.listen_port.remember_neighbors(&loaded.settings);
         }
     }
 
@@ -158,11 +166,9 @@ impl ConfigLoader {
         }
     }
 
-    /// Opens the sessions of FRR that wait for BFD: see [`frr::FrrConfig::bfd_restart_commands`].
-    pub(super) async fn restart_sessions_awaiting_bfd(&mut self) {
-        let mut sessions = self.loaded.iter().flat_map(|loaded| &loaded.settings.sessions);
-        let has_frr_with_bfd = self.daemon.kind == DaemonKind::Frr && sessions.any(|session| session.bfd);
-        if !has_frr_with_bfd || Instant::now() < self.next_bfd_check {
+    /// Opens the sessions that FRR does not open by itself: see [`frr::FrrConfig::restart_commands`].
+    pub(super) async fn restart_stalled_sessions(&mut self) {
+        if self.daemon.kind != DaemonKind::Frr || !self.is_loaded() || Instant::now() < self.next_bfd_check {
             return;
         }
         let Some(saved) = read_json::<SavedFrrState>(&self.directory.join(FRR_STATE_FILE)) else {
@@ -174,7 +180,7 @@ impl ConfigLoader {
         let sent = timeout(COMMAND_TIMEOUT, async {
             let mut frr = FrrClient::new(connect_to_daemon(socket).await.ok()?);
             let states = serde_json::from_str(&frr.query(SHOW_NEIGHBORS).await.ok()?).ok()?;
-            let commands = saved.config.bfd_restart_commands(&states, may_restart);
+            let commands = saved.config.restart_commands(&states, may_restart);
             let rejected = send_frr_commands(socket, &commands).await.ok()?;
             Some((commands, rejected))
         });
@@ -182,7 +188,7 @@ impl ConfigLoader {
         if let Ok(Some((commands, rejected))) = sent.await
             && !commands.is_empty()
         {
-            tracing::debug!(?commands, ?rejected, "restarting sessions that wait for BFD");
+            tracing::debug!(?commands, ?rejected, "restarting sessions that FRR does not open");
             if may_restart {
                 self.next_bfd_restart = Instant::now() + BFD_RESTART_INTERVAL;
             }
