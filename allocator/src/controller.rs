@@ -328,9 +328,8 @@ impl Controller {
             && !is_foreign
             && !is_finalizing(service)
         {
-            let conflicts = reports.conflicts(service, ctx.ledger.addresses_of(key));
             self.foreign_hosts
-                .apply_conflicts(ctx, &self.groups, request, &conflicts);
+                .apply_reports(ctx, &self.groups, service, request, reports);
             self.providers.clear_errors_if_changed(ctx, request);
         }
         let is_misspelt = events.report_lints(ctx, service, &parsed);

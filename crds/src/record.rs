@@ -7,13 +7,13 @@
 //! |---|---|---|
 //! | [`GRANTED`] | `True`, reason `Local`, `Remote` or `Auto` | `10.0.0.1 from default, fd00::1 from default` |
 //! | [`ANNOUNCED`] | `True` or `False` | `10.0.0.1 by node1 (eth0); 10.9.0.1 routed; fd00::1 by nobody: CAUSE` |
-//! | [`OWNERS`] | `True`, if an address has one owner | `{"checksum":1,"addresses":{"10.0.0.1":{"node":"node1","interface":"eth0"}}}` |
+//! | [`OWNERS`] | `True`, if an address has or had one owner | `{"checksum":1,"addresses":{"10.0.0.1":{"node":"node1","interface":"eth0"}}}` |
 //! | [`NODE_SELECTOR`] | `True`, if a group has a `nodeSelector` | `{"default":{"matchLabels":{"edge":"true"}}}` |
 //!
 //! All are written by the allocator alone and read by both programs. A reader takes what it can parse and drops the
 //! rest.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -227,6 +227,9 @@ pub struct Owners {
     checksum: u32,
     /// The owners by address.
     pub addresses: BTreeMap<IpAddr, Owner>,
+    /// Addresses that have served, and that no node announces now.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    served: BTreeSet<IpAddr>,
 }
 
 /// The elected node of an address.
@@ -249,14 +252,41 @@ impl Owners {
         (owners.checksum == checksum(condition(service, ANNOUNCED)?)).then_some(owners)
     }
 
+    /// The local addresses of a Service that a node announces, or that have served before.
+    pub fn served(service: &Service) -> BTreeSet<IpAddr> {
+        // The past does not become outdated, so the checksum is ignored.
+        let owners = condition(service, OWNERS).and_then(|owners| serde_json::from_str::<Self>(&owners.message).ok());
+        let mut served = owners.map(|owners| owners.served).unwrap_or_default();
+        served.extend(Announced::owners(service).into_keys());
+        served
+    }
+
     /// The condition that goes with `announced`. `None` without an owner.
     pub fn condition(addresses: BTreeMap<IpAddr, Owner>, announced: &Condition) -> Option<Condition> {
-        let checksum = (!addresses.is_empty()).then(|| checksum(announced))?;
+        Self::condition_with_served(addresses, BTreeSet::new(), announced)
+    }
+
+    /// The same with the addresses that have `served`. `None` without an owner and without such an address.
+    pub fn condition_with_served(
+        addresses: BTreeMap<IpAddr, Owner>,
+        mut served: BTreeSet<IpAddr>,
+        announced: &Condition,
+    ) -> Option<Condition> {
+        if addresses.is_empty() && served.is_empty() {
+            return None;
+        }
+
+        served.retain(|ip| addresses.get(ip).is_none_or(|owner| owner.interface.is_none()));
+        let owners = Self {
+            checksum: checksum(announced),
+            addresses,
+            served,
+        };
         Some(Condition {
             type_: OWNERS.into(),
             status: "True".into(),
             reason: "Recorded".into(),
-            message: serde_json::to_string(&Self { checksum, addresses }).ok()?,
+            message: serde_json::to_string(&owners).ok()?,
             ..announced.clone()
         })
     }

@@ -8,6 +8,7 @@ pub mod condition;
 pub mod debouncer;
 pub mod decide;
 pub mod events;
+pub mod first_checks;
 pub mod foreign_hosts;
 pub mod group_selection;
 pub mod group_status;

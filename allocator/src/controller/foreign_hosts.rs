@@ -2,7 +2,8 @@
 //!
 //! A node that detects such a host reports it, and does not announce the address. Within the limits, the Service gets
 //! another address in one PATCH, also from a provider (see [`crate::ipam`]). The quarantine ends after a while, since
-//! the host may be gone. If it is not, a node detects it again.
+//! the host may be gone. If it is not, a node detects it again. An address that has served is never replaced: see
+//! [`decisions::allocation::first_checks`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,8 +13,10 @@ use crds::ServiceKey;
 use crds::conflict::{Conflict, Mac};
 use crds::event::Notice;
 use decisions::allocation::foreign_hosts::QUARANTINE_PERIOD;
+use decisions::allocation::node_reports::NodeReports;
 use decisions::allocation::request::AddressRequest;
 use decisions::allocation::{events, message_parts};
+use k8s_openapi::api::core::v1::Service;
 
 use super::context::Context;
 use super::group_catalog::GroupCatalog;
@@ -36,19 +39,26 @@ pub(super) struct ForeignHostTracker {
 }
 
 impl ForeignHostTracker {
-    /// Quarantines the addresses of a Service that have `conflicts`, and ends the quarantine of the others. Pinned and
-    /// shared addresses stay, because only the Service's author can choose.
-    pub(super) fn apply_conflicts(
+    /// Quarantines the new addresses of a Service that have a conflict, and ends the quarantine of the others.
+    /// Addresses that are pinned, shared or have served stay, because only the Service's author can choose.
+    pub(super) fn apply_reports(
         &mut self,
         ctx: &mut Context,
         groups: &GroupCatalog,
+        service: &Service,
         request: &AddressRequest,
-        conflicts: &BTreeMap<IpAddr, Conflict>,
+        reports: &NodeReports,
     ) {
         let key = &request.service;
+        let addresses = ctx.ledger.addresses_of(key).to_vec();
+        let mut conflicts = reports.conflicts(service, &addresses);
+        let checks = ctx.ledger.first_checks_mut();
+        checks.update(ctx.now.uptime, (service, &addresses), reports, &conflicts);
+        conflicts.retain(|ip, _| !request.is_pinned(*ip) && checks.served(service, &[*ip]).is_empty());
+
         let mut is_resolved = true;
-        for ip in ctx.ledger.addresses_of(key).to_vec() {
-            let Some(conflict) = conflicts.get(&ip).filter(|_| !request.is_pinned(ip)) else {
+        for ip in addresses {
+            let Some(conflict) = conflicts.get(&ip) else {
                 if ctx.ledger.end_quarantine(ip) {
                     ctx.timers.cancel(&TimerKey::EndQuarantine(ip));
                     ctx.schedule_status_writes();

@@ -5,6 +5,7 @@ mod agent_reports;
 mod cluster_simulation;
 mod fake_cluster;
 mod fixtures;
+mod foreign_hosts;
 mod other_writers;
 mod provider_simulation;
 mod service_edits;

@@ -4,7 +4,8 @@
 //! address, and the old one is quarantined for [`QUARANTINE_PERIOD`]. There are limits: a Service moves at most
 //! `MAX_MOVES_PER_SERVICE` times in that period. One host (by its MAC address), and all hosts of one subnet together,
 //! block at most [`quarantine_limit`] of a pool. Beyond the limits the Service keeps its address, which is not
-//! announced while the host has it, and the ServiceGroup names the host.
+//! announced while the host has it, and the ServiceGroup names the host. An address that
+//! [has served](crate::allocation::first_checks) always stays.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;

@@ -19,6 +19,7 @@ use k8s_openapi::jiff::Timestamp;
 
 pub use crate::allocation::claim::{AddressClaim, EndpointPolicy, PortSet, ServicePort, SharingRules};
 use crate::allocation::claim::{AddressHolder, HolderList, SharingObstacle};
+use crate::allocation::first_checks::FirstChecks;
 use crate::allocation::foreign_hosts::{ForeignHost, QuarantineLimit, QuarantineTable};
 use crate::allocation::group_selection::NamespaceRules;
 use crate::allocation::ipam_offers::IpamOffers;
@@ -75,6 +76,7 @@ pub struct Ledger {
     by_sharing_key: HashMap<(String, Family), BTreeSet<IpAddr>>,
     /// Addresses that hosts outside the cluster have.
     foreign_hosts: QuarantineTable,
+    first_checks: FirstChecks,
     /// Addresses that must not be assigned.
     reserved: ReservedAddresses,
     /// Counts arrivals at addresses, to order their holders.
@@ -672,6 +674,14 @@ impl Ledger {
         &self.foreign_hosts
     }
 
+    pub const fn first_checks(&self) -> &FirstChecks {
+        &self.first_checks
+    }
+
+    pub const fn first_checks_mut(&mut self) -> &mut FirstChecks {
+        &mut self.first_checks
+    }
+
     /// Quarantined addresses of a group in a family, at most `limit`.
     pub(crate) fn foreign_hosts_in(&self, group: &str, family: Family, limit: usize) -> Vec<(IpAddr, ForeignHost)> {
         let pools = self.pool_allocators(group, family);
@@ -692,6 +702,7 @@ impl Ledger {
         let claim = holders.remove(service);
         if holders.is_empty() {
             self.holders.remove(&ip);
+            self.first_checks.forget(ip);
             self.update_usage(ip);
         }
 

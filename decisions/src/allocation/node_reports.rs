@@ -282,6 +282,8 @@ pub struct AnnouncementReports {
     pub conflicts: BTreeMap<IpAddr, Conflict>,
     /// Why routers send packets of an address to a node that drops them.
     pub misrouted: Vec<(IpAddr, String)>,
+    /// The addresses that have served: see [`crate::allocation::first_checks`].
+    pub served: BTreeSet<IpAddr>,
 }
 
 /// The report about an address that counts.
@@ -450,6 +452,16 @@ impl NodeReports {
             None => before.get(ip).map(|conflict| (*ip, conflict.clone())),
         };
         addresses.iter().filter_map(conflict).collect()
+    }
+
+    /// A node that reports an address as announced, even if another node has a later report.
+    pub fn announcing_node(&self, ip: IpAddr) -> Option<&str> {
+        let announcing = self
+            .reports_about(ip)
+            .filter(|(_, (_, report))| matches!(report, AddressReport::Announced(_)));
+        announcing
+            .max_by_key(|(_, (sequence, _))| *sequence)
+            .map(|(node, _)| node)
     }
 
     fn announcement_status(
@@ -676,9 +688,17 @@ impl AnnouncementReports {
     /// The conditions for these reports by type; `None` for one that must be removed.
     pub fn conditions(&self, service: &Service, now: Timestamp) -> [(&'static str, Option<Condition>); 3] {
         let announced = (!self.announced.0.is_empty()).then(|| self.announced.condition(service, now));
-        let owners = announced
-            .as_ref()
-            .and_then(|text| Owners::condition(self.owners(), text));
+        // The addresses that have served stay recorded while no node reports anything.
+        let blank = record::replacing(
+            record::conditions(service),
+            record::OWNERS,
+            true,
+            "",
+            String::new(),
+            now,
+        );
+        let text = announced.as_ref().unwrap_or(&blank);
+        let owners = Owners::condition_with_served(self.owners(), self.served.clone(), text);
         [
             (record::ANNOUNCED, announced),
             (record::OWNERS, owners),

@@ -68,7 +68,13 @@ pub fn status_patch(
         updates.push((record::GRANTED, Some(granted.condition(service, ctx.now))));
         updates.push((record::NODE_SELECTOR, selectors.condition(service, ctx.now)));
         changes.extend(grant_annotations(grant, &granted));
-        let reports = ctx.nodes.for_service(service, &granted);
+        let reports = ctx
+            .nodes
+            .for_service(service, &granted)
+            .map(|reports| AnnouncementReports {
+                served: ctx.ledger.first_checks().served(service, &grant.addresses),
+                ..reports
+            });
         if let Some(reports) = reports.or_else(|| (!ctx.has_agents).then(AnnouncementReports::default)) {
             updates.extend(reports.conditions(service, ctx.now));
             changes.extend(reports.annotations(granted.announce == Announce::Auto));

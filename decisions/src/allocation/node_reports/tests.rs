@@ -476,6 +476,7 @@ fn annotations_have_purelb_format() {
                 .collect(),
         ),
         conflicts: BTreeMap::new(),
+        served: BTreeSet::new(),
     };
     let values = |ips: &[&str], is_short| {
         reports_for(ips)
