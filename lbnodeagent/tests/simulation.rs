@@ -12,6 +12,8 @@
 //! Every scenario checks three rules all the time (`harness/rules.rs`): no VIP serves less than without the ranking by
 //! health, two nodes that hear each other do not share a VIP, and a node sends at most ten ARP frames a second.
 //!
+//! No host outside the cluster has a VIP, so no node may ever report a conflict (`harness/invariants.rs`).
+//!
 //! A failing seed is printed. `SIMULATION_SEED=<seed>` runs it alone and traces all events (with `--nocapture`).
 //! `SIMULATION_TIMES=20` runs twenty times as many seeds.
 
@@ -21,6 +23,7 @@ mod simulation {
     mod api_election;
     mod detector_scale;
     mod failures;
+    mod flapping_cable;
     mod harness;
     mod ill_nodes;
     mod networks;

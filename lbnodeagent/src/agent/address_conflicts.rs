@@ -18,6 +18,7 @@ use super::context::Context;
 use super::effect::Effect;
 use super::effect_queue::EffectQueue;
 use super::full_sync_result::FullSyncResult;
+use crate::liveness::members::Member;
 use crate::vips::conflict_probe::AnsweringHost;
 use crate::vips::neighbor::frame::Mac;
 use crate::vips::neighbor::{AnnounceSchedule, AnnounceTarget};
@@ -46,9 +47,79 @@ pub(super) struct ConflictTracker {
     pub(super) detector: ConflictDetector,
     pub(super) upcoming_probe_at: Option<Duration>,
     defenses: BTreeMap<IpAddr, RecentDefenses>,
-    /// For each running probe, the addresses of the nodes that had an agent when it started. An agent that answers and
-    /// then leaves the gossip is no longer known when the probe ends.
-    agents_at_probe_start: BTreeMap<LinkAddress, Arc<BTreeSet<IpAddr>>>,
+    /// For each running probe, the nodes at its start. An agent that answers and then leaves the gossip is no longer
+    /// known when the probe ends.
+    nodes_at_probe_start: BTreeMap<LinkAddress, Arc<KnownNodes>>,
+}
+
+/// What a host that answers a probe is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum HostKind {
+    /// A node with an agent. It has not released the VIP yet, or reports itself why it has the address.
+    Agent,
+    AgentlessNode,
+    Foreign,
+}
+
+/// The nodes at one moment, as the answers to a probe name them.
+#[derive(Debug, Default)]
+struct KnownNodes {
+    /// The addresses of the nodes on which an agent runs, or was killed a moment ago.
+    agent_addresses: BTreeSet<IpAddr>,
+    /// The addresses that the candidates publish as their own.
+    own_addresses: BTreeSet<IpAddr>,
+    /// The Ethernet addresses that present and former members publish.
+    macs: BTreeMap<Mac, HostKind>,
+}
+
+impl KnownNodes {
+    fn new(ctx: &Context, last_sync: Option<&FullSyncResult>) -> Self {
+        let candidates = last_sync.iter().flat_map(|last_sync| &last_sync.nodes.candidates);
+        let recent = candidates.clone().filter(|(_, node)| node.state != LONG_GONE);
+        let peer_states = ctx.peer_view.peer_states.iter();
+        let answering = peer_states.filter(|(_, state)| **state == PeerState::Agent);
+
+        let mut agents: BTreeSet<&String> = ctx.peer_view.live_members.keys().collect();
+        agents.extend(recent.map(|(name, _)| name));
+        agents.extend(answering.map(|(target, _)| &target.node));
+
+        let mut nodes = Self::default();
+        let listed = agents.iter().filter_map(|name| ctx.peers.get(*name)).flatten();
+        nodes.agent_addresses.extend(listed);
+        for (name, node) in candidates {
+            let addresses = node.addresses.iter().map(ipnet::IpNet::addr);
+            nodes.own_addresses.extend(addresses.clone());
+            if agents.contains(name) {
+                nodes.agent_addresses.extend(addresses);
+                nodes.macs.extend(node.all_macs().map(|mac| (*mac, HostKind::Agent)));
+            } else {
+                for mac in node.all_macs() {
+                    nodes.macs.entry(*mac).or_insert(HostKind::AgentlessNode);
+                }
+            }
+        }
+
+        // A starting member is no candidate yet.
+        for Member { meta, .. } in ctx.peer_view.live_members.values() {
+            let macs = meta.macs.values().chain(&meta.unnumbered_macs);
+            nodes.macs.extend(macs.map(|mac| (*mac, HostKind::Agent)));
+        }
+        nodes
+    }
+
+    /// Identifies the host that answers for `ip`. A published Ethernet address is enough: the node may be cut off
+    /// before it can answer for one of its own addresses.
+    fn identify(&self, ip: IpAddr, host: &AnsweringHost) -> HostKind {
+        let by_address = match host.node_address {
+            Some(address) if self.agent_addresses.contains(&address) => HostKind::Agent,
+            Some(_) => HostKind::AgentlessNode,
+            None => HostKind::Foreign,
+        };
+
+        // A VIP that is a node's own address is as much of a conflict as a foreign host.
+        let by_mac = self.macs.get(&host.mac).filter(|_| !self.own_addresses.contains(&ip));
+        by_mac.map_or(by_address, |kind| by_address.min(*kind))
+    }
 }
 
 /// The answers to claims of failed nodes to one VIP.
@@ -114,36 +185,32 @@ impl ConflictTracker {
         last_sync: Option<&FullSyncResult>,
         effects: &mut EffectQueue,
     ) {
-        let mut hosts = result.unwrap_or_else(|error| {
+        let answers = result.unwrap_or_else(|error| {
             tracing::error!(%error, "cannot check addresses for conflicts: announcing them unchecked");
             BTreeMap::new()
         });
         effects.mark_dirty(probed.iter().map(|(_, ip)| *ip));
 
-        let mut agents_at_start = None;
+        let mut nodes_at_start = None;
         for address in probed {
-            agents_at_start = self.agents_at_probe_start.remove(address).or(agents_at_start);
+            nodes_at_start = self.nodes_at_probe_start.remove(address).or(nodes_at_start);
         }
-        if !hosts.is_empty() {
-            let mut agents = agent_addresses(ctx, last_sync);
-            agents.extend(agents_at_start.as_deref().into_iter().flatten());
-            hosts.retain(|ip, host| is_foreign(ctx, *ip, host, &agents));
-        }
+        let hosts = conflicting_hosts(ctx, last_sync, nodes_at_start.as_deref(), answers);
 
         let mut decided = Vec::new();
         for &(link, ip) in probed {
-            let node = hosts.get(&ip).filter(|host| host.node_address.is_some());
-            let is_retained = node.is_some_and(|node| {
+            let node = hosts.get(&ip).filter(|(_, kind)| *kind == HostKind::AgentlessNode);
+            let is_retained = node.is_some_and(|(mac, _)| {
                 !announced.contains_key(&ip)
                     && may_be_retained(ctx, ip)
-                    && self.detector.record_retained(ctx.now.uptime, (link, ip), node.mac)
+                    && self.detector.record_retained(ctx.now.uptime, (link, ip), *mac)
             });
             if !is_retained {
                 decided.push((link, ip));
             }
         }
 
-        let taken = hosts.into_iter().map(|(ip, host)| (ip, host.mac)).collect();
+        let taken = hosts.into_iter().map(|(ip, (mac, _))| (ip, mac)).collect();
         self.detector.record_results(ctx.now.uptime, &decided, &taken);
 
         for (link, ip) in decided {
@@ -171,20 +238,15 @@ impl ConflictTracker {
             return;
         }
 
-        let agents = Arc::new(agent_addresses(ctx, Some(last_sync)));
-        let starts = due.iter().map(|address| (*address, Arc::clone(&agents)));
-        self.agents_at_probe_start.extend(starts);
+        let nodes = Arc::new(KnownNodes::new(ctx, Some(last_sync)));
+        let starts = due.iter().map(|address| (*address, Arc::clone(&nodes)));
+        self.nodes_at_probe_start.extend(starts);
 
         let mut probe = last_sync.conflict_probe(&due);
         probe.claims = claims;
 
         let candidates = last_sync.nodes.candidates.iter();
         let peers = candidates.filter(|(name, _)| *name != ctx.node_name());
-        // A node without an address on the link cannot be identified by one.
-        let with_agent = peers.clone().filter(|(_, peer)| peer.state != LONG_GONE);
-        let unnumbered_macs = with_agent.flat_map(|(_, peer)| &peer.unnumbered_macs);
-        probe.local_macs.extend(unnumbered_macs);
-
         let peer_ips = peers.flat_map(|(_, peer)| peer.addresses.iter().map(ipnet::IpNet::addr));
         // A Node may list an address of a Service. That does not make its former owner a foreign host.
         let services = ctx.cluster.managed_services();
@@ -195,30 +257,30 @@ impl ConflictTracker {
     }
 }
 
-/// Whether the answer of a host is a conflict. That of a node with an agent is none: the node has not released the VIP
-/// yet, or reports itself why it has the address.
-fn is_foreign(ctx: &Context, ip: IpAddr, host: &AnsweringHost, agents: &BTreeSet<IpAddr>) -> bool {
-    // With IPVS and without strict ARP, every node answers for all Services. All nodes have the same kube-proxy.
-    let all_nodes_answer = ip.is_ipv4() && !ctx.peer_view.arp_flux_interfaces.is_empty();
-    host.node_address
-        .is_none_or(|node| !agents.contains(&node) && !all_nodes_answer)
-}
+/// The hosts whose answers are conflicts. A node counts as one with an agent if it had one at either end of the probe.
+fn conflicting_hosts(
+    ctx: &Context,
+    last_sync: Option<&FullSyncResult>,
+    nodes_at_start: Option<&KnownNodes>,
+    answers: BTreeMap<IpAddr, AnsweringHost>,
+) -> BTreeMap<IpAddr, (Mac, HostKind)> {
+    if answers.is_empty() {
+        return BTreeMap::new();
+    }
 
-/// The addresses of the nodes on which an agent runs, or was killed a moment ago.
-fn agent_addresses(ctx: &Context, last_sync: Option<&FullSyncResult>) -> BTreeSet<IpAddr> {
-    let candidates = last_sync.iter().flat_map(|last_sync| &last_sync.nodes.candidates);
-    let recent = candidates.clone().filter(|(_, node)| node.state != LONG_GONE);
-    let peer_states = ctx.peer_view.peer_states.iter();
-    let answering = peer_states.filter(|(_, state)| **state == PeerState::Agent);
-
-    let mut names: BTreeSet<&String> = ctx.peer_view.live_members.keys().collect();
-    names.extend(recent.map(|(name, _)| name));
-    names.extend(answering.map(|(target, _)| &target.node));
-
-    let gossiped = candidates.filter(|(name, _)| names.contains(name));
-    let gossiped = gossiped.flat_map(|(_, node)| node.addresses.iter().map(ipnet::IpNet::addr));
-    let listed = names.iter().filter_map(|name| ctx.peers.get(*name)).flatten();
-    gossiped.chain(listed.copied()).collect()
+    let nodes = KnownNodes::new(ctx, last_sync);
+    let conflicts = answers.into_iter().filter_map(|(ip, host)| {
+        let kind_at_start = nodes_at_start.map_or(HostKind::Foreign, |nodes| nodes.identify(ip, &host));
+        let kind = nodes.identify(ip, &host).min(kind_at_start);
+        let is_conflict = match kind {
+            HostKind::Agent => false,
+            // With IPVS and without strict ARP, every node answers for all Services. They have the same kube-proxy.
+            HostKind::AgentlessNode => ip.is_ipv6() || ctx.peer_view.arp_flux_interfaces.is_empty(),
+            HostKind::Foreign => true,
+        };
+        is_conflict.then_some((ip, (host.mac, kind)))
+    });
+    conflicts.collect()
 }
 
 /// Whether an agent may have announced this address, and left it on its node when it stopped.
@@ -241,6 +303,28 @@ mod tests {
         let mut effects = EffectQueue::default();
         tracker.defend(Duration::from_millis(millisecond), target, &mut effects);
         !effects.take_effects().is_empty()
+    }
+
+    #[test]
+    fn published_mac_identifies_a_node_that_answers_no_second_question() {
+        let (vip, own) = (IpAddr::from([10, 0, 0, 9]), IpAddr::from([10, 0, 0, 1]));
+        let nodes = KnownNodes {
+            agent_addresses: [own].into(),
+            own_addresses: [own].into(),
+            macs: [([1; 6], HostKind::Agent), ([2; 6], HostKind::AgentlessNode)].into(),
+        };
+
+        for (ip, mac, node_address, expected) in [
+            (vip, [1; 6], None, HostKind::Agent),
+            (vip, [2; 6], None, HostKind::AgentlessNode),
+            (vip, [3; 6], None, HostKind::Foreign),
+            (vip, [3; 6], Some(own), HostKind::Agent),
+            (vip, [3; 6], Some([10, 0, 0, 2].into()), HostKind::AgentlessNode),
+            (own, [1; 6], None, HostKind::Foreign),
+        ] {
+            let host = AnsweringHost { mac, node_address };
+            assert_eq!(nodes.identify(ip, &host), expected, "{ip} {host:?}");
+        }
     }
 
     #[test]

@@ -258,7 +258,7 @@ impl Simulation {
             }
             SimEvent::ConflictProbeEnds(node, number) => {
                 let result = self.probe_results.remove(&number).unwrap();
-                self.deliver_input(node, result);
+                self.deliver_probe_result(node, result);
             }
             SimEvent::ContinueShutdown(node) => self.continue_shutdown(node),
             SimEvent::ReportArrives(node) => self.apply_report(node),

@@ -27,6 +27,7 @@ use lbnodeagent::vips::reannounce::AnnouncedVips;
 use super::event::SimEvent;
 use super::node::{AgentProcess, DUMMY_LINK, ShutdownStep, agent_time, mac, to_kernel_address};
 use super::scenario::{FAULT_WINDOW, Scenario};
+use super::topology::link_of;
 use super::{MS, Simulation};
 
 impl Simulation {
@@ -96,6 +97,18 @@ impl Simulation {
             process.handle_input(now, input);
             self.schedule(Duration::ZERO, SimEvent::Step(node, false));
         }
+    }
+
+    /// Ends a conflict probe. A node that has answered is identified by a second question, unless it is cut off.
+    pub(crate) fn deliver_probe_result(&mut self, node: usize, mut result: AgentInput) {
+        if let AgentInput::ConflictProbeDone(_, Ok(hosts)) = &mut result {
+            for (ip, host) in hosts {
+                let holder = (0..self.nodes.len()).find(|other| mac(*other) == host.mac).unwrap();
+                let answers = self.are_connected(node, holder, link_of(*ip), Family::of(*ip));
+                host.node_address = host.node_address.filter(|_| answers);
+            }
+        }
+        self.deliver_input(node, result);
     }
 
     /// Passes changed metadata to an agent, as the runtime does.
@@ -224,6 +237,7 @@ impl Simulation {
     }
 
     fn execute_effect(&mut self, node: usize, effect: Effect) -> Option<JobResult> {
+        self.assert_no_conflict(node, &effect);
         match effect {
             Effect::AnswerProbes => self.nodes[node].answers_probes = true,
             Effect::RemoveDummy(_) => self.nodes[node].has_dummy = false,

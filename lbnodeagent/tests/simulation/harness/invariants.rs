@@ -5,6 +5,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::Family;
+use crds::event::Reason;
+use lbnodeagent::agent::{Effect, Job};
 
 use super::Simulation;
 use super::node::agent_time;
@@ -54,6 +56,16 @@ impl Simulation {
             self.wrong_takeovers += 1;
             self.trace(|| format!("node{taker} takes {vip} from node{owner}, which is there"));
         }
+    }
+
+    /// Only nodes have VIPs, so every conflict is false. Its report could cost a Service its address.
+    pub(crate) fn assert_no_conflict(&self, node: usize, effect: &Effect) {
+        let is_conflict = match effect {
+            Effect::EmitEvent(_, notice) => notice.reason == Reason::AddressConflict,
+            Effect::StartJob(Job::WriteLbNode(_, status)) => !status.conflicts.is_empty(),
+            _ => false,
+        };
+        assert!(!is_conflict, "seed {}: node{node} reports {effect:?}", self.seed);
     }
 
     /// Measures how long neighbours send to no reachable owner, and how long two nodes announce a VIP.

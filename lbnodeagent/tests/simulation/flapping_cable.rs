@@ -1,0 +1,56 @@
+//! A cable that is cut again just after it has returned, while other nodes probe for conflicts.
+//!
+//! The harness fails each run in which a node reports a conflict.
+
+use std::time::Duration;
+
+use super::harness::event::SimEvent;
+use super::harness::rng::Rng;
+use super::harness::scenario::{Scenario, SimOptions};
+use super::harness::topology::Topology;
+use super::harness::{MS, SECOND, Simulation, simulate};
+
+/// The first probes of all addresses are over by then.
+const FIRST_CUT_AT: Duration = Duration::from_secs(6);
+
+/// The cable of node 0 is cut and returns in turn at these times. It ends connected.
+fn options(times: &[Duration]) -> SimOptions {
+    let events = [SimEvent::Disconnect(0), SimEvent::Reconnect(0)].into_iter().cycle();
+    let script: Vec<_> = times.iter().copied().zip(events).collect();
+    SimOptions {
+        nodes: 3,
+        vips: 6,
+        loss_percent: 0,
+        scenario: Scenario::Network(Topology {
+            detects_conflicts: true,
+            script: script.leak(),
+            ..Topology::PLAIN
+        }),
+        duration: *times.last().unwrap() + 12 * SECOND,
+    }
+}
+
+/// The new owners probe five seconds after the failover. The former owner returns just before, and answers.
+#[test]
+fn former_owner_that_is_cut_during_a_probe_is_no_foreign_host() {
+    let sweep = |seed: u64| {
+        let seed = u32::try_from(seed).unwrap();
+        let back_at = FIRST_CUT_AT + 5 * SECOND + 30 * MS * (seed % 4);
+        let cut_at = back_at + 100 * MS * (1 + seed / 4 % 12);
+        options(&[FIRST_CUT_AT, back_at, cut_at, cut_at + 3 * SECOND])
+    };
+    simulate(48, sweep, Simulation::assert_converged);
+}
+
+#[test]
+fn flapping_cable_causes_no_conflict() {
+    let flaps = |seed: u64| {
+        let mut rng = Rng(seed);
+        let mut times = vec![FIRST_CUT_AT];
+        for longest in [6 * SECOND, 2 * SECOND].into_iter().cycle().take(11) {
+            times.push(*times.last().unwrap() + rng.between(50 * MS, longest));
+        }
+        options(&times)
+    };
+    simulate(12, flaps, Simulation::assert_converged);
+}
