@@ -225,3 +225,40 @@ fn node_address_as_vip_is_a_conflict() {
         assert_eq!(taken, [neighbor_mac(&node), neighbor_mac(&node)]);
     });
 }
+
+#[test]
+fn address_that_a_foreign_host_answers_for_gets_no_further_probe() {
+    in_namespace(async || {
+        create_veth_pair();
+        let foreign = NeighborHost::new();
+        foreign.ip("address add 10.31.188.64/16 dev far0");
+        let link = find_link("eth0").await;
+        let announcer = NeighborAnnouncer::open().unwrap();
+        let capture = FrameCapture::open();
+
+        let probe = conflict_probe(&link, &[addr(VIPS[0])], &[]);
+        assert_eq!(find_foreign_hosts(&announcer, &probe).await.unwrap().len(), 1);
+        let is_answer =
+            |frame: &[u8]| frame.get(12..14) == Some(&[8, 6]) && frame.get(28..32) == Some(&[10, 31, 188, 64]);
+        assert_eq!(capture.frames(link.index, is_answer).len(), 1);
+    });
+}
+
+#[test]
+fn many_hosts_are_identified_together() {
+    in_namespace(async || {
+        create_veth_pair();
+        let link = find_link("eth0").await;
+        let announcer = NeighborAnnouncer::open().unwrap();
+        let claim = |host| (IpAddr::from([10, 31, 200, host]), [2, 0, 0, 0, 1, host]);
+        let claims: BTreeMap<IpAddr, Mac> = (1..=200).map(claim).collect();
+        let probe = ConflictProbeParams {
+            claims: claims.clone(),
+            ..conflict_probe(&link, &claims.keys().copied().collect::<Vec<_>>(), &["10.31.0.9"])
+        };
+
+        // One after the other, they would take a minute.
+        let found = tokio::time::timeout(Duration::from_secs(20), find_foreign_hosts(&announcer, &probe)).await;
+        assert_eq!(found.unwrap().unwrap(), claims);
+    });
+}

@@ -3,7 +3,7 @@
 //! An address is probed before its first announcement in the cluster. The Service's record shows whether it is
 //! announced now, and a takeover of such an address waits for no probe. Neither does a failover: the record may lag, so
 //! the address is probed after its announcement. An address that a foreign host has is not announced: the owner reports
-//! the host in its LBNode and probes again from time to time, and the allocator assigns another address. If a foreign
+//! the host in its LBNode and probes again from time to time, and the allocator replaces a new address. If a foreign
 //! host claims an announced address, the node defends it and reports the conflict. This module is pure: the caller
 //! passes the time.
 
@@ -11,8 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::placement::neighbor::RoutinePace;
+use crds::Family;
+
 use crate::placement::neighbor::frame::Mac;
+use crate::placement::neighbor::{RoutinePace, RoutineSender};
 use crate::placement::reconcile_scope::{LinkAddress, ReconcileScope};
 
 /// Time between probes of an address that a foreign host has. It is also the least time between two defenses of an
@@ -59,7 +61,9 @@ pub struct ConflictDetector {
     owned: BTreeMap<(IpAddr, u32), ProbeState>,
     /// The same for addresses that no Service has yet.
     upcoming: BTreeMap<(IpAddr, u32), ProbeState>,
-    /// When the last batch of probes was sent.
+    /// Announced addresses that wait for a turn, by the time at which their probe was due.
+    overdue: BTreeMap<Family, BTreeSet<(Duration, LinkAddress)>>,
+    /// When the last batch of probes for which announcements wait was sent.
     last_batch_at: Option<Duration>,
     /// Paces the probes for which no announcement waits.
     pub pace: RoutinePace,
@@ -165,33 +169,34 @@ impl ConflictDetector {
         self.upcoming
             .retain(|(ip, link), state| state.is_probing || upcoming.contains(&(*link, *ip)));
 
-        let delay = self.batch_delay(now);
-        let mut due = Vec::new();
-        let mut next_due = None;
+        let mut waiting = Vec::new();
         let is_unowned = |(link, ip): &&LinkAddress| !self.owned.contains_key(&(*ip, *link));
         for &(link, ip) in upcoming.iter().filter(is_unowned) {
-            let state = self.upcoming.entry((ip, link)).or_default();
-            if state.is_probing {
-                continue;
-            }
+            let state = self.upcoming.entry((ip, link)).or_insert(ProbeState {
+                probed_at: now,
+                ..ProbeState::default()
+            });
+            let interval = state.result.map_or(Duration::ZERO, |_| PREPROBE_INTERVAL);
+            waiting.extend((!state.is_probing).then_some((state.probed_at + interval, (link, ip))));
+        }
+        // The longest wait goes first.
+        waiting.sort_unstable();
 
-            let due_at = state.result.map_or(now, |_| state.probed_at + PREPROBE_INTERVAL);
-            let mut remaining = due_at.saturating_sub(now).max(delay);
+        let mut due = Vec::new();
+        let mut waits = Vec::new();
+        for (due_at, (link, ip)) in waiting {
+            let mut remaining = due_at.saturating_sub(now);
             if remaining.is_zero() {
-                remaining = self.pace.take_turn(now, ip, PROBE_FRAMES);
+                remaining = self.pace.take_turn(now, RoutineSender::Preprobes, ip, PROBE_FRAMES);
             }
             if remaining.is_zero() {
-                state.is_probing = true;
+                self.upcoming.entry((ip, link)).or_default().is_probing = true;
                 due.push((link, ip));
             } else {
-                next_due = Some(next_due.map_or(remaining, |earliest: Duration| earliest.min(remaining)));
+                waits.push(remaining);
             }
         }
-
-        if !due.is_empty() {
-            self.last_batch_at = Some(now);
-        }
-        (due, next_due)
+        (due, waits.into_iter().min())
     }
 
     /// How long the next batch must wait.
@@ -200,9 +205,9 @@ impl ConflictDetector {
             .map_or(Duration::ZERO, |sent_at| (sent_at + BATCH_INTERVAL).saturating_sub(now))
     }
 
-    /// Returns the addresses in `scope` that must be probed now, and the time until each other one is due. This node
-    /// would announce the `owned` addresses. Of these the `pending` ones wait for a result, and the others are
-    /// announced already.
+    /// Returns the addresses that must be probed now, and the addresses to plan again with the time until then. Both
+    /// may be outside `scope`. This node would announce the `owned` addresses. Of these the `pending` ones wait for a
+    /// result, and the others are announced already. Only their repeated probes need a turn.
     pub fn due_probes(
         &mut self,
         now: Duration,
@@ -211,10 +216,13 @@ impl ConflictDetector {
         pending: &BTreeSet<LinkAddress>,
     ) -> (Vec<LinkAddress>, Vec<(IpAddr, Duration)>) {
         self.drop_unowned(scope, owned);
+        for queue in self.overdue.values_mut() {
+            queue.retain(|(_, (_, ip))| !scope.contains(*ip));
+        }
+
         let delay = self.batch_delay(now);
         let mut due = Vec::new();
         let mut waits = Vec::new();
-        let mut overdue = 0;
 
         for address in owned {
             let is_announced = !pending.contains(address);
@@ -237,18 +245,19 @@ impl ConflictDetector {
                 None => Duration::ZERO,
             };
 
-            let mut remaining = (state.probed_at + wait).saturating_sub(now).max(delay);
             if state.is_probing {
                 continue;
             }
-            if remaining.is_zero() && !wait.is_zero() {
-                // Overdue addresses take every second turn, and leave the others to announcements and new addresses.
-                remaining = self.pace.take_turn(now, address.1, PROBE_FRAMES);
-                if !remaining.is_zero() {
-                    remaining += RoutinePace::FRAME_SPACING * 2 * PROBE_FRAMES * overdue;
-                    overdue += 1;
-                }
+
+            let due_at = state.probed_at + wait;
+            let is_routine = is_announced && !wait.is_zero();
+            if is_routine && due_at <= now {
+                let queue = self.overdue.entry(Family::of(address.1)).or_default();
+                queue.insert((due_at, *address));
+                continue;
             }
+
+            let remaining = due_at.saturating_sub(now).max(delay);
             if remaining.is_zero() {
                 state.is_probing = true;
                 due.push(*address);
@@ -260,7 +269,27 @@ impl ConflictDetector {
         if !due.is_empty() {
             self.last_batch_at = Some(now);
         }
+        self.take_overdue(now, &mut due, &mut waits);
         (due, waits)
+    }
+
+    /// Gives the turn of each family to the address that has waited longest. Only the next one needs a timer.
+    fn take_overdue(&mut self, now: Duration, due: &mut Vec<LinkAddress>, waits: &mut Vec<(IpAddr, Duration)>) {
+        for queue in self.overdue.values_mut() {
+            while let Some(&(_, (link, ip))) = queue.first() {
+                // A claim may have started its probe meanwhile.
+                if let Some(state) = self.owned.get_mut(&(ip, link)).filter(|state| !state.is_probing) {
+                    let wait = self.pace.take_turn(now, RoutineSender::Rechecks, ip, PROBE_FRAMES);
+                    if !wait.is_zero() {
+                        waits.push((ip, wait));
+                        break;
+                    }
+                    state.is_probing = true;
+                    due.push((link, ip));
+                }
+                queue.pop_first();
+            }
+        }
     }
 
     /// Drops the results for addresses that this node does not own.
@@ -330,5 +359,7 @@ impl ConflictDetector {
     }
 }
 
+#[cfg(test)]
+mod budget_tests;
 #[cfg(test)]
 mod tests;

@@ -46,28 +46,54 @@ impl AnnounceTarget {
 }
 
 /// Spaces the frames that are sent although no address moves: repeated announcements and repeated conflict probes. They
-/// are three at most in any second, for each family.
-#[derive(Clone, Copy, Debug, Default)]
+/// are three at most in any second, for each family. The sender that has waited longest gets the next turn.
+#[derive(Clone, Debug, Default)]
 pub struct RoutinePace {
-    next_v4: Duration,
-    next_v6: Duration,
+    v4: TurnQueue,
+    v6: TurnQueue,
+}
+
+/// A part of the agent that needs turns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RoutineSender {
+    Announcements,
+    /// Probes of announced addresses.
+    Rechecks,
+    /// Probes of addresses that Services get next.
+    Preprobes,
+}
+
+#[derive(Clone, Debug, Default)]
+struct TurnQueue {
+    next_at: Duration,
+    /// The senders that were refused a turn, the earliest first.
+    waiting: Vec<RoutineSender>,
 }
 
 impl RoutinePace {
     pub const FRAME_SPACING: Duration = Duration::from_millis(500);
+    /// How long a turn is kept for a waiting sender. It may have nothing left to send.
+    const TURN_TIMEOUT: Duration = Duration::from_millis(500);
 
-    /// Takes the turn for so many frames about an address, and returns zero. Otherwise returns the time until the next.
-    pub fn take_turn(&mut self, now: Duration, ip: IpAddr, frames: u32) -> Duration {
-        let next = if ip.is_ipv4() {
-            &mut self.next_v4
-        } else {
-            &mut self.next_v6
-        };
-        let wait = next.saturating_sub(now);
-        if wait.is_zero() {
-            *next = now + Self::FRAME_SPACING * frames;
+    /// Takes the turn for so many frames about an address, and returns zero. Otherwise returns when to try again.
+    pub fn take_turn(&mut self, now: Duration, sender: RoutineSender, ip: IpAddr, frames: u32) -> Duration {
+        let queue = if ip.is_ipv4() { &mut self.v4 } else { &mut self.v6 };
+        if !queue.waiting.contains(&sender) {
+            queue.waiting.push(sender);
         }
-        wait
+        if now < queue.next_at {
+            return queue.next_at.saturating_sub(now);
+        }
+
+        let earlier = queue.waiting.iter().take_while(|other| **other != sender).count();
+        let timeout_at = queue.next_at + Self::TURN_TIMEOUT;
+        if earlier > 0 && now < timeout_at {
+            return timeout_at.saturating_sub(now);
+        }
+
+        queue.waiting.drain(..=earlier);
+        queue.next_at = now + Self::FRAME_SPACING * frames;
+        Duration::ZERO
     }
 }
 

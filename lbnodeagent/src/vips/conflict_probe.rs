@@ -40,7 +40,7 @@ pub struct ConflictProbeParams {
     pub claims: BTreeMap<IpAddr, Mac>,
     /// Answers from these Ethernet addresses are not foreign.
     pub local_macs: BTreeSet<Mac>,
-    /// The answers of these nodes count only if no other host answers.
+    /// The answers of these nodes count only if no other host answers. They are not asked for `node_addresses`.
     pub peer_macs: BTreeSet<Mac>,
     /// Addresses of the other nodes. A host that has one of them is that node.
     pub node_addresses: BTreeSet<IpAddr>,
@@ -50,7 +50,7 @@ pub struct ConflictProbeParams {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AnsweringHost {
     pub mac: Mac,
-    /// One of [`ConflictProbeParams::node_addresses`] that it has too, if it is a node.
+    /// One of [`ConflictProbeParams::node_addresses`] that it has too, if it was asked and is a node.
     pub node_address: Option<IpAddr>,
 }
 
@@ -77,30 +77,26 @@ pub async fn find_hosts(
 ) -> io::Result<BTreeMap<IpAddr, AnsweringHost>> {
     let mut collector = ClaimCollector::open(probe)?;
     let claims = if probe.claims.is_empty() {
-        let sending = send_rounds(announcer, &PROBE_WAITS, &probe.targets, None);
-        collector.listen_during(sending).await;
-        let is_target = |(ip, _): &(IpAddr, Mac)| probe.targets.iter().any(|target| target.ip == *ip);
-        let answers = collector.received.iter().copied().filter(is_target);
-        let (peers, others): (Vec<_>, Vec<_>) = answers.partition(|(_, mac)| probe.peer_macs.contains(mac));
-        peers.into_iter().chain(others).collect()
+        probe_targets(announcer, probe, &mut collector).await
     } else {
         probe.claims.clone()
     };
-    if claims.is_empty() {
-        return Ok(BTreeMap::new());
-    }
 
-    // Probe each host for the addresses of the nodes, to identify it.
-    let claiming_host = |target: &AnnounceTarget| Some((target.link, *claims.get(&target.ip)?));
-    let hosts: BTreeSet<(u32, Mac)> = probe.targets.iter().filter_map(claiming_host).collect();
-    for (link, host) in hosts {
-        let Some(from) = probe.targets.iter().find(|target| target.link == link) else {
-            continue;
-        };
-        let to_target = |&ip| AnnounceTarget { ip, ..*from };
-        let nodes: Vec<AnnounceTarget> = probe.node_addresses.iter().map(to_target).collect();
-        let sending = send_rounds(announcer, &NODE_CHECK_WAITS, &nodes, Some(host));
-        collector.listen_during(sending).await;
+    // Probe each unknown host for the addresses of the nodes, to identify it.
+    let mut hosts: BTreeMap<(u32, Mac), &AnnounceTarget> = BTreeMap::new();
+    for target in &probe.targets {
+        let host = claims.get(&target.ip).filter(|mac| !probe.peer_macs.contains(*mac));
+        hosts.extend(host.map(|mac| ((target.link, *mac), target)));
+    }
+    let questions = hosts.iter().flat_map(|((_, host), from)| {
+        let nodes = probe.node_addresses.iter();
+        nodes.map(move |&ip| (AnnounceTarget { ip, ..**from }, Some(*host)))
+    });
+    let questions: Vec<_> = questions.collect();
+    if !questions.is_empty() {
+        for wait in NODE_CHECK_WAITS {
+            collector.listen_during(send_round(announcer, &questions, wait)).await;
+        }
     }
 
     let hosts = claims.into_iter().map(|(ip, mac)| {
@@ -113,25 +109,45 @@ pub async fn find_hosts(
     Ok(hosts.collect())
 }
 
-async fn send_rounds(announcer: &NeighborAnnouncer, waits: &[Duration], targets: &[AnnounceTarget], to: Option<Mac>) {
-    for wait in waits {
-        for burst in targets.chunks(MAX_BURST_FRAMES) {
-            for target in burst {
-                let frame = match target.ip {
-                    IpAddr::V4(ip) => arp_probe(target.mac, ip, to).to_vec(),
-                    IpAddr::V6(ip) => dad_solicitation(target.mac, ip, to).to_vec(),
-                };
-                announcer.wait_for_turn(1, || true).await;
-                if let Err(error) = announcer.send(target.link, &frame).await {
-                    tracing::debug!(vip = %target.ip, link = target.link, %error, "conflict check not sent");
-                }
-            }
-            if burst.len() == MAX_BURST_FRAMES {
-                sleep(BURST_PAUSE).await;
+/// Probes the targets, and returns a host for each that is answered. A target gets no further probe once a host other
+/// than a peer has answered.
+async fn probe_targets(
+    announcer: &NeighborAnnouncer,
+    probe: &ConflictProbeParams,
+    collector: &mut ClaimCollector,
+) -> BTreeMap<IpAddr, Mac> {
+    let is_peer = |mac: &Mac| probe.peer_macs.contains(mac);
+    let mut open: Vec<_> = probe.targets.iter().map(|target| (*target, None)).collect();
+    for wait in PROBE_WAITS {
+        collector.listen_during(send_round(announcer, &open, wait)).await;
+        open.retain(|(target, _)| collector.hosts_with(target.ip).all(|mac| is_peer(&mac)));
+    }
+
+    let answers = probe.targets.iter().filter_map(|target| {
+        let host = collector.hosts_with(target.ip).max_by_key(|mac| !is_peer(mac))?;
+        Some((target.ip, host))
+    });
+    answers.collect()
+}
+
+/// Sends one probe for each target, to all hosts or to the given one, and waits.
+async fn send_round(announcer: &NeighborAnnouncer, targets: &[(AnnounceTarget, Option<Mac>)], wait: Duration) {
+    for burst in targets.chunks(MAX_BURST_FRAMES) {
+        for (target, to) in burst {
+            let frame = match target.ip {
+                IpAddr::V4(ip) => arp_probe(target.mac, ip, *to).to_vec(),
+                IpAddr::V6(ip) => dad_solicitation(target.mac, ip, *to).to_vec(),
+            };
+            announcer.wait_for_turn(1, || true).await;
+            if let Err(error) = announcer.send(target.link, &frame).await {
+                tracing::debug!(vip = %target.ip, link = target.link, %error, "conflict check not sent");
             }
         }
-        sleep(*wait).await;
+        if burst.len() == MAX_BURST_FRAMES {
+            sleep(BURST_PAUSE).await;
+        }
     }
+    sleep(wait).await;
 }
 
 /// Collects the claims that arrive during a probe.
@@ -159,6 +175,11 @@ impl ClaimCollector {
             links: targets.map(|target| target.link).collect(),
             local_macs: probe.local_macs.clone(),
         })
+    }
+
+    fn hosts_with(&self, ip: IpAddr) -> impl Iterator<Item = Mac> {
+        let claims = self.received.range((ip, [u8::MIN; 6])..=(ip, [u8::MAX; 6]));
+        claims.map(|(_, mac)| *mac)
     }
 
     async fn listen_during(&mut self, sending: impl Future<Output = ()>) {

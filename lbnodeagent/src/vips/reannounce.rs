@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use decisions::placement::neighbor::RoutinePace;
+use decisions::placement::neighbor::{RoutinePace, RoutineSender};
 
 use crate::vips::neighbor::AnnounceTarget;
 
@@ -80,7 +80,9 @@ impl ReannounceSchedule {
         }
         while self.pending.pop_if(|ip| !announced.contains_key(ip)).is_some() {}
         let upcoming = self.pending.last();
-        let wait = upcoming.map_or(Duration::ZERO, |ip| pace.take_turn(now, *ip, 2));
+        let wait = upcoming.map_or(Duration::ZERO, |ip| {
+            pace.take_turn(now, RoutineSender::Announcements, *ip, 2)
+        });
         let next = self.pending.pop_if(|_| wait.is_zero());
         let wait = if self.pending.is_empty() {
             REFRESH_INTERVAL
