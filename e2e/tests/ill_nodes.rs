@@ -37,7 +37,13 @@ fn owner_without_gateway_hands_over() -> Result<()> {
 fn owner_that_forwards_nothing_hands_over() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         let mut site = Site::start(&lab).await?;
-        site.fail_and_repair_owner(FIREWALL, VIP).await?;
+        site.fail(FIREWALL, "w11", VIP).await?;
+        // A new agent needs dropped connections of its own.
+        site.restart_agent("w11").await?;
+        site.fail(FIREWALL, "w11", VIP).await?;
+        FIREWALL.set(&lab, "w11", false).await?;
+        site.wait_for_sole_owner().await?;
+
         site.fail_and_repair_owner(NO_FORWARDING, VIP).await
     })
 }

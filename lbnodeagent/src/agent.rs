@@ -207,7 +207,7 @@ impl Agent {
                     && mismatches.iter().all(|(table, _)| *table != OwnedTable::Flows)
                     && self.forwarding.finish_check(ctx, check)
                 {
-                    self.health.record_dropped_connections();
+                    self.health.request_firewall_probes();
                 }
                 if self.jobs.handle_result(ctx, result) {
                     effects.requeue_all(uptime);

@@ -78,6 +78,27 @@ fn refused_client_behind_dockers_rules_moves_nothing() -> Result<()> {
 }
 
 #[test]
+fn firewall_that_passes_only_translated_connections_moves_nothing() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let mut site = Site::start(&lab).await?;
+        let firewall = "table inet host { chain forward { type filter hook forward priority 0; policy drop; \
+                        ct state established accept; ct status dnat accept; ip saddr 10.31.188.0/28 accept; }; }";
+        lab.exec("w11", ["nft", firewall]).await?;
+
+        // The dropped connection makes the agent probe the firewall.
+        let stray = "ip route add 10.244.11.0/24 via 10.31.188.11; curl -sm2 http://10.244.11.2/ || true";
+        run_script(&lab, "client", stray).await?;
+        site.check_undisturbed("the node is quiet", QUIET_SECONDS).await?;
+
+        site.restart_agent("w11").await?;
+        site.wait_for_sole_owner().await?;
+        site.check_undisturbed("the agent has restarted", QUIET_SECONDS).await?;
+        site.wait_until_served(VIP, ProbeMode::Http, LONG_TIMEOUT).await?;
+        site.check_undisturbed("clients were served", 1).await
+    })
+}
+
+#[test]
 fn fault_of_one_family_drops_no_connection() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         let site = Site::start(&lab).await?;

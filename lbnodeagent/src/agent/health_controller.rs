@@ -74,9 +74,10 @@ impl HealthController {
         self.subnets.iter().filter(|(net, _)| self.in_use.contains(net))
     }
 
-    pub(super) fn record_dropped_connections(&mut self) {
-        let hosts = self.hosts.values_mut();
-        hosts.for_each(HostMonitor::record_dropped_connections);
+    pub(super) fn request_firewall_probes(&mut self) {
+        for host in self.hosts.values_mut() {
+            host.firewall.request_probe();
+        }
     }
 
     /// `is_needed` asks for rounds even without VIPs.
@@ -131,7 +132,7 @@ impl HealthController {
         let passing = peer_health.filter(|health| health.passes(HealthCheck::Firewall));
         let open_firewalls = passing.count();
         if open_firewalls < std::mem::replace(&mut self.open_firewalls, open_firewalls) {
-            self.record_dropped_connections();
+            self.request_firewall_probes();
         }
 
         let mut missed_since = Vec::new();
@@ -142,7 +143,7 @@ impl HealthController {
             facts.lacks_route = self.routes.lacks_router(ctx, host);
             let interface = monitor.setup.interface.clone();
             facts.is_forwarding = !readings.not_forwarding.contains(&(family, interface));
-            facts.is_firewall_open = host.is_firewall_open;
+            facts.is_firewall_open = host.firewall.is_open();
             facts.beacon_rounds = FAIR_ROUND * (self.in_use.len() as u64 + 1);
 
             let before = monitor.failed_check();

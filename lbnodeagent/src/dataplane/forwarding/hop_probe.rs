@@ -20,7 +20,7 @@ use crate::dataplane::kube_proxy::masquerade_mark;
 use crate::dataplane::netfilter::expr::{LOOPBACK_IFINDEX, TCP_ACK, TCP_SYN};
 use crate::dataplane::netfilter::table::{address_bytes, port_key};
 use crate::dataplane::netfilter::uapi::IPPROTO_TCP;
-use crate::liveness::health::round::{FirewallVerdict, HostQuery};
+use crate::liveness::health::round::{FirewallReading, FirewallVerdict, HostQuery};
 use crate::vips::neighbor::NeighborAnnouncer;
 use crate::vips::neighbor::frame::internet_checksum;
 
@@ -74,12 +74,8 @@ pub async fn run_probes(
 }
 
 /// Probes the node's firewall with packets for no host, for Pods, and with kube-proxy's mark, until one passes. Also
-/// returns how many new connections have passed. `None` without the table, or without a Pod to probe.
-pub(crate) fn probe_firewall(
-    socket: &NeighborAnnouncer,
-    family: Family,
-    query: &HostQuery,
-) -> Option<(FirewallVerdict, u64)> {
+/// reads the counters of real connections. `None` without the table, or without a Pod to probe.
+pub(crate) fn probe_firewall(socket: &NeighborAnnouncer, family: Family, query: &HostQuery) -> Option<FirewallReading> {
     let passes_any = |targets: &[IpAddr], mark| {
         let results = targets.iter().filter_map(|ip| passes_firewall(socket, *ip, mark));
         let mut results = results.peekable();
@@ -98,7 +94,13 @@ pub(crate) fn probe_firewall(
             (None, None) => return None,
         }
     };
-    Some((verdict, nft::read_counters(family)?.get(FlowCounter::AfterFirewall)))
+
+    let counters = nft::read_counters(family)?;
+    Some(FirewallReading {
+        verdict,
+        reached: counters.get(FlowCounter::BeforeFirewall),
+        passed: counters.get(FlowCounter::AfterFirewall),
+    })
 }
 
 /// Has the kernel route a SYN through the node's firewall. The table drops it behind that. `None` if it has not reached

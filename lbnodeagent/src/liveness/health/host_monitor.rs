@@ -3,21 +3,16 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::round::{FirewallVerdict, HostQuery, HostReading};
+use super::firewall_monitor::FirewallMonitor;
+use super::round::{HostQuery, HostReading};
 
 /// Rounds between readings, unless one has found a fault.
 const READ_INTERVAL: u64 = 8;
-/// Rounds between probes of the firewall without a cause. It may log each one.
-const FIREWALL_INTERVAL: u64 = 48;
 
 #[derive(Debug, Default)]
 pub(crate) struct HostMonitor {
     rounds: u64,
-    /// The round in which the firewall has last dropped a connection.
-    dropped_at: Option<u64>,
-    firewall: Option<(FirewallVerdict, u64)>,
-    /// Whether the firewall passes the connections of Services, if that is known.
-    pub(crate) is_firewall_open: Option<bool>,
+    pub(crate) firewall: FirewallMonitor,
     /// `None` while the main table has a default route.
     pub(crate) next_hops: Option<BTreeSet<(u32, Option<IpAddr>)>>,
     /// Remote Pods that have had a route of their own.
@@ -28,23 +23,14 @@ pub(crate) struct HostMonitor {
 }
 
 impl HostMonitor {
-    pub(crate) const fn record_dropped_connections(&mut self) {
-        self.dropped_at = Some(self.rounds);
-    }
-
     /// The query of this round without its Pods, if one is due.
     pub(crate) fn plan_round(&mut self, has_table: bool, has_default_route: bool) -> Option<HostQuery> {
         let round = self.rounds;
         self.rounds += 1;
         self.next_hops.take_if(|_| has_default_route);
-        self.is_firewall_open.take_if(|_| !has_table);
 
-        // The table may come a moment after the first VIP.
-        let verdict = self.firewall.map(|(verdict, _)| verdict);
-        let is_unsettled = verdict.map_or(round < READ_INTERVAL, |verdict| verdict == FirewallVerdict::Closed);
         let query = HostQuery {
-            probes_firewall: has_table
-                && (round.is_multiple_of(FIREWALL_INTERVAL) || self.dropped_at == Some(round) || is_unsettled),
+            probes_firewall: self.firewall.plan_round(has_table),
             lists_next_hops: !has_default_route && (round.is_multiple_of(READ_INTERVAL) || self.next_hops.is_none()),
             ..HostQuery::default()
         };
@@ -54,12 +40,7 @@ impl HostMonitor {
 
     pub(crate) fn record(&mut self, query: &HostQuery, reading: &HostReading) {
         if query.probes_firewall {
-            let before = std::mem::replace(&mut self.firewall, reading.firewall);
-            self.is_firewall_open = match (reading.firewall, before) {
-                // A connection that has passed outweighs the probes. Its absence proves nothing.
-                (Some((FirewallVerdict::Closed, passed)), Some((_, before))) if passed > before => None,
-                (verdict, _) => verdict.map(|(verdict, _)| verdict != FirewallVerdict::Closed),
-            };
+            self.firewall.record(reading.firewall);
         }
         if query.lists_next_hops {
             self.next_hops = Some(reading.next_hops.clone());
@@ -76,13 +57,7 @@ impl HostMonitor {
 
     /// The faults that demote no node, each with its remedy.
     pub(crate) fn problems(&self) -> impl Iterator<Item = &'static str> + use<> {
-        let has_drops = self.dropped_at.is_some_and(|at| self.rounds < at + FIREWALL_INTERVAL);
         let problems = [
-            (
-                has_drops && matches!(self.firewall, Some((FirewallVerdict::DropsForLocalPods, _))),
-                "The firewall drops forwarded packets for the Pods of this node, as with Docker's policy DROP: let its \
-                 chain forward pass them",
-            ),
             (
                 self.lost_route_readings > 1,
                 "It has lost routes to the Pods of other nodes: check the Pod of the network plugin",
@@ -95,5 +70,6 @@ impl HostMonitor {
         problems
             .into_iter()
             .filter_map(|(applies, text)| applies.then_some(text))
+            .chain(self.firewall.problem())
     }
 }

@@ -72,8 +72,8 @@ pub struct HostQuery {
 
 #[derive(Debug, Default)]
 pub struct HostReading {
-    /// `None` if no probe has reached the firewall. The number counts the new connections that it has passed.
-    pub firewall: Option<(FirewallVerdict, u64)>,
+    /// `None` if no probe has reached the firewall.
+    pub firewall: Option<FirewallReading>,
     /// The links and next hops of the routes in all tables. A route for a large part of the Internet has no next hop here.
     pub next_hops: BTreeSet<(u32, Option<IpAddr>)>,
     /// For each remote Pod, whether it has a route other than the default one.
@@ -81,6 +81,15 @@ pub struct HostReading {
     pub is_conntrack_full: bool,
 }
 
+#[derive(Clone, Copy, Debug)]
+pub struct FirewallReading {
+    pub verdict: FirewallVerdict,
+    /// First packets of real connections that have reached the firewall, and that have passed it, in all.
+    pub reached: u64,
+    pub passed: u64,
+}
+
+/// The result of the probes alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FirewallVerdict {
     /// The firewall forwards packets to unknown addresses, or to a Pod.

@@ -5,7 +5,7 @@ use decisions::placement::health::HealthCheck;
 
 use super::check::Check;
 use super::host_monitor::HostMonitor;
-use super::round::{EchoCount, FirewallVerdict, HealthReadings, HostReading};
+use super::round::{EchoCount, HealthReadings, HostReading};
 use super::subnet_monitor::{SubnetFacts, SubnetMonitor};
 
 const ROUND: Duration = Duration::from_millis(600);
@@ -79,22 +79,6 @@ fn read_host(monitor: &mut HostMonitor, reading: &HostReading) {
         .next()
         .unwrap();
     monitor.record(&query, reading);
-}
-
-#[test]
-fn firewall_that_passes_connections_does_not_fail() {
-    let mut monitor = HostMonitor::default();
-    for (passed, expected) in [(7, Some(false)), (8, None), (8, Some(false))] {
-        let firewall = Some((FirewallVerdict::Closed, passed));
-        read_host(
-            &mut monitor,
-            &HostReading {
-                firewall,
-                ..HostReading::default()
-            },
-        );
-        assert_eq!(monitor.is_firewall_open, expected, "{passed}");
-    }
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use crds::Family;
 use lbnodeagent::liveness::health::round::{
-    EchoCount, EchoRequest, FirewallVerdict, HealthReadings, HealthRound, HostQuery, HostReading,
+    EchoCount, EchoRequest, FirewallReading, FirewallVerdict, HealthReadings, HealthRound, HostQuery, HostReading,
 };
 
 use super::event::SimEvent;
@@ -103,13 +103,19 @@ impl Simulation {
     pub(crate) fn read_health(&mut self, node: usize, round: &HealthRound) -> HealthReadings {
         let illness = self.nodes[node].illness;
         let setup = self.topology().setup;
-        let verdict = if illness == Some(Illness::Firewall) {
-            FirewallVerdict::Closed
-        } else {
-            FirewallVerdict::Open
+        let is_closed = illness == Some(Illness::Firewall);
+        let firewall = FirewallReading {
+            verdict: if is_closed {
+                FirewallVerdict::Closed
+            } else {
+                FirewallVerdict::Open
+            },
+            // The firewall or a network policy drops 50 connections a second.
+            reached: u64::try_from(self.now.as_millis() / 20).unwrap(),
+            passed: 0,
         };
         let to_reading = |query: &HostQuery| HostReading {
-            firewall: query.probes_firewall.then_some((verdict, 0)),
+            firewall: query.probes_firewall.then_some(firewall),
             next_hops: (setup == NodeSetup::RouteInOtherTable)
                 .then_some((ETH_LINK, None))
                 .into_iter()

@@ -1,0 +1,181 @@
+//! Whether the node's firewall drops the connections of Services, in one family. Pure: time is counted in rounds.
+//!
+//! Dropped probes prove nothing, since a firewall may pass packets by their translation, interface or port. Dropped
+//! connections prove nothing either, since a network policy drops some too. A fault needs both.
+
+use super::round::{FirewallReading, FirewallVerdict};
+
+/// Rounds between probes without a cause. The firewall may log each one.
+const PROBE_INTERVAL: u64 = 48;
+/// The table may come this many rounds after the first VIP.
+const TABLE_DELAY: u64 = 8;
+/// Dropped first packets that show a fault. One refused connection has up to 11.
+const MIN_DROPS: u64 = 16;
+/// Rounds without a drop after which a report ends.
+const REPORT_TIMEOUT: u64 = 48;
+/// The same for a failed check, about five minutes. A demotion keeps away the connections that could end it.
+const FAILURE_TIMEOUT: u64 = 512;
+
+#[derive(Debug, Default)]
+pub(crate) struct FirewallMonitor {
+    rounds: u64,
+    is_probe_requested: bool,
+    last: Option<FirewallReading>,
+    /// First packets that were dropped under the last verdict. If that is `Closed`, no connection has passed since.
+    drops: u64,
+    /// The round of the last drop.
+    dropped_at: u64,
+    /// A connection has passed while all probes were dropped, so the probes do not apply to this firewall.
+    is_selective: bool,
+}
+
+impl FirewallMonitor {
+    pub(crate) const fn request_probe(&mut self) {
+        self.is_probe_requested = true;
+    }
+
+    /// Begins a round, and returns whether it probes the firewall.
+    pub(super) fn plan_round(&mut self, has_table: bool) -> bool {
+        let round = self.rounds;
+        self.rounds += 1;
+        self.last.take_if(|_| !has_table);
+
+        let is_failing = self.is_open() == Some(false);
+        let timeout = if is_failing { FAILURE_TIMEOUT } else { REPORT_TIMEOUT };
+        if round >= self.dropped_at + timeout {
+            self.drops = 0;
+        }
+
+        let is_requested = std::mem::take(&mut self.is_probe_requested);
+        let is_starting = self.last.is_none() && round < TABLE_DELAY;
+        has_table && (is_requested || is_starting || is_failing || round.is_multiple_of(PROBE_INTERVAL))
+    }
+
+    pub(super) fn record(&mut self, reading: Option<FirewallReading>) {
+        let before = std::mem::replace(&mut self.last, reading);
+        let Some((before, reading)) = before.zip(reading) else {
+            self.drops = 0;
+            return;
+        };
+
+        let passed = reading.passed.saturating_sub(before.passed);
+        let dropped = reading.reached.saturating_sub(before.reached).saturating_sub(passed);
+        if before.verdict != reading.verdict {
+            self.drops = 0;
+        }
+        if dropped > 0 {
+            (self.drops, self.dropped_at) = (self.drops.saturating_add(dropped), self.rounds);
+        }
+
+        match (before.verdict, reading.verdict) {
+            (_, FirewallVerdict::Open) => (self.drops, self.is_selective) = (0, false),
+            // After another verdict, the connections may have passed before the firewall changed.
+            (FirewallVerdict::Closed, FirewallVerdict::Closed) if passed > 0 => {
+                (self.drops, self.is_selective) = (0, true);
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether the firewall passes the connections of Services, if that is known.
+    pub(crate) fn is_open(&self) -> Option<bool> {
+        match self.last?.verdict {
+            FirewallVerdict::Open | FirewallVerdict::DropsForLocalPods => Some(true),
+            FirewallVerdict::Closed => (self.drops >= MIN_DROPS && !self.is_selective).then_some(false),
+        }
+    }
+
+    /// The fault that demotes no node, with its remedy.
+    pub(super) fn problem(&self) -> Option<&'static str> {
+        match self.last.filter(|_| self.drops >= MIN_DROPS)?.verdict {
+            FirewallVerdict::DropsForLocalPods => Some(
+                "The firewall drops forwarded packets for the Pods of this node, as with Docker's policy DROP: let its \
+                 chain forward pass them",
+            ),
+            FirewallVerdict::Closed if self.is_selective => Some(
+                "The firewall drops forwarded connections, and has passed none since: check its chain forward and the \
+                 network policies",
+            ),
+            FirewallVerdict::Open | FirewallVerdict::Closed => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::FirewallVerdict::{Closed, DropsForLocalPods, Open};
+    use super::*;
+
+    /// A verdict of the probes, with the first packets that the firewall has passed and dropped before them.
+    type Step = (FirewallVerdict, u64, u64);
+
+    fn run_steps(steps: &[Step]) -> FirewallMonitor {
+        let mut monitor = FirewallMonitor::default();
+        for &(verdict, passed, dropped) in steps {
+            let (reached_before, passed_before) = monitor.last.map_or((0, 0), |last| (last.reached, last.passed));
+            monitor.request_probe();
+            assert!(monitor.plan_round(true));
+            monitor.record(Some(FirewallReading {
+                verdict,
+                reached: reached_before + passed + dropped,
+                passed: passed_before + passed,
+            }));
+        }
+        monitor
+    }
+
+    /// Runs rounds without connections, and returns the number of probes.
+    fn run_quiet_rounds(monitor: &mut FirewallMonitor, rounds: u64) -> u64 {
+        let mut probes = 0;
+        for _ in 0..rounds {
+            if monitor.plan_round(true) {
+                monitor.record(monitor.last);
+                probes += 1;
+            }
+        }
+        probes
+    }
+
+    #[test]
+    fn only_dropped_connections_fail_or_report() {
+        let (open, closed, local) = ((Open, 0, 0), (Closed, 0, 0), (DropsForLocalPods, 0, 0));
+        let rows: [(&str, &[Step], Option<bool>, bool); 11] = [
+            ("dropped probes", &[open, closed, closed], None, false),
+            ("one refused connection", &[closed, (Closed, 0, 11)], None, false),
+            ("drops before the start", &[(Closed, 0, 99), closed], None, false),
+            ("a network policy", &[open, (Open, 0, 99), closed], None, false),
+            ("it closes", &[open, (Closed, 5, 8), (Closed, 0, 8)], Some(false), false),
+            ("it opens", &[closed, (Closed, 0, 99), open], Some(true), false),
+            ("one passes", &[closed, (Closed, 0, 99), (Closed, 1, 99)], None, false),
+            ("one has passed", &[closed, (Closed, 1, 0), (Closed, 0, 99)], None, true),
+            (
+                "it is replaced",
+                &[closed, (Closed, 1, 0), open, (Closed, 0, 99)],
+                Some(false),
+                false,
+            ),
+            ("local probes", &[local, (DropsForLocalPods, 0, 11)], Some(true), false),
+            ("local Pods", &[local, (DropsForLocalPods, 50, 20)], Some(true), true),
+        ];
+
+        for (name, steps, is_open, has_problem) in rows {
+            let monitor = run_steps(steps);
+            assert_eq!(
+                (monitor.is_open(), monitor.problem().is_some()),
+                (is_open, has_problem),
+                "{name}"
+            );
+        }
+    }
+
+    #[test]
+    fn failure_ends_without_further_drops() {
+        let mut monitor = run_steps(&[(Closed, 0, 0), (Closed, 0, 99)]);
+        run_quiet_rounds(&mut monitor, FAILURE_TIMEOUT);
+        assert_eq!(monitor.is_open(), Some(false));
+
+        run_quiet_rounds(&mut monitor, 1);
+        assert_eq!(monitor.is_open(), None);
+        assert_eq!(run_quiet_rounds(&mut monitor, 10 * PROBE_INTERVAL), 10);
+    }
+}
