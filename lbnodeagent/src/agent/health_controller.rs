@@ -233,11 +233,7 @@ impl HealthController {
             let failed = monitor.failed_check().filter(|check| is_needed || concerns_pods(check));
             faults.extend(failed.map(|check| describe_failure(check, *subnet, &monitor.setup)));
             if monitor.loses_long_frames() && (is_needed || monitor.setup.is_node_network) {
-                faults.insert(format!(
-                    "Interface {} loses frames of 1,500 bytes to its peers: check the MTU of its switch port, its \
-                     cable and its load",
-                    monitor.setup.interface
-                ));
+                faults.insert(describe_long_frame_loss(&monitor.setup));
             }
         }
         faults.extend(self.hosts.values().flat_map(HostMonitor::problems).map(str::to_owned));
@@ -262,6 +258,18 @@ fn is_served_elsewhere(ctx: &Context, kernel: &KernelSnapshot, config: &NodeConf
     let vips = ctx.cluster.managed_services().vips_from(subnet.network());
     let mut vips = vips.take_while(|vip| subnet.contains(vip));
     vips.any(|vip| ctx.cluster.is_announced(vip)) && !held.any(|vip| subnet.contains(&vip.ip))
+}
+
+fn describe_long_frame_loss(setup: &SubnetSetup) -> String {
+    let length = match setup.long_probe_len {
+        length @ ..1000 => length.to_string(),
+        length => format!("{},{:03}", length / 1000, length % 1000),
+    };
+    format!(
+        "Interface {} loses frames of {length} bytes to its peers: check the MTU of its switch port, its cable and its \
+         load",
+        setup.interface
+    )
 }
 
 fn describe_failure(check: HealthCheck, subnet: IpNet, setup: &SubnetSetup) -> String {

@@ -13,6 +13,7 @@ use ipnet::IpNet;
 use super::context::Context;
 use crate::liveness::detector::PeerState;
 use crate::liveness::health::host_monitor::HostMonitor;
+use crate::liveness::health::loss_monitor::EchoPeer;
 use crate::liveness::health::round::NeighborRequest;
 use crate::liveness::health::subnet_monitor::{SubnetFacts, SubnetMonitor, SubnetSetup};
 use crate::vips::kernel::{KernelSnapshot, Link};
@@ -22,6 +23,8 @@ use crate::vips::neighbor::claim_listener::BEACON_ADDRESS;
 pub(super) const MAX_PROBED_HOSTS: usize = 2;
 /// The Services that are searched for Pods.
 const MAX_SAMPLED_SERVICES: usize = 64;
+/// The longest IP packet of Ethernet without jumbo frames.
+const ETH_DATA_LEN: u32 = 1500;
 /// The checks that do not depend on a link. In the nodes' network, nodes of all subnets compare them.
 const HOST_CHECKS: u8 = HealthCheck::IpForward.bit() | HealthCheck::Firewall.bit();
 
@@ -42,6 +45,7 @@ pub(super) fn subnet_setups(
         let setup = SubnetSetup {
             link: link.index,
             interface: link.name.clone(),
+            long_probe_len: link.mtu.map_or(ETH_DATA_LEN, |mtu| mtu.min(ETH_DATA_LEN)),
             gateways: gateways
                 .filter_map(|ip| request(kernel, link, ip))
                 .take(MAX_PROBED_HOSTS)
@@ -177,14 +181,17 @@ pub(super) fn subnet_facts(ctx: &Context, subnet: IpNet, setup: &SubnetSetup) ->
     facts
 }
 
-/// A few peers whose agents answer in a subnet: the name, the address, and whether it accepts long probes.
-pub(super) fn answering_peers(ctx: &Context, subnet: IpNet) -> Vec<(String, IpAddr, bool)> {
+/// A few peers whose agents answer in a subnet.
+pub(super) fn answering_peers(ctx: &Context, subnet: IpNet) -> Vec<EchoPeer> {
     let states = ctx.peer_view.peer_states.iter();
     let answering = states.filter(|(target, state)| **state == PeerState::Agent && subnet.contains(&target.address));
     let peers = answering.take(MAX_PROBED_HOSTS).map(|(target, _)| {
         let member = ctx.peer_view.live_members.get(&target.node);
-        let accepts_long = member.is_some_and(|member| member.meta.accepts_long_probes);
-        (target.node.clone(), target.address, accepts_long)
+        EchoPeer {
+            node: target.node.clone(),
+            ip: target.address,
+            accepts_long_probes: member.is_some_and(|member| member.meta.accepts_long_probes),
+        }
     });
     peers.collect()
 }

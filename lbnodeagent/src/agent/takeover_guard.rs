@@ -184,7 +184,8 @@ fn peer_requests(ctx: &Context, links: &BTreeSet<u32>) -> HealthRound {
         .map(|(target, _)| EchoRequest {
             node: target.node.clone(),
             ip: target.address,
-            count: EchoCount { short: 1, long: 0 },
+            count: EchoCount::ONE_SHORT,
+            long_len: 0,
         });
     HealthRound {
         echoes: echoes.take(MAX_PROBED_HOSTS).collect(),

@@ -141,6 +141,7 @@ mod tests {
             is_loopback: name == "lo",
             is_noarp: name == "wg0",
             mac: Some([2; 6]),
+            mtu: None,
             master: (name == "port0").then(|| index("br0")),
         });
         let entries = entries.iter().map(|entry| {

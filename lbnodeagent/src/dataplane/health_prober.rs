@@ -21,8 +21,6 @@ use crate::vips::neighbor::claim_listener::{BEACON_ADDRESS, ClaimListener, wait_
 use crate::vips::neighbor::frame::{Mac, arp_request, solicitation};
 
 const MAX_FRAMES_PER_READ: usize = 512;
-/// The longest packet of Ethernet. On a link with a smaller MTU the kernel sends fragments.
-const ETH_DATA_LEN: usize = 1500;
 
 #[derive(Debug)]
 pub(crate) struct HealthProber {
@@ -94,12 +92,13 @@ impl HealthProber {
         }
 
         for echo in &round.echoes {
-            let long_len = ETH_DATA_LEN - if echo.ip.is_ipv4() { 28 } else { 48 };
-            for probe in 0..echo.count.short + echo.count.long {
-                let long = u32::from(probe >= echo.count.short);
-                self.send_echo(&echo.node, echo.ip, if long > 0 { long_len } else { PACKET_LEN });
-                self.pending_echoes
-                    .insert(self.sequence, (echo.ip, EchoCount { short: 1 - long, long }));
+            let headers_len = if echo.ip.is_ipv4() { 28 } else { 48 };
+            let long_len = (echo.long_len as usize).saturating_sub(headers_len).max(PACKET_LEN);
+            let short = (0..echo.count.short).map(|_| (PACKET_LEN, EchoCount::ONE_SHORT));
+            let long = (0..echo.count.long).map(|_| (long_len, EchoCount::ONE_LONG));
+            for (length, count) in short.chain(long) {
+                self.send_echo(&echo.node, echo.ip, length);
+                self.pending_echoes.insert(self.sequence, (echo.ip, count));
             }
         }
     }

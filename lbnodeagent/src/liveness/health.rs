@@ -7,7 +7,7 @@ mod answer_history;
 mod check;
 pub(crate) mod firewall_monitor;
 pub(crate) mod host_monitor;
-mod loss_monitor;
+pub(crate) mod loss_monitor;
 pub mod round;
 pub(crate) mod subnet_monitor;
 #[cfg(test)]

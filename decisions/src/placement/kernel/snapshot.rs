@@ -46,6 +46,8 @@ pub struct Link {
     pub is_noarp: bool,
     /// Ethernet address; `None` for links that have none of six bytes.
     pub mac: Option<[u8; 6]>,
+    /// `IFLA_MTU`: the longest IP packet, in bytes.
+    pub mtu: Option<u32>,
     /// Index of the link it is a part of (`IFLA_MASTER`): a bridge, a bond, a VRF.
     pub master: Option<u32>,
 }

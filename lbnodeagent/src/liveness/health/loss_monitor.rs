@@ -14,6 +14,22 @@ const MAX_LOST: u32 = 10;
 /// A lossy link has a changing choice of peers.
 const MAX_PEERS: usize = 4;
 
+/// A peer whose agent answers in the subnet.
+#[derive(Clone, Debug)]
+pub(crate) struct EchoPeer {
+    pub(crate) node: String,
+    pub(crate) ip: IpAddr,
+    pub(crate) accepts_long_probes: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LossVerdict {
+    Sound,
+    Lossy,
+    /// There are too few probes, losses or peers for either.
+    Unclear,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct LossMonitor {
     peers: BTreeMap<IpAddr, PeerLosses>,
@@ -34,22 +50,25 @@ impl LossMonitor {
         self.has_missed || self.peers.values().any(has_losses)
     }
 
-    /// `peers` have a name and an address, and say whether they accept long probes.
-    pub(super) fn plan_round(&mut self, peers: &[(String, IpAddr, bool)]) -> Vec<EchoRequest> {
+    pub(super) fn plan_round(&mut self, peers: Vec<EchoPeer>, long_len: u32) -> Vec<EchoRequest> {
         let is_unsettled = self.is_unsettled();
         if self.peers.len() > MAX_PEERS {
-            self.peers.retain(|ip, _| peers.iter().any(|(_, other, _)| other == ip));
+            self.peers.retain(|ip, _| peers.iter().any(|peer| peer.ip == *ip));
         }
 
-        let requests = peers.iter().map(|(node, ip, accepts_long)| {
-            let long = u32::from(*accepts_long);
-            let (short, long) = if is_unsettled {
-                (BURST, BURST * long)
-            } else {
-                (1 - long, long)
-            };
-            let (node, ip, count) = (node.clone(), *ip, EchoCount { short, long });
-            EchoRequest { node, ip, count }
+        let requests = peers.into_iter().map(|peer| EchoRequest {
+            count: match (is_unsettled, peer.accepts_long_probes) {
+                (false, false) => EchoCount::ONE_SHORT,
+                (false, true) => EchoCount::ONE_LONG,
+                (true, false) => EchoCount { short: BURST, long: 0 },
+                (true, true) => EchoCount {
+                    short: BURST,
+                    long: BURST,
+                },
+            },
+            node: peer.node,
+            ip: peer.ip,
+            long_len,
         });
         self.sent = requests.collect();
         self.sent.clone()
@@ -74,20 +93,20 @@ impl LossMonitor {
         }
     }
 
-    /// Whether short packets pass, if that is clear. One peer is enough if the gateway has losses too.
-    pub(super) fn passes_short(&self, is_gateway_lossy: bool) -> Option<bool> {
-        self.judge(|peer| peer.short, 2 - usize::from(is_gateway_lossy))
+    /// One peer is enough if the gateway has losses too.
+    pub(super) fn short_verdict(&self, is_gateway_lossy: bool) -> LossVerdict {
+        self.verdict(|peer| peer.short, if is_gateway_lossy { 1 } else { 2 })
     }
 
-    pub(super) fn passes_long(&self) -> Option<bool> {
-        self.judge(|peer| peer.long, 1)
+    pub(super) fn long_verdict(&self) -> LossVerdict {
+        self.verdict(|peer| peer.long, 1)
     }
 
-    fn judge(&self, select: fn(&PeerLosses) -> AnswerHistory, min_peers: usize) -> Option<bool> {
-        match self.peers.values().map(|peer| select(peer).misses(WINDOW)).min()? {
-            0 | 1 => Some(true),
-            MAX_LOST.. if self.peers.len() >= min_peers => Some(false),
-            _ => None,
+    fn verdict(&self, select: fn(&PeerLosses) -> AnswerHistory, min_peers: usize) -> LossVerdict {
+        match self.peers.values().map(|peer| select(peer).misses(WINDOW)).min() {
+            Some(0 | 1) => LossVerdict::Sound,
+            Some(MAX_LOST..) if self.peers.len() >= min_peers => LossVerdict::Lossy,
+            _ => LossVerdict::Unclear,
         }
     }
 }

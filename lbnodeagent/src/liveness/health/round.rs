@@ -24,13 +24,20 @@ pub struct EchoRequest {
     pub node: String,
     pub ip: IpAddr,
     pub count: EchoCount,
+    /// The length of a long probe as an IP packet, in bytes.
+    pub long_len: u32,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EchoCount {
     pub short: u32,
-    /// Probes padded to an IP packet of 1,500 bytes.
+    /// Probes padded to [`EchoRequest::long_len`].
     pub long: u32,
+}
+
+impl EchoCount {
+    pub const ONE_SHORT: Self = Self { short: 1, long: 0 };
+    pub const ONE_LONG: Self = Self { short: 0, long: 1 };
 }
 
 #[derive(Debug, Default)]

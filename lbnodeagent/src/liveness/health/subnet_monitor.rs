@@ -1,13 +1,12 @@
 //! The health checks of one subnet. Pure: time is a parameter.
 
-use std::net::IpAddr;
 use std::time::Duration;
 
 use decisions::placement::health::{HealthCheck, SubnetHealth};
 use strum::VariantArray;
 
 use super::check::Check;
-use super::loss_monitor::LossMonitor;
+use super::loss_monitor::{EchoPeer, LossMonitor, LossVerdict};
 use super::round::{EchoRequest, HealthReadings, NeighborRequest};
 
 /// Least time between two ARP requests of a node, for all its subnets together. An answer may take as long.
@@ -26,6 +25,8 @@ const BUSY_MEMORY: Duration = Duration::from_secs(16);
 pub(crate) struct SubnetSetup {
     pub(crate) link: u32,
     pub(crate) interface: String,
+    /// The length of long probes as IP packets. They fit the link, because a healthy network may drop fragments.
+    pub(crate) long_probe_len: u32,
     pub(crate) gateways: Vec<NeighborRequest>,
     /// Shows this node's presence to peers that have no address in the subnet.
     pub(crate) beacon: Option<NeighborRequest>,
@@ -165,13 +166,9 @@ impl SubnetMonitor {
     }
 
     /// The probes to peers. A subnet without losses is probed only in its turn.
-    pub(crate) fn plan_echoes(
-        &mut self,
-        peers: impl FnOnce() -> Vec<(String, IpAddr, bool)>,
-        is_turn: bool,
-    ) -> Vec<EchoRequest> {
+    pub(crate) fn plan_echoes(&mut self, peers: impl FnOnce() -> Vec<EchoPeer>, is_turn: bool) -> Vec<EchoRequest> {
         if is_turn || self.losses.is_unsettled() {
-            return self.losses.plan_round(&peers());
+            return self.losses.plan_round(peers(), self.setup.long_probe_len);
         }
         Vec::new()
     }
@@ -200,10 +197,11 @@ impl SubnetMonitor {
         self.rounds += 1;
         self.record_traffic(now, readings);
         self.losses.record_round(&readings.echoes);
-        self.loses_long_frames = self
-            .losses
-            .passes_long()
-            .map_or(self.loses_long_frames, |passes| !passes);
+        self.loses_long_frames = match self.losses.long_verdict() {
+            LossVerdict::Sound => false,
+            LossVerdict::Lossy => true,
+            LossVerdict::Unclear => self.loses_long_frames,
+        };
 
         let had_missed = self.check(HealthCheck::Gateway).is_failing();
         let seen_before = self.gateway_seen_at;
@@ -246,8 +244,11 @@ impl SubnetMonitor {
     /// While the gateway answers every request, losses are those of the peers.
     fn sample_loss(&self) -> Option<bool> {
         let gateway = self.check(HealthCheck::Gateway);
-        let passes = self.losses.passes_short(gateway.is_unreliable());
-        passes.map(|passes| passes || (gateway.is_passing() && gateway.samples.misses(32) == 0))
+        match self.losses.short_verdict(gateway.is_unreliable()) {
+            LossVerdict::Sound => Some(true),
+            LossVerdict::Lossy => Some(gateway.is_passing() && gateway.samples.misses(32) == 0),
+            LossVerdict::Unclear => None,
+        }
     }
 
     /// A node without routes has a fault only if it had a gateway before, or if most nodes have one.

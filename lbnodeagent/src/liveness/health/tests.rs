@@ -5,6 +5,7 @@ use decisions::placement::health::HealthCheck;
 
 use super::check::Check;
 use super::host_monitor::HostMonitor;
+use super::loss_monitor::EchoPeer;
 use super::round::{EchoCount, HealthReadings, HostReading};
 use super::subnet_monitor::{SubnetFacts, SubnetMonitor};
 
@@ -14,7 +15,11 @@ const ROUND: Duration = Duration::from_millis(600);
 fn run_rounds(bytes_per_round: u64, answers: impl Fn(u8, EchoCount) -> EchoCount) -> SubnetMonitor {
     let peers = || {
         [1, 2]
-            .map(|host| (host.to_string(), IpAddr::from([10, 0, 0, host]), true))
+            .map(|host| EchoPeer {
+                node: host.to_string(),
+                ip: IpAddr::from([10, 0, 0, host]),
+                accepts_long_probes: true,
+            })
             .into()
     };
     let facts = SubnetFacts {
