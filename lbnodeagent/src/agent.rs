@@ -416,7 +416,10 @@ impl Agent {
         let blocked_links = self
             .takeovers
             .update_blocked_links(ctx.now.uptime, &self.health, effects);
-        if self.vips.may_share_unnumbered_vips(ctx, &kernel, gossip_link) {
+        if self
+            .vips
+            .may_share_unnumbered_vips(ctx, &kernel, &nodes.candidates, gossip_link)
+        {
             nodes.isolated_families.extend([Family::V4, Family::V6]);
         }
 

@@ -2,19 +2,21 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use e2e::{Lab, LabOptions, NODES, ROOT, assert_stays, join_manifests};
 
 use super::site::{Fault, FaultAction, Site, preferring};
 use super::start_vlan_site;
-use crate::fixtures::{LONG_TIMEOUT, wait_for_sole_holder};
+use crate::fixtures::{KubectlQuery, LONG_TIMEOUT, wait_for_sole_holder};
 use crate::vlan::site::{CLUSTER_VIP, add_vlan, change_node_addresses, run_script, vlan_group, vlan_services};
 
 /// The node still reaches the router.
 const SPLIT: Fault = Fault {
     name: "split",
     problem: "",
-    action: FaultAction::InSwitch("iifname NODE oifname { m, w12 } drop; iifname { m, w12 } oifname NODE drop"),
+    action: FaultAction::InSwitch(
+        "iifname NODE oifname { m, w11, w12 } drop; iifname { m, w11, w12 } oifname NODE drop",
+    ),
 };
 
 async fn check_sole_holder_stays(lab: &Lab) -> Result<String> {
@@ -52,6 +54,41 @@ fn split_leaves_one_holder_on_a_numbered_link() -> Result<()> {
 #[test]
 fn split_leaves_one_holder_on_an_unnumbered_link() -> Result<()> {
     check_split(false)
+}
+
+#[test]
+fn nodes_without_agents_do_not_count_in_a_split() -> Result<()> {
+    Lab::run(LabOptions::fresh_api_server(), async |lab| {
+        for number in 1..=4 {
+            lab.apply(&format!(
+                "{{apiVersion: v1, kind: Node, metadata: {{name: agentless-{number}}}}}"
+            ))
+            .await?;
+        }
+        let site = start_vlan_site(&lab, false).await?;
+
+        // One of the two is the standby, which takes the address when it is cut off.
+        for standby in ["m", "w12"] {
+            SPLIT.set(&lab, standby, true).await?;
+            assert_stays(
+                "the larger side keeps the address",
+                Duration::from_secs(12),
+                async || {
+                    let holders = lab.nodes_with_address(CLUSTER_VIP, None).await?;
+                    ensure!(holders.iter().any(|holder| holder == "w11"), "it is on {holders:?}");
+                    Ok(())
+                },
+            )
+            .await?;
+            site.wait_for_owner(CLUSTER_VIP, "w11").await?;
+
+            SPLIT.set(&lab, standby, false).await?;
+            KubectlQuery::lbnode(&lab, standby, "{.status.members}")?
+                .wait_for_value("3", LONG_TIMEOUT)
+                .await?;
+        }
+        Ok(())
+    })
 }
 
 #[test]

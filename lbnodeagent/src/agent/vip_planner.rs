@@ -57,6 +57,8 @@ pub(super) struct VipPlanner {
     pub(super) last_takeover_at: Option<Duration>,
     /// A node outside the gossip that has claimed a VIP of this one.
     rival: Option<String>,
+    /// The nodes that take part, on both sides of a split. While there is a rival, departed ones are not forgotten.
+    participants: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -242,21 +244,40 @@ impl VipPlanner {
         &mut self,
         ctx: &Context,
         kernel: &KernelSnapshot,
+        candidates: &BTreeMap<String, CandidateNode>,
         gossip_link: Option<(u32, bool)>,
     ) -> bool {
         let members = &ctx.peer_view.live_members;
         let is_silent = |name: &str| has_peer_state(&ctx.peer_view.peer_states, name, PeerState::Silent);
         self.rival
             .take_if(|name| !ctx.peers.contains_key(name) || (members.contains_key(name) && !is_silent(name)));
+        self.update_participants(ctx, candidates);
 
-        let first_node = ctx.cluster.nodes().next();
-        let has_first_node = first_node.is_some_and(|(name, _)| members.contains_key(name));
-        let is_minority = 2 * members.len() + usize::from(has_first_node) <= ctx.peers.len() + 1;
+        let is_minority = self.is_minority(ctx);
         let has_rival = self.rival.as_ref().is_some_and(|name| !members.contains_key(name));
         gossip_link.is_some_and(|(gossip, is_working)| {
             let links = || plan::unnumbered_subnets(kernel).into_values();
             (!is_working || (is_minority && has_rival)) && links().any(|link| link.index != gossip)
         })
+    }
+
+    fn update_participants(&mut self, ctx: &Context, candidates: &BTreeMap<String, CandidateNode>) {
+        let has_rival = self.rival.is_some();
+        self.participants
+            .retain(|name| has_rival && ctx.peers.contains_key(name));
+
+        let active = candidates
+            .iter()
+            .filter(|(_, node)| !node.is_withdrawn && node.has_subnets());
+        self.participants.extend(active.map(|(name, _)| name.clone()));
+    }
+
+    /// Whether the members are the smaller part of the participants. Of equal halves, that with the first name is larger.
+    fn is_minority(&self, ctx: &Context) -> bool {
+        let is_member = |name: &&String| ctx.peer_view.live_members.contains_key(*name);
+        let members = self.participants.iter().filter(is_member).count();
+        let has_first_node = self.participants.first().as_ref().is_some_and(is_member);
+        2 * members + usize::from(has_first_node) <= self.participants.len()
     }
 
     // ---- an election ----------------------------------------------------------------------------
@@ -662,5 +683,55 @@ fn defer_takeovers(last_sync: &FullSyncResult, plan: &mut VipPlan) {
                 *placement = Placement::Unannounced(UnannouncedReason::Isolated);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::liveness::members::{Member, NodeMeta};
+
+    /// Each letter is a node. The cluster has the Nodes "a" to "g".
+    fn is_minority(planner: &mut VipPlanner, members: &str, candidates: &str) -> bool {
+        let mut ctx = Context::for_test();
+        ctx.peers = ('b'..='g').map(|name| (name.into(), Vec::new())).collect();
+        let to_member = |name: char| Member::for_test(&name.to_string(), "192.0.2.1", NodeMeta::default()).into_entry();
+        ctx.peer_view.live_members = members.chars().map(to_member).collect();
+
+        let node = CandidateNode {
+            addresses: ["192.0.2.1/24".parse().unwrap()].into(),
+            ..CandidateNode::default()
+        };
+        planner.update_participants(
+            &ctx,
+            &candidates.chars().map(|name| (name.into(), node.clone())).collect(),
+        );
+        planner.is_minority(&ctx)
+    }
+
+    #[test]
+    fn split_counts_only_nodes_that_take_part() {
+        for (members, candidates, expected) in [
+            ("ab", "abc", false),
+            ("a", "abc", true),
+            ("ab", "abcd", false),
+            ("cd", "abcd", true),
+            ("aefg", "abc", true),
+        ] {
+            let is_minority = is_minority(&mut VipPlanner::default(), members, candidates);
+            assert_eq!(is_minority, expected, "{members} of {candidates}");
+        }
+    }
+
+    #[test]
+    fn other_side_counts_while_the_split_lasts() {
+        let mut planner = VipPlanner {
+            rival: Some("b".into()),
+            ..VipPlanner::default()
+        };
+        assert!(is_minority(&mut planner, "a", "abc") && is_minority(&mut planner, "a", "a"));
+
+        planner.rival = None;
+        assert!(!is_minority(&mut planner, "a", "a"));
     }
 }

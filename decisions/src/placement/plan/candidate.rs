@@ -90,7 +90,7 @@ impl CandidateNode {
     }
 
     /// Whether it has any subnet. A node without one takes no part in elections.
-    pub(super) fn has_subnets(&self) -> bool {
+    pub fn has_subnets(&self) -> bool {
         !self.addresses.is_empty() || !self.unnumbered_subnets.is_empty()
     }
 
