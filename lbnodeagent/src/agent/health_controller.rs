@@ -212,9 +212,14 @@ impl HealthController {
         self.subnets.values().any(|monitor| monitor.setup.link == link)
     }
 
-    /// A gateway on one of these links that has answered before.
-    pub(super) fn known_gateway(&self, links: &BTreeSet<u32>) -> Option<NeighborRequest> {
-        let mut gateways = self.subnets.values().filter_map(SubnetMonitor::known_gateway);
+    /// A gateway on one of these links that should answer. Without the ranking no requests show that, so any counts.
+    pub(super) fn gateway_to_ask(&self, ctx: &Context, links: &BTreeSet<u32>) -> Option<NeighborRequest> {
+        let select = if ctx.settings.rank_by_health {
+            SubnetMonitor::known_gateway
+        } else {
+            SubnetMonitor::gateway
+        };
+        let mut gateways = self.checked().filter_map(|(_, monitor)| select(monitor));
         gateways.find(|gateway| links.contains(&gateway.link))
     }
 

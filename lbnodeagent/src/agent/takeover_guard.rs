@@ -70,7 +70,9 @@ impl TakeoverGuard {
 
         // One answer is enough for all links: the peers have failed on them together.
         let mut round = peer_requests(ctx, &links);
-        let gateway = health.known_gateway(&links).filter(|_| self.gateway_result.is_none());
+        let gateway = health
+            .gateway_to_ask(ctx, &links)
+            .filter(|_| self.gateway_result.is_none());
         let is_silent = |echo: &EchoRequest| self.unresponsive.iter().any(|target| target.node == echo.node);
         let has_live_peer = !round.echoes.iter().all(is_silent);
         let host_count = round.echoes.len() + usize::from(gateway.is_some());

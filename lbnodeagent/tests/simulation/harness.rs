@@ -328,6 +328,7 @@ pub(crate) fn simulate_seeds<T: Send>(
             sim
         });
         sim.assert_no_worse_than(&unranked);
+        unranked.assert_no_more_holders_than(&sim);
         check(&sim)
     };
 

@@ -122,7 +122,7 @@ impl SubnetMonitor {
             .filter(|_| self.check(HealthCheck::Gateway).samples.answers(32) > 0)
     }
 
-    fn gateway(&self) -> Option<NeighborRequest> {
+    pub(crate) fn gateway(&self) -> Option<NeighborRequest> {
         let gateways = &self.setup.gateways;
         gateways.get(self.gateway_index.checked_rem(gateways.len())?).copied()
     }

@@ -120,7 +120,8 @@ impl Simulation {
 
     /// The first listing of each kind, as a starting agent receives it.
     pub(crate) fn initial_watch_events(&self, node: usize) -> Vec<WatchEvent> {
-        let nodes: Vec<_> = self.nodes.iter().map(SimNode::to_json).collect();
+        let nodes = self.nodes.iter().map(SimNode::to_json);
+        let nodes: Vec<_> = nodes.chain(self.nodes_without_agents()).collect();
         let mut events: Vec<_> = listing(&nodes).map(WatchEvent::Node).collect();
         events.extend(listing(&[self.endpoint_slice()]).map(WatchEvent::Slice));
         events.extend(listing(&[self.group_for(node)]).map(WatchEvent::Group));

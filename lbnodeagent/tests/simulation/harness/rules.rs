@@ -119,6 +119,19 @@ impl Simulation {
         pairs.filter(is_connected).collect()
     }
 
+    /// One holder needs no ranking by health. Cuts are exempt: without ranks, the sides of a split cannot agree.
+    pub(crate) fn assert_no_more_holders_than(&self, ranked: &Self) {
+        for vip in self.vips().into_iter().filter(|_| self.cuts.is_empty()) {
+            let count_holders = |sim: &Self| sim.nodes.iter().filter(|node| node.holds(vip)).count();
+            assert!(
+                count_holders(self) <= count_holders(ranked).max(1),
+                "seed {}: {vip} has {} holders without the ranking",
+                self.seed,
+                count_holders(self)
+            );
+        }
+    }
+
     /// No VIP serves less than in the same run without the ranking by health.
     pub(crate) fn assert_no_worse_than(&self, unranked: &Self) {
         for vip in self.vips() {

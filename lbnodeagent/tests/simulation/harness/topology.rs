@@ -8,7 +8,7 @@ use crds::Family;
 use ipnet::IpNet;
 
 use super::event::SimEvent;
-use super::node::ETH_LINK;
+use super::node::{ETH_LINK, SimNode};
 use super::scenario::{FAULT_WINDOW, Illness, Scenario};
 use super::{MS, SECOND, Simulation};
 
@@ -121,6 +121,18 @@ impl Simulation {
             Scenario::Network(topology) => topology,
             _ => Topology::PLAIN,
         }
+    }
+
+    /// With half of the seeds, most Nodes of a cluster have no agent. Tests choose other things by the seed's remainders.
+    pub(crate) fn nodes_without_agents(&self) -> impl Iterator<Item = serde_json::Value> {
+        // A single agent would wait for the others into `FAULT_WINDOW`.
+        let has_any = self.seed.count_ones() % 2 == 1 && self.nodes.len() > 1;
+        let count = if has_any { self.nodes.len() + 1 } else { 0 };
+        (0..count).map(|index| {
+            let mut node = SimNode::new(0x1000 + index, self.topology());
+            node.name = format!("agentless{index}");
+            node.to_json()
+        })
     }
 
     pub(crate) fn is_cut(&self, link: usize, first: usize, second: usize) -> bool {
