@@ -8,14 +8,17 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use common::{GOSSIP_KEY, in_namespace};
+use common::{FrameCapture, GOSSIP_KEY, addr, create_veth_pair, find_link, in_namespace};
 use lbnodeagent::liveness::allowlist::PeerAllowlist;
 use lbnodeagent::liveness::detector::packet::{DetectorPacket, PACKET_LEN, PacketKeys, PacketKind, node_id};
 use lbnodeagent::liveness::detector::{
-    DETECTOR_PORT, DetectorConfig, DetectorHandle, HEARTBEAT_INTERVAL, PeerState, ProbeAssignment, ProbeTarget,
+    DETECTOR_PORT, DetectorConfig, DetectorHandle, HEARTBEAT_INTERVAL, NeighborProbeParams, PeerState, ProbeAssignment,
+    ProbeTarget,
 };
 use lbnodeagent::liveness::members::GossipKeys;
 use lbnodeagent::liveness::probe_assignment::add_owner_targets;
+use lbnodeagent::vips::neighbor::NeighborAnnouncer;
+use lbnodeagent::vips::neighbor::frame::arp_request;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
@@ -142,5 +145,49 @@ fn heartbeats_are_aligned_across_nodes() {
         let (first, second) = (&arrivals[&node_address(2)], &arrivals[&node_address(3)]);
         let nearest = first.iter().flat_map(|a| second.iter().map(move |b| distance(a, b)));
         assert!(nearest.min().unwrap() < HEARTBEAT_INTERVAL / 5);
+    });
+}
+
+/// Switches with ARP inspection may drop requests from 0.0.0.0. A node that receives nothing still sends requests.
+#[test]
+fn kernel_is_probed_from_own_address_and_only_replies_count() {
+    in_namespace(async || {
+        create_veth_pair();
+        let (near, far) = (find_link("eth0").await, find_link("far0").await);
+        let (own_mac, mac) = (near.mac.unwrap(), far.mac.unwrap());
+        let (own_ip, peer_ip) = ([10, 31, 0, 1], [10, 31, 0, 2]);
+        let probe = NeighborProbeParams {
+            ip: peer_ip.into(),
+            mac,
+            own_mac,
+            own_ip: own_ip.into(),
+        };
+        let target = ProbeTarget {
+            node: "peer".into(),
+            link: near.index,
+            address: addr("127.0.0.3"),
+        };
+
+        let (capture, peer) = (FrameCapture::open(), NeighborAnnouncer::open().unwrap());
+        let prober = start_detector(2, &PeerAllowlist::default());
+        let targets = [(target.clone(), Some(probe))].into();
+        prober.set_targets(add_owner_targets(&ProbeAssignment::new(), &targets));
+
+        let request = arp_request(mac, peer_ip.into(), own_ip.into(), Some(own_mac));
+        let (states, deadline) = (prober.peer_states(), Instant::now() + WAIT_TIMEOUT);
+        while states
+            .borrow()
+            .get(&target)
+            .is_none_or(|state| *state == PeerState::Unknown)
+        {
+            assert!(Instant::now() < deadline, "the detector has no result");
+            peer.send(far.index, &request).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+
+        let requests = capture.frames(far.index, |frame| frame[12..14] == [8, 6] && frame[21] == 1);
+        let expected = arp_request(own_mac, own_ip.into(), peer_ip.into(), Some(mac));
+        let is_ordinary = !requests.is_empty() && requests.iter().all(|frame| *frame == expected);
+        assert_eq!((is_ordinary, states.borrow()[&target]), (true, PeerState::Unheard));
     });
 }

@@ -37,7 +37,7 @@ pub struct NeighborProbeParams {
     pub mac: Mac,
     /// The Ethernet address of this node's link.
     pub own_mac: Mac,
-    /// This node's own address in the subnet.
+    /// This node's own address in the subnet. Unspecified for an ARP probe.
     pub own_ip: IpAddr,
 }
 

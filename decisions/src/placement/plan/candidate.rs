@@ -1,7 +1,7 @@
 //! A node that may own VIPs: its gossip metadata, and whether it counts as alive.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
 
@@ -185,11 +185,19 @@ impl CandidateNode {
         let addresses = kernel.addresses_on(link);
         let mut fixed = addresses.filter(|own| !own.is_managed && !own.is_api_address);
         let own = fixed.find(|own| own.subnet().is_some_and(|net| net.contains(&address)))?;
+
+        // With `arp_filter` or strict `rp_filter`, only one of two cards in a subnet answers an ordinary request.
+        let mut in_subnet = self.addresses.iter().filter(|net| net.contains(&address));
+        let has_two_cards = in_subnet.any(|net| self.macs.get(&net.addr()).is_some_and(|other| *other != mac));
         Some(NeighborProbeParams {
             ip,
             mac,
             own_mac,
-            own_ip: own.ip,
+            own_ip: if has_two_cards && ip.is_ipv4() {
+                Ipv4Addr::UNSPECIFIED.into()
+            } else {
+                own.ip
+            },
         })
     }
 }

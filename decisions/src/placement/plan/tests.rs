@@ -1582,6 +1582,25 @@ fn neighbor_probe_is_not_sent_from_api_address() {
     assert_eq!(probe.own_ip.to_string(), "fd00::11");
 }
 
+#[test]
+fn only_a_peer_with_two_cards_gets_arp_probes() {
+    let mut kernel = kernel_snapshot();
+    kernel.links[0].mac = Some([2, 0, 0, 0, 0, 11]);
+    kernel
+        .addresses
+        .push(KernelAddress::new(2, [198, 51, 100, 11].into(), 24));
+
+    let address: IpAddr = [198, 51, 100, 12].into();
+    let mut peer = CandidateNode::default();
+    for (host, source) in [(12, "198.51.100.11"), (13, "0.0.0.0")] {
+        let ip = IpAddr::from([198, 51, 100, host]);
+        peer.addresses.insert(ipnet::IpNet::new(ip, 24).unwrap());
+        peer.macs.insert(ip, [2, 0, 0, 0, 0, host]);
+        let probe = peer.neighbor_probe(&kernel, 2, address, address).unwrap();
+        assert_eq!(probe.own_ip.to_string(), source);
+    }
+}
+
 /// The cluster with one group, whose links the agent has selected. eth2 has no address.
 fn cluster_with_vlan(local: &str) -> PlannedCluster {
     let mut cluster = PlannedCluster::new();

@@ -30,7 +30,7 @@ use crate::liveness::listen_sockets;
 use crate::liveness::members::GossipKeys;
 use crate::vips::neighbor::NeighborAnnouncer;
 use crate::vips::neighbor::claim_listener::ClaimListener;
-use crate::vips::neighbor::frame::{Mac, arp_probe, dad_solicitation, unicast_solicitation};
+use crate::vips::neighbor::frame::{Mac, arp_probe, arp_request, dad_solicitation, unicast_solicitation};
 
 /// The packet sockets for kernel probes are closed this long after the last probe.
 const PACKET_SOCKET_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -524,7 +524,12 @@ impl ArpNdProber {
         let is_v4 = probe.ip.is_ipv4();
         let family = Family::of(probe.ip);
         if !self.listeners.contains_key(&family) {
-            let listener = ClaimListener::open(is_v4);
+            // An ARP request has its sender's address too, but a node that receives nothing still sends those.
+            let listener = if is_v4 {
+                ClaimListener::open_answers(is_v4)
+            } else {
+                ClaimListener::open(is_v4)
+            };
             self.listeners.extend(listener.map(|listener| (family, listener)));
         }
         if self.announcer.is_none() {
@@ -543,7 +548,9 @@ impl ArpNdProber {
 
         let own_mac = probe.own_mac;
         let frame = match (probe.ip, probe.own_ip) {
-            (IpAddr::V4(ip), _) => arp_probe(own_mac, ip, Some(mac)).to_vec(),
+            // Switches with ARP inspection may drop a request from 0.0.0.0.
+            (IpAddr::V4(ip), IpAddr::V4(own)) => arp_request(own_mac, own, ip, Some(mac)).to_vec(),
+            (IpAddr::V4(ip), IpAddr::V6(_)) => arp_probe(own_mac, ip, Some(mac)).to_vec(),
             (IpAddr::V6(ip), IpAddr::V6(own)) => unicast_solicitation(own_mac, own, ip, mac).to_vec(),
             (IpAddr::V6(ip), IpAddr::V4(_)) => dad_solicitation(own_mac, ip, Some(mac)).to_vec(),
         };
