@@ -12,3 +12,4 @@ pub mod link_damping;
 pub(crate) mod listen_sockets;
 pub mod members;
 pub mod probe_assignment;
+pub mod source_selector;

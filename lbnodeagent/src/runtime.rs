@@ -35,7 +35,8 @@ use crate::liveness::dead_nodes::prober::probe_host;
 use crate::liveness::detector::packet::PacketKeys;
 use crate::liveness::detector::{DetectorConfig, DetectorHandle, PeerState, PeerStates, TargetTimings};
 use crate::liveness::health::round::{HealthReadings, HealthRound};
-use crate::liveness::members::{GossipConfig, GossipKeys, LiveMembers, Membership, PeerAddresses};
+use crate::liveness::members::{GossipConfig, GossipKeys, LiveMembers, Membership, NodeMeta, PeerAddresses};
+use crate::liveness::source_selector::SourceSelector;
 use crate::liveness::{expected_restart, isolation};
 use crate::report::bgp_monitor::DaemonSnapshot;
 use crate::report::lbnode_status::write_status;
@@ -81,10 +82,11 @@ async fn run_event_loop(
     let announcer = NeighborAnnouncer::open()
         .context("announcing addresses; the agent needs NET_RAW")?
         .with_counters_and_rate(metrics.announcements.clone(), settings.arp_burst_rate);
-    let health_prober =
-        HealthProber::open(PacketKeys::new(&keys)).context("checking the links; the agent needs NET_RAW")?;
-
     let allowlist = PeerAllowlist::default();
+    let sources = SourceSelector::new(allowlist.clone());
+    let health_prober = HealthProber::open(PacketKeys::new(&keys), sources.clone())
+        .context("checking the links; the agent needs NET_RAW")?;
+
     let (members, live_members) = Membership::start(GossipConfig {
         allowlist: allowlist.clone(),
         refused_streams: metrics.gossip.streams_refused.clone(),
@@ -96,6 +98,7 @@ async fn run_event_loop(
         is_muted: true,
         is_paced: settings.arp_burst_rate > 0,
         allowlist: allowlist.clone(),
+        sources: sources.clone(),
         ..DetectorConfig::new(&settings.node, keys)
     })?;
 
@@ -111,6 +114,7 @@ async fn run_event_loop(
         live_members,
         peer_states: detector.peer_states(),
         allowlist,
+        sources,
         recorder: EventRecorder::new(client.clone(), LBNODEAGENT, &settings.node, events_dropped),
         readiness,
         inputs: input_tx,
@@ -260,6 +264,7 @@ struct LinuxHost<'a> {
     announced_vips: watch::Sender<AnnouncedVips>,
     /// Hosts that may contact this agent.
     allowlist: PeerAllowlist,
+    sources: SourceSelector,
     recorder: EventRecorder,
     readiness: Readiness,
     inputs: mpsc::UnboundedSender<AgentInput>,
@@ -365,11 +370,7 @@ impl HostOperations for LinuxHost<'_> {
 
             Effect::SetPeers(peers) => _ = self.peers.send_replace(peers),
             Effect::SetAllowlist(addresses) => self.allowlist.set(addresses),
-            Effect::UpdateMeta(meta) => match self.members.set_meta(&meta).await {
-                Ok(0) => {}
-                Ok(left_out) => tracing::warn!(left_out, "too many subnets for the gossip: the last ones are left out"),
-                Err(error) => tracing::warn!(%error, "metadata not sent to the members"),
-            },
+            Effect::UpdateMeta(meta) => self.publish_meta(meta).await,
             Effect::AnswerProbes => self.detector.unmute(),
             Effect::SetProbeTargets(assignment) => self.detector.set_targets(assignment),
             Effect::SetOwnPenalties(penalties) => self.detector.set_own_penalties(penalties),
@@ -418,6 +419,15 @@ impl LinuxHost<'_> {
             let is_owner = || !verify_ownership || is_announced(&vips_rx, &target);
             announcer.announce_repeatedly(target, schedule, is_owner).await;
         });
+    }
+
+    async fn publish_meta(&self, meta: NodeMeta) {
+        match self.members.set_meta(&meta).await {
+            Ok(0) => {}
+            Ok(left_out) => tracing::warn!(left_out, "too many subnets for the gossip: the last ones are left out"),
+            Err(error) => tracing::warn!(%error, "metadata not sent to the members"),
+        }
+        self.sources.set_published(meta.subnets);
     }
 
     fn spawn_reannouncement(&self, targets: Vec<AnnounceTarget>) {

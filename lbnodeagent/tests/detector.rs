@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use common::{FrameCapture, GOSSIP_KEY, addr, create_veth_pair, find_link, in_namespace};
+use common::{FrameCapture, GOSSIP_KEY, addr, create_veth_pair, find_link, in_namespace, ip};
 use lbnodeagent::liveness::allowlist::PeerAllowlist;
 use lbnodeagent::liveness::detector::packet::{DetectorPacket, PACKET_LEN, PacketKeys, PacketKind, node_id};
 use lbnodeagent::liveness::detector::{
@@ -17,6 +17,7 @@ use lbnodeagent::liveness::detector::{
 };
 use lbnodeagent::liveness::members::GossipKeys;
 use lbnodeagent::liveness::probe_assignment::add_owner_targets;
+use lbnodeagent::liveness::source_selector::SourceSelector;
 use lbnodeagent::vips::neighbor::NeighborAnnouncer;
 use lbnodeagent::vips::neighbor::frame::arp_request;
 use tokio::net::UdpSocket;
@@ -113,6 +114,36 @@ fn allowlisted_prober_gets_answers() {
             .await
             .unwrap()
             .unwrap();
+    });
+}
+
+#[test]
+fn probes_leave_from_an_address_that_peers_accept() {
+    in_namespace(async || {
+        // The kernel sends to a local address from that address.
+        for (published, chosen) in [("192.0.2.1/24", "192.0.2.9"), ("2001:db8::1/32", "2001:db8:1::9")] {
+            let (published, chosen): (ipnet::IpNet, _) = (published.parse().unwrap(), addr(chosen));
+            for address in [published.addr(), chosen] {
+                ip(&format!("address add {address} dev lo"));
+            }
+            let peer = UdpSocket::bind((chosen, DETECTOR_PORT)).await.unwrap();
+            let socket = std::net::UdpSocket::bind(if chosen.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).unwrap();
+            let allowlist = PeerAllowlist::default();
+            let sources = SourceSelector::new(allowlist.clone());
+            sources.set_published([published, "10.0.0.1/8".parse().unwrap()].into());
+
+            let receive_source = async || {
+                sources.send_to(&socket, b"probe", peer.local_addr().unwrap()).unwrap();
+                let received = timeout(WAIT_TIMEOUT, peer.recv_from(&mut [0; 100])).await;
+                received.unwrap().unwrap().1.ip()
+            };
+            allowlist.set([published.addr(), chosen].into());
+            assert_eq!(receive_source().await, chosen, "peers accept the kernel's choice");
+            allowlist.set([published.addr()].into());
+            assert_eq!(receive_source().await, published.addr());
+            ip(&format!("address del {} dev lo", published.addr()));
+            assert_eq!(receive_source().await, chosen, "the published address is gone");
+        }
     });
 }
 

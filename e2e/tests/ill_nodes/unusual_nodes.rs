@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Lab, LabOptions, NODES, ProbeMode, ServiceManifest, join_manifests};
+use e2e::{Lab, LabOptions, NODES, ProbeMode, ROOT, ServiceManifest, join_manifests};
 use futures::future::try_join_all;
 use serde_json::json;
 
@@ -106,6 +106,30 @@ fn small_mtu_without_fragments_is_no_problem() -> Result<()> {
         try_join_all(NODES.map(|node| run_script(&lab, node, script))).await?;
         let site = Site::start(&lab).await?;
         site.check_undisturbed("the MTU is 1,400", QUIET_SECONDS).await
+    })
+}
+
+#[test]
+fn node_that_sends_by_a_second_card_is_answered() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let site = Site::start(&lab).await?;
+        run_script(
+            &lab,
+            ROOT,
+            "ip link add w12-second up master lan type veth peer name eth1 netns w12",
+        )
+        .await?;
+        run_script(
+            &lab,
+            "w12",
+            "ip link set eth1 up; ip address add 10.31.188.13/28 dev eth1",
+        )
+        .await?;
+
+        site.check_undisturbed("w12 sends by eth1", QUIET_SECONDS).await?;
+        let log = site.product.agents.get("w11").context("no agent")?.log();
+        ensure!(!log.contains("from=10.31.188.13"), "w11 has refused a probe");
+        Ok(())
     })
 }
 

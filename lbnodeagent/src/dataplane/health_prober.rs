@@ -16,6 +16,7 @@ use crate::liveness::detector::DETECTOR_PORT;
 use crate::liveness::detector::packet::{DetectorPacket, PACKET_LEN, PacketKeys, PacketKind, node_id};
 use crate::liveness::health::round::{EchoCount, HealthReadings, HealthRound, NeighborRequest};
 use crate::liveness::listen_sockets;
+use crate::liveness::source_selector::SourceSelector;
 use crate::vips::neighbor::NeighborAnnouncer;
 use crate::vips::neighbor::claim_listener::{BEACON_ADDRESS, ClaimListener, wait_for_any};
 use crate::vips::neighbor::frame::{Mac, arp_request, solicitation};
@@ -32,6 +33,7 @@ pub(crate) struct HealthProber {
     /// The hosts that have answered their last request. The next one is not broadcast.
     macs: BTreeMap<LinkAddress, Option<Mac>>,
     udp_sockets: BTreeMap<Family, UdpSocket>,
+    sources: SourceSelector,
     keys: PacketKeys,
     session: u64,
     sequence: u64,
@@ -41,7 +43,7 @@ pub(crate) struct HealthProber {
 }
 
 impl HealthProber {
-    pub(crate) fn open(keys: PacketKeys) -> io::Result<Self> {
+    pub(crate) fn open(keys: PacketKeys, sources: SourceSelector) -> io::Result<Self> {
         let sockets = listen_sockets::wildcard_addresses(0).into_iter().filter_map(|address| {
             let socket = listen_sockets::bind(address, Type::DGRAM).ok()?;
             Some((Family::of(address.ip()), socket.into()))
@@ -52,6 +54,7 @@ impl HealthProber {
             answers: BTreeSet::new(),
             macs: BTreeMap::new(),
             udp_sockets: sockets.collect(),
+            sources,
             keys,
             session: getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?,
             sequence: 0,
@@ -115,7 +118,7 @@ impl HealthProber {
         let mut bytes = packet.encode(&self.keys).to_vec();
         bytes.resize(length, 0);
         if let Some(socket) = self.udp_sockets.get(&Family::of(ip)) {
-            let _ = socket.send_to(&bytes, (ip, DETECTOR_PORT));
+            let _ = self.sources.send_to(socket, &bytes, (ip, DETECTOR_PORT).into());
         }
     }
 

@@ -40,6 +40,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
 pub use transport::GOSSIP_PORT;
+pub(crate) use transport::kernel_source_address;
 use transport::{GossipSockets, GossipTransport, Inbox, SocketError};
 
 use crate::liveness::allowlist::PeerAllowlist;

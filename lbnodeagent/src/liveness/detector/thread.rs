@@ -28,6 +28,7 @@ use super::target_monitor::{OutgoingMessage, ProbeAssignment, SUSPECT_PROBE_INTE
 use crate::liveness::allowlist::PeerAllowlist;
 use crate::liveness::listen_sockets;
 use crate::liveness::members::GossipKeys;
+use crate::liveness::source_selector::SourceSelector;
 use crate::vips::neighbor::NeighborAnnouncer;
 use crate::vips::neighbor::claim_listener::ClaimListener;
 use crate::vips::neighbor::frame::{Mac, arp_probe, arp_request, dad_solicitation, unicast_solicitation};
@@ -50,6 +51,7 @@ pub struct DetectorConfig {
     pub counters: DetectorCounters,
     /// Addresses that get answers.
     pub allowlist: PeerAllowlist,
+    pub sources: SourceSelector,
     /// Addresses to listen on. IPv6 ones are left out if the kernel has no IPv6.
     pub bind: Vec<SocketAddr>,
     /// Whether probes get no answer until [`DetectorHandle::unmute`].
@@ -66,6 +68,7 @@ impl DetectorConfig {
             keys,
             counters: DetectorCounters::default(),
             allowlist: PeerAllowlist::default(),
+            sources: SourceSelector::default(),
             bind: listen_sockets::wildcard_addresses(DETECTOR_PORT),
             is_muted: false,
             is_paced: false,
@@ -415,7 +418,7 @@ impl DetectorThread {
                 let penalty = self.detector.own_penalty(to.ip());
                 let mut packet = new_packet(PacketKind::Answer(penalty), sequence, self.node);
                 packet.session = session;
-                self.send_packet(&packet.encode(&self.keys), to, "answer");
+                self.send_answer(&packet.encode(&self.keys), to);
             }
             OutgoingMessage::Probe {
                 node,
@@ -456,10 +459,23 @@ impl DetectorThread {
 
     /// Sends at once or not at all: a packet that cannot be sent counts as lost, and the next one follows soon.
     fn send_packet(&self, bytes: &[u8], to: SocketAddr, kind_label: &'static str) {
-        if let Some((_, socket)) = self.sockets.iter().find(|(family, _)| *family == Family::of(to.ip())) {
-            let _ = socket.send_to(bytes, to);
+        if let Some(socket) = self.socket_for(to) {
+            let _ = self.config.sources.send_to(socket, bytes, to);
         }
         self.config.counters.count_packet(kind_label);
+    }
+
+    /// Peers accept an answer from any address, by its session.
+    fn send_answer(&self, bytes: &[u8], to: SocketAddr) {
+        if let Some(socket) = self.socket_for(to) {
+            let _ = socket.send_to(bytes, to);
+        }
+        self.config.counters.count_packet("answer");
+    }
+
+    fn socket_for(&self, to: SocketAddr) -> Option<&UdpSocket> {
+        let found = self.sockets.iter().find(|(family, _)| *family == Family::of(to.ip()));
+        found.map(|(_, socket)| socket)
     }
 }
 

@@ -135,7 +135,7 @@ pub(super) fn is_local_address(address: IpAddr) -> bool {
 }
 
 /// The address from which the kernel would send to `to`.
-fn kernel_source_address(to: IpAddr) -> io::Result<IpAddr> {
+pub(crate) fn kernel_source_address(to: IpAddr) -> io::Result<IpAddr> {
     let any = if to.is_ipv4() {
         IpAddr::from([0; 4])
     } else {
