@@ -573,6 +573,40 @@ fn default_interface_has_lowest_metric() {
 }
 
 #[test]
+fn subnet_is_unusable_while_its_route_leaves_by_a_dead_link() {
+    in_namespace(async || {
+        create_veth_pair();
+        ip("link add wlan0 up type veth peer name far1");
+        ip("link set far1 up");
+        ip("address add 10.31.0.9/16 dev wlan0 metric 600");
+        let kernel = KernelClient::connect().unwrap();
+        let is_offered = async |name: &str| {
+            let snapshot = kernel.snapshot().await.unwrap();
+            let subnets = snapshot.usable_subnets(snapshot.link_by_name(name).unwrap().index);
+            subnets.contains(&"10.31.0.0/16".parse().unwrap())
+        };
+        assert!(is_offered("eth0").await && is_offered("wlan0").await, "both cards work");
+
+        ip("link set far0 down");
+        assert!(!is_offered("wlan0").await, "the first card keeps its route");
+        ip("route del 10.31.0.0/16 dev eth0");
+        assert!(is_offered("wlan0").await, "that route is gone");
+
+        ip("address add 10.31.7.1/24 dev eth0");
+        assert!(
+            is_offered("wlan0").await,
+            "a dead bridge has a remote part of the subnet"
+        );
+        ip("address add 10.31.0.3/28 dev eth0");
+        assert!(!is_offered("wlan0").await, "the dead card has the node's neighbours");
+
+        ip("link set far0 up");
+        ip("link set far1 down");
+        assert!(is_offered("eth0").await, "the second card is dead");
+    });
+}
+
+#[test]
 fn snapshot_reflects_link_state() {
     in_namespace(async || {
         create_veth_pair();

@@ -9,7 +9,6 @@ use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteFlags};
 
 use super::segment::Segment;
 use super::takeover_check::{CheckAction, LinkEvidence, TakeoverCheck};
-use crate::dataplane::host_reader::query_route;
 use crate::vips::kernel::BatchSocket;
 use crate::vips::neighbor::NeighborAnnouncer;
 use crate::vips::neighbor::claim_listener::ClaimListener;
@@ -122,7 +121,10 @@ pub(super) fn find_neighbors(segment: &Segment, clients: impl Iterator<Item = Ip
 
 /// `None` if the kernel has no route to the destination through this link.
 fn find_next_hop(link: u32, destination: IpAddr) -> Option<IpAddr> {
-    let attributes = query_route(&BatchSocket::open().ok()?, destination, RouteFlags::empty())?.attributes;
+    let attributes = BatchSocket::open()
+        .ok()?
+        .query_route(destination, RouteFlags::empty())?
+        .attributes;
     let gateway = attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Gateway(RouteAddress::Inet(ip)) => Some(IpAddr::from(*ip)),
         RouteAttribute::Gateway(RouteAddress::Inet6(ip)) => Some(IpAddr::from(*ip)),

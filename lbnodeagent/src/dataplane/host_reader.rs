@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use crds::Family;
 use rtnetlink::packet_core::NLM_F_DUMP;
 use rtnetlink::packet_route::RouteNetlinkMessage::{GetRoute, NewRoute};
-use rtnetlink::packet_route::route::{RouteAttribute, RouteFlags, RouteMessage, RouteProtocol, RouteType};
+use rtnetlink::packet_route::route::{RouteFlags, RouteMessage, RouteProtocol, RouteType};
 
 use super::forwarding::hop_probe::probe_firewall;
 use super::reply_routing::policy::address_family;
@@ -57,22 +57,8 @@ fn list_next_hops(family: Family) -> Option<BTreeSet<(u32, Option<IpAddr>)>> {
 
 /// Whether the kernel has a route to an address that is not the default one.
 fn has_own_route(ip: IpAddr) -> Option<bool> {
-    let route = query_route(&BatchSocket::open().ok()?, ip, RouteFlags::FibMatch);
+    let route = BatchSocket::open().ok()?.query_route(ip, RouteFlags::FibMatch);
     Some(route.is_some_and(|route| route.header.destination_prefix_length > 0))
-}
-
-/// Does what `ip route get` does.
-pub(crate) fn query_route(socket: &BatchSocket, ip: IpAddr, flags: RouteFlags) -> Option<RouteMessage> {
-    let mut request = RouteMessage::default();
-    request.header.address_family = address_family(Family::of(ip));
-    request.header.destination_prefix_length = Family::of(ip).bits();
-    request.header.flags = flags;
-    request.attributes.push(RouteAttribute::Destination(ip.into()));
-
-    match socket.request(0, GetRoute(request)) {
-        Ok(Some(NewRoute(route))) => Some(route),
-        _ => None,
-    }
 }
 
 /// Whether this node tracks connections. Any rule that matches their state turns tracking on, such as kube-proxy's.

@@ -179,6 +179,9 @@ pub struct KernelSnapshot {
     pub fallback_links: Vec<(Family, u32)>,
     /// Subnets that are not offered for now, since their link has just come up or is flapping.
     pub damped_subnets: BTreeSet<(u32, IpNet)>,
+    /// Subnets of working links to which the kernel sends by another link that has no carrier. Linux keeps the routes of
+    /// such a link.
+    pub misrouted_subnets: BTreeSet<(u32, IpNet)>,
     /// Ranges that ServiceGroups put on links of this node.
     pub group_ranges: Vec<GroupRange>,
     /// Families whose routed addresses stay off this node, since a program has taken one of them for the node's own.
@@ -222,9 +225,13 @@ impl KernelSnapshot {
         self.default_interfaces(family).into_iter().chain(fallbacks).collect()
     }
 
-    /// The [`Self::group_ranges`] on links that are up and have a carrier.
+    /// The [`Self::group_ranges`] on links that are up, have a carrier, and reach their subnet.
     pub fn usable_group_ranges(&self) -> impl Iterator<Item = (&GroupRange, &Link)> {
-        let ranges = self.group_ranges.iter();
+        let is_misrouted = |range: &GroupRange| {
+            let mut subnets = self.misrouted_subnets.iter();
+            subnets.any(|(link, subnet)| *link == range.link && range.range.is_inside(*subnet))
+        };
+        let ranges = self.group_ranges.iter().filter(move |range| !is_misrouted(range));
         ranges.filter_map(|range| Some((range, self.link(range.link).filter(|link| link.is_usable())?)))
     }
 
@@ -275,8 +282,37 @@ impl KernelSnapshot {
         hosts.retain(|host| !wider_families.contains(&Family::of(host.ip)));
 
         let subnets = wider.into_iter().chain(hosts).filter_map(KernelAddress::subnet);
-        let is_undamped = |subnet: &IpNet| !self.damped_subnets.contains(&(link, *subnet));
-        subnets.filter(is_undamped).collect()
+        let is_withheld = |key| self.damped_subnets.contains(&key) || self.misrouted_subnets.contains(&key);
+        subnets.filter(|subnet| !is_withheld((link, *subnet))).collect()
+    }
+
+    /// The subnets that may be [`Self::misrouted_subnets`], since a link without a carrier has the node's address there
+    /// in its subnet too. Each comes with its link, and with the address of some other host in both subnets.
+    pub fn subnets_shared_with_dead_links(&self) -> Vec<(u32, IpNet, IpAddr)> {
+        let subnets_of = |has_carrier: bool| {
+            let links = self
+                .links
+                .iter()
+                .filter(move |link| link.is_up && link.has_carrier == has_carrier);
+            links.flat_map(|link| self.usable_subnets(link.index).into_iter().map(|net| (link.index, net)))
+        };
+        let is_local = |ip: &IpAddr| self.addresses.iter().any(|address| address.ip == *ip);
+
+        let mut shared = Vec::new();
+        for (_, dead) in subnets_of(false) {
+            for (link, subnet) in subnets_of(true) {
+                if self
+                    .own_address_in(link, subnet)
+                    .is_some_and(|own| dead.contains(&own.addr()))
+                {
+                    let narrower = std::cmp::max_by_key(dead, subnet, IpNet::prefix_len);
+                    // The first address of an IPv6 subnet is that of all its routers.
+                    let neighbor = narrower.hosts().skip(1).find(|ip| !is_local(ip));
+                    shared.extend(neighbor.map(|ip| (link, subnet, ip)));
+                }
+            }
+        }
+        shared
     }
 
     /// The node's own address in one of [`KernelSnapshot::usable_subnets`]: the first the kernel lists, which is the

@@ -20,7 +20,7 @@ pub(super) struct LocalSubnets {
     named: Vec<InterfaceSubnets>,
     /// The subnets of the interfaces that the LBNodeAgent names, in the order they are tried.
     configured: Vec<InterfaceSubnets>,
-    /// Subnets of interfaces that are down, without carrier, or damped.
+    /// Subnets of interfaces that are down, without carrier, damped or misrouted.
     down_subnets: BTreeSet<IpNet>,
 }
 
@@ -64,15 +64,16 @@ impl LocalSubnets {
         let is_down = |link: &&Link| !link.is_usable() && link.name != config.dummy_interface;
         let down = kernel.links.iter().filter(is_down);
         let down = down.flat_map(|link| kernel.usable_subnets(link.index));
+        let withheld = kernel.damped_subnets.iter().chain(&kernel.misrouted_subnets);
 
         Self {
             named: named.collect(),
             configured: configured.collect(),
-            down_subnets: down.chain(kernel.damped_subnets.iter().map(|(_, net)| *net)).collect(),
+            down_subnets: down.chain(withheld.map(|(_, net)| *net)).collect(),
         }
     }
 
-    /// Whether a VIP's subnet is on an interface of this node that is down, without carrier, or damped.
+    /// Whether a VIP's subnet is on an interface of this node that is down, without carrier, damped or misrouted.
     pub(super) fn is_on_down_link(&self, vip: IpAddr) -> bool {
         self.down_subnets.iter().any(|net| net.contains(&vip))
     }
@@ -239,6 +240,9 @@ fn unused_reason(kernel: &KernelSnapshot, config: &NodeConfig, link: &Link, is_c
         Some(master) if kernel.is_enslaved(link) => format!("it is a part of {}", master.name),
         _ if !link.is_up => "it is down".to_owned(),
         _ if !link.has_carrier => "it has no carrier".to_owned(),
+        _ if kernel.misrouted_subnets.iter().any(|(index, _)| *index == link.index) => {
+            "the kernel sends to its subnet by another interface, which has no carrier".to_owned()
+        }
         _ if kernel.damped_subnets.iter().any(|(index, _)| *index == link.index) => {
             "its link has just come up, or is flapping".to_owned()
         }

@@ -1,12 +1,14 @@
 //! The socket for all requests of rtnetlink: single ones, many in one system call, and dumps.
 
 use std::io;
+use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 
 use rtnetlink::packet_core::{
     NLM_F_ACK, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkBuffer, NetlinkMessage, NetlinkPayload,
 };
-use rtnetlink::packet_route::RouteNetlinkMessage;
+use rtnetlink::packet_route::route::{RouteAttribute, RouteFlags, RouteMessage};
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::sys::protocols::NETLINK_ROUTE;
 use rtnetlink::sys::{Socket, SocketAddr};
 
@@ -34,6 +36,22 @@ impl BatchSocket {
         let mut found = None;
         self.exchange(flags | NLM_F_ACK, request, |entry| found = Some(entry))?;
         Ok(found)
+    }
+
+    /// Does what `ip route get` does.
+    pub(crate) fn query_route(&self, ip: IpAddr, flags: RouteFlags) -> Option<RouteMessage> {
+        let mut request = RouteMessage::default();
+        (request.header.address_family, request.header.destination_prefix_length) = match ip {
+            IpAddr::V4(_) => (AddressFamily::Inet, 32),
+            IpAddr::V6(_) => (AddressFamily::Inet6, 128),
+        };
+        request.header.flags = flags;
+        request.attributes.push(RouteAttribute::Destination(ip.into()));
+
+        match self.request(0, RouteNetlinkMessage::GetRoute(request)) {
+            Ok(Some(RouteNetlinkMessage::NewRoute(route))) => Some(route),
+            _ => None,
+        }
     }
 
     /// Sends requests, which the kernel executes in order even if some fail. Returns the result of each.

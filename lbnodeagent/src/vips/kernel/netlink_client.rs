@@ -1,5 +1,6 @@
 //! The netlink connection: snapshots, errors, and the mark of managed addresses.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
 use std::net::IpAddr;
@@ -7,11 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32};
 
 use decisions::placement::kernel::{DefaultRoute, KernelAddress, KernelSnapshot};
+use ipnet::IpNet;
 use nix::errno::Errno;
 use rtnetlink::packet_core::NLM_F_DUMP;
 use rtnetlink::packet_route::address::AddressMessage;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkExtentMask, LinkMessage};
-use rtnetlink::packet_route::route::{RouteHeader, RouteMessage, RouteType};
+use rtnetlink::packet_route::route::{RouteFlags, RouteHeader, RouteMessage, RouteType};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
@@ -164,12 +166,24 @@ impl KernelClient {
             default_routes.extend(self.list_default_routes(family).await?);
         }
 
-        Ok(KernelSnapshot {
+        let mut snapshot = KernelSnapshot {
             links,
             addresses,
             default_routes,
             ..KernelSnapshot::default()
-        })
+        };
+        snapshot.misrouted_subnets = self.find_misrouted_subnets(&snapshot);
+        Ok(snapshot)
+    }
+
+    fn find_misrouted_subnets(&self, snapshot: &KernelSnapshot) -> BTreeSet<(u32, IpNet)> {
+        let is_dead = |hop: &DefaultRoute| snapshot.link(hop.link).is_some_and(|link| !link.is_usable());
+        let shared = snapshot.subnets_shared_with_dead_links().into_iter();
+        let misrouted = shared.filter(|(.., neighbor)| {
+            let route = self.requests.query_route(*neighbor, RouteFlags::empty());
+            route.is_some_and(|route| parse::routes(&route).iter().any(is_dead))
+        });
+        misrouted.map(|(link, subnet, _)| (link, subnet)).collect()
     }
 
     /// Returns those of these addresses that this agent added, on any link, as far as is known without a dump.
