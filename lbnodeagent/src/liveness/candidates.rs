@@ -6,6 +6,7 @@
 //! part in an election. A node that announced its shutdown is not kept. Pure: time is a parameter.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use decisions::placement::conflict::RETAINED_ADDRESS_SECONDS;
@@ -34,6 +35,7 @@ pub struct MemberHistory {
 #[derive(Debug)]
 struct MemberRecord {
     meta: NodeMeta,
+    gossip_address: IpAddr,
     /// `None` while it is a member.
     departed_at: Option<Duration>,
 }
@@ -74,6 +76,7 @@ impl MemberHistory {
             let meta = Some(&member.meta).filter(|_| is_candidate).cloned().unwrap_or_default();
             let record = MemberRecord {
                 meta,
+                gossip_address: member.addr.ip(),
                 departed_at: None,
             };
             self.members.insert(name.clone(), record);
@@ -95,6 +98,7 @@ impl MemberHistory {
         let candidates = self.members.iter().map(|(name, record)| {
             let candidate = CandidateNode {
                 addresses: record.meta.subnets.clone(),
+                gossip_address: Some(record.gossip_address),
                 macs: record.meta.macs.clone(),
                 unnumbered_subnets: record.meta.unnumbered_subnets.clone(),
                 unnumbered_macs: record.meta.unnumbered_macs.clone(),

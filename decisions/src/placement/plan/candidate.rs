@@ -16,6 +16,8 @@ use crate::placement::peer_state::{NeighborProbeParams, PeerState, PeerStates};
 pub struct CandidateNode {
     /// Its addresses on its usable interfaces, with the length of their prefix: the subnets it can announce.
     pub addresses: BTreeSet<IpNet>,
+    /// The address at which it gossips, if this node knows it.
+    pub gossip_address: Option<IpAddr>,
     /// The Ethernet addresses at which these are reached, if it publishes them.
     pub macs: BTreeMap<IpAddr, Mac>,
     /// Subnets that it can announce without an address of its own there.
@@ -77,10 +79,12 @@ pub(super) enum Verdict {
 }
 
 impl CandidateNode {
-    /// Its own address in the subnet of a VIP, in the narrowest if there are several.
+    /// Its own address in the subnet of a VIP, in the narrowest if there are several. Of two cards in one subnet, that
+    /// of the gossip counts: a spare card still answers ARP when the kernel sends by a dead one.
     pub fn address_in_subnet_of(&self, vip: IpAddr) -> Option<IpAddr> {
         let containing = self.addresses.iter().filter(|net| net.contains(&vip));
-        containing.max_by_key(|net| net.prefix_len()).map(IpNet::addr)
+        let best = containing.max_by_key(|net| (net.prefix_len(), Some(net.addr()) == self.gossip_address));
+        best.map(IpNet::addr)
     }
 
     /// Whether it has the subnet of a VIP, with or without an address there.

@@ -1583,6 +1583,18 @@ fn neighbor_probe_is_not_sent_from_api_address() {
 }
 
 #[test]
+fn peer_with_two_cards_is_probed_at_its_gossip_address() {
+    for host in [12, 13] {
+        let peer = CandidateNode {
+            addresses: ["10.0.0.12/24", "10.0.0.13/24"].map(|net| net.parse().unwrap()).into(),
+            gossip_address: Some([10, 0, 0, host].into()),
+            ..CandidateNode::default()
+        };
+        assert_eq!(peer.address_in_subnet_of([10, 0, 0, 99].into()), peer.gossip_address);
+    }
+}
+
+#[test]
 fn only_a_peer_with_two_cards_gets_arp_probes() {
     let mut kernel = kernel_snapshot();
     kernel.links[0].mac = Some([2, 0, 0, 0, 0, 11]);
