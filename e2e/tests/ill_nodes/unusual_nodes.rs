@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{Lab, LabOptions, NODES, ProbeMode, ServiceManifest, join_manifests};
+use e2e::{Lab, LabOptions, NODES, ProbeMode, ROOT, ServiceManifest, join_manifests};
 use futures::future::try_join_all;
 use serde_json::json;
 
@@ -74,6 +74,62 @@ fn refused_client_behind_dockers_rules_moves_nothing() -> Result<()> {
         site.restart_agent("w11").await?;
         site.wait_for_sole_owner().await?;
         site.check_undisturbed("the agent has restarted", QUIET_SECONDS).await
+    })
+}
+
+#[test]
+fn firewall_that_passes_only_translated_connections_moves_nothing() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let mut site = Site::start(&lab).await?;
+        let firewall = "table inet host { chain forward { type filter hook forward priority 0; policy drop; \
+                        ct state established accept; ct status dnat accept; ip saddr 10.31.188.0/28 accept; }; }";
+        lab.exec("w11", ["nft", firewall]).await?;
+
+        // The dropped connection makes the agent probe the firewall.
+        let stray = "ip route add 10.244.11.0/24 via 10.31.188.11; curl -sm2 http://10.244.11.2/ || true";
+        run_script(&lab, "client", stray).await?;
+        site.check_undisturbed("the node is quiet", QUIET_SECONDS).await?;
+
+        site.restart_agent("w11").await?;
+        site.wait_for_sole_owner().await?;
+        site.check_undisturbed("the agent has restarted", QUIET_SECONDS).await?;
+        site.wait_until_served(VIP, ProbeMode::Http, LONG_TIMEOUT).await?;
+        site.check_undisturbed("clients were served", 1).await
+    })
+}
+
+#[test]
+fn small_mtu_without_fragments_is_no_problem() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let script = "ip link set eth0 mtu 1400; nft 'table netdev edge { chain ingress { \
+                      type filter hook ingress device eth0 priority 0; ip frag-off & 0x1fff != 0 drop; }; }'";
+        try_join_all(NODES.map(|node| run_script(&lab, node, script))).await?;
+        let site = Site::start(&lab).await?;
+        site.check_undisturbed("the MTU is 1,400", QUIET_SECONDS).await
+    })
+}
+
+#[test]
+fn node_that_sends_by_a_second_card_is_answered() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let site = Site::start(&lab).await?;
+        run_script(
+            &lab,
+            ROOT,
+            "ip link add w12-second up master lan type veth peer name eth1 netns w12",
+        )
+        .await?;
+        run_script(
+            &lab,
+            "w12",
+            "ip link set eth1 up; ip address add 10.31.188.13/28 dev eth1",
+        )
+        .await?;
+
+        site.check_undisturbed("w12 sends by eth1", QUIET_SECONDS).await?;
+        let log = site.product.agents.get("w11").context("no agent")?.log();
+        ensure!(!log.contains("from=10.31.188.13"), "w11 has refused a probe");
+        Ok(())
     })
 }
 

@@ -74,9 +74,10 @@ impl HealthController {
         self.subnets.iter().filter(|(net, _)| self.in_use.contains(net))
     }
 
-    pub(super) fn record_dropped_connections(&mut self) {
-        let hosts = self.hosts.values_mut();
-        hosts.for_each(HostMonitor::record_dropped_connections);
+    pub(super) fn request_firewall_probes(&mut self) {
+        for host in self.hosts.values_mut() {
+            host.firewall.request_probe();
+        }
     }
 
     /// `is_needed` asks for rounds even without VIPs.
@@ -131,7 +132,7 @@ impl HealthController {
         let passing = peer_health.filter(|health| health.passes(HealthCheck::Firewall));
         let open_firewalls = passing.count();
         if open_firewalls < std::mem::replace(&mut self.open_firewalls, open_firewalls) {
-            self.record_dropped_connections();
+            self.request_firewall_probes();
         }
 
         let mut missed_since = Vec::new();
@@ -142,7 +143,7 @@ impl HealthController {
             facts.lacks_route = self.routes.lacks_router(ctx, host);
             let interface = monitor.setup.interface.clone();
             facts.is_forwarding = !readings.not_forwarding.contains(&(family, interface));
-            facts.is_firewall_open = host.is_firewall_open;
+            facts.is_firewall_open = host.firewall.is_open();
             facts.beacon_rounds = FAIR_ROUND * (self.in_use.len() as u64 + 1);
 
             let before = monitor.failed_check();
@@ -211,9 +212,14 @@ impl HealthController {
         self.subnets.values().any(|monitor| monitor.setup.link == link)
     }
 
-    /// A gateway on one of these links that has answered before.
-    pub(super) fn known_gateway(&self, links: &BTreeSet<u32>) -> Option<NeighborRequest> {
-        let mut gateways = self.subnets.values().filter_map(SubnetMonitor::known_gateway);
+    /// A gateway on one of these links that should answer. Without the ranking no requests show that, so any counts.
+    pub(super) fn gateway_to_ask(&self, ctx: &Context, links: &BTreeSet<u32>) -> Option<NeighborRequest> {
+        let select = if ctx.settings.rank_by_health {
+            SubnetMonitor::known_gateway
+        } else {
+            SubnetMonitor::gateway
+        };
+        let mut gateways = self.checked().filter_map(|(_, monitor)| select(monitor));
         gateways.find(|gateway| links.contains(&gateway.link))
     }
 
@@ -232,11 +238,7 @@ impl HealthController {
             let failed = monitor.failed_check().filter(|check| is_needed || concerns_pods(check));
             faults.extend(failed.map(|check| describe_failure(check, *subnet, &monitor.setup)));
             if monitor.loses_long_frames() && (is_needed || monitor.setup.is_node_network) {
-                faults.insert(format!(
-                    "Interface {} loses frames of 1,500 bytes to its peers: check the MTU of its switch port, its \
-                     cable and its load",
-                    monitor.setup.interface
-                ));
+                faults.insert(describe_long_frame_loss(&monitor.setup));
             }
         }
         faults.extend(self.hosts.values().flat_map(HostMonitor::problems).map(str::to_owned));
@@ -261,6 +263,18 @@ fn is_served_elsewhere(ctx: &Context, kernel: &KernelSnapshot, config: &NodeConf
     let vips = ctx.cluster.managed_services().vips_from(subnet.network());
     let mut vips = vips.take_while(|vip| subnet.contains(vip));
     vips.any(|vip| ctx.cluster.is_announced(vip)) && !held.any(|vip| subnet.contains(&vip.ip))
+}
+
+fn describe_long_frame_loss(setup: &SubnetSetup) -> String {
+    let length = match setup.long_probe_len {
+        length @ ..1000 => length.to_string(),
+        length => format!("{},{:03}", length / 1000, length % 1000),
+    };
+    format!(
+        "Interface {} loses frames of {length} bytes to its peers: check the MTU of its switch port, its cable and its \
+         load",
+        setup.interface
+    )
 }
 
 fn describe_failure(check: HealthCheck, subnet: IpNet, setup: &SubnetSetup) -> String {

@@ -16,13 +16,12 @@ use crate::liveness::detector::DETECTOR_PORT;
 use crate::liveness::detector::packet::{DetectorPacket, PACKET_LEN, PacketKeys, PacketKind, node_id};
 use crate::liveness::health::round::{EchoCount, HealthReadings, HealthRound, NeighborRequest};
 use crate::liveness::listen_sockets;
+use crate::liveness::source_selector::SourceSelector;
 use crate::vips::neighbor::NeighborAnnouncer;
 use crate::vips::neighbor::claim_listener::{BEACON_ADDRESS, ClaimListener, wait_for_any};
 use crate::vips::neighbor::frame::{Mac, arp_request, solicitation};
 
 const MAX_FRAMES_PER_READ: usize = 512;
-/// The longest packet of Ethernet. On a link with a smaller MTU the kernel sends fragments.
-const ETH_DATA_LEN: usize = 1500;
 
 #[derive(Debug)]
 pub(crate) struct HealthProber {
@@ -34,6 +33,7 @@ pub(crate) struct HealthProber {
     /// The hosts that have answered their last request. The next one is not broadcast.
     macs: BTreeMap<LinkAddress, Option<Mac>>,
     udp_sockets: BTreeMap<Family, UdpSocket>,
+    sources: SourceSelector,
     keys: PacketKeys,
     session: u64,
     sequence: u64,
@@ -43,7 +43,7 @@ pub(crate) struct HealthProber {
 }
 
 impl HealthProber {
-    pub(crate) fn open(keys: PacketKeys) -> io::Result<Self> {
+    pub(crate) fn open(keys: PacketKeys, sources: SourceSelector) -> io::Result<Self> {
         let sockets = listen_sockets::wildcard_addresses(0).into_iter().filter_map(|address| {
             let socket = listen_sockets::bind(address, Type::DGRAM).ok()?;
             Some((Family::of(address.ip()), socket.into()))
@@ -54,6 +54,7 @@ impl HealthProber {
             answers: BTreeSet::new(),
             macs: BTreeMap::new(),
             udp_sockets: sockets.collect(),
+            sources,
             keys,
             session: getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?,
             sequence: 0,
@@ -94,12 +95,13 @@ impl HealthProber {
         }
 
         for echo in &round.echoes {
-            let long_len = ETH_DATA_LEN - if echo.ip.is_ipv4() { 28 } else { 48 };
-            for probe in 0..echo.count.short + echo.count.long {
-                let long = u32::from(probe >= echo.count.short);
-                self.send_echo(&echo.node, echo.ip, if long > 0 { long_len } else { PACKET_LEN });
-                self.pending_echoes
-                    .insert(self.sequence, (echo.ip, EchoCount { short: 1 - long, long }));
+            let headers_len = if echo.ip.is_ipv4() { 28 } else { 48 };
+            let long_len = (echo.long_len as usize).saturating_sub(headers_len).max(PACKET_LEN);
+            let short = (0..echo.count.short).map(|_| (PACKET_LEN, EchoCount::ONE_SHORT));
+            let long = (0..echo.count.long).map(|_| (long_len, EchoCount::ONE_LONG));
+            for (length, count) in short.chain(long) {
+                self.send_echo(&echo.node, echo.ip, length);
+                self.pending_echoes.insert(self.sequence, (echo.ip, count));
             }
         }
     }
@@ -116,7 +118,7 @@ impl HealthProber {
         let mut bytes = packet.encode(&self.keys).to_vec();
         bytes.resize(length, 0);
         if let Some(socket) = self.udp_sockets.get(&Family::of(ip)) {
-            let _ = socket.send_to(&bytes, (ip, DETECTOR_PORT));
+            let _ = self.sources.send_to(socket, &bytes, (ip, DETECTOR_PORT).into());
         }
     }
 

@@ -1,7 +1,7 @@
 //! A node that may own VIPs: its gossip metadata, and whether it counts as alive.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
 
@@ -16,6 +16,8 @@ use crate::placement::peer_state::{NeighborProbeParams, PeerState, PeerStates};
 pub struct CandidateNode {
     /// Its addresses on its usable interfaces, with the length of their prefix: the subnets it can announce.
     pub addresses: BTreeSet<IpNet>,
+    /// The address at which it gossips, if this node knows it.
+    pub gossip_address: Option<IpAddr>,
     /// The Ethernet addresses at which these are reached, if it publishes them.
     pub macs: BTreeMap<IpAddr, Mac>,
     /// Subnets that it can announce without an address of its own there.
@@ -77,10 +79,12 @@ pub(super) enum Verdict {
 }
 
 impl CandidateNode {
-    /// Its own address in the subnet of a VIP, in the narrowest if there are several.
+    /// Its own address in the subnet of a VIP, in the narrowest if there are several. Of two cards in one subnet, that
+    /// of the gossip counts: a spare card still answers ARP when the kernel sends by a dead one.
     pub fn address_in_subnet_of(&self, vip: IpAddr) -> Option<IpAddr> {
         let containing = self.addresses.iter().filter(|net| net.contains(&vip));
-        containing.max_by_key(|net| net.prefix_len()).map(IpNet::addr)
+        let best = containing.max_by_key(|net| (net.prefix_len(), Some(net.addr()) == self.gossip_address));
+        best.map(IpNet::addr)
     }
 
     /// Whether it has the subnet of a VIP, with or without an address there.
@@ -90,7 +94,7 @@ impl CandidateNode {
     }
 
     /// Whether it has any subnet. A node without one takes no part in elections.
-    pub(super) fn has_subnets(&self) -> bool {
+    pub fn has_subnets(&self) -> bool {
         !self.addresses.is_empty() || !self.unnumbered_subnets.is_empty()
     }
 
@@ -185,11 +189,19 @@ impl CandidateNode {
         let addresses = kernel.addresses_on(link);
         let mut fixed = addresses.filter(|own| !own.is_managed && !own.is_api_address);
         let own = fixed.find(|own| own.subnet().is_some_and(|net| net.contains(&address)))?;
+
+        // With `arp_filter` or strict `rp_filter`, only one of two cards in a subnet answers an ordinary request.
+        let mut in_subnet = self.addresses.iter().filter(|net| net.contains(&address));
+        let has_two_cards = in_subnet.any(|net| self.macs.get(&net.addr()).is_some_and(|other| *other != mac));
         Some(NeighborProbeParams {
             ip,
             mac,
             own_mac,
-            own_ip: own.ip,
+            own_ip: if has_two_cards && ip.is_ipv4() {
+                Ipv4Addr::UNSPECIFIED.into()
+            } else {
+                own.ip
+            },
         })
     }
 }
