@@ -122,7 +122,7 @@ impl Controller {
 
         while std::mem::take(&mut self.ctx.should_retry_waiting) {
             let waiting = self.assigner.services_to_retry().cloned();
-            self.reconcile_each(self.services.oldest_first(waiting));
+            self.reconcile_each(self.in_serving_order(waiting));
         }
         while let Some(key) = self.writer.pop_unblocked(&self.ctx) {
             self.reconcile(&key);
@@ -165,6 +165,7 @@ impl Controller {
             && self.writer.repairs.is_idle(self.services.keys())
             && self.events.is_idle()
             && self.faults.is_idle()
+            && self.ctx.ledger.unmet_requests().is_empty()
             && !self.ctx.should_retry_waiting
             && !self.ctx.timers.keys().any(TimerKey::is_for_service)
     }
@@ -287,7 +288,7 @@ impl Controller {
         }
     }
 
-    /// Enters the addresses that a Service shows into the ledger and the history. Returns the conflicting Services.
+    /// Records the addresses that a Service shows and those that it requests. Returns the conflicting Services.
     fn adopt_service(&mut self, key: &ServiceKey) -> Vec<ServiceKey> {
         let Some(service) = self.services.get(key) else {
             return Vec::new();
@@ -296,10 +297,18 @@ impl Controller {
         self.history.record_addresses(&mut self.ctx, key, Some(&service));
         self.reserve_service_addresses(key, cluster_addresses::from_service(&service));
 
-        if self.writer.is_in_flight(key) || !is_load_balancer(&service) {
-            return Vec::new();
-        }
-        self.assigner.adopt_addresses(&mut self.ctx, &service)
+        let conflicting = if self.writer.is_in_flight(key) || !is_load_balancer(&service) {
+            Vec::new()
+        } else {
+            self.assigner.adopt_addresses(&mut self.ctx, &service)
+        };
+
+        let pinned = match parse_service(&service, &self.ctx.config.classes) {
+            ParsedService::Request(request) => request.pinned,
+            _ => Vec::new(),
+        };
+        self.ctx.ledger.set_requested_addresses(key, pinned);
+        conflicting
     }
 
     /// Brings one Service to its desired state. Does nothing if it is in that state already.
@@ -438,6 +447,7 @@ impl Controller {
         self.history.record_addresses(&mut self.ctx, key, None);
         self.reserve_service_addresses(key, ServiceSpecAddresses::default());
 
+        self.ctx.ledger.set_requested_addresses(key, Vec::new());
         let addresses = self.ctx.ledger.addresses_of(key).to_vec();
         if self.ctx.ledger.release(key) {
             tracing::info!(service = %key, ?addresses, cause = "service deleted", "addresses released");
@@ -448,6 +458,13 @@ impl Controller {
 
     // ---- Other reasons to reconcile Services ----
 
+    /// Services that wait for a fixed address come first, then all others. Each class has the oldest first.
+    fn in_serving_order(&self, keys: impl Iterator<Item = ServiceKey>) -> Vec<ServiceKey> {
+        let mut keys = self.services.oldest_first(keys);
+        keys.sort_by_cached_key(|key| !self.ctx.ledger.unmet_requests().has_service(key));
+        keys
+    }
+
     fn reconcile_each(&mut self, keys: impl IntoIterator<Item = ServiceKey>) {
         for key in keys {
             self.reconcile(&key);
@@ -456,7 +473,7 @@ impl Controller {
 
     fn reconcile_all(&mut self) {
         self.ctx.schedule_status_writes();
-        self.reconcile_each(self.services.oldest_first(self.services.keys()));
+        self.reconcile_each(self.in_serving_order(self.services.keys()));
     }
 
     fn reconcile_after_provider_call(&mut self, key: &ServiceKey) {
@@ -478,7 +495,7 @@ impl Controller {
         }
     }
 
-    /// Once all watches are synced: fills the ledger from all Services, and then reconciles them, the oldest first.
+    /// Once all watches are synced: fills the ledger from all Services, and then reconciles them.
     fn try_finish_initial_sync(&mut self) {
         let is_listed = self.services.is_synced() && self.groups.store().is_synced() && self.reserved.is_synced();
         if !is_listed || self.nodes.is_awaiting_lbnodes(&self.ctx) {
@@ -497,7 +514,7 @@ impl Controller {
 
         self.ctx.is_synced = true;
         self.events.is_starting = true;
-        self.reconcile_each(keys);
+        self.reconcile_each(self.in_serving_order(keys.into_iter()));
         self.try_finish_node_sync();
         self.history.load_if_synced(&mut self.ctx);
         self.events.is_starting = self.writer.has_queued();

@@ -33,3 +33,4 @@ pub mod request;
 pub mod reserved;
 pub mod subnet_detection;
 pub mod unapplied;
+pub mod unmet_requests;

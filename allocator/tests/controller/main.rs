@@ -10,3 +10,4 @@ mod provider_simulation;
 mod service_edits;
 mod step_effects;
 mod subnet_detection;
+mod waiting_order;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use crds::conflict::Mac;
 use crds::pool::AddressRange;
-use crds::prefix::{is_host_part, within};
+use crds::prefix::{host_part, is_host_part, within};
 use crds::servicegroup::{Announce, Group};
 use crds::{Family, Pool, ServiceKey};
 use ipnet::Ipv6Net;
@@ -28,6 +28,7 @@ use crate::allocation::pool_allocator::PoolAllocator;
 use crate::allocation::pool_usage::PoolUsage;
 use crate::allocation::refusal::Refusal;
 use crate::allocation::reserved::{ReservedAddresses, ReservedReason, ServiceSpecAddresses};
+use crate::allocation::unmet_requests::UnmetRequests;
 
 /// The state of a valid group's pools.
 #[derive(Debug)]
@@ -77,6 +78,7 @@ pub struct Ledger {
     foreign_hosts: QuarantineTable,
     /// Addresses that must not be assigned.
     reserved: ReservedAddresses,
+    unmet_requests: UnmetRequests,
     /// Counts arrivals at addresses, to order their holders.
     sequence: u64,
 }
@@ -306,6 +308,17 @@ impl Ledger {
         &mut self.offers
     }
 
+    pub const fn unmet_requests(&self) -> &UnmetRequests {
+        &self.unmet_requests
+    }
+
+    /// Records the addresses that a Service requests, except those that it holds.
+    pub fn set_requested_addresses(&mut self, service: &ServiceKey, mut pinned: Vec<IpAddr>) {
+        let held = self.addresses_of(service);
+        pinned.retain(|pin| !held.iter().any(|ip| ip == pin || host_part(*ip) == *pin));
+        self.unmet_requests.set(service, &pinned);
+    }
+
     /// The group of an address: the one whose provider reserves it for a holder, or whose pool contains it.
     pub fn source_group(&self, ip: IpAddr) -> Option<&str> {
         let mut holders = self.holders_of(ip);
@@ -368,22 +381,26 @@ impl Ledger {
         })
     }
 
-    /// The address that first-fit assigns next from a group in a family.
+    /// The address that first-fit assigns next from a group in a family. Requested addresses come last.
     pub(crate) fn lowest_free_address(&self, group: &str, family: Family) -> Option<IpAddr> {
-        let mut spaces = self.pool_allocators(group, family).map(|(_, space)| space);
+        let mut spaces: Vec<_> = self.pool_allocators(group, family).map(|(_, space)| space).collect();
         if self.group(group)?.balance_pools {
-            // min_by_key keeps the first of equals: ties go by order.
-            let with_room = spaces.filter(|space| space.free_count() > 0);
-            with_room.min_by_key(|space| space.used_count())?.lowest_free()
-        } else {
-            spaces.find_map(PoolAllocator::lowest_free)
+            // The sort is stable: ties go by order.
+            spaces.sort_by_key(|space| space.used_count());
         }
+
+        let unrequested = spaces.iter().find_map(|space| self.lowest_unrequested(space));
+        unrequested.or_else(|| spaces.into_iter().find_map(PoolAllocator::lowest_free))
     }
 
-    /// The pools of a group in a family, in order, each with its lowest free address.
+    /// The pools of a group in a family, in order, each with its lowest free address. Requested addresses come last.
     pub fn pools_with_lowest_free(&self, group: &str, family: Family) -> impl Iterator<Item = (&Pool, Option<IpAddr>)> {
         let pools = self.pool_allocators(group, family);
-        pools.map(|(pool, space)| (pool, space.lowest_free()))
+        pools.map(|(pool, space)| (pool, self.lowest_unrequested(space).or_else(|| space.lowest_free())))
+    }
+
+    fn lowest_unrequested(&self, space: &PoolAllocator) -> Option<IpAddr> {
+        space.free_addresses().find(|ip| !self.unmet_requests.has_address(*ip))
     }
 
     /// The address that `service` must use because of its sharing key: the first in a family that a sharing partner
@@ -504,7 +521,7 @@ impl Ledger {
 
         for occupied in std::iter::once(ip).chain(self.old_prefix_aliases(ip)) {
             let obstacles: Vec<_> = self.sharing_obstacles(occupied, service, claim).collect();
-            if let Some(refusal) = self.refusal_for_obstacles(occupied, service, &obstacles) {
+            if let Some(refusal) = self.refusal_for_obstacles(occupied, service, claim, &obstacles) {
                 return Err(refusal);
             }
         }
@@ -516,13 +533,19 @@ impl Ledger {
         &self,
         ip: IpAddr,
         service: &ServiceKey,
+        claim: &AddressClaim,
         obstacles: &[(&AddressHolder, SharingObstacle)],
     ) -> Option<Refusal> {
         if obstacles.iter().any(|(_, obstacle)| *obstacle == SharingObstacle::Key) {
             let others = self.services_holding(ip).filter(|holder| *holder != service);
             let holders = RedactedServices::visible_to(service, others);
-            let service = service.clone();
-            return Some(Refusal::NotShared { service, ip, holders });
+            let has_key = claim.sharing.is_some() || self.holders_of(ip).any(|holder| holder.claim.sharing.is_some());
+            return Some(Refusal::NotShared {
+                service: service.clone(),
+                ip,
+                holders,
+                has_key,
+            });
         }
 
         let namespace = obstacles.iter().find(|(_, kind)| *kind == SharingObstacle::Namespace);
@@ -573,7 +596,7 @@ impl Ledger {
         let sequence = self.holders.get(&ip)?.get(service)?.sequence;
         let mut obstacles: Vec<_> = self.sharing_obstacles(ip, service, claim).collect();
         obstacles.retain(|(other, _)| other.claim.is_foreign || other.sequence < sequence);
-        if let Some(refusal) = self.refusal_for_obstacles(ip, service, &obstacles) {
+        if let Some(refusal) = self.refusal_for_obstacles(ip, service, claim, &obstacles) {
             let mut ports = obstacles.iter().map(|(other, _)| &other.claim.ports);
             return conflict(refusal, ports.all(|ports| ports.is_disjoint(&claim.ports)));
         }

@@ -123,8 +123,15 @@ impl PoolAllocator {
 
     /// The lowest free address.
     pub(crate) fn lowest_free(&self) -> Option<IpAddr> {
-        let candidate = self.unavailable.first_gap(number(self.range.first()))?;
-        address(self.family(), candidate).filter(|_| candidate <= number(self.range.last()))
+        self.free_addresses().next()
+    }
+
+    /// The free addresses, the lowest first.
+    pub(crate) fn free_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let lowest = self.unavailable.first_gap(number(self.range.first()));
+        let gaps = std::iter::successors(lowest, |gap| self.unavailable.first_gap(gap.checked_add(1)?));
+        gaps.take_while(|gap| *gap <= number(self.range.last()))
+            .map_while(|gap| address(self.family(), gap))
     }
 
     /// Marks an address as in use. False when it lies outside the range or was in use.

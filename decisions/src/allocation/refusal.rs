@@ -108,14 +108,16 @@ pub enum Refusal {
     FamilyNotRequested { ip: IpAddr },
     /// Others hold the address without sharing it.
     #[error(
-        "can't change sharing key for \"{service}\", address also in use by {} (request another address; to share \
-         {ip}, use the same purelb.io/allow-shared-ip and different ports)",
+        "{}{} (request another address; to share {ip}, use the same purelb.io/allow-shared-ip and different ports)",
+        not_shared_prefix(service, *ip, *has_key),
         holders.join(",")
     )]
     NotShared {
         service: ServiceKey,
         ip: IpAddr,
         holders: RedactedServices,
+        /// Whether the Service or a holder has a sharing key.
+        has_key: bool,
     },
     /// A host outside the cluster has the address.
     #[error("{ip} is in use by {host}: remove it from that host, or request another address")]
@@ -213,6 +215,15 @@ pub enum Refusal {
     },
 }
 
+/// The beginning of [`Refusal::NotShared`]. With a key, these are PureLB's words.
+fn not_shared_prefix(service: &ServiceKey, ip: IpAddr, has_key: bool) -> String {
+    if has_key {
+        format!("can't change sharing key for \"{service}\", address also in use by ")
+    } else {
+        format!("can't assign {ip} to \"{service}\", address also in use by ")
+    }
+}
+
 /// Why a namespace has no group of its own: several serve it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AmbiguousDefaultGroup {
@@ -279,9 +290,9 @@ impl Refusal {
                 format!("pool \"{group}\" exhausted: no available addresses for {service} (")
             }
             Self::NotInAnyGroup { ip, .. } => format!("\"{ip}\" does not belong to any group"),
-            Self::NotShared { service, .. } => {
-                format!("can't change sharing key for \"{service}\", address also in use by ")
-            }
+            Self::NotShared {
+                service, ip, has_key, ..
+            } => not_shared_prefix(service, *ip, *has_key),
             Self::ForeignHost { ip, host } => {
                 format!("{ip} is in use by a host outside the cluster, MAC {}", host.mac)
             }
