@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use crds::AddressRange;
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
+use regex::Regex;
 use xtask::repo_root;
 
 /// Markdown files of the documentation.
@@ -228,6 +230,42 @@ fn supported_kubernetes_versions_are_tested() {
     let makefile = read_repo_file("Makefile");
     let test = makefile.lines().find(|line| line.starts_with("test:")).unwrap();
     assert!(test.contains(" e2e ") && test.contains(" versions "), "{test}");
+}
+
+/// The IPv4 pools of a page, each with its group. A pool outside a manifest is an edit of the group `default`.
+fn example_pools(page: &Path) -> Vec<(String, AddressRange)> {
+    let name_pattern = Regex::new(r"^metadata: \{name: ([a-z0-9-]+)|^  name: ([a-z0-9-]+)").unwrap();
+    let pool_pattern = Regex::new(r"\bpool: ([0-9./-]+)").unwrap();
+
+    let mut pools = Vec::new();
+    let mut group = "default";
+    let text = fs::read_to_string(page).unwrap();
+    for line in text.lines() {
+        if line.starts_with("```") {
+            group = "default";
+        } else if let Some(captures) = name_pattern.captures(line) {
+            group = captures.extract::<1>().1[0];
+        }
+        for (_, [pool]) in pool_pattern.captures_iter(line).map(|captures| captures.extract()) {
+            pools.push((group.to_owned(), pool.parse().unwrap()));
+        }
+    }
+    pools
+}
+
+/// The allocator rejects a group that overlaps an older one.
+#[test]
+fn example_groups_do_not_overlap_the_first_group() {
+    let first_pages = ["README.md", "docs/quick-start.md"].map(|page| example_pools(&repo_root().join(page)));
+    assert_eq!(first_pages[0], first_pages[1], "README and the Quick start");
+
+    let pools: Vec<_> = markdown_files().iter().flat_map(|page| example_pools(page)).collect();
+    let (default, others): (Vec<_>, Vec<_>) = pools.iter().partition(|(group, _)| group == "default");
+    assert!(default.len() > 5 && others.len() > 3, "only {pools:?}");
+    for (group, pool) in others {
+        let overlapping = default.iter().find(|(_, range)| range.overlaps(pool));
+        assert_eq!(overlapping, None, "the group {group} overlaps the group default");
+    }
 }
 
 /// External crates in the manifests of the workspace.
