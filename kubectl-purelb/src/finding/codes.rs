@@ -82,7 +82,7 @@ codes! {
         "The chart has `lbnodeagent.enabled=false`. The allocator assigns addresses, and the plugin cannot see whether \
          routers learn them."
         "The routes of your router"
-        "None, if [Calico](platforms.md#notes-on-calico) or [Cilium](recipes.md#cilium) announces the pools. \
+        "None, if [Calico](recipes.md#calico-without-agents) or [Cilium](recipes.md#cilium) announces the pools. \
          Otherwise install the agents.";
     PLB201 Error "agents do not receive gossip from each other"
         "An agent that reaches no other agent announces all addresses that it can, also those that another node \

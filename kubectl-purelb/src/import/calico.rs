@@ -38,7 +38,7 @@ pub(super) fn route_advertised_pools(input: &ImportInput, draft: &mut ImportDraf
         let missing = join_all(missing.map(|written| &written.text), ", ");
         let message = format!(
             "Calico advertises it (serviceLoadBalancerIPs), so its group is remote. Calico continues to do so: if you \
-             have no other groups, install with lbnodeagent.enabled=false (docs/platforms.md#notes-on-calico){}",
+             have no other groups, install with lbnodeagent.enabled=false (docs/recipes.md#calico-without-agents){}",
             text_if(
                 !missing.is_empty(),
                 format!(". No entry of that field contains all of {missing}")
