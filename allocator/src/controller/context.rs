@@ -70,8 +70,9 @@ impl Context {
         }
     }
 
+    /// The timer may be set already for a later retry, which must not delay this change.
     pub(super) fn schedule_status_writes(&mut self) {
-        self.set_timer_if_unset(TimerKey::WriteStatuses, STATUS_WRITE_DELAY);
+        self.set_timer_if_earlier(TimerKey::WriteStatuses, STATUS_WRITE_DELAY);
     }
 
     /// Records that other addresses are free now, which affects the statuses of groups and the waiting Services.

@@ -99,6 +99,24 @@ fn lbnodeagent_is_ready_only_after_nodes_could_report() {
     assert_eq!(next_readiness(&mut cluster, 1).unwrap(), "False NodeProblem");
 }
 
+#[test]
+fn group_usage_follows_while_lbnodeagent_is_pending() {
+    let mut cluster = cluster_with_agents();
+    let pool = json!({"pool": "10.0.0.1-10.0.0.9", "subnet": "10.0.0.0/24"});
+    cluster.put_group("default", &json!({"remote": {"v4pool": pool}}));
+    let object =
+        json!({"metadata": {"namespace": "purelb", "name": "default", "generation": 1}, "spec": {"local": {}}});
+    let agent = serde_json::from_value(object).unwrap();
+    cluster.push_input(Input::LBNodeAgent(Event::Apply(agent)));
+    assert_eq!(next_readiness(&mut cluster, 1).unwrap(), "Unknown Pending");
+
+    cluster.put_service(&service_key("web"), service_manifest());
+    cluster.run_for(Duration::from_secs(1));
+    let status = json!(cluster.groups.values().next().unwrap().status);
+    assert_eq!(status["allocatedIPv4"], 1);
+    assert_eq!(next_readiness(&mut cluster, 4).unwrap(), "True Accepted");
+}
+
 /// A new installation on the nodes `a` and `b`, with a local group in 10.0.0.0/24.
 fn new_installation() -> FakeCluster {
     let mut cluster = FakeCluster::default();
