@@ -171,6 +171,9 @@ pub(super) fn adopt_services<'a>(
             };
             ledger.hold_addresses(&key, &held, &claim);
         }
+        if let ParsedService::Request(request) = &request_result {
+            ledger.set_requested_addresses(&key, request.pinned.clone());
+        }
 
         if is_served {
             let managed = ServiceView {

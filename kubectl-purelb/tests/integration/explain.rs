@@ -200,6 +200,19 @@ status:
 }
 
 #[test]
+fn predicted_address_is_not_one_that_another_service_requests() {
+    let service = |name, extra| {
+        format!(
+            "{{kind: Service, metadata: {{name: {name}}}, \
+             spec: {{type: LoadBalancer, clusterIP: 10.96.0.9, ports: [{{port: 80}}]{extra}}}}}"
+        )
+    };
+    let cluster = cluster_with(&[&service("any", ""), &service("fixed", ", loadBalancerIP: 10.0.0.2")]);
+    let output = render_table(&explain::explain_target(&ClusterView::new(&cluster), "any", "default").unwrap());
+    assert!(output.contains("10.0.0.3"), "{output}");
+}
+
+#[test]
 fn explain_steps_show_where_service_is_stuck() {
     let steps = |cluster: &ClusterSnapshot, name: &str| -> Vec<String> {
         let explained = explain::explain_target(&ClusterView::new(cluster), name, "default").unwrap();
