@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, anyhow};
 use serde_json::Value;
 use serde_saphyr::Error;
+use serde_saphyr::budget::BudgetBreach;
 
 /// Extensions of the files that are read in a directory, as with kubectl.
 const MANIFEST_EXTENSIONS: [&str; 3] = ["json", "yaml", "yml"];
@@ -20,6 +21,13 @@ const YAML_ERROR_HINTS: [(&str, &str); 3] = [
 ];
 /// Limit of documents and of YAML nodes in a file. The parser's default is too low for the Services of a large cluster.
 const MAX_YAML_NODES: usize = 20_000_000;
+/// Limit of the text in all keys and values of a file.
+const MAX_YAML_MIB: usize = 64;
+const MAX_YAML_DEPTH: usize = 64;
+/// Limit of aliases, of anchors and of merge keys in a file.
+const MAX_YAML_ALIASES: usize = 50_000;
+/// Limit of the YAML nodes that aliases repeat. A few lines of nested aliases could fill the memory.
+const MAX_ALIASED_NODES: usize = 1_000_000;
 
 /// A document of a file.
 #[derive(Clone, Debug)]
@@ -149,16 +157,52 @@ fn parse_yaml(text: &str) -> Result<Vec<Value>> {
         with_snippet: false,
         budget: serde_saphyr::budget! {
             max_documents: MAX_YAML_NODES, max_events: MAX_YAML_NODES, max_nodes: MAX_YAML_NODES,
+            max_total_scalar_bytes: MAX_YAML_MIB << 20, max_recorded_anchor_bytes: MAX_YAML_MIB << 20,
+            max_depth: MAX_YAML_DEPTH, max_recorded_anchor_events: MAX_ALIASED_NODES,
+            max_aliases: MAX_YAML_ALIASES, max_anchors: MAX_YAML_ALIASES, max_merge_keys: MAX_YAML_ALIASES,
+            // This would reject one anchor with a hundred aliases.
+            enforce_alias_anchor_ratio: false,
         },
+        alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: MAX_ALIASED_NODES },
     };
     serde_saphyr::from_multiple_with_options(text, options).map_err(|error| {
         let location = error.location();
         let place = location.map_or_else(String::new, |at| {
             format!(" at line {}, column {}", at.line(), at.column())
         });
+        if let Some(excess) = describe_exceeded_limit(&error) {
+            return anyhow!("too large{place}: {excess}");
+        }
+
         let hint = YAML_ERROR_HINTS.iter().find(|(marker, _)| text.contains(marker));
         let hint = hint.map_or("", |(_, hint)| hint);
         anyhow!("not valid YAML{place}: {}{hint}", describe_yaml_error(&error))
+    })
+}
+
+/// The limit that a file exceeds, if that is the error.
+fn describe_exceeded_limit(error: &Error) -> Option<String> {
+    let too_deep = || format!("it is nested more than {MAX_YAML_DEPTH} levels deep");
+    let too_many_copies = || format!("its aliases expand to more than {MAX_ALIASED_NODES} values. Use fewer aliases");
+
+    Some(match error.without_snippet() {
+        Error::AliasError { error, .. } => return describe_exceeded_limit(error),
+        Error::AliasReplayLimitExceeded { .. } => too_many_copies(),
+        Error::AliasReplayStackDepthExceeded { .. } => too_deep(),
+        Error::ExternalMessage { msg, .. } if msg.contains("recursion limit") => too_deep(),
+        Error::Budget { breach, .. } => match breach {
+            BudgetBreach::Depth { .. } => too_deep(),
+            BudgetBreach::RecordedAnchorEvents { .. } => too_many_copies(),
+            BudgetBreach::Aliases { .. } | BudgetBreach::Anchors { .. } | BudgetBreach::MergeKeys { .. } => {
+                format!("it has more than {MAX_YAML_ALIASES} aliases, anchors or merge keys. Split the file")
+            }
+            BudgetBreach::Events { .. } | BudgetBreach::Nodes { .. } | BudgetBreach::Documents { .. } => {
+                format!("it has more than {MAX_YAML_NODES} keys and values. Split the file")
+            }
+            BudgetBreach::SequenceUnbalanced => return None,
+            _ => format!("it has more than {MAX_YAML_MIB} MiB of text. Split the file"),
+        },
+        _ => return None,
     })
 }
 
@@ -171,7 +215,6 @@ fn describe_yaml_error(error: &Error) -> String {
             key.as_deref().unwrap_or("here")
         ),
         Error::UnknownAnchor { .. } => "an alias has no anchor. Quote values that begin with *".to_owned(),
-        Error::Budget { .. } => "it is too large or too deeply nested".to_owned(),
         _ => "unexpected content. Quote values with special characters".to_owned(),
     }
 }

@@ -210,8 +210,9 @@ codes! {
          the addresses that they have."
         "`kubectl describe servicegroup -n purelb NAME`"
         "Correct the field that the message names, or remove the common addresses from one of the groups.";
-    PLB303 Warning "a range contains addresses of nodes or of the API server"
-        "No Service gets these addresses. The group works with the others."
+    PLB303 Warning "a range contains reserved addresses"
+        "No Service gets addresses of nodes, of the API server, or of the networks of Pods and cluster IPs. The group \
+         works with its other addresses, if it has any."
         "`kubectl purelb pools GROUP --map`"
         "Remove them from the range, so that people see what is available.";
     PLB304 Note "a ServiceGroup is full"

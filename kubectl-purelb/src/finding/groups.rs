@@ -200,7 +200,7 @@ fn count_services(view: &ClusterView<'_>, pool: &Pool) -> usize {
     vips.filter(|vip| pool.range.contains(vip.ip)).count()
 }
 
-/// Finds addresses of nodes or the API server inside a group's ranges, and assigned addresses outside of them.
+/// Finds addresses of the cluster inside a group's ranges, and assigned addresses outside of them.
 fn check_ranges(view: &ClusterView<'_>, name: &str, object: &str) -> Vec<Finding> {
     let mut findings = Vec::new();
     let is_assigned = |ip| {
@@ -209,6 +209,10 @@ fn check_ranges(view: &ClusterView<'_>, name: &str, object: &str) -> Vec<Finding
             .flat_map(|managed| &managed.vips)
             .any(|vip| vip.ip == ip)
     };
+    let is_wholly_reserved = |family| {
+        let usage = view.ledger.usage(name, family);
+        usage.used == 0 && usage.free == 0
+    };
     let excluded = view.ledger.excluded_ranges(name);
     let reserved = excluded.filter_map(|(range, reason)| match reason {
         // The kubelet has taken a Service's address, and would take the next one. PLB222 has the correction.
@@ -216,8 +220,11 @@ fn check_ranges(view: &ClusterView<'_>, name: &str, object: &str) -> Vec<Finding
         ReservedReason::Node(..)
         | ReservedReason::ApiServer
         | ReservedReason::ApiAddress
-        | ReservedReason::UnconfirmedApiAddress => Some(format!("{} {reason}", range.first())),
-        _ => None,
+        | ReservedReason::UnconfirmedApiAddress
+        | ReservedReason::ClusterIp(_)
+        | ReservedReason::ServiceNetwork(_)
+        | ReservedReason::PodNetwork(..) => Some(format!("{} {reason}", range.first())),
+        _ => is_wholly_reserved(range.family()).then(|| format!("{} {reason}", range.first())),
     });
     let reserved = join_first(reserved, MAX_LISTED_ITEMS, ", ");
     if !reserved.is_empty() {

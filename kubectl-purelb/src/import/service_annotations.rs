@@ -166,9 +166,14 @@ fn convert_annotations(
     let mut desired = convert_requests(service, options.selected_balancers(), draft);
     if let Some(class) = class::of(service).filter(|_| class::is_left_alone(service, &options.namespace)) {
         if !desired.is_empty() || current_ips.iter().any(|ip| find_pool(&draft.pools, *ip).is_some()) {
+            let name = if key.namespace.is_empty() {
+                key.name.to_string()
+            } else {
+                key.to_string()
+            };
             let message = format!(
                 "its loadBalancerClass {class} belongs to another load balancer and cannot be edited. kubectl purelb \
-                 move {key} replaces the class and keeps the address. To keep the class, add it to the chart's \
+                 move {name} replaces the class and keeps the address. To keep the class, add it to the chart's \
                  loadBalancerClasses"
             );
             draft.add_remark(object, message);

@@ -260,6 +260,43 @@ fn yaml_error_has_location_but_no_content() {
     );
 }
 
+#[test]
+fn refusal_of_a_large_file_names_the_limit() {
+    let aliases = |anchor: &str, count| format!("[{}]", vec![format!("*{anchor}"); count].join(", "));
+    let nested = (1..9).map(|level| format!("a{level}: &a{level} {}\n", aliases(&format!("a{}", level - 1), 9)));
+    for (text, part) in [
+        (
+            format!("a0: &a0 x\n{}", nested.collect::<String>()),
+            "aliases expand to more than 1000000",
+        ),
+        (
+            format!("a: &a x\nb: {}", aliases("a", 50_001)),
+            "more than 50000 aliases",
+        ),
+        ("[".repeat(70) + &"]".repeat(70), "more than 64 levels"),
+        ("[".repeat(300) + &"]".repeat(300), "more than 64 levels"),
+    ] {
+        let error = format!("{:#}", parse_input(&text).unwrap_err());
+        assert!(error.contains(part) && !error.contains("not valid"), "{error}");
+    }
+
+    parse_input(&format!("a: &a x\nb: {}", aliases("a", 200))).unwrap();
+}
+
+#[test]
+fn pool_among_cluster_ips_is_reported() {
+    let mut cluster = empty_cluster();
+    let network = "10.0.0.0/16".parse().unwrap();
+    cluster.service_networks.insert("kubernetes".to_owned(), vec![network]);
+
+    let report = check::check_manifests(&ClusterView::new(&cluster), &check_text(&group_manifest("")), "default");
+    let text = report.to_text(TextStyle::default());
+    assert!(
+        text.contains("PLB303") && text.contains("network of cluster IPs"),
+        "{text}"
+    );
+}
+
 #[tokio::test]
 async fn import_exits_with_1_if_input_is_unreadable() {
     let variable = METALLB_POOL.replace("10.0.0.0/28", "'${RANGE}'");

@@ -211,6 +211,17 @@ fn unconvertible_services_get_no_annotations() {
             ],
         ),
         (
+            "another class, and no namespace",
+            "{apiVersion: v1, kind: Service, metadata: {name: game, annotations: {metallb.io/address-pool: dmz}}, \
+             spec: {type: LoadBalancer, loadBalancerClass: metallb.io/metallb}}\n"
+                .to_owned(),
+            json!(null),
+            vec![
+                ("Service game", "kubectl purelb move game replaces the class"),
+                ("Service game", "add it to the chart's loadBalancerClasses"),
+            ],
+        ),
+        (
             "DHCP",
             service_manifest("s", "{kube-vip.io/loadbalancerIPs: 0.0.0.0}", "", &[]),
             json!(null),
