@@ -9,7 +9,7 @@ use k8s_openapi::jiff::Timestamp;
 use k8s_openapi::jiff::fmt::rfc2822;
 use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams, PatchParams};
 use kube::client::Body;
-use kube::config::{KubeConfigOptions, Kubeconfig};
+use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
 use kube::{Client, Config, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 
@@ -45,7 +45,11 @@ pub(crate) async fn connect(kubeconfig: Option<&Path>, context: Option<&str>) ->
 }
 
 pub(crate) fn read_kubeconfig(path: &Path) -> Result<Kubeconfig> {
-    Kubeconfig::read_from(path).with_context(|| format!("reading {}", path.display()))
+    Kubeconfig::read_from(path).map_err(|error| match error {
+        // This error names the file itself.
+        KubeconfigError::ReadConfig(..) => error.into(),
+        _ => anyhow::Error::new(error).context(format!("reading {}", path.display())),
+    })
 }
 
 /// Name of a cluster: its context, if it has one.

@@ -31,7 +31,7 @@ use crate::cluster_snapshot::ClusterSnapshot;
 use crate::cluster_view::ClusterView;
 use crate::commands::{explain, nodes};
 use crate::dashboard_data::{self, DashboardData};
-use crate::render::{OutputFormat, TextStyle, render_as};
+use crate::render::{OutputFormat, TextStyle, describe_error, render_as};
 
 const MAX_EVENT_STREAMS: usize = 16;
 const MIN_EVENT_INTERVAL: Duration = Duration::from_secs(1);
@@ -121,7 +121,7 @@ impl SnapshotCache {
                     state.latest = Some(Arc::new(latest));
                     state.error = None;
                 }
-                Err(error) => state.error = Some(format!("{error:#}").into()),
+                Err(error) => state.error = Some(describe_error(&error).into()),
             }
             state.updated_at = Some(Instant::now());
         });
@@ -388,7 +388,7 @@ impl DashboardServer {
         });
         match task.await {
             Ok(Ok(text)) => json_response(StatusCode::OK, text),
-            Ok(Err(error)) => error_response(StatusCode::NOT_FOUND, &format!("{error:#}")),
+            Ok(Err(error)) => error_response(StatusCode::NOT_FOUND, &describe_error(&error)),
             Err(_) => error_response(StatusCode::INTERNAL_SERVER_ERROR, "it could not be found out"),
         }
     }

@@ -19,7 +19,9 @@ use crate::commands::{
 use crate::import::cluster_reader;
 use crate::input_files::InputFiles;
 use crate::manifest_check::CheckedManifests;
-use crate::render::{OutputFormat, Report, TextStyle, pluralize, print_stderr, print_stdout, render_as, text_if};
+use crate::render::{
+    OutputFormat, Report, TextStyle, describe_error, pluralize, print_stderr, print_stdout, render_as, text_if,
+};
 use crate::snapshot_reader::{self, SnapshotOptions};
 use crate::{api_client, import, logs, migration_executor, support_bundle, top, traffic_check, ui};
 
@@ -284,7 +286,12 @@ fn render_show_command(
         }
         ShowCommand::Pin { all_namespaces } => {
             let namespace = (!all_namespaces).then_some(namespace);
-            (render_report(global, &pin::list_pins(&view, namespace))?, true)
+            let pins = pin::list_pins(&view, namespace);
+            // Nobody reads the comments of an output that goes to a shell.
+            if !std::io::stdout().is_terminal() {
+                pins.remarks.iter().for_each(print_stderr);
+            }
+            (render_report(global, &pins)?, true)
         }
         ShowCommand::Bgp {
             node,
@@ -561,7 +568,7 @@ async fn wait_until_settled(session: &ClusterConnection<'_>, timeout: Duration) 
             Ok(_) if Instant::now() >= deadline => bail!("the API server has no ServiceGroups: nothing is installed"),
             Ok(_) => "the API server has no ServiceGroups yet".to_owned(),
             Err(_) if Instant::now() >= deadline => return cluster.map(|_| CommandOutcome::ProblemsFound),
-            Err(error) => format!("{error:#}"),
+            Err(error) => describe_error(error),
         };
 
         if problem != last_problem {

@@ -13,7 +13,7 @@ async fn main() -> ExitCode {
     match Box::pin(dispatch::run_command(cli)).await {
         Ok(outcome) => ExitCode::from(outcome.exit_code()),
         Err(error) => {
-            render::print_stderr(format!("kubectl purelb: {error:#}"));
+            render::print_stderr(format!("kubectl purelb: {}", render::describe_error(&error)));
             ExitCode::from(2)
         }
     }

@@ -29,7 +29,7 @@ use crate::api_client::{list_objects, patch_params};
 use crate::commands::migration_plan::{
     MeasuredOutage, MigratedServices, MigrationPlan, MigrationReport, MigrationStep, MigrationStrategy,
 };
-use crate::render::{OutputFormat, join_all, print_stderr, print_stdout};
+use crate::render::{OutputFormat, describe_error, join_all, print_stderr, print_stdout};
 
 /// Stores the fields of a Service's spec while its type is changed, which makes another load balancer release it.
 const SAVED_SPEC_ANNOTATION: &str = "purelb.io/moving";
@@ -174,7 +174,7 @@ pub(crate) async fn execute_plan(
                 moves.steps_left -= 1;
             }
             Err(error) => {
-                moves.problem = Some(format!("{error:#}"));
+                moves.problem = Some(describe_error(&error));
                 break;
             }
         }

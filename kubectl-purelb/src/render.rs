@@ -213,6 +213,17 @@ pub fn print_stdout(text: &str) -> anyhow::Result<()> {
     }
 }
 
+/// An error with its causes. Many errors of libraries quote their cause themselves, and it is then left out.
+pub fn describe_error(error: &anyhow::Error) -> String {
+    let mut text = error.to_string();
+    for cause in error.chain().skip(1).map(ToString::to_string) {
+        if !text.ends_with(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    text
+}
+
 /// Writes a message to the standard error: the only place that does. Further lines of the message are indented, so that
 /// none of them passes for a message of its own.
 #[expect(clippy::print_stderr, reason = "everything else has to come through here")]

@@ -26,7 +26,8 @@ use crate::dashboard_data::{DashboardData, GroupCard};
 use crate::dashboard_server::SnapshotCache;
 use crate::finding::Severity;
 use crate::render::{
-    DASH, Report, TextStyle, format_age, format_count, join_all, or_dash, outage_note, pluralize, text_if, usage_bar,
+    DASH, Report, TextStyle, describe_error, format_age, format_count, join_all, or_dash, outage_note, pluralize,
+    text_if, usage_bar,
 };
 use crate::ui::{self, DashboardOptions};
 
@@ -417,5 +418,5 @@ pub fn run_key_action(view: &ClusterView<'_>, action: &KeyAction, namespace: &st
         ),
         KeyAction::Quit => (String::new(), Ok(String::new())),
     };
-    (title, text.unwrap_or_else(|error| format!("{error:#}")))
+    (title, text.unwrap_or_else(|error| describe_error(&error)))
 }

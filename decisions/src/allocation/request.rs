@@ -145,7 +145,7 @@ fn load_balancer_ip(service: &Service) -> Option<&str> {
 }
 
 /// The addresses that a Service requests, as written.
-pub(crate) fn requested_addresses(service: &Service) -> Option<&str> {
+pub fn requested_addresses(service: &Service) -> Option<&str> {
     annotated_addresses(service).or_else(|| load_balancer_ip(service))
 }
 

@@ -7,7 +7,7 @@ use serde_with::skip_serializing_none;
 use crate::cluster_snapshot::ClusterSnapshot;
 use crate::cluster_view::ClusterView;
 use crate::commands::status::{StatusReport, summarize_cluster};
-use crate::render::{DASH, Report, TextColor, TextStyle, TextTable, or_dash, pluralize, text_if};
+use crate::render::{DASH, Report, TextColor, TextStyle, TextTable, describe_error, or_dash, pluralize, text_if};
 
 /// Applies unless the table is wide.
 const MAX_PROBLEM_CHARS: usize = 100;
@@ -39,7 +39,7 @@ fn cluster_row((context, snapshot): &(String, Result<ClusterSnapshot>)) -> Clust
     let (status, problem) = match snapshot {
         Ok(cluster) if cluster.has_crds => (Some(summarize_cluster(&ClusterView::new(cluster))), None),
         Ok(_) => (None, Some("nothing is installed".to_owned())),
-        Err(error) => (None, Some(format!("{error:#}"))),
+        Err(error) => (None, Some(describe_error(error))),
     };
     ClusterRow {
         context: context.clone(),

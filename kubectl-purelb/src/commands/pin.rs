@@ -5,16 +5,21 @@ use std::net::IpAddr;
 
 use crds::annotations;
 use crds::prefix::host_part;
+use crds::servicegroup::Group;
 use decisions::allocation::ingress_ownership::IngressOwnership::{Adopted, Managed};
+use decisions::allocation::request::requested_addresses;
 use serde::Serialize;
 
-use crate::cluster_view::{ClusterView, ServiceView};
+use crate::cluster_view::{AssignedVip, ClusterView, ServiceView};
 use crate::render::{AnnotationMap, Report, TextStyle, add_line, annotate_command, join_all};
 
 /// Services with the annotation that names their addresses.
 #[derive(Debug, Serialize)]
 pub struct PinReport {
     items: Vec<PinPatch>,
+    /// Addresses that a restore would not bring back.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) remarks: Vec<String>,
 }
 
 /// A Service without `apiVersion` and `kind`, so that `kubectl apply` rejects it.
@@ -33,9 +38,6 @@ struct PinMetadata {
 /// The text that requests an address again: the host part, if the Service follows the nodes' prefix. `None` if the
 /// address is replaced.
 fn pin_value(view: &ClusterView<'_>, managed: &ServiceView<'_>, ip: IpAddr) -> Option<String> {
-    if managed.request().is_some_and(|request| request.pinned.contains(&ip)) {
-        return Some(ip.to_string());
-    }
     let is_current = |ip| view.ledger.complete_host_part(host_part(ip)) == Some(ip);
     let is_retired = view.ledger.old_prefix_address(ip).is_some();
     if is_retired && managed.vips.iter().any(|vip| is_current(vip.ip)) {
@@ -45,18 +47,45 @@ fn pin_value(view: &ClusterView<'_>, managed: &ServiceView<'_>, ip: IpAddr) -> O
     Some(if follows_prefix { host_part(ip) } else { ip }.to_string())
 }
 
-/// The Services of a namespace, or of all.
+/// Why a restored Service would not get an address again.
+fn restore_obstacle(view: &ClusterView<'_>, managed: &ServiceView<'_>, vip: &AssignedVip) -> Option<String> {
+    let ip = vip.ip;
+    let group = vip.group.as_ref().and_then(|name| view.ledger.group(name));
+    if view.ledger.group_of(ip).is_none() && !group.is_some_and(Group::is_elsewhere) {
+        return Some(format!(
+            "{ip} is in no ServiceGroup, so a restored Service that requests it will wait. Add it to a range, or give \
+             the Service another address"
+        ));
+    }
+
+    let is_requested = managed.request().is_some_and(|request| request.is_pinned(ip));
+    (requested_addresses(managed.service).is_some() && !is_requested).then(|| {
+        format!("it has {ip}, but requests only other addresses. To keep it, add it to the request in your manifest")
+    })
+}
+
+/// The Services of a namespace, or of all. Those that request an address are left out: the annotation would override
+/// later changes of their manifests.
 pub fn list_pins(view: &ClusterView<'_>, namespace: Option<&str>) -> PinReport {
     let mut items = Vec::new();
+    let mut remarks = Vec::new();
     for (key, managed) in &view.services {
-        let ips = managed.vips.iter().filter_map(|vip| pin_value(view, managed, vip.ip));
-        let ips = join_all(ips, ",");
         let is_selected = namespace.is_none_or(|namespace| namespace == key.namespace);
-        let is_assigned = matches!(managed.ownership, Managed(_) | Adopted(_));
-        if !is_selected || !is_assigned || ips.is_empty() {
+        if !is_selected || !matches!(managed.ownership, Managed(_) | Adopted(_)) {
             continue;
         }
 
+        let obstacles = managed
+            .vips
+            .iter()
+            .filter_map(|vip| restore_obstacle(view, managed, vip));
+        remarks.extend(obstacles.map(|obstacle| format!("{key}: {obstacle}")));
+
+        let ips = managed.vips.iter().filter_map(|vip| pin_value(view, managed, vip.ip));
+        let ips = join_all(ips, ",");
+        if ips.is_empty() || requested_addresses(managed.service).is_some() {
+            continue;
+        }
         items.push(PinPatch {
             metadata: PinMetadata {
                 name: key.name.to_string(),
@@ -65,7 +94,7 @@ pub fn list_pins(view: &ClusterView<'_>, namespace: Option<&str>) -> PinReport {
             },
         });
     }
-    PinReport { items }
+    PinReport { items, remarks }
 }
 
 impl Report for PinReport {
@@ -74,6 +103,9 @@ impl Report for PinReport {
 
     fn to_text(&self, _: TextStyle) -> String {
         let mut text = String::from("# Addresses of Services. To keep them, run these commands: sh FILE\n");
+        for remark in &self.remarks {
+            add_line!(text, "# {remark}");
+        }
         for PinPatch { metadata } in &self.items {
             let command = annotate_command(Some(&metadata.namespace), &metadata.name, &metadata.annotations);
             add_line!(text, "{command}");

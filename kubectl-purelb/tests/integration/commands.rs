@@ -395,6 +395,50 @@ fn pin_prints_commands_not_manifests() {
 }
 
 #[test]
+fn pin_skips_services_that_request_an_address() {
+    let mut cluster = healthy_cluster();
+    cluster.services[0].spec.as_mut().unwrap().load_balancer_ip = Some("10.0.0.1".to_owned());
+    let output = render_table(&pin::list_pins(&ClusterView::new(&cluster), None));
+    assert!(!output.contains("web"), "{output}");
+
+    cluster.services[0].spec.as_mut().unwrap().load_balancer_ip = Some("10.0.0.2".to_owned());
+    let output = render_table(&pin::list_pins(&ClusterView::new(&cluster), None));
+    assert!(!output.contains("kubectl annotate"), "{output}");
+    assert!(
+        output.contains("# default/web: it has 10.0.0.1, but requests"),
+        "{output}"
+    );
+}
+
+#[test]
+fn pin_remarks_on_an_address_outside_the_groups() {
+    let cluster = cluster_with(&["{kind: ServiceGroup, metadata: {name: default, namespace: purelb}, \
+         spec: {local: {v4pool: {pool: 10.0.0.5-10.0.0.9, subnet: 10.0.0.0/16}}}}"]);
+    let output = render_table(&pin::list_pins(&ClusterView::new(&cluster), None));
+    assert!(
+        output.contains("# default/web: 10.0.0.1 is in no ServiceGroup"),
+        "{output}"
+    );
+    assert!(output.contains("purelb.io/addresses=10.0.0.1"), "{output}");
+}
+
+#[test]
+fn missing_kubeconfig_names_its_cause_once() {
+    let path = concat!(env!("CARGO_TARGET_TMPDIR"), "/no-such-kubeconfig");
+    for arguments in [
+        &["status"][..],
+        &["status", "--all-contexts"],
+        &["status", "--kubeconfig", path],
+    ] {
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_kubectl-purelb"));
+        let output = command.env_clear().env("KUBECONFIG", path).args(arguments).output();
+        let message = String::from_utf8(output.unwrap().stderr).unwrap();
+        assert_eq!(message.matches("No such file").count(), 1, "{message}");
+        assert_eq!(message.matches(path).count(), 1, "{message}");
+    }
+}
+
+#[test]
 fn bgp_and_version_show_node_reports() {
     let mut cluster = healthy_cluster();
     assert_eq!(
