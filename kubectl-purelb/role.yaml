@@ -63,6 +63,9 @@ rules:
   - apiGroups: [bgp.purelb.io]
     resources: [configs]
     verbs: [list]
+  - apiGroups: [purelb.io]
+    resources: [egresses, clusteregresses]
+    verbs: [list]
 ---
 # What the programs say of themselves, and their logs. Bind it in the namespace of the programs alone, and only to those who may send GET
 # requests to every port of the nodes: pods/proxy takes them there, since the agents are in their nodes' network.

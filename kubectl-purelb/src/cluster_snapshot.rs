@@ -19,6 +19,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::{Resource, ResourceExt};
 
 use crate::network_plugins::NetworkPlugins;
+use crate::purelb_additions::PurelbAdditions;
 use crate::render::join_first;
 
 /// Default namespace of the allocator and the agents.
@@ -61,6 +62,8 @@ pub struct ClusterSnapshot {
     pub foreign_balancers: Vec<ForeignBalancer>,
     /// The workload in which PureLB's BGP speaker runs, if that is configured.
     pub purelb_speaker: Option<String>,
+    /// Only read before an installation.
+    pub purelb_additions: PurelbAdditions,
     pub kube_proxy: Option<KubeProxyConfig>,
     pub network_plugins: NetworkPlugins,
     /// State of the programs, if it was requested.

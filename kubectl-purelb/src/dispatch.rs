@@ -214,6 +214,7 @@ const fn read_options_for(command: &ShowCommand) -> SnapshotOptions {
         history: matches!(command, ShowCommand::History { .. }),
         foreign_balancers: matches!(command, ShowCommand::Check { .. } | ShowCommand::Status { .. }),
         network_plugins: matches!(command, ShowCommand::Explain { .. }),
+        purelb_additions: matches!(command, ShowCommand::Check { pre: true, .. }),
         program_states: matches!(
             command,
             ShowCommand::Events { .. } | ShowCommand::Explain { .. } | ShowCommand::Nodes { .. } | ShowCommand::Vips(_)
@@ -507,6 +508,7 @@ async fn run_support_bundle(session: &ClusterConnection<'_>, file: Option<&Path>
         history: true,
         foreign_balancers: true,
         network_plugins: false,
+        purelb_additions: false,
         program_states: true,
     };
     let cluster = session.read_snapshot(extras).await?;

@@ -28,6 +28,7 @@ mod logs;
 pub mod manifest_check;
 mod migration_executor;
 pub mod network_plugins;
+pub mod purelb_additions;
 pub mod render;
 pub mod schema;
 mod snapshot_reader;

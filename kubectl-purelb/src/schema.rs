@@ -13,6 +13,8 @@ use jsonschema::{PatternOptions, ValidationError};
 use kube_cel::{ErrorKind, Validator};
 use serde_json::{Value, json};
 
+const UNKNOWN_FIELD: &str = "unknown field";
+
 /// A version of a kind, with its `OpenAPI` schema.
 #[derive(Debug)]
 pub struct KindSchema {
@@ -106,6 +108,13 @@ impl KindSchema {
         errors.iter().flat_map(|error| self.describe(error)).collect()
     }
 
+    /// The messages of [`Self::check_fields`] about fields that the schema lacks.
+    pub(crate) fn unknown_fields(&self, object: &Value) -> Vec<String> {
+        let mut messages = self.check_fields(object);
+        messages.retain(|message| message.starts_with(UNKNOWN_FIELD));
+        messages
+    }
+
     fn describe(&self, error: &ValidationError<'_>) -> Vec<String> {
         let (parent, _) = error.schema_path().as_str().rsplit_once('/').unwrap_or_default();
         let schema = self.schema.pointer(parent).unwrap_or(&Value::Null);
@@ -115,7 +124,7 @@ impl KindSchema {
                 fields
                     .map(|key| {
                         format!(
-                            "unknown field {}{}",
+                            "{UNKNOWN_FIELD} {}{}",
                             field_path(error, Some(key)),
                             suggestion(schema, key)
                         )

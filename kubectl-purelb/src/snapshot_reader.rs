@@ -33,6 +33,7 @@ use crate::cluster_snapshot::{ClusterSnapshot, filter_by_namespace};
 use crate::foreign_balancers::read_foreign_objects;
 use crate::install_namespace::{ALLOCATOR_BINDING, bound_namespace, guess_install_namespace};
 use crate::network_plugins::read_network_plugins;
+use crate::purelb_additions::read_purelb_additions;
 use crate::state_fetcher;
 
 /// A cluster's read is abandoned this long after its timeout.
@@ -49,6 +50,8 @@ pub(crate) struct SnapshotOptions {
     pub(crate) foreign_balancers: bool,
     /// Settings of Calico and Cilium, if the user may read them. `foreign_balancers` includes them.
     pub(crate) network_plugins: bool,
+    /// Objects and fields of PureLB that Bellwether lacks.
+    pub(crate) purelb_additions: bool,
     pub(crate) program_states: bool,
 }
 
@@ -115,6 +118,10 @@ pub(crate) async fn read_snapshot(
     }
     if extras.network_plugins {
         cluster.network_plugins = Box::pin(read_network_plugins(client)).await.unwrap_or_default();
+    }
+    if extras.purelb_additions {
+        let additions = read_purelb_additions(client).await;
+        cluster.purelb_additions = cluster.or_record_failure("PureLB's egress objects and fields", additions);
     }
     if extras.program_states {
         cluster.program_states = state_fetcher::fetch_states(client, &cluster.pods).await;

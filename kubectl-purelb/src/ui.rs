@@ -84,6 +84,7 @@ const DASHBOARD_READ_OPTIONS: SnapshotOptions = SnapshotOptions {
     events: true,
     history: true,
     foreign_balancers: true,
+    purelb_additions: false,
     program_states: false,
 };
 

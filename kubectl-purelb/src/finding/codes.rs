@@ -84,6 +84,16 @@ codes! {
         "The routes of your router"
         "None, if [Calico](recipes.md#calico-without-agents) or [Cilium](recipes.md#cilium) announces the pools. \
          Otherwise install the agents.";
+    PLB112 Error "PureLB's egress is in use"
+        "Bellwether has no `Egress` or `ClusterEgress`. After an installation, their Pods no longer send from these \
+         addresses, and the allocator can assign the addresses to Services."
+        "`kubectl get egresses.purelb.io,clusteregresses.purelb.io -A`"
+        "Keep PureLB if you need egress. Otherwise delete these objects, and turn egress off in PureLB before you \
+         install, so that no node keeps its CNI plugin.";
+    PLB113 Warning "an object has a field of PureLB that Bellwether lacks"
+        "The field has no effect after an installation, and the API server rejects manifests that have it."
+        "The message names the field. The reference lists [the missing ones](migration-reference.md#the-version-of-purelb)."
+        "Remove the field from the object and from your manifests while PureLB still runs.";
     PLB201 Error "agents do not receive gossip from each other"
         "An agent that reaches no other agent announces all addresses that it can, also those that another node \
          announces. The check reports an agent that has just died, too, until its LBNode is out of date."

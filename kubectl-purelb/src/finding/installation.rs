@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 
-use super::codes::{PLB101, PLB102, PLB103, PLB104, PLB105, PLB106, PLB107, PLB108, PLB110, PLB111};
+use super::codes::{PLB101, PLB102, PLB103, PLB104, PLB105, PLB106, PLB107, PLB108, PLB110, PLB111, PLB112, PLB113};
 use super::model::Finding;
 use crate::cluster_snapshot::{ClusterSnapshot, ForeignBalancer};
 use crate::cluster_view::{AgentLiveness, AgentView, ClusterView};
@@ -78,6 +78,28 @@ pub(super) fn check_prerequisites(view: &ClusterView<'_>) -> Vec<Finding> {
         findings.push(PLB106.finding(name, message));
     }
     findings
+}
+
+/// Findings about features of PureLB that end with an installation.
+pub(super) fn check_purelb_additions(cluster: &ClusterSnapshot) -> impl Iterator<Item = Finding> {
+    let additions = &cluster.purelb_additions;
+    let egresses = additions.egresses.iter().map(|(object, addresses)| {
+        let mut message = "Bellwether has no egress, so this object stops working".to_owned();
+        if !addresses.is_empty() {
+            message = format!("{message}, and a Service can get {}", join_first(addresses, 4, ", "));
+        }
+        let advice = "Delete it, and turn egress off in PureLB before you install";
+        PLB112.finding(object, format!("{message}. {advice}"))
+    });
+
+    let fields = additions.unknown_fields.iter().map(|(object, messages)| {
+        let message = format!(
+            "{}. Bellwether does not implement this, and rejects manifests that have it. Remove it before you install",
+            join_first(messages, 4, "; ")
+        );
+        PLB113.finding(object, message)
+    });
+    egresses.chain(fields)
 }
 
 fn parse_version(version: &str) -> Option<(u32, u32)> {

@@ -206,6 +206,51 @@ fn preinstall_check_warns_about_purelb() {
 }
 
 #[test]
+fn preinstall_check_reports_what_only_purelb_has() {
+    let pool = json!({"pool": "10.0.0.1-10.0.0.9", "subnet": "10.0.0.0/24"});
+    let mut named_pool = pool.clone();
+    named_pool["name"] = "public".into();
+    let status = json!({"addresses": [{"address": "10.0.0.7"}]});
+
+    for (kind, spec, expected) in [
+        ("Egress", json!({}), Some(("PLB112", "a Service can get 10.0.0.7"))),
+        ("ClusterEgress", json!(null), Some(("PLB112", "no egress"))),
+        ("ServiceGroup", json!({"local": {"v4pool": pool}}), None),
+        (
+            "ServiceGroup",
+            json!({"local": {"v4pools": [named_pool]}}),
+            Some(("PLB113", "v4pools[0].name")),
+        ),
+        ("LBNodeAgent", json!({"local": {}}), None),
+        (
+            "LBNodeAgent",
+            json!({"egress": {"enabled": true}}),
+            Some(("PLB113", "spec.egress")),
+        ),
+        (
+            "LBNodeAgent",
+            json!({"local": {"addressGuard": {}}}),
+            Some(("PLB113", "spec.local.addressGuard")),
+        ),
+    ] {
+        let object = json!({"metadata": {"name": "a"}, "spec": spec, "status": status});
+        let mut cluster = cluster_with(&[]);
+        cluster
+            .purelb_additions
+            .add_object(kind, &serde_json::from_value(object).unwrap());
+
+        let findings = check::check_before_install(&ClusterView::new(&cluster)).findings;
+        assert_eq!(findings.len(), usize::from(expected.is_some()), "{kind}: {findings:?}");
+        if let Some((code, part)) = expected {
+            assert!(
+                findings[0].code == code && findings[0].message.contains(part),
+                "{findings:?}"
+            );
+        }
+    }
+}
+
+#[test]
 fn codes_page_is_up_to_date() {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/codes.md");
     let is_same = std::fs::read_to_string(page).unwrap() == kubectl_purelb::finding::render_codes_page();
