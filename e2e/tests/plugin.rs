@@ -134,6 +134,39 @@ async fn check_output(lab: &Lab, arguments: &[&str], parts: &[&str]) -> Result<S
     Ok(output)
 }
 
+const EGRESS_CRD: &str = "
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: clusteregresses.purelb.io}
+spec:
+  group: purelb.io
+  scope: Cluster
+  names: {kind: ClusterEgress, plural: clusteregresses}
+  versions:
+  - name: v2
+    served: true
+    storage: true
+    schema: {openAPIV3Schema: {type: object}}
+";
+
+async fn check_egress_is_reported(lab: &Lab) -> Result<()> {
+    lab.apply(EGRESS_CRD).await?;
+    wait_until("check --pre reports the egress", LONG_TIMEOUT, async || {
+        lab.apply("apiVersion: purelb.io/v2\nkind: ClusterEgress\nmetadata: {name: mail}\n")
+            .await?;
+        let report = lab.run_plugin(["check", "--pre"]).await?;
+        ensure!(
+            exit_code(&report)? == 1 && report.stdout.contains("ClusterEgress mail"),
+            "{report:?}"
+        );
+        Ok(())
+    })
+    .await?;
+
+    lab.kubectl(["delete", "crd", "clusteregresses.purelb.io"]).await?;
+    Ok(())
+}
+
 #[test]
 fn plugin_diagnoses_healthy_and_broken_cluster() -> Result<()> {
     Lab::run(LabOptions::fresh_api_server(), async |lab| {
@@ -143,6 +176,7 @@ fn plugin_diagnoses_healthy_and_broken_cluster() -> Result<()> {
             "{uninstalled:?}"
         );
         check_output(&lab, &["check", "--pre"], &["is new enough", "all is well"]).await?;
+        check_egress_is_reported(&lab).await?;
 
         lab.install().await?;
         let product = lab.start_product().await?;
