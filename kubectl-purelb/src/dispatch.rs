@@ -19,7 +19,9 @@ use crate::commands::{
 use crate::import::cluster_reader;
 use crate::input_files::InputFiles;
 use crate::manifest_check::CheckedManifests;
-use crate::render::{OutputFormat, Report, TextStyle, pluralize, print_stderr, print_stdout, render_as, text_if};
+use crate::render::{
+    OutputFormat, Report, TextStyle, describe_error, pluralize, print_stderr, print_stdout, render_as, text_if,
+};
 use crate::snapshot_reader::{self, SnapshotOptions};
 use crate::{api_client, import, logs, migration_executor, support_bundle, top, traffic_check, ui};
 
@@ -212,6 +214,7 @@ const fn read_options_for(command: &ShowCommand) -> SnapshotOptions {
         history: matches!(command, ShowCommand::History { .. }),
         foreign_balancers: matches!(command, ShowCommand::Check { .. } | ShowCommand::Status { .. }),
         network_plugins: matches!(command, ShowCommand::Explain { .. }),
+        purelb_additions: matches!(command, ShowCommand::Check { pre: true, .. }),
         program_states: matches!(
             command,
             ShowCommand::Events { .. } | ShowCommand::Explain { .. } | ShowCommand::Nodes { .. } | ShowCommand::Vips(_)
@@ -284,7 +287,12 @@ fn render_show_command(
         }
         ShowCommand::Pin { all_namespaces } => {
             let namespace = (!all_namespaces).then_some(namespace);
-            (render_report(global, &pin::list_pins(&view, namespace))?, true)
+            let pins = pin::list_pins(&view, namespace);
+            // Nobody reads the comments of an output that goes to a shell.
+            if !std::io::stdout().is_terminal() {
+                pins.remarks.iter().for_each(print_stderr);
+            }
+            (render_report(global, &pins)?, true)
         }
         ShowCommand::Bgp {
             node,
@@ -500,6 +508,7 @@ async fn run_support_bundle(session: &ClusterConnection<'_>, file: Option<&Path>
         history: true,
         foreign_balancers: true,
         network_plugins: false,
+        purelb_additions: false,
         program_states: true,
     };
     let cluster = session.read_snapshot(extras).await?;
@@ -561,7 +570,7 @@ async fn wait_until_settled(session: &ClusterConnection<'_>, timeout: Duration) 
             Ok(_) if Instant::now() >= deadline => bail!("the API server has no ServiceGroups: nothing is installed"),
             Ok(_) => "the API server has no ServiceGroups yet".to_owned(),
             Err(_) if Instant::now() >= deadline => return cluster.map(|_| CommandOutcome::ProblemsFound),
-            Err(error) => format!("{error:#}"),
+            Err(error) => describe_error(error),
         };
 
         if problem != last_problem {

@@ -82,8 +82,18 @@ codes! {
         "The chart has `lbnodeagent.enabled=false`. The allocator assigns addresses, and the plugin cannot see whether \
          routers learn them."
         "The routes of your router"
-        "None, if [Calico](platforms.md#notes-on-calico) or [Cilium](recipes.md#cilium) announces the pools. \
+        "None, if [Calico](recipes.md#calico-without-agents) or [Cilium](recipes.md#cilium) announces the pools. \
          Otherwise install the agents.";
+    PLB112 Error "PureLB's egress is in use"
+        "Bellwether has no `Egress` or `ClusterEgress`. After an installation, their Pods no longer send from these \
+         addresses, and the allocator can assign the addresses to Services."
+        "`kubectl get egresses.purelb.io,clusteregresses.purelb.io -A`"
+        "Keep PureLB if you need egress. Otherwise delete these objects, and turn egress off in PureLB before you \
+         install, so that no node keeps its CNI plugin.";
+    PLB113 Warning "an object has a field of PureLB that Bellwether lacks"
+        "The field has no effect after an installation, and the API server rejects manifests that have it."
+        "The message names the field. The reference lists [the missing ones](migration-reference.md#the-version-of-purelb)."
+        "Remove the field from the object and from your manifests while PureLB still runs.";
     PLB201 Error "agents do not receive gossip from each other"
         "An agent that reaches no other agent announces all addresses that it can, also those that another node \
          announces. The check reports an agent that has just died, too, until its LBNode is out of date."
@@ -210,8 +220,9 @@ codes! {
          the addresses that they have."
         "`kubectl describe servicegroup -n purelb NAME`"
         "Correct the field that the message names, or remove the common addresses from one of the groups.";
-    PLB303 Warning "a range contains addresses of nodes or of the API server"
-        "No Service gets these addresses. The group works with the others."
+    PLB303 Warning "a range contains reserved addresses"
+        "No Service gets addresses of nodes, of the API server, or of the networks of Pods and cluster IPs. The group \
+         works with its other addresses, if it has any."
         "`kubectl purelb pools GROUP --map`"
         "Remove them from the range, so that people see what is available.";
     PLB304 Note "a ServiceGroup is full"
