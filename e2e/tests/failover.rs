@@ -15,6 +15,29 @@ use crate::fixtures::{MAX_FAILOVER_TIME, PROBE_INTERVAL, SHORT_TIMEOUT, wait_for
 /// Gossip alone needs longer to report a dead node.
 const MIN_GOSSIP_TIME: Duration = Duration::from_secs(1);
 
+/// A client with traffic also learns the new owner from its own ARP requests, and from those of the answering node.
+#[test]
+fn takeover_updates_neighbor_entry_of_idle_router() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let fixture = FailoverFixture::start(&lab).await?;
+        let vip = VIP.to_string();
+
+        // The kernel does not check a stale entry until it sends a packet.
+        let (old_mac, new_mac) = (lab.node("w11")?.mac(), lab.node("w12")?.mac());
+        let set_entry = format!("ip neighbour replace {vip} dev eth0 lladdr {old_mac} nud stale");
+        lab.exec("router", set_entry.split(' ')).await?;
+
+        lab.unplug("w11").await?;
+        wait_for_takeover(&fixture, SHORT_TIMEOUT).await?;
+        wait_until("the router has the new owner", SHORT_TIMEOUT, async || {
+            let entry = lab.exec("router", ["ip", "neighbour", "show", &vip]).await?;
+            ensure!(entry.contains(&new_mac), "{entry}");
+            Ok(())
+        })
+        .await
+    })
+}
+
 #[test]
 fn standby_replaces_dead_owner() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
