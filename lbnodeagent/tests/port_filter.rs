@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::process::Command;
 use std::time::Duration;
 
-use common::{addr, create_veth_pair, find_link, in_namespace, ip};
+use common::{create_veth_pair, find_link, in_namespace, ip};
 use lbnodeagent::dataplane::owned_table::OwnedTable;
 use lbnodeagent::dataplane::port_filter::drop_counter::DropCounter;
 use lbnodeagent::dataplane::port_filter::nft::apply;
@@ -17,8 +17,6 @@ use lbnodeagent::dataplane::port_filter::{FilterChange, FilterElements};
 use lbnodeagent::vips::neighbor::NeighborAnnouncer;
 use lbnodeagent::vips::neighbor::frame::internet_checksum;
 use prometheus_client::metrics::counter::Counter;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::time::timeout;
 
 const VIP_TIMEOUT: Duration = OwnedTable::Ports.element_timeout();
 
@@ -187,35 +185,5 @@ fn drop_metric_keeps_counts_of_replaced_tables() {
         drops.update_metric();
         drops.apply_change(&dual_stack_table(), VIP_TIMEOUT).unwrap();
         assert_eq!(metric.get(), 14);
-    });
-}
-
-/// A program of the owner connects before kube-proxy has its rule, and a daemon of the node has the same port.
-#[test]
-fn early_connection_of_the_owner_succeeds_once_the_proxy_has_its_rule() {
-    in_namespace(async || {
-        apply(&dual_stack_table(), VIP_TIMEOUT).unwrap();
-
-        for (family, vip, pod) in [("ip", "10.0.0.9", "10.0.0.10"), ("ip6", "fd00::9", "fd00::10")] {
-            ip(&format!("address add {vip} dev lo nodad"));
-            ip(&format!("address add {pod} dev lo nodad"));
-            // kube-proxy has the rules of other Services, so the kernel tracks translations.
-            run_nft(&format!(
-                "add table {family} proxy; add chain {family} proxy output {{ type nat hook output priority -100; }}; \
-                 add rule {family} proxy output tcp dport 81 dnat to {pod}"
-            ));
-            let _daemon = TcpListener::bind((addr(vip), 80)).await.unwrap();
-            let backend = TcpListener::bind((addr(pod), 80)).await.unwrap();
-
-            let mut connecting = std::pin::pin!(TcpStream::connect((addr(vip), 80)));
-            let early = timeout(Duration::from_millis(200), &mut connecting).await;
-            assert!(early.is_err(), "{family}: {early:?}");
-
-            run_nft(&format!("add rule {family} proxy output tcp dport 80 dnat to {pod}"));
-            let connected = timeout(Duration::from_secs(20), connecting).await;
-            let _client = connected.expect("the connection hangs").unwrap();
-            let accepted = timeout(Duration::from_secs(20), backend.accept()).await;
-            accepted.expect("the daemon has answered").unwrap();
-        }
     });
 }

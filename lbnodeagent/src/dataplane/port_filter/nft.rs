@@ -24,11 +24,7 @@
 //!         ip daddr @unproxied accept
 //!         tcp flags ! syn accept
 //!         ct status dnat accept
-//!         ct state new ip daddr . meta l4proto . th dport @ports fib daddr type local counter drop
-//!     }
-//!     chain output {
-//!         type filter hook output priority 200; policy accept;
-//!         # The same rules as in input.
+//!         ct state new ip daddr . meta l4proto . th dport @ports counter drop
 //!     }
 //! }
 //! ```
@@ -43,9 +39,6 @@
 //!
 //! A connection to a Service's port reaches `input` only while kube-proxy has no rule for it. A daemon of the node
 //! with the same port would answer it, also outside the Service's source ranges.
-//!
-//! `output` drops such a connection of the node itself before connection tracking confirms it. A confirmed connection
-//! stays untranslated, so its repeated SYN would never meet kube-proxy's new rule.
 
 use std::io;
 use std::net::IpAddr;
@@ -57,9 +50,7 @@ use super::{FilterChange, FilterElements};
 use crate::dataplane::netfilter::NftBatch;
 use crate::dataplane::netfilter::expr::*;
 use crate::dataplane::netfilter::table::*;
-use crate::dataplane::netfilter::uapi::{
-    IPPROTO_ICMP, IPPROTO_ICMPV6, NF_INET_LOCAL_IN, NF_INET_LOCAL_OUT, NF_INET_PRE_ROUTING,
-};
+use crate::dataplane::netfilter::uapi::{IPPROTO_ICMP, IPPROTO_ICMPV6, NF_INET_LOCAL_IN, NF_INET_PRE_ROUTING};
 use crate::dataplane::owned_table::OwnedTable;
 use crate::liveness::detector::DETECTOR_PORT;
 use crate::liveness::members::GOSSIP_PORT;
@@ -69,7 +60,6 @@ const PORTS_SET: &str = "ports";
 const NODES_SET: &str = "nodes";
 const UNPROXIED_SET: &str = "unproxied";
 const INPUT_CHAIN: &str = "input";
-const OUTPUT_CHAIN: &str = "output";
 const PREROUTING_CHAIN: &str = "prerouting";
 
 const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
@@ -77,8 +67,6 @@ const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 const FILTER_HOOK: ChainHook = ChainHook("filter", NF_INET_PRE_ROUTING, -160);
 /// After IPVS (101 at most) has taken the packets that it serves.
 const INPUT_HOOK: ChainHook = ChainHook("filter", NF_INET_LOCAL_IN, 200);
-/// After kube-proxy (-100) and IPVS (-98).
-const OUTPUT_HOOK: ChainHook = ChainHook("filter", NF_INET_LOCAL_OUT, 200);
 
 /// Applies a change atomically. VIPs last for `timeout`.
 ///
@@ -118,8 +106,8 @@ pub(super) fn read_dropped_packets() -> [Option<u64>; 2] {
     FAMILIES.map(|family| {
         let table = OwnedTable::Ports.in_family(family);
         let read = |chain| parse_rule_counter(table.read_rules(chain).ok()?.last()?);
-        // The table of an older agent has fewer chains.
-        Some(read(PREROUTING_CHAIN)? + read(INPUT_CHAIN).unwrap_or(0) + read(OUTPUT_CHAIN).unwrap_or(0))
+        // The table of an agent before 0.3 has one chain.
+        Some(read(PREROUTING_CHAIN)? + read(INPUT_CHAIN).unwrap_or(0))
     })
 }
 
@@ -135,8 +123,7 @@ fn create_table(table: NftTable, timeout: Duration, batch: &mut NftBatch) {
     table.add_set(batch, 4, SetSpec::new(UNPROXIED_SET, address, None));
 
     add_prerouting_chain(table, batch);
-    add_untranslated_chain(table, batch, INPUT_CHAIN, INPUT_HOOK);
-    add_untranslated_chain(table, batch, OUTPUT_CHAIN, OUTPUT_HOOK);
+    add_input_chain(table, batch);
 }
 
 /// The most frequent packets pass first.
@@ -159,17 +146,15 @@ fn add_prerouting_chain(table: NftTable, batch: &mut NftBatch) {
     }
 }
 
-/// Drops new connections to the ports of Services that kube-proxy has not translated.
-fn add_untranslated_chain(table: NftTable, batch: &mut NftBatch, chain: &'static str, hook: ChainHook) {
-    table.add_chain(batch, chain, Some(hook));
-    rules! { table, batch, chain;
+fn add_input_chain(table: NftTable, batch: &mut NftBatch) {
+    table.add_chain(batch, INPUT_CHAIN, Some(INPUT_HOOK));
+    rules! { table, batch, INPUT_CHAIN;
         table.load_destination(KEY_REG), is_not_in_set(ADDRESSES_SET), accept_packet();
         table.load_destination(KEY_REG), is_in_set(UNPROXIED_SET), accept_packet();
         // The client of a lost connection needs its reset.
         is_tcp_without_syn(), accept_packet();
         is_ct_dnat(), accept_packet();
-        has_ct_state(CT_NEW), table.load_vip_port(KEY_REG), is_in_set(PORTS_SET), is_local_destination(),
-            rule_counter(), drop_packet();
+        has_ct_state(CT_NEW), table.load_vip_port(KEY_REG), is_in_set(PORTS_SET), rule_counter(), drop_packet();
     }
 }
 
