@@ -53,7 +53,12 @@ impl ForeignHostTracker {
         let addresses = ctx.ledger.addresses_of(key).to_vec();
         let mut conflicts = reports.conflicts(service, &addresses);
         let checks = ctx.ledger.first_checks_mut();
-        checks.update(ctx.now.uptime, (service, &addresses), reports, &conflicts);
+        checks.update(
+            ctx.now.uptime,
+            (service, &addresses),
+            |ip| reports.announcing_node(ip),
+            &conflicts,
+        );
         conflicts.retain(|ip, _| !request.is_pinned(*ip) && checks.served(service, &[*ip]).is_empty());
 
         let mut is_resolved = true;

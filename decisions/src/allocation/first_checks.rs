@@ -15,9 +15,7 @@ use crds::conflict::Conflict;
 use crds::record::Owners;
 use k8s_openapi::api::core::v1::Service;
 
-use crate::allocation::node_reports::NodeReports;
-
-/// A check takes less than two seconds. The rest is for the node's report.
+/// A check takes less than two seconds, unless `arpBurstRate` delays it. The rest is for the node's report.
 const FIRST_CHECK_TIME: Duration = Duration::from_secs(5);
 
 /// The first checks of the addresses whose first announcement this process has seen.
@@ -36,11 +34,11 @@ enum FirstCheck {
 
 impl FirstChecks {
     /// Follows the reports about the `addresses` of a Service. `conflicts` are those among them.
-    pub fn update(
+    pub fn update<'a>(
         &mut self,
         now: Duration,
         (service, addresses): (&Service, &[IpAddr]),
-        reports: &NodeReports,
+        announcing_node: impl Fn(IpAddr) -> Option<&'a str>,
         conflicts: &BTreeMap<IpAddr, Conflict>,
     ) {
         let served = self.served(service, addresses);
@@ -53,7 +51,7 @@ impl FirstChecks {
             {
                 self.0.insert(ip, FirstCheck::Failed);
             } else if !served.contains(&ip)
-                && let Some(node) = reports.announcing_node(ip).map(digest_of)
+                && let Some(node) = announcing_node(ip).map(digest_of)
             {
                 self.0.insert(ip, FirstCheck::Started { node, at: now });
             }
