@@ -217,8 +217,9 @@ fn kernel_is_probed_from_own_address_and_only_replies_count() {
         }
 
         let requests = capture.frames(far.index, |frame| frame[12..14] == [8, 6] && frame[21] == 1);
-        let expected = arp_request(own_mac, own_ip.into(), peer_ip.into(), Some(mac));
-        let is_ordinary = !requests.is_empty() && requests.iter().all(|frame| *frame == expected);
-        assert_eq!((is_ordinary, states.borrow()[&target]), (true, PeerState::Unheard));
+        let forms = [own_ip, [0; 4]].map(|sender| arp_request(own_mac, sender.into(), peer_ip.into(), Some(mac)));
+        let mut pairs = requests.iter().zip(forms.iter().cycle());
+        let forms_alternate = !requests.is_empty() && pairs.all(|(frame, form)| frame == form);
+        assert_eq!((forms_alternate, states.borrow()[&target]), (true, PeerState::Unheard));
     });
 }

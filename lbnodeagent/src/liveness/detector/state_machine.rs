@@ -1,7 +1,7 @@
 //! The monitors of all targets, the intervals that they share, and the heartbeats for other nodes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use crds::Family;
@@ -435,7 +435,13 @@ impl FailureDetector {
 
         let (target, monitor) = self.monitors.get_mut(targets.iter().min().filter(|_| is_sent)?.1)?;
         monitor.kernel_probed_at = Some(now);
-        let (link, neighbor_probe) = (target.link, monitor.config.neighbor_probe?);
+        let (link, mut neighbor_probe) = (target.link, monitor.config.neighbor_probe?);
+
+        // Some switches drop a request from 0.0.0.0. Strict `rp_filter` drops an ordinary one, if the peer's route to
+        // this node leaves by another card. So an unanswered probe is repeated in the other form.
+        if neighbor_probe.ip.is_ipv4() && monitor.unanswered_kernel_probes.is_multiple_of(2) {
+            neighbor_probe.own_ip = Ipv4Addr::UNSPECIFIED.into();
+        }
         Some(OutgoingMessage::KernelProbe { link, neighbor_probe })
     }
 

@@ -88,6 +88,8 @@ struct ContinuousFixture {
     lag: Duration,
     agent_answers: bool,
     kernel_answers: bool,
+    /// Probes of the kernel from this address do not arrive.
+    dropped_sender: Option<IpAddr>,
     /// How long messages wait in the detector's queue, and those that wait, each with its time of arrival.
     queue_delay: Duration,
     queue: Vec<(Duration, OutgoingMessage)>,
@@ -111,6 +113,7 @@ impl ContinuousFixture {
             lag: Duration::ZERO,
             agent_answers: true,
             kernel_answers: true,
+            dropped_sender: None,
             queue_delay: Duration::ZERO,
             queue: Vec::new(),
             sent: Vec::new(),
@@ -132,6 +135,8 @@ impl ContinuousFixture {
                         self.detector
                             .handle_probe(self.now, to_incoming_probe(&message).unwrap());
                     }
+                    OutgoingMessage::KernelProbe { neighbor_probe, .. }
+                        if self.dropped_sender == Some(neighbor_probe.own_ip) => {}
                     OutgoingMessage::KernelProbe { link, neighbor_probe } if self.kernel_answers => {
                         self.detector
                             .handle_kernel_answer(self.now, *link, neighbor_probe.ip, neighbor_probe.mac);
@@ -244,6 +249,19 @@ fn kernel_answers_keep_peer_alive() {
 
     fixture.disconnect();
     assert!(fixture.run(Duration::from_secs(2), Some(PeerState::Silent)) <= KERNEL_ANSWER_TTL + 100 * MS);
+}
+
+#[test]
+fn kernel_stays_alive_if_one_form_of_probe_is_dropped() {
+    for sender in [neighbor_probe().own_ip, IpAddr::from([0, 0, 0, 0])] {
+        let mut fixture = ContinuousFixture::new();
+        fixture.dropped_sender = Some(sender);
+        fixture.run(Duration::from_secs(1), None);
+
+        fixture.agent_answers = false;
+        fixture.run(Duration::from_mins(1), Some(PeerState::Silent));
+        assert_eq!(fixture.state(), PeerState::Node, "{sender}");
+    }
 }
 
 #[test]
