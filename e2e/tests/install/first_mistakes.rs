@@ -80,7 +80,8 @@ async fn fail_crd_job(lab: &Lab) -> Result<()> {
 /// Runs the commands of "Remove", and searches all cluster-wide objects and those of `default`.
 async fn check_removal(lab: &Lab) -> Result<()> {
     let (_, section) = INSTALL_PAGE.split_once("\n## Remove\n").context("no section Remove")?;
-    for command in section.lines().filter_map(|line| line.strip_prefix("    ")) {
+    let lines = section.lines().take_while(|line| !line.starts_with("## "));
+    for command in lines.filter_map(|line| line.strip_prefix("    ")) {
         match command.strip_prefix("helm ") {
             Some(arguments) => lab.helm(arguments.split(' ')).await?,
             None => lab.kubectl_script(command).await?,
