@@ -43,6 +43,9 @@ const INITIAL_NAMESPACES: [&str; 4] = ["default", "kube-node-lease", "kube-publi
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_mins(3);
 /// A server with a larger etcd file is not reused. The file is in memory and never shrinks.
 const MAX_ETCD_BYTES: u64 = 256 << 20;
+/// A server whose reset needs more changes is not reused. They share one revision, and a watch that falls behind
+/// resumes after it. The server's controllers then keep deleted objects, and try to remove them without end.
+const MAX_RESET_CHANGES: usize = 500;
 /// Keys that an API server writes now and then about itself and the groups that it serves.
 const SELF_MANAGED_PREFIXES: [&str; 3] = [
     "/registry/apiregistration.k8s.io/apiservices/",
@@ -183,7 +186,7 @@ impl SharedApiServer {
         Ok(())
     }
 
-    /// Restores the empty cluster for the next lab. A server whose etcd has grown too large is dropped.
+    /// Restores the empty cluster for the next lab. A server with too much data is dropped.
     pub(crate) fn release(mut self) -> Result<()> {
         let data = self.sandbox.host_path(format!("{LAB_DIR}/etcd/member/snap/db"));
         if std::fs::metadata(data)?.len() > MAX_ETCD_BYTES {
@@ -195,6 +198,9 @@ impl SharedApiServer {
             let (changes, restored) = self.restore_operations()?;
             if changes.is_empty() {
                 IDLE_SERVERS.lock().unwrap_or_else(PoisonError::into_inner).push(self);
+                return Ok(());
+            }
+            if changes.len() > MAX_RESET_CHANGES {
                 return Ok(());
             }
 

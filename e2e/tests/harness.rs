@@ -82,6 +82,22 @@ fn fields_are_read_as_kubectl_reads_them() -> Result<()> {
     })
 }
 
+#[test]
+fn api_server_with_many_objects_is_not_reused() -> Result<()> {
+    let run_with_objects = |count: usize| {
+        Lab::run(LabOptions::one_node(), async |lab| {
+            let object = |number| format!("{{apiVersion: v1, kind: ConfigMap, metadata: {{name: c{number}}}}}");
+            lab.apply(&e2e::collect_manifests((0..count).map(object))).await?;
+            lab.read_field("default", "service/kubernetes", "{.metadata.uid}").await
+        })
+    };
+    ensure!(
+        run_with_objects(600)? != run_with_objects(1)?,
+        "both labs had one server"
+    );
+    Ok(())
+}
+
 fn check_service_reaches_all_pods(proxy: e2e::ProxyMode) -> Result<()> {
     Lab::run(options_with_proxy(proxy), async |lab| {
         for address in deploy_backends(&lab).await? {
