@@ -19,7 +19,7 @@ const POOL: &str = "10.0.0.1-10.0.0.9";
 const FIRST: &str = "10.0.0.1";
 const SECOND: &str = "10.0.0.2";
 
-/// What a node reports about the address [`FIRST`].
+/// The report of a node about the address [`FIRST`].
 #[derive(Clone, Copy, Debug)]
 enum Report {
     Nothing,

@@ -58,7 +58,7 @@ impl FirstChecks {
         }
     }
 
-    /// Those `addresses` of a Service that have served.
+    /// Selects the `addresses` of a Service that have served.
     pub fn served(&self, service: &Service, addresses: &[IpAddr]) -> BTreeSet<IpAddr> {
         let recorded = Owners::served(service);
         let has_served = |ip: &IpAddr| match self.0.get(ip) {

@@ -52,7 +52,7 @@ pub(super) struct ConflictTracker {
     nodes_at_probe_start: BTreeMap<LinkAddress, Arc<KnownNodes>>,
 }
 
-/// What a host that answers a probe is.
+/// The kind of host that has answered a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum HostKind {
     /// A node with an agent. It has not released the VIP yet, or reports itself why it has the address.
