@@ -5,11 +5,12 @@
 
 mod common;
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv6Addr, TcpListener, TcpStream};
 use std::process::Command;
 use std::time::Duration;
 
-use common::{create_veth_pair, find_link, in_namespace, ip};
+use common::{addr, create_veth_pair, find_link, in_namespace, ip};
 use lbnodeagent::dataplane::owned_table::OwnedTable;
 use lbnodeagent::dataplane::port_filter::drop_counter::DropCounter;
 use lbnodeagent::dataplane::port_filter::nft::apply;
@@ -185,5 +186,29 @@ fn drop_metric_keeps_counts_of_replaced_tables() {
         drops.update_metric();
         drops.apply_change(&dual_stack_table(), VIP_TIMEOUT).unwrap();
         assert_eq!(metric.get(), 14);
+    });
+}
+
+/// A program of the owner connects before kube-proxy has its rule, and a daemon of the node has the same port.
+#[test]
+fn own_connection_is_refused_until_proxy_has_its_rule() {
+    in_namespace(async || {
+        apply(&dual_stack_table(), VIP_TIMEOUT).unwrap();
+
+        for (family, vip, pod) in [("ip", "10.0.0.9", "10.0.0.10"), ("ip6", "fd00::9", "fd00::10")] {
+            ip(&format!("address add {vip} dev lo nodad"));
+            ip(&format!("address add {pod} dev lo nodad"));
+            run_nft(&format!(
+                "add table {family} proxy; add chain {family} proxy output {{ type nat hook output priority -100; }}; \
+                 add rule {family} proxy output tcp dport 81 dnat to {pod}"
+            ));
+            let _daemon = TcpListener::bind((addr(vip), 80)).unwrap();
+            let _backend = TcpListener::bind((addr(pod), 80)).unwrap();
+            let connect = || TcpStream::connect_timeout(&(addr(vip), 80).into(), Duration::from_secs(10));
+
+            assert_eq!(connect().unwrap_err().kind(), ErrorKind::ConnectionRefused, "{family}");
+            run_nft(&format!("add rule {family} proxy output tcp dport 80 dnat to {pod}"));
+            connect().unwrap();
+        }
     });
 }

@@ -24,6 +24,7 @@
 //!         ip daddr @unproxied accept
 //!         tcp flags ! syn accept
 //!         ct status dnat accept
+//!         iif lo meta l4proto tcp ct state new ip daddr . meta l4proto . th dport @ports reject with tcp reset
 //!         ct state new ip daddr . meta l4proto . th dport @ports counter drop
 //!     }
 //! }
@@ -38,7 +39,9 @@
 //! to their receiver.
 //!
 //! A connection to a Service's port reaches `input` only while kube-proxy has no rule for it. A daemon of the node
-//! with the same port would answer it, also outside the Service's source ranges.
+//! with the same port would answer it, also outside the Service's source ranges. A client's repeated SYN meets the rule
+//! once it exists. A SYN of the node itself does not: connection tracking has confirmed it untranslated. So it is
+//! refused.
 
 use std::io;
 use std::net::IpAddr;
@@ -50,7 +53,9 @@ use super::{FilterChange, FilterElements};
 use crate::dataplane::netfilter::NftBatch;
 use crate::dataplane::netfilter::expr::*;
 use crate::dataplane::netfilter::table::*;
-use crate::dataplane::netfilter::uapi::{IPPROTO_ICMP, IPPROTO_ICMPV6, NF_INET_LOCAL_IN, NF_INET_PRE_ROUTING};
+use crate::dataplane::netfilter::uapi::{
+    IPPROTO_ICMP, IPPROTO_ICMPV6, IPPROTO_TCP, NF_INET_LOCAL_IN, NF_INET_PRE_ROUTING,
+};
 use crate::dataplane::owned_table::OwnedTable;
 use crate::liveness::detector::DETECTOR_PORT;
 use crate::liveness::members::GOSSIP_PORT;
@@ -68,12 +73,27 @@ const FILTER_HOOK: ChainHook = ChainHook("filter", NF_INET_PRE_ROUTING, -160);
 /// After IPVS (101 at most) has taken the packets that it serves.
 const INPUT_HOOK: ChainHook = ChainHook("filter", NF_INET_LOCAL_IN, 200);
 
+/// What happens to a TCP connection of the node itself that kube-proxy has not translated.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OwnConnections {
+    Refused,
+    /// For a kernel without `nft_reject`.
+    Dropped,
+}
+
 /// Applies a change atomically. VIPs last for `timeout`.
 ///
 /// # Errors
 /// If the process lacks the permission, the kernel lacks a part of `nf_tables`, or an update finds that another program
 /// has changed the table.
 pub fn apply(change: &FilterChange, timeout: Duration) -> io::Result<()> {
+    write_change(change, timeout, OwnConnections::Refused).or_else(|error| match change {
+        FilterChange::Replace(_) => write_change(change, timeout, OwnConnections::Dropped),
+        FilterChange::Update { .. } => Err(error),
+    })
+}
+
+fn write_change(change: &FilterChange, timeout: Duration, own_connections: OwnConnections) -> io::Result<()> {
     let mut batch = NftBatch::new();
     for family in FAMILIES {
         let table = OwnedTable::Ports.in_family(family);
@@ -83,7 +103,7 @@ pub fn apply(change: &FilterChange, timeout: Duration) -> io::Result<()> {
                 if !elements.addresses.iter().any(|ip| Family::of(*ip) == family) {
                     continue;
                 }
-                create_table(table, timeout, &mut batch);
+                create_table(table, timeout, own_connections, &mut batch);
                 elements
             }
             FilterChange::Update { removed, added } => {
@@ -111,7 +131,7 @@ pub(super) fn read_dropped_packets() -> [Option<u64>; 2] {
     })
 }
 
-fn create_table(table: NftTable, timeout: Duration, batch: &mut NftBatch) {
+fn create_table(table: NftTable, timeout: Duration, own_connections: OwnConnections, batch: &mut NftBatch) {
     table.add_table(batch);
 
     // Only VIPs expire: a port that expired before its VIP would be closed.
@@ -123,7 +143,7 @@ fn create_table(table: NftTable, timeout: Duration, batch: &mut NftBatch) {
     table.add_set(batch, 4, SetSpec::new(UNPROXIED_SET, address, None));
 
     add_prerouting_chain(table, batch);
-    add_input_chain(table, batch);
+    add_input_chain(table, own_connections, batch);
 }
 
 /// The most frequent packets pass first.
@@ -146,7 +166,7 @@ fn add_prerouting_chain(table: NftTable, batch: &mut NftBatch) {
     }
 }
 
-fn add_input_chain(table: NftTable, batch: &mut NftBatch) {
+fn add_input_chain(table: NftTable, own_connections: OwnConnections, batch: &mut NftBatch) {
     table.add_chain(batch, INPUT_CHAIN, Some(INPUT_HOOK));
     rules! { table, batch, INPUT_CHAIN;
         table.load_destination(KEY_REG), is_not_in_set(ADDRESSES_SET), accept_packet();
@@ -154,8 +174,15 @@ fn add_input_chain(table: NftTable, batch: &mut NftBatch) {
         // The client of a lost connection needs its reset.
         is_tcp_without_syn(), accept_packet();
         is_ct_dnat(), accept_packet();
-        has_ct_state(CT_NEW), table.load_vip_port(KEY_REG), is_in_set(PORTS_SET), rule_counter(), drop_packet();
     }
+
+    let is_untranslated = sequence([has_ct_state(CT_NEW), table.load_vip_port(KEY_REG), is_in_set(PORTS_SET)]);
+    if own_connections == OwnConnections::Refused {
+        rules! { table, batch, INPUT_CHAIN;
+            is_from_link(LOOPBACK_IFINDEX), is_protocol(IPPROTO_TCP), is_untranslated.clone(), reject_with_tcp_reset();
+        }
+    }
+    rules! { table, batch, INPUT_CHAIN; is_untranslated, rule_counter(), drop_packet(); }
 }
 
 /// The elements of one family, by set.
