@@ -13,7 +13,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use crds::annotations;
 use e2e::failover_fixture::{VIP, VIP6, ipv6_service};
-use e2e::{DeploymentManifest, HttpSession, Lab, LabOptions, ProxyMode, ServiceManifest, join_manifests, wait_until};
+use e2e::product_launcher::NAMESPACE;
+use e2e::{
+    DeploymentManifest, HttpSession, Lab, LabOptions, ProxyMode, ROOT, ServiceManifest, join_manifests, wait_until,
+};
+use nix::sys::signal::Signal;
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -307,6 +311,50 @@ fn group_can_disable_forwarding() -> Result<()> {
             .await?;
         }
         Ok(())
+    })
+}
+
+/// As during a live migration: the owner's agent stands still, and no packet passes its port, which keeps its carrier.
+#[test]
+fn paused_owner_keeps_connections_without_forwarding() -> Result<()> {
+    const PAUSE: Duration = Duration::from_secs(8);
+    const BLOCK_PORT: &str = "table bridge pause { chain forward { type filter hook forward priority 0; \
+        iifname w11 drop; oifname w11 drop; }; }";
+
+    Lab::run(LabOptions::default(), async |lab| {
+        lab.install().await?;
+        let product = lab.start_product().await?;
+        deploy_services(&lab, "Cluster").await?;
+        for group in ["sg/segment", "sg/six"] {
+            merge_patch(&lab, group, r#"{"spec":{"directServerReturn":false}}"#).await?;
+        }
+        let reasons = KubectlQuery::field(&lab, NAMESPACE, "lbnodes", "{.items[*].status.forwarding.reason}");
+        reasons
+            .wait_for_value("Disabled Disabled Disabled", LONG_TIMEOUT)
+            .await?;
+        let vip = VIP.to_string();
+        lab.wait_for_holders(&vip, None, &["w11"], LONG_TIMEOUT).await?;
+        let mut clients = wait_until("both addresses answer", LONG_TIMEOUT, async || OpenSessions::open(&lab)).await?;
+
+        let agent = product.agents.get("w11").context("no agent")?;
+        agent.signal(Signal::SIGSTOP);
+        lab.exec(ROOT, ["nft", BLOCK_PORT]).await?;
+        // The clients repeat these requests while the standby has the address.
+        clients
+            .0
+            .values_mut()
+            .flatten()
+            .try_for_each(HttpSession::send_request)?;
+        sleep(PAUSE).await;
+        let has_moved = lab.check_holders(&vip, None, &["w11", "w12"]).await;
+        lab.exec(ROOT, ["nft", "delete table bridge pause"]).await?;
+        agent.signal(Signal::SIGCONT);
+        has_moved?;
+
+        let mut sessions = clients.0.values_mut().flatten();
+        tokio::task::block_in_place(|| sessions.try_for_each(|session| session.read_response().map(drop)))?;
+        lab.wait_for_holders(&vip, None, &["w11"], LONG_TIMEOUT).await?;
+        clients.check_alive("the address is back")
     })
 }
 

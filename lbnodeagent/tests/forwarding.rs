@@ -81,6 +81,7 @@ struct DesiredTable {
     /// Whether all hops have passed their probes.
     is_verified: bool,
     unreachable: BTreeSet<u32>,
+    returned: BTreeSet<PeerHop>,
 }
 
 impl DesiredTable {
@@ -147,6 +148,7 @@ fn apply_table(desired: &DesiredTable, previous: Option<&DesiredTable>, timeout:
         paths: PeerReachability {
             verified: verified.collect(),
             unreachable: desired.unreachable.clone(),
+            returned: desired.returned.clone(),
             search_order: peers.iter().map(|peer| peer.number).collect(),
         },
         have_peers_changed: true,
@@ -217,6 +219,7 @@ fn table_with_peers(count: u8, pods: &[u8]) -> DesiredTable {
         slots: if pods.is_empty() { 0 } else { FULL_TABLE_SLOTS },
         is_verified: false,
         unreachable: BTreeSet::new(),
+        returned: BTreeSet::new(),
     }
 }
 
@@ -1158,32 +1161,25 @@ fn returned_packet_triggers_peer_search() {
 }
 
 #[test]
-fn only_forwarded_ports_query_dead_peer() {
+fn open_connection_waits_for_dead_peer_also_without_forwarding() {
     in_namespace(async || {
         let node = TestNode::new();
         let one_dead = |pods| table_with_pods(pods).with(|desired| desired.nodes.peers[0].seems_dead = true);
-        write_table(&one_dead(&[0, 1]));
-        assert_eq!(
-            node.count_next_hops((1_001..1_020).map(|port| tcp_syn(Family::V4, port)))
-                .await,
-            [19, 0, 0]
-        );
-        let packet = tcp_ack(Family::V4, 2001);
-        assert_eq!(node.exchange(packet).await, [(PEER_MACS[1], DSCP_QUERY, ACK)]);
-        assert_eq!(
-            node.exchange(packet.sent_by(PEER_MACS[1], DSCP_NOT_HERE)).await,
-            [(PEER_MACS[0], DSCP_QUERY, ACK)]
-        );
-        assert!(is_reset(
-            &node.exchange(packet.sent_by(PEER_MACS[0], DSCP_NOT_HERE)).await
-        ));
+        for (pods, port) in [(&[0, 1][..], 2001), (&[], 2002)] {
+            write_table(&one_dead(pods));
+            let new = (1_001..1_020).map(|port| tcp_syn(Family::V4, port));
+            assert_eq!(node.count_next_hops(new).await, [19, 0, 0]);
 
-        write_table(&one_dead(&[]));
-        let packet = tcp_ack(Family::V4, 2002);
-        assert_eq!(node.exchange(packet).await, [(PEER_MACS[1], DSCP_QUERY, ACK)]);
-        assert!(is_reset(
-            &node.exchange(packet.sent_by(PEER_MACS[1], DSCP_NOT_HERE)).await
-        ));
+            let packet = tcp_ack(Family::V4, port);
+            assert_eq!(node.exchange(packet).await, [(PEER_MACS[1], DSCP_QUERY, ACK)]);
+            assert_eq!(
+                node.exchange(packet.sent_by(PEER_MACS[1], DSCP_NOT_HERE)).await,
+                [(PEER_MACS[0], DSCP_QUERY, ACK)]
+            );
+            assert!(is_reset(
+                &node.exchange(packet.sent_by(PEER_MACS[0], DSCP_NOT_HERE)).await
+            ));
+        }
     });
 }
 
@@ -1215,6 +1211,23 @@ fn moved_vip_forwards_tcp_and_searches_udp() {
             [FlowCounter::Searched, FlowCounter::Resolved].map(counter_total),
             [4, 4]
         );
+    });
+}
+
+#[test]
+fn udp_search_skips_returned_hop() {
+    in_namespace(async || {
+        let node = TestNode::new();
+        let moved = table_with_pods(&[]).with_vips(|vip| (vip.is_owned, vip.has_moved) = (true, true));
+        write_table(&moved.with(|desired| {
+            let first = &desired.nodes.peers[0];
+            let hops = first.addresses.keys();
+            desired.returned = hops.map(|(link, family)| PeerHop::new(*link, first, *family)).collect();
+        }));
+
+        for family in FAMILIES {
+            assert_eq!(node.next_hop(dns_query(family, 1001)).await, PEER_MACS[1]);
+        }
     });
 }
 

@@ -136,7 +136,8 @@ impl ForwardingController {
                 link,
                 address,
             };
-            ctx.peer_view.peer_states.get(&target) == Some(&PeerState::Silent)
+            let state = ctx.peer_view.peer_states.get(&target);
+            matches!(state, Some(PeerState::Silent | PeerState::Unheard))
                 || has_bad_link(node, address)
                 || has_bad_link(ctx.node_name(), address)
         });
@@ -153,9 +154,6 @@ impl ForwardingController {
             let timeout = dead_timeout(ctx);
             let is_dead = |node: &str| is_dead(node) || self.presumed_dead.contains_key(node);
             self.forwarder.peers.mark_dead(ctx.now.uptime, timeout, is_dead);
-            if let Some(deadline) = self.forwarder.peers.next_confirmation(ctx.now.uptime) {
-                effects.requeue_all(deadline);
-            }
         }
     }
 

@@ -84,6 +84,9 @@ pub struct PeerReachability {
     /// The peers that are queried for a flow, in their order. A search ends at a peer that does not answer, so the
     /// doubtful ones are last.
     pub search_order: Vec<u32>,
+    /// The hops that have appeared or returned since the last takeover. Their UDP sessions have begun anew on this
+    /// node, and their port on the switch may still block, so no datagram waits for them.
+    pub returned: BTreeSet<PeerHop>,
 }
 
 /// The result of a periodic check.
@@ -131,6 +134,8 @@ pub struct ForwardingPlanner {
     /// Whether the peers or their paths may have changed since the last update.
     are_peers_stale: bool,
     slot_rewrite: SlotRewrite,
+    /// The hops that have answered all the time since the last takeover. None until the next update.
+    steady_hops: Option<BTreeSet<PeerHop>>,
     last_applied: Option<AppliedTableState>,
 }
 
@@ -157,6 +162,7 @@ impl ForwardingPlanner {
         let previous = previous.filter(|peer| !peer.seems_dead && !unreachable.contains(&peer.number));
         self.vips.record_takeover(now, vip, previous.map(|peer| peer.number));
         self.rotate_targets_at = now;
+        self.steady_hops = None;
     }
 
     /// Removes all VIPs.
@@ -339,7 +345,7 @@ impl ForwardingPlanner {
         (has_vips || has_backends || have_peers_changed).then_some(update)
     }
 
-    fn compute_paths(&self, nodes: &ForwardingNodes) -> PeerReachability {
+    fn compute_paths(&mut self, nodes: &ForwardingNodes) -> PeerReachability {
         let verified: BTreeSet<PeerHop> = self.health.verified_hops().collect();
         let unresponsive = self.peers_with_fault(&[ProbeFault::Dropped, ProbeFault::DscpRewritten]);
 
@@ -349,8 +355,20 @@ impl ForwardingPlanner {
         PeerReachability {
             search_order: queried.iter().map(|peer| peer.number).collect(),
             unreachable: self.peers_with_fault(&[ProbeFault::Dropped]),
+            returned: self.find_returned_hops(nodes),
             verified,
         }
+    }
+
+    fn find_returned_hops(&mut self, nodes: &ForwardingNodes) -> BTreeSet<PeerHop> {
+        let live_peers = nodes.peers.iter().filter(|peer| !peer.seems_dead);
+        let answering: BTreeSet<PeerHop> = live_peers.flat_map(peer_hops).collect();
+
+        let previous = self.steady_hops.take().filter(|_| self.vips.has_moves());
+        let is_steady = |hop: &PeerHop| previous.as_ref().is_none_or(|steady| steady.contains(hop));
+        let (steady, returned) = answering.into_iter().partition(is_steady);
+        self.steady_hops = Some(steady);
+        returned
     }
 }
 

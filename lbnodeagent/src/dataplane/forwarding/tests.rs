@@ -289,10 +289,6 @@ fn dead_peer_is_queried_last_and_then_removed() {
     };
 
     assert_eq!(search_order_after(SECOND, "beside"), Some(vec![other, beside]));
-    assert!(
-        search_order_after(SECOND, "beside").is_some(),
-        "no queue explains the silence now"
-    );
     assert_eq!(search_order_after(SECOND, "beside"), None);
     assert_eq!(
         search_order_after(SECOND, ""),
@@ -497,6 +493,32 @@ fn udp_search_after_move_ends_without_replies() {
     assert!(!fixture.next_vip_update(ROUTED_VIP).unwrap().has_moved);
     fixture.set_members([on_link_member(), member("other", 3, &["10.0.0.3/24"])]);
     assert!(fixture.next_vip_update(ROUTED_VIP).unwrap().has_moved);
+}
+
+#[test]
+fn hop_that_returns_after_takeover_is_not_searched() {
+    let dns = [served_port(&DNS_PORT, backends_on_nodes([1, 2]))];
+    let returned_links = |fixture: &mut PlannerFixture, members: &[Member]| {
+        fixture.set_members(members.iter().cloned());
+        fixture.apply_next_update();
+        let returned = &fixture.forwarder.last_applied.as_ref().unwrap().paths.returned;
+        returned.iter().map(|hop| hop.link).collect::<Vec<_>>()
+    };
+    let one_link = [member("beside", 2, &["10.0.0.2/24", "2001:db8::2/64"])];
+    let both_links = [on_link_member()];
+
+    let mut fixture = PlannerFixture::new();
+    fixture.take_over_vip(&dns);
+    assert!(returned_links(&mut fixture, &both_links).is_empty());
+    assert!(returned_links(&mut fixture, &one_link).is_empty());
+    assert_eq!(returned_links(&mut fixture, &both_links), [3]);
+
+    // It may have served the next address that moves here.
+    fixture.forwarder.record_takeover(fixture.now, ip(LOCAL_VIP), None);
+    assert!(returned_links(&mut fixture, &both_links).is_empty());
+
+    let with_new_node = [on_link_member(), member("other", 3, &["10.0.0.3/24"])];
+    assert_eq!(returned_links(&mut fixture, &with_new_node), [2]);
 }
 
 #[test]

@@ -258,6 +258,10 @@ impl VipTable {
         self.vips.contains_key(&ip)
     }
 
+    pub(super) fn has_moves(&self) -> bool {
+        !self.move_deadlines.is_empty()
+    }
+
     pub(super) fn has_changed(&self) -> bool {
         !self.changed.is_empty()
     }
