@@ -335,9 +335,11 @@ bench: kubernetes ## Measure the allocator's throughput and the time of one deci
 	PURELB_BIN_DIR=target/release target/release/bench-allocator --services $(or $(SERVICES),2000)
 	cargo bench --quiet --locked --package allocator --bench decisions
 
+# It measures the programs of the images, whose C library takes less memory than glibc.
 bench-scale: kubernetes ## Measure processor time and memory with many Services (SERVICES=10000 NODES=3 AGGREGATION=/32)
-	cargo build --quiet --locked --release --workspace --bin allocator --bin lbnodeagent --bin bench-scale --bin e2e-backend --bin kubectl-purelb
-	PURELB_BIN_DIR=target/release target/release/bench-scale --services $(or $(SERVICES),10000) --nodes $(or $(NODES),3) --aggregation $(or $(AGGREGATION),/32)
+	cargo build --quiet --locked --workspace --bin bench-scale --bin e2e-backend --bin kubectl-purelb
+	programs=$${PURELB_BIN_DIR:-$$(images/compile "$$(uname -m)-unknown-linux-musl" allocator lbnodeagent)}; \
+	PURELB_BIN_DIR=$$programs target/debug/bench-scale --services $(or $(SERVICES),10000) --nodes $(or $(NODES),3) --aggregation $(or $(AGGREGATION),/32)
 
 bench-failover: needs-failover kubernetes ## Measure the outage of an address, and compare it with the last release and keepalived (ROUNDS=20)
 	@e2e/released/build >/dev/null
