@@ -3,6 +3,16 @@
 //!
 //! This crate uses no clock, socket or runtime. It defines and parses everything that passes through the API server, so
 //! that the allocator and the node agents cannot disagree about it.
+//!
+//! # Types that grow
+//!
+//! A release may add variants to these enums, so end a `match` on them with a wildcard arm:
+//!
+//! - the reasons [`event::Reason`], [`problem::ProblemReason`], [`lbnode::ForwardingReason`] and [`lbnode::Silence`]
+//! - the errors [`PoolError`], [`servicegroup::GroupError`], [`selector::SelectorError`] and [`annotations::Unread`]
+//!
+//! The structs of the resources gain optional fields with the API. Create them with `..Default::default()`, or
+//! deserialize those that have no default, such as [`bgp::BgpNeighbor`].
 #![warn(missing_docs)]
 
 pub mod annotations;
