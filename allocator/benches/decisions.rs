@@ -22,6 +22,7 @@ fn request_for_family(family: Family) -> AddressRequest {
         groups: Vec::new(),
         labels: BTreeMap::new(),
         pinned: Vec::new(),
+        former: Vec::new(),
         families: vec![family],
         may_degrade: false,
         multi_pool: None,

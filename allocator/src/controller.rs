@@ -65,14 +65,24 @@ use self::node_health::NodeHealthMonitor;
 use self::node_tracker::{LBNODE_SYNC_TIMEOUT, NodeTracker};
 use self::providers::ProviderReconciler;
 use self::reserved_sources::ReservedAddressSources;
-use self::service_cache::ServiceCache;
-use self::service_decision::{ServiceDecision, decide_service, is_finalizing, is_of_other_installation};
+use self::service_cache::{KeyedService, ServiceCache};
+use self::service_decision::{
+    GROUP_WAIT, ServiceDecision, decide_service, is_finalizing, is_of_other_installation, regains_former_address,
+};
 use self::service_events::{ServiceEventEmitter, log_and_emit};
 use self::service_faults::ServiceFaultCounter;
 use self::service_writer::ServiceWriter;
 pub use self::state_report::standby_state;
 use self::timer_key::{ProviderMethod, TimerKey};
 use crate::metrics::{AllocatorMetrics, gauge_value};
+
+/// The kind of address that a Service waits for, in the order in which Services are served.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum ServingClass {
+    Fixed,
+    Former,
+    Other,
+}
 
 #[derive(Default)]
 pub struct Controller {
@@ -235,6 +245,7 @@ impl Controller {
             TimerKey::EndRepairs(key) => self.writer.repairs.end_series(key),
             TimerKey::RecheckForeignHost(key) => self.recheck_foreign_host(key),
             TimerKey::EndLBNodeWait => self.apply_reservations(),
+            TimerKey::EndGroupWait => ctx.should_retry_waiting = true,
             TimerKey::ReconcileAll => {
                 self.nodes.throttle_reconcile_all(ctx);
                 self.reconcile_all();
@@ -303,11 +314,11 @@ impl Controller {
             self.assigner.adopt_addresses(&mut self.ctx, &service)
         };
 
-        let pinned = match parse_service(&service, &self.ctx.config.classes) {
-            ParsedService::Request(request) => request.pinned,
-            _ => Vec::new(),
+        let request = match parse_service(&service, &self.ctx.config.classes) {
+            ParsedService::Request(request) => Some(request),
+            _ => None,
         };
-        self.ctx.ledger.set_requested_addresses(key, pinned);
+        self.ctx.ledger.set_requested_addresses(key, request.as_ref());
         conflicting
     }
 
@@ -344,7 +355,8 @@ impl Controller {
         let is_misspelt = events.report_lints(ctx, service, &parsed);
         self.faults.set_misspelt(ctx, key, is_misspelt);
 
-        let decision = decide_service(ctx, service, &parsed, is_foreign);
+        let is_waiting = self.assigner.waiting_services().contains(key);
+        let decision = decide_service(ctx, service, &parsed, is_foreign, is_waiting);
 
         // Apply. At most one of the two patches exists.
         let patch = self.assigner.apply_decision(ctx, events, reports, service, &decision);
@@ -446,7 +458,7 @@ impl Controller {
         self.history.record_addresses(&mut self.ctx, key, None);
         self.reserve_service_addresses(key, ServiceSpecAddresses::default());
 
-        self.ctx.ledger.set_requested_addresses(key, Vec::new());
+        self.ctx.ledger.set_requested_addresses(key, None);
         let addresses = self.ctx.ledger.addresses_of(key).to_vec();
         if self.ctx.ledger.release(key) {
             tracing::info!(service = %key, ?addresses, cause = "service deleted", "addresses released");
@@ -457,11 +469,20 @@ impl Controller {
 
     // ---- Other reasons to reconcile Services ----
 
-    /// Services that wait for a fixed address come first, then all others. Each class has the oldest first.
+    /// Sorts Services by their class. Each class has the oldest first.
     fn in_serving_order(&self, keys: impl Iterator<Item = ServiceKey>) -> Vec<ServiceKey> {
         let mut keys = self.services.oldest_first(keys);
-        keys.sort_by_cached_key(|key| !self.ctx.ledger.unmet_requests().has_service(key));
+        keys.sort_by_cached_key(|key| self.serving_class(key));
         keys
+    }
+
+    fn serving_class(&self, key: &ServiceKey) -> ServingClass {
+        let regains_former = |service: KeyedService| regains_former_address(&self.ctx, &service);
+        match self.ctx.ledger.unmet_requests().get(key) {
+            Some(unmet) if !unmet.pinned.is_empty() => ServingClass::Fixed,
+            Some(_) if self.services.get(key).is_some_and(regains_former) => ServingClass::Former,
+            _ => ServingClass::Other,
+        }
     }
 
     fn reconcile_each(&mut self, keys: impl IntoIterator<Item = ServiceKey>) {
@@ -613,6 +634,9 @@ impl Controller {
                     self.adopt_service(&key);
                 }
                 self.track_all_out_of_range();
+                if self.ctx.ledger.unmet_requests().has_former() {
+                    self.ctx.set_timer(TimerKey::EndGroupWait, GROUP_WAIT);
+                }
                 // Not only waiting Services: with multi-pool, a new range means one more address.
                 self.reconcile_all();
             }

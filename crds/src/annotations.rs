@@ -43,6 +43,9 @@ pub const ANNOUNCE_WITHOUT_ENDPOINTS: &str = "purelb.io/announce-without-endpoin
 /// Addresses that a host outside the cluster has, as `<ip>,<mac>,<node>`, separated by spaces and sorted by address.
 /// They are not announced. Written by the allocator.
 pub const ADDRESS_CONFLICT: &str = "purelb.io/address-conflict";
+/// Addresses that the Service has or last had, separated by commas. A Service that is restored from a backup gets them
+/// again if they are free. Written by the allocator.
+pub const LAST_ADDRESSES: &str = "purelb.io/last-addresses";
 
 /// Value of [`ALLOCATED_BY`]. As the environment variable `DEFAULT_ANNOUNCER`, it selects Services without a
 /// load-balancer class.
@@ -73,8 +76,8 @@ pub const WRITTEN_BY_AUTHORS: [&str; 9] = [
     NODE_AFFINITY,
     ANNOUNCE_WITHOUT_ENDPOINTS,
 ];
-/// Annotations that the programs write. Authors can forge them, so they only show that a Service without a record may
-/// have been served before.
+/// Annotations that the programs write, and remove while a Service has no address: all but [`LAST_ADDRESSES`]. Authors
+/// can forge them, so they only show that a Service without a record may have been served before.
 pub const WRITTEN_BY_US: [&str; 7] = [
     ALLOCATED_BY,
     ALLOCATED_FROM,
@@ -127,7 +130,7 @@ pub const LONGEST_WRITTEN: usize = 8 * 1024;
 /// Returns the key if the programs read it.
 pub fn known(key: &str) -> Option<&'static str> {
     let keys = WRITTEN_BY_AUTHORS.into_iter().chain(WRITTEN_BY_US);
-    keys.into_iter().find(|known| *known == key)
+    keys.chain([LAST_ADDRESSES]).find(|known| *known == key)
 }
 
 /// Labels in the value of [`NODE_AFFINITY`]. None if it is something else.
@@ -261,7 +264,7 @@ fn strip_purelb_prefix(key: &str) -> &str {
 /// Reads the value of an annotation as [one line](line()). Values that are too long are cut and end with an ellipsis, so
 /// that [`is_too_long`] recognises them.
 pub fn cut(key: &str, value: &str) -> String {
-    let limit = if WRITTEN_BY_US.contains(&key) {
+    let limit = if WRITTEN_BY_US.contains(&key) || key == LAST_ADDRESSES {
         LONGEST_WRITTEN
     } else {
         LONGEST
@@ -295,7 +298,11 @@ mod tests {
             .filter(|key| key.len() > OURS.len() && key.starts_with(OURS))
             .collect();
 
-        assert_eq!(keys.len(), WRITTEN_BY_AUTHORS.len() + WRITTEN_BY_US.len(), "{keys:?}");
+        assert_eq!(
+            keys.len(),
+            WRITTEN_BY_AUTHORS.len() + WRITTEN_BY_US.len() + 1,
+            "{keys:?}"
+        );
         for key in keys {
             assert_eq!(known(key), Some(key), "nothing reads it");
         }

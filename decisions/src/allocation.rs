@@ -17,6 +17,7 @@ pub mod history;
 pub mod ingress_ownership;
 pub mod ipam_offers;
 pub mod ipam_query;
+pub mod last_addresses;
 pub mod lbnodeagent_status;
 pub mod ledger;
 pub mod lint;

@@ -43,6 +43,7 @@ pub(crate) fn request(name: &str, group: &str, families: &[Family]) -> AddressRe
             .collect(),
         labels: BTreeMap::new(),
         pinned: Vec::new(),
+        former: Vec::new(),
         families: families.to_vec(),
         may_degrade: false,
         multi_pool: None,

@@ -350,6 +350,7 @@ fn released_address_goes_to_pending_service() -> Result<()> {
                 annotations::ALLOCATED_BY,
                 annotations::ALLOCATED_FROM,
                 annotations::POOL_TYPE,
+                annotations::LAST_ADDRESSES,
             ];
             ensure!(
                 managed_annotations

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use crds::annotations::{LONGEST, LONGEST_WRITTEN, WRITTEN_BY_AUTHORS, WRITTEN_BY_US};
+use crds::annotations::{LAST_ADDRESSES, LONGEST, LONGEST_WRITTEN, WRITTEN_BY_AUTHORS, WRITTEN_BY_US};
 use crds::event::line;
 use crds::record::{ANNOUNCED, Announced, GRANTED, Granted, Voice};
 use crds::service::{allocated_from, is_load_balancer, reserved_in};
@@ -103,11 +103,11 @@ fn assert_round_trip<T: Debug + PartialEq>(read: &T, written: &T) {
 /// The parsed Service stays within the documented limits.
 fn check_service_limits(service: &Service) {
     let annotations = service.metadata.annotations.iter().flatten();
-    assert!(annotations.clone().count() <= WRITTEN_BY_AUTHORS.len() + WRITTEN_BY_US.len() + 8);
+    assert!(annotations.clone().count() <= WRITTEN_BY_AUTHORS.len() + WRITTEN_BY_US.len() + 1 + 8);
     for (key, value) in annotations {
         let limit = match &**key {
             _ if !is_load_balancer(service) => 64,
-            key if WRITTEN_BY_US.contains(&key) => LONGEST_WRITTEN + 8,
+            key if WRITTEN_BY_US.contains(&key) || key == LAST_ADDRESSES => LONGEST_WRITTEN + 8,
             key if WRITTEN_BY_AUTHORS.contains(&key) => LONGEST + 8,
             _ => 0,
         };

@@ -189,7 +189,7 @@ pub enum ShowCommand {
         #[arg(long, value_parser = parse_duration)]
         since: Option<Duration>,
     },
-    /// Print commands that write the Services' addresses into annotations, for a backup or to restore a cluster
+    /// Print commands that write the Services' addresses into annotations, so that a rebuilt cluster assigns the same
     Pin {
         /// Include all namespaces
         #[arg(short = 'A', long)]

@@ -140,7 +140,8 @@ const SERVICE_EVENTS: EventSection = EventSection {
             Reason::AnnotationIgnored,
             EventSource::Allocator,
             "An annotation or class is misspelt, has an invalid value, is longer than 1,024 bytes, or belongs to \
-             another load balancer. Or another setting of the Service overrides it. The message has the correction.",
+             another load balancer. Or another setting of the Service overrides it. The message has the correction. \
+             Or a restored Service did not get its [former address](allocation-reference.md#former-addresses).",
         ),
         normal_entry(
             Reason::AnnouncingLocal,

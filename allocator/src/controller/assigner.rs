@@ -12,6 +12,7 @@ use decisions::allocation::condition::AllocatedCondition;
 use decisions::allocation::decide::{AddressGrant, keep_addresses};
 use decisions::allocation::events as notices;
 use decisions::allocation::ingress_ownership::IngressOwnership;
+use decisions::allocation::last_addresses::former_addresses;
 use decisions::allocation::ledger::{AddressClaim, HolderConflict};
 use decisions::allocation::node_reports::NodeReports;
 use decisions::allocation::patch::{PatchContext, cleanup_patch, status_patch};
@@ -146,7 +147,7 @@ impl AddressAssigner {
                 _ => (self.waiting.contains(&service.key), None),
             },
             ServiceDecision::RefuseInvalid(refusal) => (true, update.apply_refusal(refusal, update.held_addresses())),
-            ServiceDecision::CallProvider(_) => (true, None),
+            ServiceDecision::AwaitGroups | ServiceDecision::CallProvider(_) => (true, None),
             ServiceDecision::Assign(assignment) => match &assignment.result {
                 Ok(grant) => (grant.shortfall.is_some(), update.grant(assignment, grant)),
                 Err(refusal) => (true, update.refuse_assignment(assignment, refusal)),
@@ -193,8 +194,15 @@ impl StatusPatchBuilder<'_> {
         let request = assignment.request;
         let ledger = &mut self.ctx.ledger;
         let is_changed = ledger.addresses_of(&service.key) != grant.addresses;
+        let mut regained = request.former.clone();
+        regained.retain(|ip| grant.addresses.contains(ip) && ledger.holder_count(*ip) == 0);
+        regained.retain(|ip| ledger.pool_of(*ip).is_some());
+
         if ledger.hold_addresses(&service.key, &grant.addresses, &request.claim) {
             retry_partners(self.ctx, self.unapplied, &service.key, &request.claim);
+        }
+        for ip in regained {
+            self.ctx.ledger.mark_former(ip);
         }
         if is_changed {
             self.ctx.schedule_status_writes();
@@ -217,6 +225,7 @@ impl StatusPatchBuilder<'_> {
         if is_changed || (request.re_evaluate && ingress(service) == grant.addresses) {
             let mut results = notices::addresses_assigned(service, request, grant);
             results.extend(notices::addresses_kept(service, request, grant, &self.ctx.ledger));
+            results.extend(notices::former_addresses_lost(service, request, grant));
             self.events.defer_until_written(&service.key, grant, results);
         }
         Some(patch)
@@ -318,7 +327,8 @@ impl StatusPatchBuilder<'_> {
         retained: Vec<IpAddr>,
     ) -> Option<Value> {
         self.emit_unless_known(text.is_set_on(self.service), notice);
-        let retained = keep_addresses(&self.ctx.ledger, &self.service.key, retained);
+        let mut retained = keep_addresses(&self.ctx.ledger, &self.service.key, retained);
+        retained.missing_former.pending = former_addresses(self.service);
         status_patch(self.service, &retained, text, false, self.patch_context())
     }
 

@@ -40,7 +40,8 @@ pub(super) struct ForeignHostTracker {
 
 impl ForeignHostTracker {
     /// Quarantines the new addresses of a Service that have a conflict, and ends the quarantine of the others.
-    /// Addresses that are pinned, shared or have served stay, because only the Service's author can choose.
+    /// Addresses that are pinned or have served stay, because only the Service's author can choose. So do most
+    /// shared ones.
     pub(super) fn apply_reports(
         &mut self,
         ctx: &mut Context,
@@ -142,7 +143,7 @@ fn try_quarantine(
     let group = ctx.ledger.source_group(ip)?.to_owned();
     let mac = conflict.mac;
     let node = conflict.node.as_str();
-    if ctx.ledger.group(&group).is_none() || ctx.ledger.holder_count(ip) > 1 || !ctx.ledger.reserved().has_node(node) {
+    if ctx.ledger.group(&group).is_none() || !ctx.ledger.is_replaceable(ip) || !ctx.ledger.reserved().has_node(node) {
         return None;
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use crds::class;
 use crds::event::Notice;
@@ -10,11 +11,16 @@ use decisions::allocation::decide::{AddressGrant, decide_addresses};
 use decisions::allocation::events;
 use decisions::allocation::ledger::HolderConflict;
 use decisions::allocation::refusal::Refusal;
-use decisions::allocation::request::{AddressRequest, ParsedService};
+use decisions::allocation::request::{AddressRequest, ParsedService, parse_service};
 use k8s_openapi::api::core::v1::Service;
 
 use super::context::Context;
 use super::service_cache::KeyedService;
+use super::timer_key::TimerKey;
+
+/// A restore creates the groups one by one. After each, waiting Services give the group of their former address this
+/// long to arrive.
+pub(super) const GROUP_WAIT: Duration = Duration::from_secs(5);
 
 pub(super) enum ServiceDecision<'a> {
     /// This allocator does not serve it.
@@ -27,6 +33,8 @@ pub(super) enum ServiceDecision<'a> {
     YieldToForeign,
     /// Its request is invalid. It keeps its addresses.
     RefuseInvalid(&'a Refusal),
+    /// It keeps waiting for [`GROUP_WAIT`], though a group could serve it.
+    AwaitGroups,
     CallProvider(ProviderRequest<'a>),
     Assign(Box<AssignmentResult<'a>>),
 }
@@ -62,12 +70,13 @@ impl ServiceDecision<'_> {
     }
 }
 
-/// `is_foreign`: another controller writes into the Service's status.
+/// `is_foreign`: another controller writes into the Service's status. `is_waiting`: its last decision left it waiting.
 pub(super) fn decide_service<'a>(
     ctx: &Context,
     service: &KeyedService,
     parsed: &'a ParsedService,
     is_foreign: bool,
+    is_waiting: bool,
 ) -> ServiceDecision<'a> {
     match parsed {
         _ if is_finalizing(service) => ServiceDecision::Release(events::service_deleted()),
@@ -78,8 +87,39 @@ pub(super) fn decide_service<'a>(
         ParsedService::OtherType(type_) => ServiceDecision::Release(events::type_changed(type_)),
         _ if is_foreign => ServiceDecision::YieldToForeign,
         ParsedService::Invalid(_, refusal) => ServiceDecision::RefuseInvalid(refusal),
-        ParsedService::Request(request) => decide_request(ctx, request),
+        ParsedService::Request(request) => match decide_request(ctx, request) {
+            decision if is_waiting && awaits_groups(ctx, request, &decision) => ServiceDecision::AwaitGroups,
+            decision => decision,
+        },
     }
+}
+
+/// Whether a decision takes a new address, though a group may yet arrive that has the Service's former one.
+///
+/// A Service that names its groups waits for them anyway. One with a reservation at a provider must not pause, because
+/// that would release the reservation.
+fn awaits_groups(ctx: &Context, request: &AddressRequest, decision: &ServiceDecision<'_>) -> bool {
+    let ledger = &ctx.ledger;
+    let is_new = |ip| !ledger.addresses_of(&request.service).contains(ip);
+    let takes_address = || match decision {
+        ServiceDecision::Assign(assignment) => assignment.result.iter().flat_map(|grant| &grant.addresses).any(is_new),
+        _ => true,
+    };
+
+    request.groups.is_empty()
+        && request.former.iter().any(|ip| ledger.pool_of(*ip).is_none())
+        && ctx.timers.is_set(&TimerKey::EndGroupWait)
+        && ledger.offers().groups(&request.service).next().is_none()
+        && takes_address()
+}
+
+/// Whether a Service would get one of its former addresses now.
+pub(super) fn regains_former_address(ctx: &Context, service: &Service) -> bool {
+    let ParsedService::Request(request) = parse_service(service, &ctx.config.classes) else {
+        return false;
+    };
+    let grant = decide_addresses(&ctx.ledger, &request, ctx.ledger.addresses_of(&request.service));
+    grant.is_ok_and(|grant| request.former.iter().any(|ip| grant.addresses.contains(ip)))
 }
 
 /// Replaces contested addresses in the same PATCH, so that the Service is never without one.

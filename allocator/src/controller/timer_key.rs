@@ -16,6 +16,8 @@ pub(super) enum TimerKey {
     RecheckForeignHost(ServiceKey),
     /// The wait for the first list of LBNodes ends.
     EndLBNodeWait,
+    /// No further ServiceGroup of a restore has arrived.
+    EndGroupWait,
     /// The nodes' subnets have changed, or a Service has the API address.
     ReconcileAll,
     /// The grace period of an old IPv6 prefix ends.

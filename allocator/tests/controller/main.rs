@@ -8,6 +8,7 @@ mod fixtures;
 mod foreign_hosts;
 mod other_writers;
 mod provider_simulation;
+mod restore;
 mod service_edits;
 mod step_effects;
 mod subnet_detection;

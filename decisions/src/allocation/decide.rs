@@ -1,5 +1,6 @@
 //! Addresses for a Service: a pure function of its request, its current addresses and the ledger.
 
+mod former;
 pub mod offered;
 mod renumber;
 
@@ -8,6 +9,7 @@ use std::net::IpAddr;
 use crds::servicegroup::{Announce, Group};
 use crds::{Family, ServiceKey};
 
+pub use self::former::MissingFormer;
 use crate::allocation::group_selection::{GroupCandidates, SelectionRule};
 use crate::allocation::ledger::Ledger;
 use crate::allocation::message_parts::{self, RedactedServices};
@@ -37,6 +39,7 @@ pub struct AddressGrant {
     pub selection: Option<GroupSelection>,
     /// Why some of the requested addresses are missing.
     pub shortfall: Option<Refusal>,
+    pub missing_former: MissingFormer,
 }
 
 /// How the group of a Service that names none was chosen.
@@ -80,7 +83,7 @@ struct AllocationDetails {
 
 /// Decides which addresses a Service gets. It keeps its `current` addresses while it requests their families and pins
 /// no others, whatever happens to their group. With `re-evaluate` it releases those that its group would not assign
-/// today.
+/// today. Where it needs a new address of a pool, it gets its former one if that is available.
 ///
 /// With multi-pool it gets one address of *every* range of the group. PureLB skips ranges of a local group whose subnet
 /// no live node advertises in its Lease. Here only the agents' gossip knows that, and the allocator is no member. An
@@ -103,6 +106,7 @@ pub fn decide_addresses(
         is_multi_pool: grant.is_multi_pool,
         selection: grant.selection,
         shortfall: grant.shortfall,
+        missing_former: grant.missing_former,
         ..keep_addresses(ledger, &request.service, addresses)
     })
 }
@@ -149,12 +153,14 @@ fn choose_addresses(ledger: &Ledger, request: &AddressRequest, current: &[IpAddr
     let has_new = addresses.iter().any(|ip| !current.contains(ip));
     let candidate = ctx.group_for(&addresses);
 
-    Ok(AddressGrant {
+    let mut grant = AddressGrant {
         is_multi_pool: candidate.is_some_and(|candidate| candidate.is_multi_pool),
         selection: notes.selection.filter(|_| has_new),
         shortfall: notes.shortfall.or(missing),
         ..keep_addresses(ledger, &request.service, addresses)
-    })
+    };
+    grant.missing_former = ctx.missing_former(&grant);
+    Ok(grant)
 }
 
 fn of_family(ips: &[IpAddr], family: Family) -> Vec<IpAddr> {
@@ -300,7 +306,7 @@ impl<'a> AllocationContext<'a> {
     }
 
     /// The families to serve, in order. A Service that names none gets those of its pinned addresses, or that of its
-    /// current address. Otherwise it gets IPv6 if the group has a free address, else IPv4.
+    /// current or former address. Otherwise it gets IPv6 if the group has a free address, else IPv4.
     fn wanted_families(&self, current: &[IpAddr]) -> Vec<Family> {
         if !self.request.families.is_empty() {
             return self.request.families.clone();
@@ -311,8 +317,9 @@ impl<'a> AllocationContext<'a> {
             return pinned_families;
         }
 
-        if let Some(ip) = current.first() {
-            return vec![Family::of(*ip)];
+        let is_in_groups = |ip| self.usable_groups().any(|candidate| is_in_ranges(candidate.group, ip));
+        if let Some(ip) = current.first().copied().or_else(|| self.available_former(is_in_groups)) {
+            return vec![Family::of(ip)];
         }
 
         let mut groups = self.usable_groups();
@@ -434,7 +441,8 @@ impl<'a> AllocationContext<'a> {
         Ok(taken)
     }
 
-    /// Takes an address of the first group that can serve the Service, unless it has one.
+    /// Takes an address of the first group that can serve the Service, unless it has one. The group of an available
+    /// former address comes first, since the Service may have got it when the others were full.
     fn take_from_first_group(
         &self,
         family: Family,
@@ -452,8 +460,12 @@ impl<'a> AllocationContext<'a> {
             };
         }
 
+        let has_former = |candidate: &CandidateGroup| self.former_in_group(candidate, family).is_some();
+        let mut candidates: Vec<_> = self.candidates.iter().collect();
+        candidates.sort_by_key(|candidate| !candidate.as_ref().is_ok_and(has_former));
+
         let mut refusals: Vec<Refusal> = Vec::new();
-        for candidate in &self.candidates {
+        for candidate in candidates {
             let result = candidate.as_ref().map_err(Clone::clone);
             match result.and_then(|group| self.take_new_addresses(group, family, &mut notes.shortfall)) {
                 Ok(addresses) => {
@@ -522,7 +534,9 @@ impl<'a> AllocationContext<'a> {
     fn take_one_address(&self, candidate: &CandidateGroup, family: Family) -> AddressResult {
         let Self { ledger, request, .. } = self;
         let shared = || ledger.shared_addresses(&request.service, &request.claim, family);
-        let shared_in_group = shared().find(|ip| self.group_contains(candidate, *ip));
+        let former = self.former_in_group(candidate, family);
+        let shared_former = former.filter(|former| shared().any(|ip| ip == *former));
+        let shared_in_group = shared_former.or_else(|| shared().find(|ip| self.group_contains(candidate, *ip)));
         // With several groups there is an address of each to share.
         if let Some(ip) = shared_in_group.or_else(|| shared().next().filter(|_| !self.wants_each_group)) {
             return self.take_shared_address(ip);
@@ -532,9 +546,13 @@ impl<'a> AllocationContext<'a> {
             return offered::take_offered(ledger, request, candidate.name, family, None);
         }
 
-        let free = ledger.lowest_free_address(candidate.name, family);
+        let free = former.or_else(|| ledger.lowest_free_address(candidate.name, family));
         let free = free.ok_or_else(|| self.exhaustion_refusal(candidate, family))?;
         Ok(vec![free])
+    }
+
+    fn former_in_group(&self, candidate: &CandidateGroup, family: Family) -> Option<IpAddr> {
+        self.available_former(|ip| Family::of(ip) == family && is_in_ranges(candidate.group, ip))
     }
 
     /// Takes the address that the Service's sharing key is bound to.
@@ -576,7 +594,7 @@ impl<'a> AllocationContext<'a> {
             let before = taken.len();
             taken.extend(held.iter().copied().filter(|ip| pool.range.contains(*ip)));
             if taken.len() == before {
-                match free {
+                match self.available_former(|ip| pool.range.contains(ip)).or(free) {
                     Some(ip) => taken.push(ip),
                     None => full_ranges.push(pool.text.clone()),
                 }

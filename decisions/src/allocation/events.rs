@@ -8,7 +8,6 @@ use crds::service::{MOST_RESERVED, RESERVED, annotation, ingress};
 use crds::{Family, ServiceKey, annotations};
 use k8s_openapi::api::core::v1::Service;
 
-use crate::allocation::condition;
 use crate::allocation::decide::{AddressGrant, GroupSelection};
 use crate::allocation::foreign_hosts::QuarantineLimit;
 use crate::allocation::group_selection::SelectionRule;
@@ -16,6 +15,7 @@ use crate::allocation::ledger::Ledger;
 use crate::allocation::message_parts::{join_all, join_limited};
 use crate::allocation::refusal::{self, Refusal};
 use crate::allocation::request::AddressRequest;
+use crate::allocation::{condition, last_addresses};
 
 /// Events about new addresses.
 pub fn addresses_assigned(service: &Service, request: &AddressRequest, grant: &AddressGrant) -> Vec<Notice> {
@@ -62,6 +62,29 @@ pub fn addresses_assigned(service: &Service, request: &AddressRequest, grant: &A
     }
 
     events
+}
+
+/// Why a Service has got other addresses than its former ones; `None` if it has lost none.
+pub fn former_addresses_lost(service: &Service, request: &AddressRequest, grant: &AddressGrant) -> Option<Notice> {
+    let key = annotations::LAST_ADDRESSES;
+    let addresses = join_limited(&grant.addresses, " and ");
+    let is_overridden = request.re_evaluate || grant.addresses.iter().all(|ip| request.is_pinned(*ip));
+    let lost = &grant.missing_former.lost;
+
+    let message = if !lost.is_empty() {
+        let causes: Vec<String> = lost.iter().map(|(ip, cause)| format!("{ip} {cause}")).collect();
+        let causes = join_limited(&causes, "; ");
+        format!("This Service has {addresses}, and did not get its former address from {key}: {causes}")
+    } else if !is_overridden && last_addresses::read(service).is_none() {
+        format!(
+            "This Service has {addresses}, which may not be its former address: {key} is unreadable. It has to be at \
+             most {} IP addresses, separated by commas",
+            last_addresses::MAX_ADDRESSES
+        )
+    } else {
+        return None;
+    };
+    Some(Notice::warning(Reason::AnnotationIgnored, message))
 }
 
 /// Why addresses stay although the Service has requested a new decision; `None` if none stays.

@@ -6,8 +6,11 @@
 //! block at most [`quarantine_limit`] of a pool. Beyond the limits the Service keeps its address, which is not
 //! announced while the host has it, and the ServiceGroup names the host. An address that
 //! [has served](crate::allocation::first_checks) always stays.
+//!
+//! The limits do not count the former address of a restored Service. The cluster of the backup may still run on the same
+//! link, and a few of its nodes then have all of these addresses.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -64,11 +67,32 @@ pub enum QuarantineLimit {
 pub struct QuarantineTable {
     quarantined: BTreeMap<IpAddr, ForeignHost>,
     moves: HashMap<ServiceKey, Vec<Timestamp>>,
+    /// Addresses that Services have got as their former ones, while they are held or quarantined.
+    former: BTreeSet<IpAddr>,
 }
 
 impl QuarantineTable {
     pub const fn by_address(&self) -> &BTreeMap<IpAddr, ForeignHost> {
         &self.quarantined
+    }
+
+    pub(crate) fn mark_former(&mut self, ip: IpAddr) {
+        self.former.insert(ip);
+    }
+
+    pub(crate) fn is_former(&self, ip: IpAddr) -> bool {
+        self.former.contains(&ip)
+    }
+
+    pub(crate) fn is_quarantined_former(&self, ip: IpAddr) -> bool {
+        self.is_former(ip) && self.quarantined.contains_key(&ip)
+    }
+
+    /// Forgets a former address that no Service holds. A quarantined one stays until its quarantine ends.
+    pub(crate) fn forget_former(&mut self, ip: IpAddr) {
+        if !self.quarantined.contains_key(&ip) {
+            self.former.remove(&ip);
+        }
     }
 
     /// Quarantines an address of `service` that `node` found on a foreign host. The Service then needs another address.
@@ -85,7 +109,26 @@ impl QuarantineTable {
         if self.quarantined.contains_key(&ip) {
             return Ok(());
         }
+        if !self.is_former(ip) {
+            self.count_move((service, ip, mac), pool, now)?;
+        }
 
+        let host = ForeignHost {
+            mac,
+            node: node.to_owned(),
+            until: now.saturating_add(QUARANTINE_PERIOD).unwrap_or(Timestamp::MAX),
+        };
+        self.quarantined.insert(ip, host);
+        Ok(())
+    }
+
+    /// Counts a move of `service` away from an address, unless a limit prevents it.
+    fn count_move(
+        &mut self,
+        (service, ip, mac): (&ServiceKey, IpAddr, Mac),
+        pool: Option<&Pool>,
+        now: Timestamp,
+    ) -> Result<(), QuarantineLimit> {
         self.moves.retain(|_, times| {
             times.retain(|moved| now.duration_since(*moved).unsigned_abs() < QUARANTINE_PERIOD);
             !times.is_empty()
@@ -96,10 +139,11 @@ impl QuarantineTable {
 
         // The size of a provider's pool is unknown, so the base limit applies.
         let max_blocked = pool.map_or(BASE_QUARANTINE_LIMIT, |pool| quarantine_limit(pool.range.size()));
-        let host_count = self.quarantined.values().filter(|host| host.mac == mac).count();
+        let counted = || self.quarantined.iter().filter(|(ip, _)| !self.is_former(**ip));
+        let host_count = counted().filter(|(_, host)| host.mac == mac).count();
         let default_subnet = IpNet::new(ip, if ip.is_ipv4() { 24 } else { 64 }).ok();
         let subnet = pool.map(|pool| pool.subnet).or(default_subnet);
-        let blocked = self.quarantined.keys();
+        let blocked = counted().map(|(ip, _)| ip);
         let subnet_count = subnet.map_or(0, |subnet| blocked.filter(|ip| subnet.contains(*ip)).count());
 
         if host_count as u64 >= max_blocked {
@@ -110,18 +154,16 @@ impl QuarantineTable {
         }
 
         self.moves.entry(service.clone()).or_default().push(now);
-        let host = ForeignHost {
-            mac,
-            node: node.to_owned(),
-            until: now.saturating_add(QUARANTINE_PERIOD).unwrap_or(Timestamp::MAX),
-        };
-        self.quarantined.insert(ip, host);
         Ok(())
     }
 
     /// Ends the quarantine of an address. Returns whether there was one.
     pub fn release(&mut self, ip: IpAddr) -> bool {
-        self.quarantined.remove(&ip).is_some()
+        let was_quarantined = self.quarantined.remove(&ip).is_some();
+        if was_quarantined {
+            self.former.remove(&ip);
+        }
+        was_quarantined
     }
 }
 

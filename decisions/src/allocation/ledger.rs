@@ -28,8 +28,9 @@ use crate::allocation::message_parts::RedactedServices;
 use crate::allocation::pool_allocator::PoolAllocator;
 use crate::allocation::pool_usage::PoolUsage;
 use crate::allocation::refusal::Refusal;
+use crate::allocation::request::AddressRequest;
 use crate::allocation::reserved::{ReservedAddresses, ReservedReason, ServiceSpecAddresses};
-use crate::allocation::unmet_requests::UnmetRequests;
+use crate::allocation::unmet_requests::{UnmetRequest, UnmetRequests};
 
 /// The state of a valid group's pools.
 #[derive(Debug)]
@@ -314,11 +315,35 @@ impl Ledger {
         &self.unmet_requests
     }
 
-    /// Records the addresses that a Service requests, except those that it holds.
-    pub fn set_requested_addresses(&mut self, service: &ServiceKey, mut pinned: Vec<IpAddr>) {
+    /// Records the pinned and the former addresses of a Service, except those that it holds.
+    pub fn set_requested_addresses(&mut self, service: &ServiceKey, request: Option<&AddressRequest>) {
+        let mut unmet = request.map_or_else(UnmetRequest::default, |request| UnmetRequest {
+            pinned: request.pinned.clone(),
+            former: request.former.clone(),
+            sharing_key: request.claim.sharing_key().map(ToOwned::to_owned),
+        });
+
         let held = self.addresses_of(service);
-        pinned.retain(|pin| !held.iter().any(|ip| ip == pin || host_part(*ip) == *pin));
-        self.unmet_requests.set(service, &pinned);
+        let is_missing = |wanted: &IpAddr| !held.iter().any(|ip| ip == wanted || host_part(*ip) == *wanted);
+        unmet.pinned.retain(is_missing);
+        unmet.former.retain(is_missing);
+        self.unmet_requests.set(service, unmet);
+    }
+
+    /// Whether another Service waits for a free address of a pool, may use its group, and has no key to share it.
+    pub(crate) fn is_requested_by_other(&self, ip: IpAddr, service: &ServiceKey, claim: &AddressClaim) -> bool {
+        let Some((group, _)) = self.pool_of(ip).filter(|_| self.holder_count(ip) == 0) else {
+            return false;
+        };
+
+        self.unmet_requests.services_pinning(ip).any(|other| {
+            let key = self
+                .unmet_requests
+                .get(other)
+                .and_then(|unmet| unmet.sharing_key.as_deref());
+            let has_same_key = key.is_some() && key == claim.sharing_key();
+            other != service && !has_same_key && self.namespaces.check_access(&other.namespace, group, None).is_ok()
+        })
     }
 
     /// The group of an address: the one whose provider reserves it for a holder, or whose pool contains it.
@@ -383,26 +408,34 @@ impl Ledger {
         })
     }
 
-    /// The address that first-fit assigns next from a group in a family. Requested addresses come last.
+    /// The address that first-fit assigns next from a group in a family.
     pub(crate) fn lowest_free_address(&self, group: &str, family: Family) -> Option<IpAddr> {
         let mut spaces: Vec<_> = self.pool_allocators(group, family).map(|(_, space)| space).collect();
         if self.group(group)?.balance_pools {
             // The sort is stable: ties go by order.
             spaces.sort_by_key(|space| space.used_count());
         }
-
-        let unrequested = spaces.iter().find_map(|space| self.lowest_unrequested(space));
-        unrequested.or_else(|| spaces.into_iter().find_map(PoolAllocator::lowest_free))
+        self.first_free_address(&spaces)
     }
 
-    /// The pools of a group in a family, in order, each with its lowest free address. Requested addresses come last.
+    /// The pools of a group in a family, in order, each with the address that it assigns next.
     pub fn pools_with_lowest_free(&self, group: &str, family: Family) -> impl Iterator<Item = (&Pool, Option<IpAddr>)> {
         let pools = self.pool_allocators(group, family);
-        pools.map(|(pool, space)| (pool, self.lowest_unrequested(space).or_else(|| space.lowest_free())))
+        pools.map(|(pool, space)| (pool, self.first_free_address(&[space])))
     }
 
-    fn lowest_unrequested(&self, space: &PoolAllocator) -> Option<IpAddr> {
-        space.free_addresses().find(|ip| !self.unmet_requests.has_address(*ip))
+    /// The first free address of some pools. Former addresses of waiting Services come late, and pinned ones last.
+    fn first_free_address(&self, spaces: &[&PoolAllocator]) -> Option<IpAddr> {
+        let unmet = &self.unmet_requests;
+        let unpinned = || {
+            let free = spaces.iter().flat_map(|space| space.free_addresses());
+            free.filter(|ip| !unmet.is_pinned(*ip))
+        };
+
+        let unwanted = unpinned().find(|ip| !unmet.is_former(*ip));
+        unwanted
+            .or_else(|| unpinned().next())
+            .or_else(|| spaces.iter().find_map(|space| space.lowest_free()))
     }
 
     /// The address that `service` must use because of its sharing key: the first in a family that a sharing partner
@@ -421,6 +454,8 @@ impl Ledger {
         let key = claim.sharing_key().map(|key| (key.to_owned(), family));
         let bound = key.and_then(|key| self.by_sharing_key.get(&key)).into_iter().flatten();
         let bound = bound.filter(|ip| self.has_sharing_partners(**ip, service, claim));
+        // The partners are leaving such an address too.
+        let bound = bound.filter(|ip| !self.foreign_hosts.is_quarantined_former(**ip));
 
         // The others may not have followed a new prefix yet.
         let old = bound.clone().filter_map(|ip| self.old_prefix_address(*ip));
@@ -676,6 +711,18 @@ impl Ledger {
         Ok(())
     }
 
+    /// Records that a Service has got a free address because it is its former one.
+    pub fn mark_former(&mut self, ip: IpAddr) {
+        self.foreign_hosts.mark_former(ip);
+    }
+
+    /// Whether the holders of a new address move if a foreign host has it. Those of a shared address move only if it is
+    /// their former one, and none of them requests it.
+    pub fn is_replaceable(&self, ip: IpAddr) -> bool {
+        let is_pinned = || self.holders_of(ip).any(|holder| holder.claim.requests_to_share(ip));
+        self.holder_count(ip) == 1 || (self.foreign_hosts.is_former(ip) && !is_pinned())
+    }
+
     /// Ends the quarantine of an address. Returns whether there was one.
     pub fn end_quarantine(&mut self, ip: IpAddr) -> bool {
         if !self.foreign_hosts.release(ip) {
@@ -726,6 +773,7 @@ impl Ledger {
         if holders.is_empty() {
             self.holders.remove(&ip);
             self.first_checks.forget(ip);
+            self.foreign_hosts.forget_former(ip);
             self.update_usage(ip);
         }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crds::record::{self, Granted, NodeSelectors};
-use crds::service::{annotation, ingress, unserved};
+use crds::service::{annotation, ingress, is_load_balancer, unserved};
 use crds::servicegroup::Announce;
 use crds::{Classes, annotations, class, conflict};
 use k8s_openapi::api::core::v1::Service;
@@ -15,6 +15,7 @@ use serde_json::{Map, Value, json};
 use crate::allocation::condition::{self, AllocatedCondition};
 use crate::allocation::decide::AddressGrant;
 use crate::allocation::ingress_ownership::foreign_entries;
+use crate::allocation::last_addresses;
 use crate::allocation::ledger::Ledger;
 use crate::allocation::node_reports::{AnnouncementReports, NodeReports};
 
@@ -114,6 +115,8 @@ fn grant_annotations(grant: &AddressGrant, granted: &Granted) -> AnnotationChang
     let mut changes = AnnotationChanges::new();
     changes.insert(annotations::ALLOCATED_BY, Some(annotations::BRAND.to_owned()));
     changes.insert(annotations::POOL_TYPE, pool_type.map(ToOwned::to_owned));
+    let last = grant.addresses.iter().chain(&grant.missing_former.pending);
+    changes.insert(annotations::LAST_ADDRESSES, Some(last_addresses::to_text(last)));
 
     // If no group is known, these annotations stay as they are.
     let groups = granted.groups();
@@ -176,9 +179,14 @@ pub fn load_balancer_status(addresses: &[IpAddr]) -> Value {
 /// nothing. Entries of other controllers stay. `classes` are those that are served.
 pub fn cleanup_patch(service: &Service, classes: &Classes) -> Option<Value> {
     let mut removals = AnnotationChanges::from(annotations::WRITTEN_BY_US.map(|key| (key, None)));
-    removals.retain(|key, _| annotation(service, key).is_some());
     let managed_types = [&ADDRESS_CONDITIONS[..], &[condition::CONDITION_TYPE, class::SERVED]].concat();
     let conditions = condition::merge_conditions(service, Vec::new(), &managed_types);
+
+    // A restored Service of another class may be waiting for another installation, or for the setting of its class.
+    if conditions.is_some() || !is_load_balancer(service) {
+        removals.insert(annotations::LAST_ADDRESSES, None);
+    }
+    removals.retain(|key, _| annotation(service, key).is_some());
     if removals.is_empty() && conditions.is_none() {
         return None;
     }

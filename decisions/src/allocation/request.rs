@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use smol_str::SmolStr;
 
 use crate::allocation::claim::{AddressClaim, EndpointPolicy, PortSet, ServicePort, SharingRules};
+use crate::allocation::last_addresses::former_addresses;
 use crate::allocation::refusal::Refusal;
 use crate::lists::{parse_valid, unique};
 
@@ -26,6 +27,8 @@ pub struct AddressRequest {
     pub labels: BTreeMap<String, String>,
     /// Addresses that it requests explicitly.
     pub pinned: Vec<IpAddr>,
+    /// Addresses that it had before a restore, and prefers to other new ones.
+    pub former: Vec<IpAddr>,
     /// One address of each, in this order. Empty: one of any family.
     pub families: Vec<Family>,
     /// `PreferDualStack`: fewer families than requested are accepted.
@@ -118,7 +121,7 @@ fn parse_request(service: &Service, spec: &ServiceSpec, key: ServiceKey) -> Resu
     let families = spec.ip_families.iter().flatten();
     let families: Vec<Family> = families.filter_map(|name| parse_family(name)).collect();
 
-    Ok(AddressRequest {
+    let mut request = AddressRequest {
         service: key,
         groups,
         labels: service.metadata.labels.clone().unwrap_or_default(),
@@ -126,13 +129,23 @@ fn parse_request(service: &Service, spec: &ServiceSpec, key: ServiceKey) -> Resu
             Some(text) => parse_pinned(Some(text), &families, Refusal::InvalidAddress)?,
             None => parse_pinned(deprecated, &families, Refusal::InvalidLoadBalancerIp)?,
         },
+        former: Vec::new(),
         families,
         may_degrade: spec.ip_family_policy.as_deref() == Some("PreferDualStack"),
         multi_pool: annotation(service, annotations::MULTI_POOL).map(|value| value == "true"),
         re_evaluate: annotation(service, annotations::RE_EVALUATE) == Some("true"),
         claim: parse_claim(service),
         events,
-    })
+    };
+
+    // What the author requests takes precedence.
+    if !request.re_evaluate {
+        let is_pinned = |family| request.pinned.iter().any(|pin| Family::of(*pin) == family);
+        let mut former = former_addresses(service);
+        former.retain(|ip| request.accepts(Family::of(*ip)) && !is_pinned(Family::of(*ip)));
+        request.former = former;
+    }
+    Ok(request)
 }
 
 fn annotated_addresses(service: &Service) -> Option<&str> {

@@ -1,4 +1,4 @@
-//! Addresses that Services request and do not hold yet.
+//! Addresses that Services request or had before a restore, and do not hold yet.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -7,49 +7,90 @@ use std::net::IpAddr;
 use crds::ServiceKey;
 use crds::prefix::host_part;
 
-/// Further requests of a Service are not tracked. That limits memory, and the search for a free address.
+/// Further addresses of a Service are not tracked. That limits memory, and the search for a free address.
 const MAX_ADDRESSES_PER_SERVICE: usize = 16;
+
+/// What a Service wants and does not hold.
+#[derive(Debug, Default)]
+pub struct UnmetRequest {
+    pub pinned: Vec<IpAddr>,
+    pub former: Vec<IpAddr>,
+    pub sharing_key: Option<String>,
+}
 
 /// Other Services get such an address only if their group has no other. So a request does not depend on the moment at
 /// which its Service can be written, and a request that cannot be met blocks no address.
 #[derive(Debug, Default)]
 pub struct UnmetRequests {
-    by_service: HashMap<ServiceKey, Vec<IpAddr>>,
-    /// The number of Services that request each address or host part.
-    counts: HashMap<IpAddr, usize>,
+    by_service: HashMap<ServiceKey, UnmetRequest>,
+    pinned: ServicesByAddress,
+    former: ServicesByAddress,
 }
 
 impl UnmetRequests {
-    /// Replaces the requests of a Service.
-    pub fn set(&mut self, service: &ServiceKey, addresses: &[IpAddr]) {
-        for ip in self.by_service.remove(service).unwrap_or_default() {
-            if let Entry::Occupied(mut count) = self.counts.entry(ip) {
-                *count.get_mut() -= 1;
-                if *count.get() == 0 {
-                    count.remove();
-                }
-            }
+    /// Replaces the request of a Service.
+    pub fn set(&mut self, service: &ServiceKey, mut request: UnmetRequest) {
+        if let Some(old) = self.by_service.remove(service) {
+            self.pinned.remove(service, &old.pinned);
+            self.former.remove(service, &old.former);
+        }
+        if request.pinned.is_empty() && request.former.is_empty() {
+            return;
         }
 
-        let tracked: Vec<IpAddr> = addresses.iter().copied().take(MAX_ADDRESSES_PER_SERVICE).collect();
-        for ip in &tracked {
-            *self.counts.entry(*ip).or_default() += 1;
-        }
-        if !tracked.is_empty() {
-            self.by_service.insert(service.clone(), tracked);
-        }
+        request.pinned.truncate(MAX_ADDRESSES_PER_SERVICE);
+        request.former.truncate(MAX_ADDRESSES_PER_SERVICE);
+        self.pinned.insert(service, &request.pinned);
+        self.former.insert(service, &request.former);
+        self.by_service.insert(service.clone(), request);
     }
 
-    pub fn has_service(&self, service: &ServiceKey) -> bool {
-        self.by_service.contains_key(service)
+    pub fn get(&self, service: &ServiceKey) -> Option<&UnmetRequest> {
+        self.by_service.get(service)
     }
 
-    /// Whether a Service requests an address, as a whole or by its host part.
-    pub(crate) fn has_address(&self, ip: IpAddr) -> bool {
-        self.counts.contains_key(&ip) || self.counts.contains_key(&host_part(ip))
+    /// The Services that request an address, as a whole or by its host part.
+    pub(crate) fn services_pinning(&self, ip: IpAddr) -> impl Iterator<Item = &ServiceKey> {
+        let keys = [ip, host_part(ip)].into_iter();
+        keys.filter_map(|key| self.pinned.0.get(&key)).flatten()
+    }
+
+    pub(crate) fn is_pinned(&self, ip: IpAddr) -> bool {
+        self.services_pinning(ip).next().is_some()
+    }
+
+    pub(crate) fn is_former(&self, ip: IpAddr) -> bool {
+        self.former.0.contains_key(&ip)
+    }
+
+    /// Whether any Service lacks a former address.
+    pub fn has_former(&self) -> bool {
+        !self.former.0.is_empty()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.counts.is_empty()
+        self.by_service.is_empty() && self.pinned.0.is_empty() && self.former.0.is_empty()
+    }
+}
+
+#[derive(Debug, Default)]
+struct ServicesByAddress(HashMap<IpAddr, Vec<ServiceKey>>);
+
+impl ServicesByAddress {
+    fn insert(&mut self, service: &ServiceKey, addresses: &[IpAddr]) {
+        for ip in addresses {
+            self.0.entry(*ip).or_default().push(service.clone());
+        }
+    }
+
+    fn remove(&mut self, service: &ServiceKey, addresses: &[IpAddr]) {
+        for ip in addresses {
+            if let Entry::Occupied(mut services) = self.0.entry(*ip) {
+                services.get_mut().retain(|other| other != service);
+                if services.get().is_empty() {
+                    services.remove();
+                }
+            }
+        }
     }
 }

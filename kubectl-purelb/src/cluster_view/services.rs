@@ -172,7 +172,7 @@ pub(super) fn adopt_services<'a>(
             ledger.hold_addresses(&key, &held, &claim);
         }
         if let ParsedService::Request(request) = &request_result {
-            ledger.set_requested_addresses(&key, request.pinned.clone());
+            ledger.set_requested_addresses(&key, Some(request));
         }
 
         if is_served {

@@ -282,7 +282,9 @@ fn add_request_facts(facts: &mut FactList, view: &ClusterView<'_>, managed: &Ser
     let fallback = text_if(request.may_degrade, ", or one of them");
     let sharing = request.claim.sharing_key();
     let sharing = sharing.map_or_else(String::new, |key| format!(", shared with key {key}"));
-    facts.add("asked", format!("{group}; {families}{fallback}{sharing}"));
+    let former = format!("; prefers its former {}", join_first(&request.former, 4, ", "));
+    let former = text_if(!request.former.is_empty(), &former);
+    facts.add("asked", format!("{group}; {families}{fallback}{sharing}{former}"));
 }
 
 fn add_allocation_facts(facts: &mut FactList, view: &ClusterView<'_>, managed: &ServiceView<'_>) {

@@ -213,6 +213,16 @@ fn predicted_address_is_not_one_that_another_service_requests() {
 }
 
 #[test]
+fn predicted_address_of_restored_service_is_its_former_one() {
+    let service = "{kind: Service, metadata: {name: back, annotations: {purelb.io/last-addresses: 10.0.0.4}}, \
+                   spec: {type: LoadBalancer, clusterIP: 10.96.0.9, ports: [{port: 80}]}}";
+    let cluster = cluster_with(&[service]);
+    let output = render_table(&explain::explain_target(&ClusterView::new(&cluster), "back", "default").unwrap());
+    assert!(output.contains("prefers its former 10.0.0.4"), "{output}");
+    assert!(output.contains("would assign 10.0.0.4"), "{output}");
+}
+
+#[test]
 fn explain_steps_show_where_service_is_stuck() {
     let steps = |cluster: &ClusterSnapshot, name: &str| -> Vec<String> {
         let explained = explain::explain_target(&ClusterView::new(cluster), name, "default").unwrap();

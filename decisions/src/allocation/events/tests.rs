@@ -23,8 +23,7 @@ fn grant_of(addresses: &[&str], is_multi_pool: bool) -> AddressGrant {
         announce: None,
         skip_ipv6_dad: false,
         is_multi_pool,
-        selection: None,
-        shortfall: None,
+        ..AddressGrant::default()
     }
 }
 

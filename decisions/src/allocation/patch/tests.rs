@@ -9,8 +9,7 @@ fn grant_of(addresses: &[&str]) -> AddressGrant {
         announce: Some(Announce::Local),
         skip_ipv6_dad: true,
         is_multi_pool: false,
-        selection: None,
-        shortfall: None,
+        ..AddressGrant::default()
     }
 }
 

@@ -1,0 +1,81 @@
+//! Former addresses of a restored Service. It gets one only in place of another new address of the same group.
+
+use std::net::IpAddr;
+
+use crds::Family;
+
+use super::{AddressGrant, AllocationContext, is_in_ranges};
+use crate::allocation::message_parts::RedactedServices;
+use crate::allocation::refusal::Refusal;
+
+/// The former addresses that a grant lacks.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MissingFormer {
+    /// The Service may still get these, because it waits for an address in their place.
+    pub pending: Vec<IpAddr>,
+    /// The Service does without these. Each has its cause, to be read after the address.
+    pub lost: Vec<(IpAddr, String)>,
+}
+
+impl AllocationContext<'_> {
+    /// The first former address that `is_in_scope` accepts, and that the Service can get.
+    pub(super) fn available_former(&self, is_in_scope: impl Fn(IpAddr) -> bool) -> Option<IpAddr> {
+        let mut former = self.request.former.iter().copied();
+        former.find(|ip| is_in_scope(*ip) && self.former_obstacle(*ip).is_none())
+    }
+
+    /// Why the Service cannot get an address of one of its groups.
+    fn former_obstacle(&self, ip: IpAddr) -> Option<String> {
+        let Self { ledger, request, .. } = self;
+        if let Some(host) = ledger.foreign_hosts().by_address().get(&ip) {
+            return Some(format!("is in use by {host}"));
+        }
+
+        match ledger.check_claim(ip, &request.service, &request.claim) {
+            Ok(()) => ledger
+                .is_requested_by_other(ip, &request.service, &request.claim)
+                .then(|| "is requested by another Service".to_owned()),
+            Err(Refusal::Reserved { reason, .. }) => Some(reason),
+            Err(_) if ledger.holder_count(ip) == 0 => Some("is in use by another Service".to_owned()),
+            Err(_) => {
+                let holders = RedactedServices::visible_to(&request.service, ledger.services_holding(ip));
+                Some(format!("is in use by {holders}"))
+            }
+        }
+    }
+
+    pub(super) fn missing_former(&self, grant: &AddressGrant) -> MissingFormer {
+        let mut missing = MissingFormer::default();
+        for &ip in self.request.former.iter().filter(|ip| !grant.addresses.contains(ip)) {
+            if grant.shortfall.is_some() && !self.is_replaced(ip, grant) {
+                missing.pending.push(ip);
+            } else {
+                missing.lost.push((ip, self.cause_of_loss(ip)));
+            }
+        }
+        missing
+    }
+
+    /// Whether a grant has an address in place of a former one.
+    fn is_replaced(&self, former: IpAddr, grant: &AddressGrant) -> bool {
+        let group = self.ledger.group_of(former);
+        let mut in_family = grant
+            .addresses
+            .iter()
+            .filter(|ip| Family::of(**ip) == Family::of(former));
+        in_family.any(|ip| !self.wants_each_group || (group.is_some() && self.ledger.group_of(*ip) == group))
+    }
+
+    fn cause_of_loss(&self, ip: IpAddr) -> String {
+        let groups = || self.usable_groups().filter(|candidate| !candidate.group.is_disabled);
+        if groups().any(|candidate| is_in_ranges(candidate.group, ip)) {
+            let obstacle = self.former_obstacle(ip);
+            return obstacle.unwrap_or_else(|| "is free, but the Service shares or has another address".to_owned());
+        }
+
+        if self.ledger.pool_of(ip).is_none() && groups().any(|candidate| candidate.group.is_elsewhere()) {
+            return "was not assigned by the external IPAM".to_owned();
+        }
+        "is outside the ServiceGroups that serve this Service".to_owned()
+    }
+}

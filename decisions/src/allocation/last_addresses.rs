@@ -1,0 +1,73 @@
+//! The annotation `purelb.io/last-addresses`, by which a restored Service gets its former addresses.
+//!
+//! An export has the annotations of a Service, and usually no status. So the allocator repeats the addresses in this
+//! annotation. Authors can write it too, so it is only a preference: see [`crate::allocation::decide`].
+
+use std::net::IpAddr;
+
+use crds::annotations::{LAST_ADDRESSES, LONGEST_WRITTEN};
+use crds::service::{annotation, ingress};
+use k8s_openapi::api::core::v1::Service;
+
+use crate::allocation::message_parts::join_all;
+use crate::lists::unique;
+
+/// This many IPv6 addresses fit into [`LONGEST_WRITTEN`].
+pub(crate) const MAX_ADDRESSES: usize = 200;
+
+/// Reads the annotation. Returns `None` if it is too long, or no list of addresses.
+pub(crate) fn read(service: &Service) -> Option<Vec<IpAddr>> {
+    let text = annotation(service, LAST_ADDRESSES).unwrap_or_default();
+    if text.len() > LONGEST_WRITTEN {
+        return None;
+    }
+
+    let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
+    let addresses = parts.take(MAX_ADDRESSES + 1).map(|part| part.parse().ok());
+    let addresses: Vec<IpAddr> = addresses.collect::<Option<_>>()?;
+    (addresses.len() <= MAX_ADDRESSES).then_some(addresses)
+}
+
+/// The addresses of the annotation that the status lacks.
+pub fn former_addresses(service: &Service) -> Vec<IpAddr> {
+    let current = ingress(service);
+    let addresses = read(service).into_iter().flatten();
+    unique(addresses.filter(|ip| !current.contains(ip)))
+}
+
+/// The value of the annotation for these addresses.
+pub(crate) fn to_text<'a>(addresses: impl Iterator<Item = &'a IpAddr>) -> String {
+    join_all(unique(addresses.take(MAX_ADDRESSES)), ",")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv6Addr;
+
+    use serde_json::json;
+
+    use super::*;
+
+    fn count_in(text: &str) -> Option<usize> {
+        let service = json!({"metadata": {"annotations": {LAST_ADDRESSES: text}}});
+        read(&serde_json::from_value(service).unwrap()).map(|addresses| addresses.len())
+    }
+
+    #[test]
+    fn longest_written_value_is_readable() {
+        let addresses = (0..1_000).map(|number| IpAddr::from(Ipv6Addr::from(u128::MAX - number)));
+        let addresses: Vec<IpAddr> = addresses.collect();
+        assert_eq!(count_in(&to_text(addresses.iter())), Some(MAX_ADDRESSES));
+    }
+
+    #[test]
+    fn value_is_read_whole_or_not_at_all() {
+        assert_eq!(count_in(""), Some(0));
+        assert_eq!(count_in(" 10.0.0.1, fd00::1,"), Some(2));
+
+        let padded = format!("10.0.0.1{}", " ".repeat(LONGEST_WRITTEN));
+        for text in ["10.0.0.1,x", "10.0.0.0/24", &padded, &"::1,".repeat(MAX_ADDRESSES + 1)] {
+            assert_eq!(count_in(text), None);
+        }
+    }
+}
