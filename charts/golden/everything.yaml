@@ -1629,8 +1629,9 @@ spec:
       app.kubernetes.io/component: lbnodeagent
 ---
 # Source: purelb/templates/admission.yaml
-# Authors of Services cannot set the annotations in which the allocator reports what it did. Users who can write services/status can.
-# Removing such an annotation is allowed, as `kubectl replace` does: the allocator writes it again.
+# Authors of Services cannot change the annotations in which the allocator reports what it did. Users who can write services/status can.
+# Removing such an annotation is allowed, as `kubectl replace` does: the allocator writes it again. A new Service may have them, because
+# every backup does. The allocator corrects them in its first write.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -1648,7 +1649,7 @@ spec:
     resourceRules:
       - apiGroups: [""]
         apiVersions: [v1]
-        operations: [CREATE, UPDATE]
+        operations: [UPDATE]
         resources: [services]
   matchConditions:
     - name: is-author
@@ -1657,13 +1658,13 @@ spec:
         !authorizer.group('').resource('services').subresource('status').namespace(request.namespace).check('patch').allowed()
   variables:
     - name: before
-      expression: "oldObject != null && has(oldObject.metadata.annotations) ? oldObject.metadata.annotations : {}"
+      expression: "has(oldObject.metadata.annotations) ? oldObject.metadata.annotations : {}"
     - name: after
       expression: "has(object.metadata.annotations) ? object.metadata.annotations : {}"
     - name: written
       expression: >-
         ['purelb.io/allocated-by', 'purelb.io/allocated-from', 'purelb.io/pool-type', 'purelb.io/skip-ipv6-dad', 'purelb.io/announcing-IPv4',
-        'purelb.io/announcing-IPv6', 'purelb.io/address-conflict'].filter(key, key in variables.after &&
+        'purelb.io/announcing-IPv6', 'purelb.io/address-conflict', 'purelb.io/last-addresses'].filter(key, key in variables.after &&
         !(key in variables.before && variables.before[key] == variables.after[key]))
   validations:
     - expression: size(variables.written) == 0
@@ -1744,6 +1745,7 @@ spec:
 ---
 # Source: purelb/templates/admission.yaml
 # Only the allocator writes the ConfigMaps with the history of addresses, and it writes no other ConfigMap. Deleting them is not limited.
+# To restore a backup, users who could delete this policy can create them too.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -1771,6 +1773,10 @@ spec:
       expression: >-
         (request.userInfo.username == 'system:serviceaccount:somewhere:allocator') !=
         object.metadata.name.matches('^purelb-history-(given|moved)-[0-3]$')
+    - name: is-no-restore
+      expression: >-
+        request.operation != 'CREATE' || !object.metadata.name.startsWith('purelb-history-') ||
+        !authorizer.group('admissionregistration.k8s.io').resource('validatingadmissionpolicies').name('purelb-history').check('delete').allowed()
   validations:
     - expression: "false"
       reason: Forbidden

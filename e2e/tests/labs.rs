@@ -50,6 +50,7 @@ mod plugin;
 mod ports;
 mod problem_reports;
 mod readiness;
+mod restore;
 mod routing;
 mod security;
 mod small_clusters;

@@ -53,11 +53,11 @@ crds:
   upgrade: true
 
 # Policies of the API server (ValidatingAdmissionPolicy) that limit what each account can write: an agent writes the LBNode of its own node
-# only, the allocator writes only the fields that it needs, and authors of Services cannot set the allocator's annotations.
+# only, the allocator writes only the fields that it needs, and authors of Services cannot change the allocator's annotations.
 # Without them a compromised allocator can create any Secret in its namespace (docs/security.md).
 admissionPolicies:
   enabled: true
-  # Action if an author sets such an annotation: Deny, Warn or Audit. The annotation has no effect in any case.
+  # Action if an author changes such an annotation: Deny, Warn or Audit. A new Service may have them, as in a restore.
   authors: Deny
 
 # `helm test` creates a Service, waits for its address and connects to it.

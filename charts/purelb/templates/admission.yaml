@@ -6,8 +6,9 @@ Policies of the API server (ValidatingAdmissionPolicy, KEP-3488) that limit what
 ignore forged annotations and LBNodes without them, too. But RBAC cannot limit "create" to a name or an update to some fields: only the
 policies keep an allocator that was taken over from creating any Secret or changing any Service.
 */ -}}
-# Authors of Services cannot set the annotations in which the allocator reports what it did. Users who can write services/status can.
-# Removing such an annotation is allowed, as `kubectl replace` does: the allocator writes it again.
+# Authors of Services cannot change the annotations in which the allocator reports what it did. Users who can write services/status can.
+# Removing such an annotation is allowed, as `kubectl replace` does: the allocator writes it again. A new Service may have them, because
+# every backup does. The allocator corrects them in its first write.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -20,7 +21,7 @@ spec:
     resourceRules:
       - apiGroups: [""]
         apiVersions: [v1]
-        operations: [CREATE, UPDATE]
+        operations: [UPDATE]
         resources: [services]
   matchConditions:
     - name: is-author
@@ -29,13 +30,13 @@ spec:
         !authorizer.group('').resource('services').subresource('status').namespace(request.namespace).check('patch').allowed()
   variables:
     - name: before
-      expression: "oldObject != null && has(oldObject.metadata.annotations) ? oldObject.metadata.annotations : {}"
+      expression: "has(oldObject.metadata.annotations) ? oldObject.metadata.annotations : {}"
     - name: after
       expression: "has(object.metadata.annotations) ? object.metadata.annotations : {}"
     - name: written
       expression: >-
         ['purelb.io/allocated-by', 'purelb.io/allocated-from', 'purelb.io/pool-type', 'purelb.io/skip-ipv6-dad', 'purelb.io/announcing-IPv4',
-        'purelb.io/announcing-IPv6', 'purelb.io/address-conflict'].filter(key, key in variables.after &&
+        'purelb.io/announcing-IPv6', 'purelb.io/address-conflict', 'purelb.io/last-addresses'].filter(key, key in variables.after &&
         !(key in variables.before && variables.before[key] == variables.after[key]))
   validations:
     - expression: size(variables.written) == 0
@@ -108,6 +109,7 @@ spec:
   validationActions: [Deny]
 ---
 # Only the allocator writes the ConfigMaps with the history of addresses, and it writes no other ConfigMap. Deleting them is not limited.
+# To restore a backup, users who could delete this policy can create them too.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -130,6 +132,10 @@ spec:
       expression: >-
         (request.userInfo.username == 'system:serviceaccount:{{ .Release.Namespace }}:allocator') !=
         object.metadata.name.matches('^purelb-history-(given|moved)-[0-3]$')
+    - name: is-no-restore
+      expression: >-
+        request.operation != 'CREATE' || !object.metadata.name.startsWith('purelb-history-') ||
+        !authorizer.group('admissionregistration.k8s.io').resource('validatingadmissionpolicies').name('purelb-history').check('delete').allowed()
   validations:
     - expression: "false"
       reason: Forbidden

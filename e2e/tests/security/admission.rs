@@ -38,7 +38,7 @@ fn plain_service(name: &str) -> ServiceManifest {
 }
 
 /// All annotations that the allocator writes into a Service.
-const MANAGED_ANNOTATIONS: [&str; 7] = [
+const MANAGED_ANNOTATIONS: [&str; 8] = [
     "purelb.io/allocated-by=PureLB",
     "purelb.io/allocated-from=default",
     "purelb.io/pool-type=local",
@@ -46,6 +46,7 @@ const MANAGED_ANNOTATIONS: [&str; 7] = [
     "purelb.io/announcing-IPv4=node,eth0",
     "purelb.io/announcing-IPv6=node,eth0",
     "purelb.io/address-conflict=10.31.200.1,02:00:00:00:00:01,node",
+    "purelb.io/last-addresses=10.31.200.1",
 ];
 
 struct KubectlUser<'a> {
@@ -128,11 +129,11 @@ fn authors_cannot_write_managed_annotations() -> Result<()> {
             annotate_service(lab, "web", annotation).await?;
         }
 
-        let forged = plain_service("forged").annotation(annotations::ANNOUNCING_IPV4, "x,y");
+        let forged = plain_service("web").annotation(annotations::ANNOUNCING_IPV4, "x,y");
         let forged = write_manifest(lab, "forged", &forged)?;
-        author.expect_denied(&format!("create -f {forged}"), message).await?;
+        author.expect_denied(&format!("apply -f {forged}"), message).await?;
         author
-            .expect_denied(&format!("apply --server-side -f {forged}"), message)
+            .expect_denied(&format!("apply --server-side --force-conflicts -f {forged}"), message)
             .await?;
 
         // Everyday tools, with all of the allocator's annotations there.
