@@ -31,6 +31,7 @@ mod fixtures;
 mod forwarding;
 mod graceful_moves;
 mod harness;
+mod healthy_nodes;
 mod history;
 mod ill_nodes;
 mod import;

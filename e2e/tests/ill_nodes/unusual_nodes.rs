@@ -99,17 +99,6 @@ fn firewall_that_passes_only_translated_connections_moves_nothing() -> Result<()
 }
 
 #[test]
-fn small_mtu_without_fragments_is_no_problem() -> Result<()> {
-    Lab::run(LabOptions::default(), async |lab| {
-        let script = "ip link set eth0 mtu 1400; nft 'table netdev edge { chain ingress { \
-                      type filter hook ingress device eth0 priority 0; ip frag-off & 0x1fff != 0 drop; }; }'";
-        try_join_all(NODES.map(|node| run_script(&lab, node, script))).await?;
-        let site = Site::start(&lab).await?;
-        site.check_undisturbed("the MTU is 1,400", QUIET_SECONDS).await
-    })
-}
-
-#[test]
 fn node_that_sends_by_a_second_card_is_answered() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         let site = Site::start(&lab).await?;
