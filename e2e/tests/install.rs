@@ -9,3 +9,4 @@ pub(crate) mod plugin;
 mod quick_start;
 mod registry;
 mod released_charts;
+pub(crate) mod removal;

@@ -8,6 +8,9 @@ use e2e::{Lab, ROOT, wait_until};
 use crate::fixtures::{KubectlQuery, VERY_LONG_TIMEOUT, wait_for_http};
 use crate::install::cluster::{manifest_path, wait_for_web_vip, with_kubelets};
 use crate::install::plugin::check_program_queries;
+use crate::install::removal::check_nodes_clean_after;
+
+const INSTALL_MANIFEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../install.yaml");
 
 #[test]
 fn single_apply_runs_on_real_kubelets() -> Result<()> {
@@ -32,6 +35,11 @@ fn single_apply_runs_on_real_kubelets() -> Result<()> {
             .await
             .context("by BGP")?;
         frr.stop().await?;
+
+        let delete_manifest = lab.kubectl(["delete", "-f", INSTALL_MANIFEST, "--ignore-not-found", "--timeout=3m"]);
+        check_nodes_clean_after(&lab, delete_manifest)
+            .await
+            .context("kubectl delete")?;
         lab.check_processes()
     })
 }

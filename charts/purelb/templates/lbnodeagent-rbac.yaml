@@ -57,6 +57,10 @@ rules:
       {{- end }}
       {{- end }}
     verbs: [get]
+  # To recognise the deletion of the namespace, which stops the Pods before their DaemonSets. A Role covers only its own namespace.
+  - apiGroups: [""]
+    resources: [namespaces]
+    verbs: [get]
   # Each agent reports in the LBNode of its node. The policy purelb-lbnodeagent keeps it from writing others.
   - apiGroups: [purelb.io]
     resources: [lbnodes]

@@ -9,6 +9,7 @@ use e2e::product_launcher::{CHART_DIR, NAMESPACE};
 use e2e::{HttpSession, Lab, ProbeMode, ROOT, TrafficProbe};
 
 use super::cluster::{manifest_path, wait_for_web_vip, with_kubelets};
+use super::removal::check_nodes_clean_after;
 use crate::fixtures::{PROBE_INTERVAL, VERY_LONG_TIMEOUT, WAIT_TIMEOUT, get_field, open_sessions, wait_for_http};
 
 const UDP_NODE_PORT_PATH: &str = "jsonpath={.spec.ports[?(@.protocol=='UDP')].nodePort}";
@@ -240,21 +241,18 @@ async fn check_second_release_refused(lab: &Lab) -> Result<()> {
 }
 
 async fn uninstall_release(lab: &Lab) -> Result<()> {
-    lab.helm(["uninstall", "purelb", "--namespace", NAMESPACE, "--wait"])
-        .await?;
+    let uninstall = lab.helm(["uninstall", "purelb", "--namespace", NAMESPACE, "--wait"]);
+    check_nodes_clean_after(lab, uninstall).await?;
 
     let kinds = "deploy,ds,sa,role,rolebinding,pdb,job,lbnodeagent";
     let leftovers = lab.kubectl(["get", kinds, "-n", NAMESPACE, "-o", "name"]).await?;
     ensure!(leftovers.trim() == "serviceaccount/default", "{leftovers}");
-    for service in ["local", "routed"] {
-        let ip = wait_for_web_vip(lab, service).await?;
-        lab.wait_for_holders(&ip, None, &[], Duration::from_mins(1)).await?;
-    }
 
     // The users' objects stay, and so do the addresses of their Services.
     let groups = lab
         .kubectl(["get", "servicegroups", "-n", NAMESPACE, "-o", "name"])
         .await?;
     ensure!(groups.contains("servicegroup.purelb.io/default"), "{groups}");
+    wait_for_web_vip(lab, "routed").await?;
     wait_for_web_vip(lab, "local").await.map(drop)
 }

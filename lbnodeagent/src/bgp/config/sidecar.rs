@@ -26,6 +26,7 @@ use super::loader::{BgpObjects, ConfigLoader};
 use super::state_file::write_private_file;
 use crate::bgp::status::{DaemonSocket, REPORT_DELAY, problem_file};
 use crate::dataplane::netfilter::ignore_not_found;
+use crate::liveness::expected_restart::is_namespace_terminating;
 use crate::vips::kernel::{KernelClient, KernelSnapshot};
 
 /// Writes the configuration of BIRD or FRR from spec.bgp of the LBNodeAgents, and has the daemon load it.
@@ -154,22 +155,25 @@ pub async fn run(arguments: impl Iterator<Item = std::ffi::OsString>) -> anyhow:
 /// Whether a newer Pod follows this one. Without answers of the API server, none is expected.
 ///
 /// A node that shuts down stops its Pods too, also outdated ones. Its Node is read anew, because the kubelet reports
-/// the shutdown only just before.
+/// the shutdown only just before. The deletion of the namespace stops outdated Pods as well.
 async fn is_being_updated(client: Client, namespace: &str, daemon_set: Option<&str>, node_name: &str) -> bool {
     let Some(daemon_set) = daemon_set else { return false };
     let resource = ApiResource::erase::<DaemonSet>(&());
     let sets = Api::<DynamicObject>::namespaced_with(client.clone(), namespace, &resource);
-    let nodes = Api::<SlimNode>::all(client);
+    let nodes = Api::<SlimNode>::all(client.clone());
     // The account may list Nodes, but not get them.
     let local_node = ListParams::default().fields(&format!("metadata.name={node_name}"));
 
     let requests = async { tokio::try_join!(sets.get(daemon_set), nodes.list(&local_node)) };
-    let Ok(Ok((set, nodes))) = timeout(POLL_INTERVAL, requests).await else {
-        return false;
-    };
+    let (responses, is_terminating) = tokio::join!(
+        timeout(POLL_INTERVAL, requests),
+        is_namespace_terminating(&client, namespace)
+    );
+    let Ok(Ok((set, nodes))) = responses else { return false };
 
+    let is_removed = is_terminating || set.metadata.deletion_timestamp.is_some();
     let mut nodes = nodes.into_iter().map(Arc::<CachedNode>::from);
-    nodes.any(|node| !node.is_shutting_down) && has_outdated_pods(&set) && set.metadata.deletion_timestamp.is_none()
+    nodes.any(|node| !node.is_shutting_down) && has_outdated_pods(&set) && !is_removed
 }
 
 /// A node without a Pod counts as desired but not as updated, so the comparison is with the Pods that exist.
@@ -266,15 +270,16 @@ mod tests {
 
     use super::*;
 
-    /// A client whose API server has a DaemonSet with this status, and these Nodes.
-    fn fake_client(status: &Value, nodes: &[Value]) -> Client {
+    /// A client whose API server has a DaemonSet with this status, these Nodes, and a namespace with this metadata.
+    fn fake_client(status: &Value, nodes: &[Value], namespace: &Value) -> Client {
+        let namespace = json!({"metadata": namespace}).to_string();
         let set = json!({"metadata": {"generation": 2}, "status": status}).to_string();
         let nodes = json!({"metadata": {}, "items": nodes}).to_string();
         let respond = move |request: http::Request<Body>| {
-            let body = if request.uri().path().ends_with("/nodes") {
-                &nodes
-            } else {
-                &set
+            let body = match request.uri().path() {
+                "/api/v1/nodes" => &nodes,
+                "/api/v1/namespaces/purelb" => &namespace,
+                _ => &set,
             };
             let response = http::Response::new(Body::from(body.clone().into_bytes()));
             std::future::ready(Ok::<_, Infallible>(response))
@@ -301,10 +306,23 @@ mod tests {
             let status = json!({"observedGeneration": observed, "desiredNumberScheduled": 3,
                 "currentNumberScheduled": current, "updatedNumberScheduled": updated});
             let node = message.map(|text| json!({"status": {"conditions": [{"type": "Ready", "message": text}]}}));
-            let client = fake_client(&status, node.as_slice());
+            let client = fake_client(&status, node.as_slice(), &json!({}));
 
             let is_upgrade = is_being_updated(client, "purelb", Some("bird"), "n1").await;
             assert_eq!(is_upgrade, expected, "{name}");
+        }
+    }
+
+    #[tokio::test]
+    async fn deleted_namespace_with_outdated_pods_is_no_upgrade() {
+        let status = json!({"observedGeneration": 2, "currentNumberScheduled": 3});
+        for (namespace, expected) in [
+            (json!({}), true),
+            (json!({"deletionTimestamp": "2026-01-01T00:00:00Z"}), false),
+        ] {
+            let client = fake_client(&status, &[json!({})], &namespace);
+            let is_upgrade = is_being_updated(client, "purelb", Some("bird"), "n1").await;
+            assert_eq!(is_upgrade, expected, "{namespace}");
         }
     }
 }
