@@ -161,6 +161,10 @@ lbnodeagent:
   # agents send no requests to check links and gateways, and only report faults of their kernels (docs/failover-reference.md).
   rankByHealth: true
 
+  # Seconds for which a node must be silent before its addresses move and its Pods count as dead, 0 to 60. 0: about 0.1 s. Choose more than
+  # the pauses of your virtual machines, if connections cannot follow an address. Every failover takes that much longer (docs/failover.md).
+  takeoverDelaySeconds: 0
+
   # Most frames a second with which a node announces or probes addresses that move. 0: no limit. Set 4 if the switch shuts a port
   # above 15 ARP frames a second. Each IPv4 address then adds half a second to a failover, and each node up to 0.4 s (docs/firewall.md).
   arpBurstRate: 0

@@ -73,8 +73,13 @@ pub struct FailoverFixture<'a> {
 impl<'a> FailoverFixture<'a> {
     /// Installs, starts and waits until w11 alone announces and the client is served.
     pub async fn start(lab: &'a Lab) -> Result<Self> {
+        Self::start_with_env(lab, &[]).await
+    }
+
+    /// Like [`FailoverFixture::start`], with these environment variables for the agents.
+    pub async fn start_with_env(lab: &'a Lab, environment: &[(&str, &str)]) -> Result<Self> {
         lab.install().await?;
-        let product = lab.start_product().await?;
+        let product = lab.start_product_with_env(environment).await?;
         let fixture = Self { lab, product };
 
         let objects = join_manifests(&[&v1_segment_group(), &web_pods_on_master(2), &web_service()]);

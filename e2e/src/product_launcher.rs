@@ -155,10 +155,15 @@ impl Lab {
 
     /// Starts the allocator and an agent on every node.
     pub async fn start_product(&self) -> Result<ProductProcesses> {
+        self.start_product_with_env(&[]).await
+    }
+
+    /// Like [`Lab::start_product`], with these environment variables for the agents.
+    pub async fn start_product_with_env(&self, environment: &[(&str, &str)]) -> Result<ProductProcesses> {
         let allocator = self.start_allocator().await?;
         let mut agents = BTreeMap::new();
         for node in self.nodes() {
-            agents.insert(node.ns.clone(), self.start_agent(&node.ns).await?);
+            agents.insert(node.ns.clone(), self.start_agent_with_env(&node.ns, environment).await?);
         }
         Ok(ProductProcesses { allocator, agents })
     }

@@ -13,6 +13,7 @@ mod site;
 use anyhow::{Result, ensure};
 use e2e::{CniPlugin, Lab, LabOptions, PodNetwork, ProxyMode};
 
+use crate::failover::TAKEOVER_DELAY_ENV;
 use crate::fixtures::{KubectlQuery, LONG_TIMEOUT, get_field, wait_for_http};
 use machine_settings::MachineSysctls;
 use site::{CniSite, OWNER, pod_name};
@@ -73,6 +74,25 @@ fn cilium_works_without_kube_proxy() -> Result<()> {
 #[ignore = "needs Cilium: make cilium"]
 fn cilium_works_with_maglev_and_dsr() -> Result<()> {
     check_platform("Cilium, Maglev and DSR", CniPlugin::CiliumDsr, ProxyMode::None)
+}
+
+#[test]
+#[ignore = "needs Cilium: make cilium"]
+fn cilium_keeps_connections_of_paused_owner() -> Result<()> {
+    let options = LabOptions {
+        pods: PodNetwork::Cni(CniPlugin::Cilium),
+        proxy: ProxyMode::None,
+        ..LabOptions::fresh_api_server()
+    };
+    Lab::run(options, async |lab| {
+        let mut site = CniSite::start_with_env(&lab, CniPlugin::Cilium, ProxyMode::None, &[TAKEOVER_DELAY_ENV]).await?;
+        site.run_step("pause", disruptions::check_pause).await;
+        println!(
+            "\n{}",
+            site.report.table("Cilium, kubeProxyReplacement, takeover delay")
+        );
+        site.report.check_no_failures()
+    })
 }
 
 fn check_platform(title: &str, plugin: CniPlugin, proxy: ProxyMode) -> Result<()> {

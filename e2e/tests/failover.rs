@@ -2,18 +2,70 @@
 //!
 //! The tests print figures. The assertions leave room for a busy machine; `bench-failover` measures.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use e2e::{
-    FailoverFixture, GroupManifest, Lab, LabOptions, ProbeMode, ServiceManifest, assert_stays, failover_fixture::VIP,
-    join_manifests, wait_until,
+    FailoverFixture, GroupManifest, Lab, LabOptions, ProbeMode, Process, ServiceManifest, Signal, assert_stays,
+    failover_fixture::VIP, join_manifests, wait_until,
 };
 
-use crate::fixtures::{MAX_FAILOVER_TIME, PROBE_INTERVAL, SHORT_TIMEOUT, wait_for_takeover};
+use crate::fixtures::{
+    LONG_TIMEOUT, MAX_FAILOVER_TIME, PROBE_INTERVAL, SHORT_TIMEOUT, check_owner_stays, open_sessions, wait_for_takeover,
+};
 
 /// Gossip alone needs longer to report a dead node.
 const MIN_GOSSIP_TIME: Duration = Duration::from_secs(1);
+
+pub(crate) const TAKEOVER_DELAY_ENV: (&str, &str) = ("PURELB_TAKEOVER_DELAY_SECONDS", "10");
+const TAKEOVER_DELAY: Duration = Duration::from_secs(10);
+const PAUSE: Duration = Duration::from_secs(8);
+
+/// Cuts a node's cable for less than the takeover delay, and freezes `agent` meanwhile.
+pub(crate) async fn pause_node(lab: &Lab, node: &str, agent: Option<&Process>) -> Result<()> {
+    let end = tokio::time::Instant::now() + PAUSE;
+    agent.inspect(|agent| agent.signal(Signal::SIGSTOP));
+    lab.unplug(node).await?;
+
+    tokio::time::sleep_until(end).await;
+    lab.plug_in(node).await?;
+    agent.inspect(|agent| agent.signal(Signal::SIGCONT));
+    Ok(())
+}
+
+/// Without forwarding, the standby would reset every connection that reaches it.
+#[test]
+fn takeover_delay_keeps_connections_of_paused_owner() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let environment = [TAKEOVER_DELAY_ENV, ("PURELB_SEND_FLOWS_ON", "false")];
+        let fixture = FailoverFixture::start_with_env(&lab, &environment).await?;
+        let mut sessions = open_sessions(&lab, "client", (VIP, 80).into(), 8, LONG_TIMEOUT)?;
+        let count_wins = async |node| fixture.metric(node, "purelb_lbnodeagent_election_wins_total").await;
+        let wins = (count_wins("w11").await?, count_wins("w12").await?);
+
+        for frozen in [Some(fixture.agent("w11")?), None] {
+            let send_requests = async {
+                tokio::time::sleep(PAUSE / 4).await;
+                sessions.iter_mut().try_for_each(|session| Ok(session.send_request()?))
+            };
+            tokio::try_join!(pause_node(&lab, "w11", frozen), send_requests)?;
+
+            check_owner_stays(&fixture, "w11", 5).await?;
+            for session in &mut sessions {
+                session.read_response().context("a connection broke")?;
+            }
+        }
+        let wins_after = (count_wins("w11").await?, count_wins("w12").await?);
+        ensure!(wins_after == wins, "{wins_after:?} elections won, before {wins:?}");
+
+        let cut_at = Instant::now();
+        lab.unplug("w11").await?;
+        wait_for_takeover(&fixture, TAKEOVER_DELAY + SHORT_TIMEOUT).await?;
+        println!("takeover after {:?}", cut_at.elapsed());
+        ensure!(cut_at.elapsed() >= TAKEOVER_DELAY);
+        Ok(())
+    })
+}
 
 /// A client with traffic also learns the new owner from its own ARP requests, and from those of the answering node.
 #[test]

@@ -492,7 +492,7 @@ impl Agent {
         let (decision, changes) = self.vips.plan_vips(ctx, last_sync, scope, history, effects);
         let (nodes, blocked_links) = (&last_sync.nodes, &last_sync.blocked_links);
         self.peers
-            .update_probe_targets(&decision.plan, &decision.scope, nodes, blocked_links, effects);
+            .update_probe_targets(ctx, &decision.plan, &decision.scope, nodes, blocked_links, effects);
 
         // Rules come before addresses: open connections need them when the first packet arrives.
         if self.forwarding.apply_plan(ctx, &decision) {
@@ -683,8 +683,9 @@ impl Agent {
     /// Executes the pending effects, and lists the kernel's links, addresses and default routes.
     async fn read_kernel(&mut self, host: &mut impl HostOperations) -> Result<KernelSnapshot, KernelError> {
         self.flush_effects(host).await;
-        let kernel = host.snapshot().await?;
+        let mut kernel = host.snapshot().await?;
         self.ctx.now = host.now();
+        self.ctx.withhold_carrier_losses(&mut kernel, &mut self.effects);
         Ok(kernel)
     }
 

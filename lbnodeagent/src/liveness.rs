@@ -11,5 +11,6 @@ pub mod isolation;
 pub mod link_damping;
 pub(crate) mod listen_sockets;
 pub mod members;
+pub(crate) mod pause_filter;
 pub mod probe_assignment;
 pub mod source_selector;

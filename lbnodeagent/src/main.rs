@@ -55,6 +55,10 @@ struct AgentFlags {
     /// Move addresses away from a node that fails a health check which other nodes pass.
     #[arg(long, env = "PURELB_RANK_BY_HEALTH", default_value = "true", action = clap::ArgAction::Set)]
     rank_by_health: bool,
+    /// Seconds for which a node must be silent before its addresses move. 0 moves them after about 0.1 s.
+    #[arg(long, env = "PURELB_TAKEOVER_DELAY_SECONDS", default_value = "0")]
+    #[arg(value_parser = clap::value_parser!(u16).range(0..=60))]
+    takeover_delay_seconds: u16,
     /// Most frames a second that announce or probe addresses that move, for switches that limit ARP. 0 sets no limit.
     #[arg(long, env = "PURELB_ARP_BURST_RATE", default_value = "0")]
     arp_burst_rate: u32,
@@ -128,6 +132,7 @@ async fn run() -> anyhow::Result<()> {
         routing_daemon: Some(flags.routing_daemon),
         bypass_dead_nodes: flags.bypass_dead_nodes,
         rank_by_health: flags.rank_by_health,
+        takeover_delay: Duration::from_secs(flags.takeover_delay_seconds.into()),
         arp_burst_rate: flags.arp_burst_rate,
         forward_connections: flags.send_flows_on,
         reset_after: (flags.reset_after_seconds > 0).then(|| Duration::from_secs(flags.reset_after_seconds.into())),

@@ -27,6 +27,7 @@ mod simulation {
     mod harness;
     mod ill_nodes;
     mod networks;
+    mod pauses;
     mod placement;
     mod service_changes;
     mod upgrades;

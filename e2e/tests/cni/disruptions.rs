@@ -12,6 +12,7 @@ use tokio::time::sleep;
 
 use super::site::{CniSite, NODE_PORT, OWNER, POOL_PREFIXES, SERVICES, SiteService, pod_name, probe_for, start_probe};
 use crate::dead_nodes::start_marking_allocator;
+use crate::failover::pause_node;
 use crate::fixtures::{MAX_FAILOVER_TIME, PROBE_MARGIN, include_node, open_sessions};
 use crate::forwarding::site::BURST_SIZE;
 
@@ -191,6 +192,15 @@ async fn check_agent_replacement(site: &mut CniSite<'_>, name: &str, signal: Sig
     let outcomes = traffic.finish(site, name).await?;
     check_all_kept(&outcomes)?;
     check_short_silence(&outcomes)
+}
+
+/// Needs agents with a takeover delay.
+pub(super) async fn check_pause(site: &mut CniSite<'_>) -> Result<()> {
+    let traffic = ClientTraffic::start(site).await?;
+    pause_node(site.lab, OWNER, Some(&site.owner_agent)).await?;
+    sleep(SETTLE_TIME).await;
+
+    check_all_kept(&traffic.finish(site, "The owner pauses").await?)
 }
 
 pub(super) async fn check_plugin_restart(site: &mut CniSite<'_>) -> Result<()> {

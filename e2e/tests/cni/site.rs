@@ -88,6 +88,16 @@ pub(super) struct CniSite<'a> {
 
 impl<'a> CniSite<'a> {
     pub(super) async fn start(lab: &'a Lab, plugin: CniPlugin, proxy: ProxyMode) -> Result<Self> {
+        Self::start_with_env(lab, plugin, proxy, &[]).await
+    }
+
+    /// The environment is that of the first agents.
+    pub(super) async fn start_with_env(
+        lab: &'a Lab,
+        plugin: CniPlugin,
+        proxy: ProxyMode,
+        environment: &[(&str, &str)],
+    ) -> Result<Self> {
         lab.install().await?;
         for node in lab.nodes() {
             let metadata = json!({"name": pod_name(&node.ns), "labels": {"app": "web"}});
@@ -99,7 +109,7 @@ impl<'a> CniSite<'a> {
         }
         wait_for_attached_pods(lab, "default", "app=web", NODES.len()).await?;
 
-        let mut product = lab.start_product().await?;
+        let mut product = lab.start_product_with_env(environment).await?;
         let site = Self {
             lab,
             plugin,

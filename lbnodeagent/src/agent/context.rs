@@ -18,6 +18,7 @@ use crate::dataplane::table_writer::TableWriter;
 use crate::liveness::dead_nodes::SuspectProbeResults;
 use crate::liveness::detector::{PeerState, PeerStates, ProbeTarget, has_peer_state};
 use crate::liveness::members::{JoinRefusal, LiveMembers, Member, PeerAddresses};
+use crate::liveness::pause_filter::PauseFilter;
 use crate::report::metrics::AgentMetrics;
 use crate::vips::kernel::{KernelSnapshot, Link};
 
@@ -38,6 +39,8 @@ pub struct AgentSettings {
     pub bypass_dead_nodes: bool,
     /// Whether nodes that fail a health check rank last.
     pub rank_by_health: bool,
+    /// How long a node must be silent before that has any effect.
+    pub takeover_delay: Duration,
     /// Frames a second for announcements and conflict probes. 0 sets no limit.
     pub arp_burst_rate: u32,
     /// Whether packets are forwarded to the nodes that serve their connections.
@@ -99,7 +102,9 @@ pub(super) struct Context {
     pub(super) cluster: ApiCache,
     /// The other Nodes of the cluster.
     pub(super) peers: PeerAddresses,
+    /// Lacks the failures that `pauses` withholds.
     pub(super) peer_view: PeerView,
+    pub(super) pauses: PauseFilter,
     pub(super) job_results: JobResults,
     /// The state of the agent's tables in the kernel.
     pub(super) tables: TableWriter,
@@ -110,6 +115,7 @@ impl Context {
         Self {
             now: Now::START,
             cluster: ApiCache::new(&settings.node, &settings.namespace),
+            pauses: PauseFilter::new(settings.takeover_delay),
             settings,
             metrics,
             peers: PeerAddresses::new(),
@@ -146,7 +152,9 @@ impl Context {
 
     /// Returns the nodes that have become silent. Returns none if the members have changed too, since the last election
     /// is then outdated.
-    pub(super) fn update_peer_view(&mut self, view: PeerView, effects: &mut EffectQueue) -> BTreeSet<String> {
+    pub(super) fn update_peer_view(&mut self, mut view: PeerView, effects: &mut EffectQueue) -> BTreeSet<String> {
+        self.withhold_peer_failures(&mut view, effects);
+
         for (name, member) in view.live_members.iter().filter(|(name, _)| *name != self.node_name()) {
             // A member that returns, or reports a handback, may have considered this node dead and announced its VIPs.
             // An agent that starts has not, unless it reports that later.
@@ -177,6 +185,29 @@ impl Context {
         newly_silent
     }
 
+    fn withhold_peer_failures(&mut self, view: &mut PeerView, effects: &mut EffectQueue) {
+        let (now, previous, pauses) = (self.now.uptime, &self.peer_view, &mut self.pauses);
+        let was_waiting = pauses.is_waiting_for_peer();
+        pauses.filter_states(now, &previous.peer_states, &mut view.peer_states);
+        pauses.filter_members(now, &previous.live_members, &mut view.live_members);
+
+        if pauses.is_waiting_for_peer() && !was_waiting {
+            let delay = self.settings.takeover_delay;
+            tracing::info!(?delay, "a peer does not answer: waiting for the takeover delay");
+        }
+        if let Some(deadline) = pauses.next_deadline(now) {
+            effects.requeue_all(deadline);
+        }
+    }
+
+    /// Hides in `kernel` that links have lost their carrier, until the takeover delay has passed.
+    pub(super) fn withhold_carrier_losses(&mut self, kernel: &mut KernelSnapshot, effects: &mut EffectQueue) {
+        self.pauses.filter_links(self.now.uptime, &mut kernel.links);
+        if let Some(deadline) = self.pauses.next_deadline(self.now.uptime) {
+            effects.requeue_all(deadline);
+        }
+    }
+
     /// Takes a change of the members that moves no VIP. Returns false for all others, which need a full sync.
     pub(super) fn update_passed_checks(&mut self, members: &LiveMembers) -> bool {
         let is_silent = |name: &str| has_peer_state(&self.peer_view.peer_states, name, PeerState::Silent);
@@ -188,8 +219,11 @@ impl Context {
                     && !is_silent(&new.name))
         };
 
+        // The return of a withheld member changes nothing in the view, but ends its delay.
         let known = &self.peer_view.live_members;
-        let is_minor = members.len() == known.len() && members.values().zip(known.values()).all(is_minor);
+        let is_minor = !self.pauses.is_waiting_for_peer()
+            && members.len() == known.len()
+            && members.values().zip(known.values()).all(is_minor);
         if is_minor {
             self.peer_view.live_members.clone_from(members);
         }
@@ -236,6 +270,7 @@ impl Context {
             routing_daemon: None,
             bypass_dead_nodes: false,
             rank_by_health: true,
+            takeover_delay: Duration::ZERO,
             arp_burst_rate: 0,
             forward_connections: false,
             reset_after: None,

@@ -240,13 +240,19 @@ impl ForwardingController {
         }
     }
 
-    /// Begins a check of the table, and returns its probes. An eBPF proxy would pass them on to Pods.
+    /// Begins a check of the table, and returns its probes. An eBPF proxy would pass them on to Pods, and a paused peer
+    /// would drop them.
     pub(super) fn begin_check(&mut self, ctx: &Context) -> Vec<HopProbe> {
-        self.forwarder.begin_check(ctx.now.uptime, !self.lacks_kube_proxy(ctx))
+        let may_probe = !self.lacks_kube_proxy(ctx) && !ctx.pauses.is_waiting_for_peer();
+        self.forwarder.begin_check(ctx.now.uptime, may_probe)
     }
 
     /// Returns whether the node's firewall has dropped connections since the last check.
     pub(super) fn finish_check(&mut self, ctx: &Context, check: &ForwardingCheckResult) -> bool {
+        if ctx.pauses.is_waiting_for_peer() {
+            self.forwarder.excuse_failures(ctx.now.uptime);
+        }
+
         let counts = self.forwarder.finish_check(ctx.now.uptime, check);
         for (counter, packets) in counts.iter() {
             ctx.metrics.record_flow_segments(counter.into(), packets);

@@ -137,6 +137,12 @@ impl HealthController {
 
         let mut missed_since = Vec::new();
         for (subnet, monitor) in self.subnets.iter_mut().filter(|(net, _)| self.in_use.contains(net)) {
+            // A node that is cut off for a moment must not demote itself before its peers would take over.
+            if ctx.pauses.is_waiting_for_peer() || ctx.pauses.is_waiting_for_carrier(monitor.setup.link) {
+                monitor.skip_round();
+                continue;
+            }
+
             let family = Family::of(subnet.addr());
             let host = self.hosts.entry(family).or_default();
             let mut facts = health_setup::subnet_facts(ctx, *subnet, &monitor.setup);

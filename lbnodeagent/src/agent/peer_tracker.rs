@@ -185,7 +185,8 @@ impl PeerTracker {
             families: &families,
             candidates: &candidates,
             live_members: &ctx.peer_view.live_members,
-            peer_states: &ctx.peer_view.peer_states,
+            // The ring closes at once, or the failure of the next node would be detected only after the takeover delay.
+            peer_states: &ctx.pauses.unfiltered_states(&ctx.peer_view.peer_states),
             kernel,
         });
 
@@ -209,7 +210,8 @@ impl PeerTracker {
             let config = self.assignment.get(target);
             config.is_some_and(|config| config.mode == ProbeMode::Continuous)
         };
-        let members = &ctx.peer_view.live_members;
+        // Only a member that really gossips disproves a silence.
+        let members = &ctx.pauses.unfiltered_members(&ctx.peer_view.live_members);
         let states = &mut ctx.peer_view.peer_states;
         let review = self
             .blocked_peers
@@ -290,6 +292,7 @@ impl PeerTracker {
     /// Has the failure detector probe the nodes from which this one would take over VIPs.
     pub(super) fn update_probe_targets(
         &mut self,
+        ctx: &Context,
         plan: &VipPlan,
         scope: &ReconcileScope,
         nodes: &CandidateSnapshot,
@@ -311,8 +314,8 @@ impl PeerTracker {
         self.owner_targets = owner_targets;
         let mut assignment = probe_assignment::add_owner_targets(&nodes.ring_assignment, &self.owner_targets);
         for (target, config) in &mut assignment {
-            // Otherwise all owners would announce their VIPs again when the link returns.
-            config.is_successor &= !blocked_links.contains(&target.link);
+            // Otherwise all owners would announce their VIPs again when the link returns, or when their pause ends.
+            config.is_successor &= !blocked_links.contains(&target.link) && !ctx.pauses.is_waiting_for_target(target);
         }
         if self.assignment != assignment {
             self.assignment.clone_from(&assignment);

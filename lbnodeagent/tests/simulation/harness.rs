@@ -49,6 +49,10 @@ pub(crate) struct Simulation {
     pub(crate) health_requests: u32,
     /// All problems that nodes have ever reported.
     pub(crate) problems: BTreeSet<(usize, String)>,
+    /// All nodes that others have ever reported as dead.
+    pub(crate) dead_nodes: BTreeSet<String>,
+    /// Whether any node has ever gossiped that.
+    pub(crate) has_forwarding_failed: bool,
     now: Duration,
     queue: BinaryHeap<Reverse<(Duration, u64, SimEvent)>>,
     event_count: u64,
@@ -109,6 +113,8 @@ impl Simulation {
             full_syncs: 0,
             health_requests: 0,
             problems: BTreeSet::new(),
+            dead_nodes: BTreeSet::new(),
+            has_forwarding_failed: false,
             now: Duration::ZERO,
             queue: BinaryHeap::new(),
             event_count: 0,

@@ -177,6 +177,11 @@ impl SubnetMonitor {
         self.losses.is_unsettled()
     }
 
+    /// Discards a round: its request to the gateway counts as neither answered nor missed.
+    pub(crate) const fn skip_round(&mut self) {
+        self.gateway_asked_at = None;
+    }
+
     /// Evaluates a round. If the gateway has missed requests and answers again, returns the time of its answer before.
     pub(crate) fn record_round(
         &mut self,

@@ -10,6 +10,7 @@ use futures::FutureExt;
 use lbnodeagent::agent::{Agent, AgentInput, AgentSettings, Effect, HostOperations, Job, JobResult, Now, PeerView};
 use lbnodeagent::dataplane::forwarding::ForwardingCheckResult;
 use lbnodeagent::dataplane::forwarding::counters::{CounterValues, FlowCounter};
+use lbnodeagent::dataplane::forwarding::health::ProbeFault;
 use lbnodeagent::dataplane::owned_table::TableFingerprint;
 use lbnodeagent::dataplane::table_change::TableChange;
 use lbnodeagent::dataplane::table_writer::WriteOutcome;
@@ -33,6 +34,7 @@ use super::{MS, Simulation};
 impl Simulation {
     /// Starts a node's agent, and its kernel if that is down. The agent joins the gossip before its first step.
     pub(crate) fn start_agent(&mut self, node: usize) {
+        let topology = self.topology();
         let sim_node = &mut self.nodes[node];
         sim_node.is_up = true;
         sim_node.generation += 1;
@@ -51,6 +53,7 @@ impl Simulation {
             routing_daemon: None,
             bypass_dead_nodes: true,
             rank_by_health: self.ranks_by_health && !sim_node.is_old_release,
+            takeover_delay: topology.takeover_delay,
             arp_burst_rate: 0,
             forward_connections: true,
             reset_after: None,
@@ -283,6 +286,7 @@ impl Simulation {
                 meta.reads_selectors &= !self.nodes[node].is_old_release;
                 meta.reaches_pods &= !self.nodes[node].is_old_release;
                 self.trace(|| format!("node{node} says {meta:?}"));
+                self.has_forwarding_failed |= meta.has_forwarding_failed;
                 self.nodes[node].meta = meta.clone();
                 self.schedule(Duration::ZERO, SimEvent::MetaUpdate { at: node, about: node });
                 for at in (0..self.nodes.len()).filter(|at| *at != node) {
@@ -333,6 +337,7 @@ impl Simulation {
                 self.nodes[node].process.as_mut().unwrap().reported = reported;
                 self.problems
                     .extend(status.problems.iter().map(|problem| (node, problem.message.clone())));
+                self.dead_nodes.extend(status.dead_nodes.iter().cloned());
                 let wait = self.rng.between(10 * MS, 150 * MS);
                 self.schedule(wait, SimEvent::ReportArrives(node));
                 JobResult::LbNode(Ok(()))
@@ -345,9 +350,11 @@ impl Simulation {
             Job::CheckTables(_, probes) => {
                 // A network policy drops connections all the time.
                 let counters = CounterValues::from_iter([(FlowCounter::BeforeFirewall, self.event_count)]);
+                let is_cut_off = self.nodes[node].is_disconnected;
+                let result = if is_cut_off { Err(ProbeFault::Dropped) } else { Ok(()) };
                 let check = probes.map(|probes| ForwardingCheckResult {
                     counters: [Family::V4, Family::V6].map(|family| (family, counters.clone())).into(),
-                    probes: probes.into_iter().map(|probe| (probe, Ok(()))).collect(),
+                    probes: probes.into_iter().map(|probe| (probe, result)).collect(),
                 });
                 JobResult::TablesChecked {
                     mismatches: Vec::new(),

@@ -69,6 +69,8 @@ pub(crate) enum SimEvent {
     SetCut(Cut, bool),
     Disconnect(usize),
     Reconnect(usize),
+    /// The links of a node lose or regain their carrier.
+    SetCarrier(usize, bool),
     LoseFamily(usize, Family),
     RegainFamily(usize, Family),
     SetIllness(usize, Option<Illness>),

@@ -141,6 +141,10 @@ impl Simulation {
                 self.schedule(100 * MS, SimEvent::SyncService(node));
                 self.spread_false_deaths(node);
             }
+            SimEvent::SetCarrier(node, has_carrier) => {
+                self.nodes[node].has_carrier = has_carrier;
+                self.schedule(MS, SimEvent::Step(node, true));
+            }
 
             // The VIPs go too, as with `ip address flush`.
             SimEvent::LoseFamily(node, family) => {

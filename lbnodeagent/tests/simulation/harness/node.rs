@@ -33,6 +33,7 @@ pub(crate) struct SimNode {
     /// Whether its main table has default routes, on the first link and on the others.
     has_default_routes: [bool; 2],
     pub(crate) is_disconnected: bool,
+    pub(crate) has_carrier: bool,
     pub(crate) illness: Option<Illness>,
     /// The hosts that have answered its last round of health checks.
     pub(crate) health_answers: HealthReadings,
@@ -89,6 +90,7 @@ impl SimNode {
             gossip_side: 0,
             has_default_routes: [has_route, has_route && topology.has_all_routers],
             is_disconnected: false,
+            has_carrier: true,
             illness: None,
             health_answers: HealthReadings::default(),
             answers_probes: false,
@@ -156,6 +158,9 @@ impl SimNode {
 
     pub(crate) fn snapshot(&self, index: usize) -> KernelSnapshot {
         let mut snapshot = base_snapshot(index, &self.node_addresses().collect());
+        for link in &mut snapshot.links {
+            link.has_carrier = self.has_carrier;
+        }
         snapshot.addresses.extend(self.vips.values());
         snapshot.default_routes.retain(|route| {
             self.illness != Some(Illness::NoRoute) && self.has_default_routes[usize::from(route.link != ETH_LINK)]

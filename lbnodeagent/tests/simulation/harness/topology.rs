@@ -29,6 +29,7 @@ pub(crate) struct Topology {
     /// Whether the other links have a router too.
     pub(crate) has_all_routers: bool,
     pub(crate) detects_conflicts: bool,
+    pub(crate) takeover_delay: Duration,
     pub(crate) setup: NodeSetup,
     pub(crate) cuts: CutPlan,
     /// Begins after [`FAULT_WINDOW`].
@@ -43,6 +44,7 @@ impl Topology {
         has_ipv6: true,
         has_all_routers: true,
         detects_conflicts: false,
+        takeover_delay: Duration::ZERO,
         setup: NodeSetup::Usual,
         cuts: CutPlan::None,
         router: RouterFault::None,
