@@ -2,6 +2,7 @@
 //! all of them stay if a move would break connections.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use crds::lbnodeagent::LocalConfig;
 use decisions::placement::config::NodeConfig;
@@ -16,10 +17,14 @@ use super::vip_planner::HANDOVER_DELAY;
 use crate::dataplane::owned_table::OwnedTable;
 use crate::dataplane::reply_routing::ReplyRouting;
 use crate::vips::kernel::{AddressChange, AddressLifetime, KernelAddress, KernelSnapshot, VipAddress};
+use crate::vips::neighbor::AnnounceTarget;
 
 /// Lifetime of the addresses that stay for the next agent. None may come, as when the DaemonSet stops selecting the
 /// node.
 const RETAINED_ADDRESS_LIFETIME: AddressLifetime = AddressLifetime::Seconds(RETAINED_ADDRESS_SECONDS);
+/// Longest wait for the announcements of successors, beyond the delay for routers. The chart's grace period is 25 s
+/// longer than that delay, and the rest of the shutdown needs some of them.
+const MAX_ANNOUNCEMENT_WAIT: Duration = Duration::from_secs(20);
 
 impl Agent {
     /// Ends this agent's work. No step may follow.
@@ -80,8 +85,9 @@ impl Agent {
 
     /// Withdraws the addresses that the kernel holds.
     ///
-    /// Routed addresses go first: the other nodes have them already. This node still forwards packets for them, and the
-    /// last pause gives routers the time to send these elsewhere: the node itself may be about to stop.
+    /// Routed addresses go first: the other nodes have them already. This node still forwards packets for withdrawn
+    /// addresses. The last pause gives routers and neighbours the time to send these elsewhere: the node itself may be
+    /// about to stop.
     async fn hand_over_addresses(&mut self, host: &mut impl HostOperations, kernel: &KernelSnapshot, has_peers: bool) {
         let dummy = self.config_selector.dummy_link(kernel).map(|link| link.index);
         let managed = kernel.managed_addresses();
@@ -93,14 +99,42 @@ impl Agent {
             self.effects.push(Effect::Sleep(HANDOVER_DELAY));
             router_delay = router_delay.saturating_sub(HANDOVER_DELAY);
         }
-        self.release_addresses(host, kernel, &local, has_peers).await;
+        let retained_local = self.release_addresses(host, kernel, &local, has_peers).await;
 
-        if has_peers && retained_routed < routed.len() {
-            self.effects.push(Effect::Sleep(router_delay));
+        let router_wait = (retained_routed < routed.len()).then_some(router_delay);
+        let neighbor_wait = self.paced_announcement_time(kernel, &local);
+        let neighbor_wait = neighbor_wait.filter(|_| retained_local < local.len());
+        if let Some(wait) = router_wait.max(neighbor_wait).filter(|_| has_peers) {
+            self.effects.push(Effect::Sleep(wait));
         }
         if retained_routed == 0 {
             self.config_selector.remove_dummy(&mut self.effects);
         }
+    }
+
+    /// The time in which a single successor announces all these addresses once. `None` without a limit of the rate.
+    fn paced_announcement_time(&self, kernel: &KernelSnapshot, addresses: &[KernelAddress]) -> Option<Duration> {
+        let settings = &self.ctx.settings;
+        let frame_spacing = Duration::from_secs(1).checked_div(settings.arp_burst_rate)?;
+        let schedule = self.last_sync.as_ref()?.config.announcements?;
+
+        let to_target = |address: &KernelAddress| AnnounceTarget::new(kernel.link(address.link)?, address.ip);
+        let frames = addresses
+            .iter()
+            .filter_map(to_target)
+            .flat_map(|target| target.frames());
+        let time = schedule.initial_delay + frames.map(|_| frame_spacing).sum::<Duration>();
+
+        let limit = MAX_ANNOUNCEMENT_WAIT + settings.route_withdrawal_delay;
+        if time > limit {
+            tracing::warn!(
+                ?time,
+                ?limit,
+                "the agent may exit before its successors have announced all addresses: drain the node before it stops, \
+                 or raise routersFollowSeconds"
+            );
+        }
+        Some(time.min(limit))
     }
 
     /// Removes addresses, except those that only the next agent of this node can announce. Returns how many stay.

@@ -73,6 +73,8 @@ pub(crate) struct Simulation {
     is_verbose: bool,
     /// To which node each VIP's neighbours send.
     neighbor_cache: BTreeMap<IpAddr, usize>,
+    /// The VIPs for which neighbours still sent to a node when its agent had released them and exited.
+    pub(crate) stale_entries_at_exit: usize,
     /// Takeovers since the start of `FAULT_WINDOW`.
     pub(crate) takeovers: u32,
     /// Takeovers from owners that were alive and reachable.
@@ -128,6 +130,7 @@ impl Simulation {
             pods: BTreeSet::from([1.min(count - 1)]),
             neighbor_cache: BTreeMap::new(),
             is_verbose: std::env::var_os("SIMULATION_SEED").is_some(),
+            stale_entries_at_exit: 0,
             takeovers: 0,
             wrong_takeovers: 0,
             unowned_since: BTreeMap::new(),

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use super::harness::event::SimEvent;
 use super::harness::scenario::{ALLOCATOR_DOWNTIME, FAULT_WINDOW, IMAGE_PULL_TIME, MAX_OVERLAP, Scenario, SimOptions};
+use super::harness::topology::Topology;
 use super::harness::{SECOND, simulate};
 
 #[test]
@@ -23,6 +25,28 @@ fn rolling_upgrade_causes_no_outage() {
             "seed {}: a VIP was without an owner",
             sim.seed
         );
+    });
+}
+
+/// The node may go off as soon as its agent has exited.
+#[test]
+fn stopping_agent_outlasts_paced_announcements() {
+    const STOP: &[(Duration, SimEvent)] = &[(Duration::from_secs(12), SimEvent::Stop(0))];
+    let options = |seed: u64| SimOptions {
+        nodes: 2 + usize::from(seed % 2 == 1),
+        vips: 8,
+        loss_percent: 0,
+        scenario: Scenario::Network(Topology {
+            arp_burst_rate: 4,
+            script: STOP,
+            ..Topology::PLAIN
+        }),
+        duration: 20 * SECOND,
+    };
+
+    simulate(2, options, |sim| {
+        sim.assert_converged();
+        assert_eq!(sim.stale_entries_at_exit, 0, "seed {}", sim.seed);
     });
 }
 

@@ -29,7 +29,7 @@ use super::event::SimEvent;
 use super::node::{AgentProcess, DUMMY_LINK, ShutdownStep, agent_time, mac, to_kernel_address};
 use super::scenario::{FAULT_WINDOW, Scenario};
 use super::topology::link_of;
-use super::{MS, Simulation};
+use super::{MS, SECOND, Simulation};
 
 impl Simulation {
     /// Starts a node's agent, and its kernel if that is down. The agent joins the gossip before its first step.
@@ -54,7 +54,7 @@ impl Simulation {
             bypass_dead_nodes: true,
             rank_by_health: self.ranks_by_health && !sim_node.is_old_release,
             takeover_delay: topology.takeover_delay,
-            arp_burst_rate: 0,
+            arp_burst_rate: topology.arp_burst_rate,
             forward_connections: true,
             reset_after: None,
             proxy_port: None,
@@ -205,6 +205,7 @@ impl Simulation {
                         "seed {}: the last status lists only VIPs that stay",
                         self.seed
                     );
+                    self.count_stale_entries(node);
                     self.nodes[node].process = None;
                     self.spread_leave(node);
                 }
@@ -256,7 +257,7 @@ impl Simulation {
                 schedule,
                 verify_ownership,
             } => {
-                let mut wait = Duration::ZERO;
+                let mut wait = self.take_announcement_turn(node, target.frames().len());
                 for delay in schedule.delays() {
                     wait += delay;
                     let (by, vip) = (node, target.ip);
@@ -322,6 +323,20 @@ impl Simulation {
             _ => {}
         }
         None
+    }
+
+    /// The wait for the first round of an announcement. Later rounds queue behind all first ones, and are left unpaced.
+    fn take_announcement_turn(&mut self, node: usize, frames: usize) -> Duration {
+        let spacing = SECOND.checked_div(self.topology().arp_burst_rate).unwrap_or_default();
+        let turn = self.nodes[node].next_announcement_at.max(self.now);
+        self.nodes[node].next_announcement_at = turn + spacing * u32::try_from(frames).unwrap();
+        turn.saturating_sub(self.now)
+    }
+
+    fn count_stale_entries(&mut self, node: usize) {
+        let entries = self.neighbor_cache.iter();
+        let stale = entries.filter(|(vip, at)| **at == node && !self.nodes[node].holds(**vip));
+        self.stale_entries_at_exit += stale.count();
     }
 
     fn run_job(&mut self, node: usize, job: Job) -> JobResult {

@@ -71,6 +71,7 @@ pub(crate) struct SimNode {
     /// Addresses in the kernel, apart from the node's own.
     pub(crate) vips: BTreeMap<(u32, IpAddr), KernelAddress>,
     pub(crate) has_dummy: bool,
+    pub(crate) next_announcement_at: Duration,
 }
 
 impl SimNode {
@@ -113,6 +114,7 @@ impl SimNode {
             live_members: BTreeMap::new(),
             vips: BTreeMap::new(),
             has_dummy: false,
+            next_announcement_at: Duration::ZERO,
         }
     }
 

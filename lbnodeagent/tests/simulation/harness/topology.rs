@@ -30,6 +30,8 @@ pub(crate) struct Topology {
     pub(crate) has_all_routers: bool,
     pub(crate) detects_conflicts: bool,
     pub(crate) takeover_delay: Duration,
+    /// Paces announcements only.
+    pub(crate) arp_burst_rate: u32,
     pub(crate) setup: NodeSetup,
     pub(crate) cuts: CutPlan,
     /// Begins after [`FAULT_WINDOW`].
@@ -45,6 +47,7 @@ impl Topology {
         has_all_routers: true,
         detects_conflicts: false,
         takeover_delay: Duration::ZERO,
+        arp_burst_rate: 0,
         setup: NodeSetup::Usual,
         cuts: CutPlan::None,
         router: RouterFault::None,
