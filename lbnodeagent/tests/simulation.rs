@@ -12,7 +12,11 @@
 //! Every scenario checks three rules all the time (`harness/rules.rs`): no VIP serves less than without the ranking by
 //! health, two nodes that hear each other do not share a VIP, and a node sends at most ten ARP frames a second.
 //!
-//! No host outside the cluster has a VIP, so no node may ever report a conflict (`harness/invariants.rs`).
+//! Agents probe for conflicts in every scenario, and half of the probes end as if the answering node was cut off. No
+//! host outside the cluster has a VIP, so no node may ever report a conflict (`harness/invariants.rs`).
+//!
+//! Every run is repeated without the ranking by health, and must end with one holder there too. With half of the seeds,
+//! most Nodes have no agent.
 //!
 //! A failing seed is printed. `SIMULATION_SEED=<seed>` runs it alone and traces all events (with `--nocapture`).
 //! `SIMULATION_TIMES=20` runs twenty times as many seeds.

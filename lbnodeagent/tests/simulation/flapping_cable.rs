@@ -22,7 +22,6 @@ fn options(times: &[Duration]) -> SimOptions {
         vips: 6,
         loss_percent: 0,
         scenario: Scenario::Network(Topology {
-            detects_conflicts: true,
             script: script.leak(),
             ..Topology::PLAIN
         }),
@@ -40,6 +39,17 @@ fn former_owner_that_is_cut_during_a_probe_is_no_foreign_host() {
         options(&[FIRST_CUT_AT, back_at, cut_at, cut_at + 3 * SECOND])
     };
     simulate(48, sweep, Simulation::assert_converged);
+}
+
+/// No Service records an owner yet, so every new owner probes before it announces.
+#[test]
+fn cut_during_the_first_probes_causes_no_conflict() {
+    let sweep = |seed: u64| {
+        let mut rng = Rng(seed);
+        let cut_at = rng.between(300 * MS, 1900 * MS);
+        options(&[cut_at, cut_at + rng.between(100 * MS, 2 * SECOND)])
+    };
+    simulate(12, sweep, Simulation::assert_converged);
 }
 
 #[test]

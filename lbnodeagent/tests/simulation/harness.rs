@@ -42,8 +42,8 @@ pub(crate) struct Simulation {
     /// When a router that limits ARP has used up the requests so far.
     router_busy_until: Duration,
     pub(crate) rules: RuleMonitor,
-    /// The results of running conflict probes.
-    probe_results: BTreeMap<u64, AgentInput>,
+    /// The results of running conflict probes, each with the generation of its agent.
+    probe_results: BTreeMap<u64, (u64, AgentInput)>,
     /// Full syncs and requests of health checks since the end of `FAULT_WINDOW`.
     pub(crate) full_syncs: u32,
     pub(crate) health_requests: u32,
@@ -265,10 +265,7 @@ impl Simulation {
             SimEvent::SendConflictProbe(node, family, has_moved) => {
                 self.count_frame(node, family, "conflict", has_moved);
             }
-            SimEvent::ConflictProbeEnds(node, number) => {
-                let result = self.probe_results.remove(&number).unwrap();
-                self.deliver_probe_result(node, result);
-            }
+            SimEvent::ConflictProbeEnds(node, number) => self.deliver_probe_result(node, number),
             SimEvent::ContinueShutdown(node) => self.continue_shutdown(node),
             SimEvent::ReportArrives(node) => self.apply_report(node),
             SimEvent::SyncService(node) => self.sync_service(node),
@@ -337,7 +334,7 @@ pub(crate) fn simulate_seeds<T: Send>(
             sim
         });
         sim.assert_no_worse_than(&unranked);
-        unranked.assert_no_more_holders_than(&sim);
+        unranked.assert_one_holder_like(&sim);
         check(&sim)
     };
 

@@ -13,11 +13,7 @@ const IPV4: Topology = Topology {
     ..Topology::PLAIN
 };
 const TWO_LINKS: Topology = Topology { links: 2, ..IPV4 };
-const TRUNK: Topology = Topology {
-    links: 9,
-    detects_conflicts: true,
-    ..IPV4
-};
+const TRUNK: Topology = Topology { links: 9, ..IPV4 };
 
 const fn at(seconds: u64, event: SimEvent) -> (Duration, SimEvent) {
     (Duration::from_secs(seconds), event)
@@ -384,7 +380,9 @@ fn cluster_without_vips_sends_no_requests() {
             ..options(3, Topology::PLAIN, 10)
         },
         |sim| {
-            assert_eq!((sim.health_requests, sim.rules.peak_frames), (0, 0));
+            // Only the free addresses that Services get next are probed.
+            assert_eq!((sim.health_requests, &sim.rules.frame_kinds), (0, &["conflict"].into()));
+            assert!(sim.rules.peak_frames <= 3, "{}", sim.rules.peak_frames);
         },
     );
 }

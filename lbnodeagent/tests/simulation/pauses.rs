@@ -85,7 +85,7 @@ fn dead_nodes_are_replaced_soon_after_the_delay() {
         assert!(sim.dead_nodes.contains("node0"), "seed {}", sim.seed);
         let outage = sim.longest_outage;
         assert!(
-            (DELAY..DELAY + 2 * SECOND).contains(&outage),
+            (DELAY..DELAY + SECOND).contains(&outage),
             "seed {}: {outage:?}",
             sim.seed
         );

@@ -102,16 +102,35 @@ impl Simulation {
         }
     }
 
-    /// Ends a conflict probe. A node that has answered is identified by a second question, unless it is cut off.
-    pub(crate) fn deliver_probe_result(&mut self, node: usize, mut result: AgentInput) {
-        if let AgentInput::ConflictProbeDone(_, Ok(hosts)) = &mut result {
+    /// Ends a conflict probe. Nodes that have answered at its start or answer now are identified by a second question.
+    /// That question is lost in every other probe, as if the cable was cut right after the first answer.
+    pub(crate) fn deliver_probe_result(&mut self, node: usize, number: u64) {
+        let (generation, mut result) = self.probe_results.remove(&number).unwrap();
+        if generation != self.nodes[node].generation {
+            return;
+        }
+
+        if let AgentInput::ConflictProbeDone(addresses, Ok(hosts)) = &mut result {
+            let late = addresses
+                .iter()
+                .filter_map(|(_, ip)| Some((*ip, self.find_holder(node, *ip)?)));
+            hosts.extend(late.map(|(ip, holder)| (ip, self.to_answering_host(holder))));
+
             for (ip, host) in hosts {
                 let holder = (0..self.nodes.len()).find(|other| mac(*other) == host.mac).unwrap();
-                let answers = self.are_connected(node, holder, link_of(*ip), Family::of(*ip));
+                let answers =
+                    number.is_multiple_of(2) && self.are_connected(node, holder, link_of(*ip), Family::of(*ip));
                 host.node_address = host.node_address.filter(|_| answers);
             }
         }
         self.deliver_input(node, result);
+    }
+
+    fn to_answering_host(&self, node: usize) -> AnsweringHost {
+        AnsweringHost {
+            mac: mac(node),
+            node_address: Some(self.nodes[node].addresses[0].addr()),
+        }
     }
 
     /// Passes changed metadata to an agent, as the runtime does.
@@ -299,17 +318,10 @@ impl Simulation {
             Effect::ResetPeerState(target) => self.nodes[node].detector.reset_target(self.now, &target),
             Effect::SetOwnPenalties(penalties) => self.nodes[node].detector.set_own_penalties(penalties),
             Effect::ProbeConflicts(addresses, probe) => {
-                let holders = self.probe_conflicts(node, &probe).into_iter().map(|(ip, holder)| {
-                    let node_address = Some(self.nodes[holder].addresses[0].addr());
-                    (
-                        ip,
-                        AnsweringHost {
-                            mac: mac(holder),
-                            node_address,
-                        },
-                    )
-                });
-                let holders = holders.collect();
+                let holders = self.probe_conflicts(node, &probe).into_iter();
+                let holders = holders
+                    .map(|(ip, holder)| (ip, self.to_answering_host(holder)))
+                    .collect();
                 self.end_probe(node, AgentInput::ConflictProbeDone(addresses, Ok(holders)));
             }
             Effect::ProbeIsolatedVips(probe) => {

@@ -237,7 +237,7 @@ fn service_group(topology: Topology) -> serde_json::Value {
 
 fn node_agent_config(topology: Topology) -> serde_json::Value {
     let interfaces: Vec<String> = (1..topology.links).map(|link| format!("eth{link}")).collect();
-    let mut spec = json!({"local": {"detectConflicts": topology.detects_conflicts, "interfaces": interfaces}});
+    let mut spec = json!({"local": {"interfaces": interfaces}});
     if topology.setup == NodeSetup::Unselected {
         spec["nodeSelector"] = json!({"matchExpressions": [{"key": "name", "operator": "NotIn", "values": ["node0"]}]});
     }

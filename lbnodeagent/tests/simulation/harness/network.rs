@@ -11,7 +11,7 @@ use lbnodeagent::vips::conflict_probe::ConflictProbeParams;
 
 use super::event::{SimAnswer, SimEvent, SimProbe};
 use super::node::mac;
-use super::scenario::Illness;
+use super::scenario::{FAULT_WINDOW, Illness};
 use super::topology::{address, link_index, link_of};
 use super::{MS, SECOND, Simulation};
 
@@ -112,6 +112,10 @@ impl Simulation {
     }
 
     fn send_answer(&mut self, by: usize, to: usize, link: usize, family: Family, kind: SimAnswer) {
+        if matches!(kind, SimAnswer::Agent { .. }) && !self.are_connected(by, to, link, family) {
+            self.rules.heartbeat_lost_at.insert(to, self.now);
+        }
+
         let event = SimEvent::AnswerArrives {
             to,
             by,
@@ -222,7 +226,7 @@ impl Simulation {
     }
 
     /// Probes to several nodes that have failed together may exceed the budget. On a lossy link, so may those that
-    /// repeat an unanswered one or follow an alert.
+    /// repeat an unanswered one or follow an alert. A short cut loses heartbeats too, and permits repeats.
     fn count_kernel_probe(&mut self, by: usize, at: usize, ip: IpAddr) {
         self.trace(|| format!("node{by} probes the kernel of node{at} for {ip}"));
         let is_lost = |other: &usize| {
@@ -237,7 +241,9 @@ impl Simulation {
             || [by, at]
                 .iter()
                 .any(|it| self.nodes[*it].illness == Some(Illness::PacketLoss));
-        let is_burst = is_mass_failure || (is_lossy && (is_repeat || self.is_alerted(at)));
+        let lost_at = self.rules.heartbeat_lost_at.get(&by);
+        let is_after_loss = is_repeat && lost_at.is_some_and(|at| self.now < *at + 20 * SECOND);
+        let is_burst = is_mass_failure || is_after_loss || (is_lossy && (is_repeat || self.is_alerted(at)));
 
         self.rules.kernel_probes.insert(key, (self.now, is_burst));
         self.count_frame(by, Family::of(ip), "kernel", is_burst);
@@ -287,16 +293,28 @@ impl Simulation {
                     SimEvent::SendConflictProbe(by, Family::of(ip), has_moved),
                 );
             }
-            let answers = |at: &usize| {
-                *at != by && self.nodes[*at].holds(ip) && self.are_connected(by, *at, link_of(ip), Family::of(ip))
-            };
-            holders.extend((0..self.nodes.len()).find(answers).map(|at| (ip, at)));
+            holders.extend(self.find_holder(by, ip).map(|at| (ip, at)));
         }
         holders
     }
 
+    /// Another node that answers a probe for this address now.
+    pub(crate) fn find_holder(&self, by: usize, ip: IpAddr) -> Option<usize> {
+        let answers = |at: &usize| {
+            *at != by && self.nodes[*at].holds(ip) && self.are_connected(by, *at, link_of(ip), Family::of(ip))
+        };
+        (0..self.nodes.len()).find(answers)
+    }
+
+    /// Probes of a starting cluster are short, so that all VIPs have recorded owners when [`FAULT_WINDOW`] begins. A
+    /// script that begins earlier gets probes of the full length.
     pub(crate) fn end_probe(&mut self, node: usize, result: AgentInput) {
-        self.probe_results.insert(self.event_count, result);
-        self.schedule(1000 * MS, SimEvent::ConflictProbeEnds(node, self.event_count));
+        let has_early_fault = self.topology().script.iter().any(|(at, _)| *at < FAULT_WINDOW.0);
+        let is_short = self.now < FAULT_WINDOW.0 && !has_early_fault;
+        let duration = if is_short { MS } else { SECOND };
+
+        self.probe_results
+            .insert(self.event_count, (self.nodes[node].generation, result));
+        self.schedule(duration, SimEvent::ConflictProbeEnds(node, self.event_count));
     }
 }

@@ -1,6 +1,6 @@
 //! The rules that hold in every scenario, at all times.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -12,6 +12,8 @@ use super::{SECOND, Simulation};
 
 /// ARP frames that a node may send in any second, and as many of neighbour discovery.
 const MAX_FRAMES: usize = 10;
+/// A node whose agent has stalled answers the probes of its peers. So many probes of its own may come on top.
+const MAX_KERNEL_PROBES: usize = 3;
 /// Two nodes that hear each other again need three answers, a step, and the overlap of a planned move.
 const MAX_SHARED_TIME: Duration = Duration::from_secs(3);
 /// Announcements and conflict probes may follow a move for this long.
@@ -25,6 +27,8 @@ pub(crate) struct RuleMonitor {
     frames: BTreeMap<(usize, Family), VecDeque<(Duration, &'static str)>>,
     /// The most frames of a node in a second, without any exception.
     pub(crate) peak_frames: usize,
+    /// The kinds of all frames since the end of `FAULT_WINDOW`.
+    pub(crate) frame_kinds: BTreeSet<&'static str>,
     all_frames: BTreeMap<(usize, Family), VecDeque<Duration>>,
     /// The last time at which a VIP has moved, or may have.
     pub(crate) moved_at: Duration,
@@ -32,6 +36,8 @@ pub(crate) struct RuleMonitor {
     pub(crate) alerted_at: BTreeMap<usize, Duration>,
     /// The last kernel probe of each node to each other one, and whether it was a part of a burst.
     pub(crate) kernel_probes: BTreeMap<(usize, usize, Family), (Duration, bool)>,
+    /// When a cut has last dropped a heartbeat for each node.
+    pub(crate) heartbeat_lost_at: BTreeMap<usize, Duration>,
     shared_since: BTreeMap<(IpAddr, usize, usize), Duration>,
     /// For how long each VIP has not served clients behind the router.
     downtime: BTreeMap<IpAddr, Duration>,
@@ -48,13 +54,16 @@ impl Simulation {
         all.push_back(now);
         if now >= FAULT_WINDOW.1 {
             self.rules.peak_frames = self.rules.peak_frames.max(all.len());
+            self.rules.frame_kinds.insert(kind);
         }
 
         let frames = self.rules.frames.entry((node, family)).or_default();
         frames.retain(|(at, _)| now < *at + SECOND);
         frames.extend((!is_burst).then_some((now, kind)));
+        let count = |kind| frames.iter().filter(|(_, other)| *other == kind).count();
+        let on_top = count("kernel").min(count("reply")).min(MAX_KERNEL_PROBES);
         assert!(
-            frames.len() <= MAX_FRAMES,
+            frames.len() <= MAX_FRAMES + on_top,
             "seed {seed}: node{node} exceeds the budget: {frames:?}"
         );
     }
@@ -120,11 +129,12 @@ impl Simulation {
     }
 
     /// One holder needs no ranking by health. Cuts are exempt: without ranks, the sides of a split cannot agree.
-    pub(crate) fn assert_no_more_holders_than(&self, ranked: &Self) {
+    pub(crate) fn assert_one_holder_like(&self, ranked: &Self) {
         for vip in self.vips().into_iter().filter(|_| self.cuts.is_empty()) {
             let count_holders = |sim: &Self| sim.nodes.iter().filter(|node| node.holds(vip)).count();
+            let expected = count_holders(ranked);
             assert!(
-                count_holders(self) <= count_holders(ranked).max(1),
+                (expected.min(1)..=expected.max(1)).contains(&count_holders(self)),
                 "seed {}: {vip} has {} holders without the ranking",
                 self.seed,
                 count_holders(self)

@@ -28,7 +28,6 @@ pub(crate) struct Topology {
     pub(crate) has_ipv6: bool,
     /// Whether the other links have a router too.
     pub(crate) has_all_routers: bool,
-    pub(crate) detects_conflicts: bool,
     pub(crate) takeover_delay: Duration,
     /// Paces announcements only.
     pub(crate) arp_burst_rate: u32,
@@ -45,7 +44,6 @@ impl Topology {
         links: 1,
         has_ipv6: true,
         has_all_routers: true,
-        detects_conflicts: false,
         takeover_delay: Duration::ZERO,
         arp_burst_rate: 0,
         setup: NodeSetup::Usual,
@@ -128,10 +126,11 @@ impl Simulation {
         }
     }
 
-    /// With half of the seeds, most Nodes of a cluster have no agent. Tests choose other things by the seed's remainders.
+    /// With half of the seeds, most Nodes of a cluster have no agent. Seed 0 is among them, since every test runs it.
+    /// Tests choose other things by the seed's remainders.
     pub(crate) fn nodes_without_agents(&self) -> impl Iterator<Item = serde_json::Value> {
         // A single agent would wait for the others into `FAULT_WINDOW`.
-        let has_any = self.seed.count_ones() % 2 == 1 && self.nodes.len() > 1;
+        let has_any = self.seed.count_ones().is_multiple_of(2) && self.nodes.len() > 1;
         let count = if has_any { self.nodes.len() + 1 } else { 0 };
         (0..count).map(|index| {
             let mut node = SimNode::new(0x1000 + index, self.topology());
