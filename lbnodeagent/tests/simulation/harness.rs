@@ -42,13 +42,17 @@ pub(crate) struct Simulation {
     /// When a router that limits ARP has used up the requests so far.
     router_busy_until: Duration,
     pub(crate) rules: RuleMonitor,
-    /// The results of running conflict probes.
-    probe_results: BTreeMap<u64, AgentInput>,
+    /// The results of running conflict probes, each with the generation of its agent.
+    probe_results: BTreeMap<u64, (u64, AgentInput)>,
     /// Full syncs and requests of health checks since the end of `FAULT_WINDOW`.
     pub(crate) full_syncs: u32,
     pub(crate) health_requests: u32,
     /// All problems that nodes have ever reported.
     pub(crate) problems: BTreeSet<(usize, String)>,
+    /// All nodes that others have ever reported as dead.
+    pub(crate) dead_nodes: BTreeSet<String>,
+    /// Whether any node has ever gossiped that.
+    pub(crate) has_forwarding_failed: bool,
     now: Duration,
     queue: BinaryHeap<Reverse<(Duration, u64, SimEvent)>>,
     event_count: u64,
@@ -69,6 +73,8 @@ pub(crate) struct Simulation {
     is_verbose: bool,
     /// To which node each VIP's neighbours send.
     neighbor_cache: BTreeMap<IpAddr, usize>,
+    /// The VIPs for which neighbours still sent to a node when its agent had released them and exited.
+    pub(crate) stale_entries_at_exit: usize,
     /// Takeovers since the start of `FAULT_WINDOW`.
     pub(crate) takeovers: u32,
     /// Takeovers from owners that were alive and reachable.
@@ -109,6 +115,8 @@ impl Simulation {
             full_syncs: 0,
             health_requests: 0,
             problems: BTreeSet::new(),
+            dead_nodes: BTreeSet::new(),
+            has_forwarding_failed: false,
             now: Duration::ZERO,
             queue: BinaryHeap::new(),
             event_count: 0,
@@ -122,6 +130,7 @@ impl Simulation {
             pods: BTreeSet::from([1.min(count - 1)]),
             neighbor_cache: BTreeMap::new(),
             is_verbose: std::env::var_os("SIMULATION_SEED").is_some(),
+            stale_entries_at_exit: 0,
             takeovers: 0,
             wrong_takeovers: 0,
             unowned_since: BTreeMap::new(),
@@ -256,10 +265,7 @@ impl Simulation {
             SimEvent::SendConflictProbe(node, family, has_moved) => {
                 self.count_frame(node, family, "conflict", has_moved);
             }
-            SimEvent::ConflictProbeEnds(node, number) => {
-                let result = self.probe_results.remove(&number).unwrap();
-                self.deliver_probe_result(node, result);
-            }
+            SimEvent::ConflictProbeEnds(node, number) => self.deliver_probe_result(node, number),
             SimEvent::ContinueShutdown(node) => self.continue_shutdown(node),
             SimEvent::ReportArrives(node) => self.apply_report(node),
             SimEvent::SyncService(node) => self.sync_service(node),
@@ -328,7 +334,7 @@ pub(crate) fn simulate_seeds<T: Send>(
             sim
         });
         sim.assert_no_worse_than(&unranked);
-        unranked.assert_no_more_holders_than(&sim);
+        unranked.assert_one_holder_like(&sim);
         check(&sim)
     };
 

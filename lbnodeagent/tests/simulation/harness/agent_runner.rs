@@ -10,6 +10,7 @@ use futures::FutureExt;
 use lbnodeagent::agent::{Agent, AgentInput, AgentSettings, Effect, HostOperations, Job, JobResult, Now, PeerView};
 use lbnodeagent::dataplane::forwarding::ForwardingCheckResult;
 use lbnodeagent::dataplane::forwarding::counters::{CounterValues, FlowCounter};
+use lbnodeagent::dataplane::forwarding::health::ProbeFault;
 use lbnodeagent::dataplane::owned_table::TableFingerprint;
 use lbnodeagent::dataplane::table_change::TableChange;
 use lbnodeagent::dataplane::table_writer::WriteOutcome;
@@ -28,11 +29,12 @@ use super::event::SimEvent;
 use super::node::{AgentProcess, DUMMY_LINK, ShutdownStep, agent_time, mac, to_kernel_address};
 use super::scenario::{FAULT_WINDOW, Scenario};
 use super::topology::link_of;
-use super::{MS, Simulation};
+use super::{MS, SECOND, Simulation};
 
 impl Simulation {
     /// Starts a node's agent, and its kernel if that is down. The agent joins the gossip before its first step.
     pub(crate) fn start_agent(&mut self, node: usize) {
+        let topology = self.topology();
         let sim_node = &mut self.nodes[node];
         sim_node.is_up = true;
         sim_node.generation += 1;
@@ -51,7 +53,8 @@ impl Simulation {
             routing_daemon: None,
             bypass_dead_nodes: true,
             rank_by_health: self.ranks_by_health && !sim_node.is_old_release,
-            arp_burst_rate: 0,
+            takeover_delay: topology.takeover_delay,
+            arp_burst_rate: topology.arp_burst_rate,
             forward_connections: true,
             reset_after: None,
             proxy_port: None,
@@ -99,16 +102,35 @@ impl Simulation {
         }
     }
 
-    /// Ends a conflict probe. A node that has answered is identified by a second question, unless it is cut off.
-    pub(crate) fn deliver_probe_result(&mut self, node: usize, mut result: AgentInput) {
-        if let AgentInput::ConflictProbeDone(_, Ok(hosts)) = &mut result {
+    /// Ends a conflict probe. Nodes that have answered at its start or answer now are identified by a second question.
+    /// That question is lost in every other probe, as if the cable was cut right after the first answer.
+    pub(crate) fn deliver_probe_result(&mut self, node: usize, number: u64) {
+        let (generation, mut result) = self.probe_results.remove(&number).unwrap();
+        if generation != self.nodes[node].generation {
+            return;
+        }
+
+        if let AgentInput::ConflictProbeDone(addresses, Ok(hosts)) = &mut result {
+            let late = addresses
+                .iter()
+                .filter_map(|(_, ip)| Some((*ip, self.find_holder(node, *ip)?)));
+            hosts.extend(late.map(|(ip, holder)| (ip, self.to_answering_host(holder))));
+
             for (ip, host) in hosts {
                 let holder = (0..self.nodes.len()).find(|other| mac(*other) == host.mac).unwrap();
-                let answers = self.are_connected(node, holder, link_of(*ip), Family::of(*ip));
+                let answers =
+                    number.is_multiple_of(2) && self.are_connected(node, holder, link_of(*ip), Family::of(*ip));
                 host.node_address = host.node_address.filter(|_| answers);
             }
         }
         self.deliver_input(node, result);
+    }
+
+    fn to_answering_host(&self, node: usize) -> AnsweringHost {
+        AnsweringHost {
+            mac: mac(node),
+            node_address: Some(self.nodes[node].addresses[0].addr()),
+        }
     }
 
     /// Passes changed metadata to an agent, as the runtime does.
@@ -202,6 +224,7 @@ impl Simulation {
                         "seed {}: the last status lists only VIPs that stay",
                         self.seed
                     );
+                    self.count_stale_entries(node);
                     self.nodes[node].process = None;
                     self.spread_leave(node);
                 }
@@ -253,7 +276,7 @@ impl Simulation {
                 schedule,
                 verify_ownership,
             } => {
-                let mut wait = Duration::ZERO;
+                let mut wait = self.take_announcement_turn(node, target.frames().len());
                 for delay in schedule.delays() {
                     wait += delay;
                     let (by, vip) = (node, target.ip);
@@ -283,6 +306,7 @@ impl Simulation {
                 meta.reads_selectors &= !self.nodes[node].is_old_release;
                 meta.reaches_pods &= !self.nodes[node].is_old_release;
                 self.trace(|| format!("node{node} says {meta:?}"));
+                self.has_forwarding_failed |= meta.has_forwarding_failed;
                 self.nodes[node].meta = meta.clone();
                 self.schedule(Duration::ZERO, SimEvent::MetaUpdate { at: node, about: node });
                 for at in (0..self.nodes.len()).filter(|at| *at != node) {
@@ -294,17 +318,10 @@ impl Simulation {
             Effect::ResetPeerState(target) => self.nodes[node].detector.reset_target(self.now, &target),
             Effect::SetOwnPenalties(penalties) => self.nodes[node].detector.set_own_penalties(penalties),
             Effect::ProbeConflicts(addresses, probe) => {
-                let holders = self.probe_conflicts(node, &probe).into_iter().map(|(ip, holder)| {
-                    let node_address = Some(self.nodes[holder].addresses[0].addr());
-                    (
-                        ip,
-                        AnsweringHost {
-                            mac: mac(holder),
-                            node_address,
-                        },
-                    )
-                });
-                let holders = holders.collect();
+                let holders = self.probe_conflicts(node, &probe).into_iter();
+                let holders = holders
+                    .map(|(ip, holder)| (ip, self.to_answering_host(holder)))
+                    .collect();
                 self.end_probe(node, AgentInput::ConflictProbeDone(addresses, Ok(holders)));
             }
             Effect::ProbeIsolatedVips(probe) => {
@@ -320,6 +337,20 @@ impl Simulation {
         None
     }
 
+    /// The wait for the first round of an announcement. Later rounds queue behind all first ones, and are left unpaced.
+    fn take_announcement_turn(&mut self, node: usize, frames: usize) -> Duration {
+        let spacing = SECOND.checked_div(self.topology().arp_burst_rate).unwrap_or_default();
+        let turn = self.nodes[node].next_announcement_at.max(self.now);
+        self.nodes[node].next_announcement_at = turn + spacing * u32::try_from(frames).unwrap();
+        turn.saturating_sub(self.now)
+    }
+
+    fn count_stale_entries(&mut self, node: usize) {
+        let entries = self.neighbor_cache.iter();
+        let stale = entries.filter(|(vip, at)| **at == node && !self.nodes[node].holds(**vip));
+        self.stale_entries_at_exit += stale.count();
+    }
+
     fn run_job(&mut self, node: usize, job: Job) -> JobResult {
         match job {
             Job::WriteLbNode(_, status) => {
@@ -333,6 +364,7 @@ impl Simulation {
                 self.nodes[node].process.as_mut().unwrap().reported = reported;
                 self.problems
                     .extend(status.problems.iter().map(|problem| (node, problem.message.clone())));
+                self.dead_nodes.extend(status.dead_nodes.iter().cloned());
                 let wait = self.rng.between(10 * MS, 150 * MS);
                 self.schedule(wait, SimEvent::ReportArrives(node));
                 JobResult::LbNode(Ok(()))
@@ -345,9 +377,11 @@ impl Simulation {
             Job::CheckTables(_, probes) => {
                 // A network policy drops connections all the time.
                 let counters = CounterValues::from_iter([(FlowCounter::BeforeFirewall, self.event_count)]);
+                let is_cut_off = self.nodes[node].is_disconnected;
+                let result = if is_cut_off { Err(ProbeFault::Dropped) } else { Ok(()) };
                 let check = probes.map(|probes| ForwardingCheckResult {
                     counters: [Family::V4, Family::V6].map(|family| (family, counters.clone())).into(),
-                    probes: probes.into_iter().map(|probe| (probe, Ok(()))).collect(),
+                    probes: probes.into_iter().map(|probe| (probe, result)).collect(),
                 });
                 JobResult::TablesChecked {
                     mismatches: Vec::new(),
