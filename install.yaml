@@ -3333,7 +3333,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -3352,7 +3352,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     component: allocator
     app.kubernetes.io/component: allocator
 ---
@@ -3365,7 +3365,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 ---
@@ -3378,7 +3378,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     component: purelb-bird
     app.kubernetes.io/component: purelb-bird
 data:
@@ -3426,7 +3426,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -3477,7 +3477,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -3502,7 +3502,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -3522,7 +3522,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -3543,7 +3543,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -3599,7 +3599,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -3617,7 +3617,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -3654,7 +3654,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -3675,7 +3675,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -3696,7 +3696,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -3717,7 +3717,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     component: purelb-bird
     app.kubernetes.io/component: purelb-bird
 spec:
@@ -3737,7 +3737,7 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/version: "0.5.0"
         component: purelb-bird
         app.kubernetes.io/component: purelb-bird
       annotations:
@@ -3756,7 +3756,7 @@ spec:
         - operator: Exists
       containers:
         - name: bird
-          image: "localhost/bellwether/bird:0.4.0"
+          image: "localhost/bellwether/bird:0.5.0"
           imagePullPolicy: IfNotPresent
           command: [/bin/sh, /etc/bgp/start]
           readinessProbe:
@@ -3785,7 +3785,7 @@ spec:
             - name: expected
               mountPath: /run/bird/expected
         - name: bgp
-          image: "localhost/bellwether/lbnodeagent:0.4.0"
+          image: "localhost/bellwether/lbnodeagent:0.5.0"
           imagePullPolicy: IfNotPresent
           command: [/lbnodeagent, bgp]
           env:
@@ -3872,7 +3872,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -3890,7 +3890,7 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/version: "0.5.0"
         component: lbnodeagent
         app.kubernetes.io/component: lbnodeagent
       annotations:
@@ -3919,7 +3919,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: lbnodeagent
-          image: "localhost/bellwether/lbnodeagent:0.4.0"
+          image: "localhost/bellwether/lbnodeagent:0.5.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: PURELB_NODE_NAME
@@ -4024,7 +4024,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -4044,7 +4044,7 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/version: "0.5.0"
         component: allocator
         app.kubernetes.io/component: allocator
       annotations:
@@ -4072,7 +4072,7 @@ spec:
               component: allocator
       containers:
         - name: allocator
-          image: "localhost/bellwether/allocator:0.4.0"
+          image: "localhost/bellwether/allocator:0.5.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: PURELB_NAMESPACE
@@ -4137,7 +4137,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -4167,7 +4167,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -4194,7 +4194,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4234,7 +4234,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4302,7 +4302,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4340,7 +4340,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4370,7 +4370,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4408,7 +4408,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   policyName: purelb-authors
   validationActions: [Deny]
@@ -4421,7 +4421,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   policyName: purelb-allocator
   validationActions: [Deny]
@@ -4434,7 +4434,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   policyName: purelb-history
   validationActions: [Deny]
@@ -4447,7 +4447,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   policyName: purelb-secrets
   validationActions: [Deny]
@@ -4460,7 +4460,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
 spec:
   policyName: purelb-lbnodeagent
   validationActions: [Deny]

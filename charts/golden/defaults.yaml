@@ -9,9 +9,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -32,9 +32,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: allocator
     app.kubernetes.io/component: allocator
 ---
@@ -48,9 +48,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 ---
@@ -63,9 +63,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -117,9 +117,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -145,9 +145,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -168,9 +168,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -192,9 +192,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -247,9 +247,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -268,9 +268,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -306,9 +306,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -330,9 +330,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -354,9 +354,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -378,9 +378,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -399,9 +399,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/version: "0.5.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.4.0
+        helm.sh/chart: purelb-0.5.0
         component: lbnodeagent
         app.kubernetes.io/component: lbnodeagent
       annotations:
@@ -430,7 +430,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: lbnodeagent
-          image: "localhost/bellwether/lbnodeagent:0.4.0"
+          image: "localhost/bellwether/lbnodeagent:0.5.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: PURELB_NODE_NAME
@@ -526,9 +526,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -549,9 +549,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/version: "0.5.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.4.0
+        helm.sh/chart: purelb-0.5.0
         component: allocator
         app.kubernetes.io/component: allocator
       annotations:
@@ -580,7 +580,7 @@ spec:
               app.kubernetes.io/component: allocator
       containers:
         - name: allocator
-          image: "localhost/bellwether/allocator:0.4.0"
+          image: "localhost/bellwether/allocator:0.5.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: PURELB_NAMESPACE
@@ -649,9 +649,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -680,9 +680,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -702,9 +702,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -732,9 +732,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -775,9 +775,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -846,9 +846,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -887,9 +887,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -920,9 +920,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -961,9 +961,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
 spec:
   policyName: purelb-authors
   validationActions: [Deny]
@@ -977,9 +977,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
 spec:
   policyName: purelb-allocator
   validationActions: [Deny]
@@ -993,9 +993,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
 spec:
   policyName: purelb-history
   validationActions: [Deny]
@@ -1009,9 +1009,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
 spec:
   policyName: purelb-secrets
   validationActions: [Deny]
@@ -1025,9 +1025,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
 spec:
   policyName: purelb-lbnodeagent
   validationActions: [Deny]
@@ -1042,9 +1042,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1061,9 +1061,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -1080,9 +1080,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -1108,9 +1108,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -1136,9 +1136,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1160,9 +1160,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1187,9 +1187,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1217,9 +1217,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1239,7 +1239,7 @@ spec:
       type: RuntimeDefault
   containers:
     - name: test
-      image: "localhost/bellwether/allocator:0.4.0"
+      image: "localhost/bellwether/allocator:0.5.0"
       imagePullPolicy: IfNotPresent
       args: ["reach-service","--service","purelb-test"]
       env:
@@ -1269,9 +1269,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -1287,9 +1287,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/version: "0.5.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.4.0
+        helm.sh/chart: purelb-0.5.0
         component: crds
         app.kubernetes.io/component: crds
     spec:
@@ -1305,7 +1305,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: crds
-          image: "localhost/bellwether/allocator:0.4.0"
+          image: "localhost/bellwether/allocator:0.5.0"
           imagePullPolicy: IfNotPresent
           args: ["upgrade-crds"]
           env:

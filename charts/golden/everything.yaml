@@ -9,9 +9,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -32,9 +32,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: allocator
     app.kubernetes.io/component: allocator
 ---
@@ -48,9 +48,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 ---
@@ -64,9 +64,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
   annotations:
@@ -93,9 +93,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     grafana_dashboard: "1"
 data:
   purelb.json: |
@@ -739,9 +739,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -793,9 +793,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -821,9 +821,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -844,9 +844,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -868,9 +868,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -923,9 +923,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -944,9 +944,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -982,9 +982,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -1006,9 +1006,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -1030,9 +1030,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -1054,9 +1054,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -1080,9 +1080,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1106,9 +1106,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1127,9 +1127,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: lb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/version: "0.5.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.4.0
+        helm.sh/chart: purelb-0.5.0
         component: lbnodeagent
         app.kubernetes.io/component: lbnodeagent
       annotations:
@@ -1260,9 +1260,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -1283,9 +1283,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: lb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/version: "0.5.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.4.0
+        helm.sh/chart: purelb-0.5.0
         component: allocator
         app.kubernetes.io/component: allocator
       annotations:
@@ -1392,9 +1392,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1423,9 +1423,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1448,9 +1448,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -1473,9 +1473,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1500,9 +1500,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1528,9 +1528,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -1550,9 +1550,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1572,9 +1572,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
 spec:
   local:
     v4pool:
@@ -1592,9 +1592,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: allocator
     app.kubernetes.io/component: allocator
     release: prometheus
@@ -1618,9 +1618,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
     release: prometheus
@@ -1646,9 +1646,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -1689,9 +1689,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -1760,9 +1760,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -1801,9 +1801,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -1834,9 +1834,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -1875,9 +1875,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
 spec:
   policyName: purelb-authors
   validationActions: [Deny]
@@ -1891,9 +1891,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
 spec:
   policyName: purelb-allocator
   validationActions: [Deny]
@@ -1907,9 +1907,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
 spec:
   policyName: purelb-history
   validationActions: [Deny]
@@ -1923,9 +1923,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
 spec:
   policyName: purelb-secrets
   validationActions: [Deny]
@@ -1939,9 +1939,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
 spec:
   policyName: purelb-lbnodeagent
   validationActions: [Deny]
@@ -1956,9 +1956,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1975,9 +1975,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -1994,9 +1994,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -2022,9 +2022,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -2050,9 +2050,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2074,9 +2074,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2101,9 +2101,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2133,9 +2133,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2190,9 +2190,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.4.0
+    helm.sh/chart: purelb-0.5.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -2208,9 +2208,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: lb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/version: "0.5.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.4.0
+        helm.sh/chart: purelb-0.5.0
         component: crds
         app.kubernetes.io/component: crds
     spec:
