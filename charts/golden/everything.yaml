@@ -1136,7 +1136,7 @@ spec:
         prometheus.io/port: '7473'
         prometheus.io/scrape: 'true'
         # Agents read the key from their environment, so a new key needs new Pods.
-        checksum/memberlist: 95fb783bf8d61c5ae3c221df54abda238daa2abc8282ce465f29a83efbec4946
+        checksum/memberlist: 586aa5782edb4ff8a6e1222f6ec8676413a6c3d2518e05473d125278fd1ef2f7
     spec:
       serviceAccountName: lbnodeagent
       imagePullSecrets:
