@@ -1161,12 +1161,13 @@ fn returned_packet_triggers_peer_search() {
 }
 
 #[test]
-fn open_connection_waits_for_dead_peer_also_without_forwarding() {
+fn port_without_forwarding_queries_dead_peer_only_if_it_may_return() {
     in_namespace(async || {
         let node = TestNode::new();
         let one_dead = |pods| table_with_pods(pods).with(|desired| desired.nodes.peers[0].seems_dead = true);
-        for (pods, port) in [(&[0, 1][..], 2001), (&[], 2002)] {
-            write_table(&one_dead(pods));
+        let one_paused = one_dead(&[]).with(|desired| desired.nodes.peers[0].may_be_late = true);
+        for (table, port) in [(one_dead(&[0, 1]), 2001), (one_paused, 2002)] {
+            write_table(&table);
             let new = (1_001..1_020).map(|port| tcp_syn(Family::V4, port));
             assert_eq!(node.count_next_hops(new).await, [19, 0, 0]);
 
@@ -1180,6 +1181,13 @@ fn open_connection_waits_for_dead_peer_also_without_forwarding() {
                 &node.exchange(packet.sent_by(PEER_MACS[0], DSCP_NOT_HERE)).await
             ));
         }
+
+        write_table(&one_dead(&[]));
+        let packet = tcp_ack(Family::V4, 2003);
+        assert_eq!(node.exchange(packet).await, [(PEER_MACS[1], DSCP_QUERY, ACK)]);
+        assert!(is_reset(
+            &node.exchange(packet.sent_by(PEER_MACS[1], DSCP_NOT_HERE)).await
+        ));
     });
 }
 

@@ -154,6 +154,9 @@ impl ForwardingController {
             let timeout = dead_timeout(ctx);
             let is_dead = |node: &str| is_dead(node) || self.presumed_dead.contains_key(node);
             self.forwarder.peers.mark_dead(ctx.now.uptime, timeout, is_dead);
+            if let Some(deadline) = self.forwarder.peers.next_confirmation(ctx.now.uptime) {
+                effects.requeue_all(deadline);
+            }
         }
     }
 

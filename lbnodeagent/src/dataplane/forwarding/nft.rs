@@ -238,7 +238,7 @@ fn vip_elements(vips: &BTreeMap<IpAddr, ForwardedVip>, family: Family) -> [(&'st
 }
 
 /// The elements of peers, by set.
-fn peer_elements(update: &TableUpdate, family: Family) -> [(&'static str, Vec<SetElement>); 11] {
+fn peer_elements(update: &TableUpdate, family: Family) -> [(&'static str, Vec<SetElement>); 12] {
     let TableUpdate { nodes, paths, .. } = update;
     let [mut hops, mut addresses, mut live_peers, mut live_hops, mut verified] = [const { Vec::new() }; 5];
     // Two nodes may claim one Ethernet address.
@@ -267,6 +267,8 @@ fn peer_elements(update: &TableUpdate, family: Family) -> [(&'static str, Vec<Se
     let order = paths.search_order.iter().filter(|number| reachable.contains(number));
     let successors = std::iter::once(&0).chain(order.clone()).zip(order);
     let next_peers = successors.map(|(peer, next)| map_element(&peer.to_ne_bytes(), &next.to_ne_bytes()));
+    let late_peers = nodes.peers.iter().filter(|peer| peer.may_be_late);
+    let late_peers = late_peers.map(|peer| peer.number);
     let peers_by_mac = macs.iter().map(|(mac, number)| map_element(mac, number));
 
     [
@@ -280,6 +282,7 @@ fn peer_elements(update: &TableUpdate, family: Family) -> [(&'static str, Vec<Se
         (UNREACHABLE_PEERS_SET, u32_elements(&paths.unreachable)),
         (NEXT_PEER_MAP, next_peers.collect()),
         (NEXT_ON_LINK_MAP, next_on_link_elements(update, family)),
+        (LATE_PEERS_SET, u32_elements(&late_peers.collect())),
         (EXTERNAL_LINKS_SET, u32_elements(&nodes.links)),
     ]
 }

@@ -17,6 +17,8 @@ use crate::vips::neighbor::frame::Mac;
 pub(crate) const ABSENCE_TIMEOUT: Duration = Duration::from_mins(5);
 /// Peers that packets are forwarded to. On larger segments the others serve only what they receive.
 pub const MAX_PEERS: usize = 128;
+/// How long a full queue can explain the silence of a peer whose agent has stopped. After that it has shut down.
+const MAX_QUEUE_DELAY: Duration = Duration::from_secs(1);
 
 /// A node that serves connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -63,6 +65,8 @@ pub struct ForwardingPeer {
     pub has_table: bool,
     /// Whether it does not answer. It may be alive.
     pub seems_dead: bool,
+    /// Whether a pause or a full queue can explain that it seems dead.
+    pub may_be_late: bool,
     /// The keys of the `addresses` at which it does not answer reliably.
     pub dead_hops: BTreeSet<(u32, Family)>,
 }
@@ -259,10 +263,11 @@ impl PeerList {
         self.dead_since.retain(|name, _| is_dead(name));
         for (name, PeerEntry { peer, .. }) in &mut self.entries {
             let seems_dead = is_dead(name);
-            if seems_dead {
-                self.dead_since.entry(name.clone()).or_insert(now);
-            }
-            self.has_changed |= std::mem::replace(&mut peer.seems_dead, seems_dead) != seems_dead;
+            let since = seems_dead.then(|| *self.dead_since.entry(name.clone()).or_insert(now));
+            let may_be_late = since.is_some_and(|since| !peer.node.is_leaving || now < since + MAX_QUEUE_DELAY);
+
+            self.has_changed |= (peer.seems_dead, peer.may_be_late) != (seems_dead, may_be_late);
+            (peer.seems_dead, peer.may_be_late) = (seems_dead, may_be_late);
         }
 
         let dead_since = self.dead_since.clone();
@@ -310,6 +315,12 @@ impl PeerList {
             peers: peers.collect(),
             links: self.local.links.clone(),
         }
+    }
+
+    /// When the next peer can stop being [`ForwardingPeer::may_be_late`].
+    pub(crate) fn next_confirmation(&self, now: Duration) -> Option<Duration> {
+        let confirmations = self.dead_since.values().map(|since| *since + MAX_QUEUE_DELAY);
+        confirmations.filter(|at| now < *at).min()
     }
 
     /// When the next peer is removed. `timeout` is that of [`Self::mark_dead`].

@@ -518,13 +518,15 @@ impl<'a> ChainWriter<'a> {
         }
 
         self.write_rate_limit(QueryPeer, PEER_RATE_FACTOR);
-        // Peers that seem dead are last, and may only pause. A new flow must not wait for them. Nor does QUIC on a port
-        // that is not forwarded: it can continue through this node.
+        // Peers that seem dead are last, and may never answer. A new flow must not wait for them. A port that is not
+        // forwarded waits only for those that may return.
         rules! { self, QueryPeer;
             self.set_signal(DscpSignal::Query);
             is_live_peer(), increment(FlowCounter::Queried), go_to(SendToPeer);
-            is_tcp_without_syn(), increment(FlowCounter::Queried), go_to(SendToPeer);
+            is_tcp_without_syn(), load_priority(KEY_REG), is_in_set(LATE_PEERS_SET), increment(FlowCounter::Queried),
+                go_to(SendToPeer);
             self.load_backends(), has_priority_bits(BackendsId::SLOT_COUNT_MASK, 0), go_to(EndSearch);
+            is_tcp_without_syn(), go_to(QueryDeadPeer);
             self.is_quic_short_header(), go_to(QueryDeadPeer);
             go_to(EndSearch);
         }

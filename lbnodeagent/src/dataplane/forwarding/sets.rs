@@ -39,6 +39,8 @@ pub(super) const UNREACHABLE_PEERS_SET: &str = "unreachable-peers";
 pub(super) const NEXT_PEER_MAP: &str = "next";
 /// The same for a link, among the peers that answer there.
 pub(super) const NEXT_ON_LINK_MAP: &str = "next-on-link";
+/// Silent peers that may only pause, or whose packets may wait in a queue.
+pub(super) const LATE_PEERS_SET: &str = "late-peers";
 /// The interfaces on which external clients arrive.
 pub(super) const EXTERNAL_LINKS_SET: &str = "links";
 
@@ -101,7 +103,7 @@ const FALLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The elements of VIPs last for `vip_timeout`.
-pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 33] {
+pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 34] {
     use NftDataType as Type;
 
     // Numbers of peers and of backends have the type of the packet's priority, in which rules keep them.
@@ -132,6 +134,7 @@ pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 33]
         SetSpec::new(UNREACHABLE_PEERS_SET, number, None),
         SetSpec::new(NEXT_PEER_MAP, number, Some(number)),
         SetSpec::new(NEXT_ON_LINK_MAP, hop, Some(number)),
+        SetSpec::new(LATE_PEERS_SET, number, None),
         SetSpec::new(EXTERNAL_LINKS_SET, Type::INTERFACE_INDEX, None),
         dynamic_set(FLOWS_MAP, flow, Some(number), FLOW_TIMEOUT).with_dynamic_size(MAX_FLOWS),
         dynamic_set(PENDING_FLOWS_MAP, flow, Some(number), HANDSHAKE_TIMEOUT),

@@ -301,6 +301,22 @@ fn dead_peer_is_queried_last_and_then_removed() {
 }
 
 #[test]
+fn silent_peer_may_be_paused_unless_its_agent_has_stopped() {
+    for is_leaving in [false, true] {
+        let mut fixture = PlannerFixture::new();
+        fixture.set_members([with_meta(on_link_member(), |meta| meta.is_leaving = is_leaving)]);
+        fixture.set_members([]);
+
+        let peers = &mut fixture.forwarder.peers;
+        let may_be_late = [0, 1, 29].map(|seconds| {
+            peers.mark_dead(SECOND * seconds, DEAD_TIMEOUT, |_| true);
+            peers.get("beside").unwrap().may_be_late
+        });
+        assert_eq!(may_be_late, [true, !is_leaving, !is_leaving]);
+    }
+}
+
+#[test]
 fn update_has_only_changed_vips() {
     let ports = [
         port("https", TCP, 443),
