@@ -739,12 +739,13 @@ fn only_foreign_address_changes_wake_agent() {
 /// Waits until no more changes are pending: a link that comes up sends several notifications, and its link-local
 /// addresses pass duplicate address detection a second or two later.
 async fn wait_until_quiet(kernel: &KernelClient) {
-    loop {
+    // The last notification may come just before a snapshot, so a quiet time follows the first good one.
+    let mut settled_snapshots = 0;
+    while settled_snapshots < 2 {
         while timeout(Duration::from_millis(100), kernel.changed()).await.is_ok() {}
         let snapshot = kernel.snapshot().await.unwrap();
-        if !snapshot.addresses.iter().any(|address| address.is_tentative) {
-            return;
-        }
+        let is_tentative = snapshot.addresses.iter().any(|address| address.is_tentative);
+        settled_snapshots = if is_tentative { 0 } else { settled_snapshots + 1 };
     }
 }
 
