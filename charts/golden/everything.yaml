@@ -1637,7 +1637,7 @@ spec:
 # Source: purelb/templates/admission.yaml
 # Authors of Services cannot change the annotations in which the allocator reports what it did. Users who can write services/status can.
 # Removing such an annotation is allowed, as `kubectl replace` does: the allocator writes it again. A new Service may have them, because
-# every backup does. The allocator corrects them in its first write.
+# every backup does. The allocator corrects them in its first write. purelb.io/last-addresses is only a preference, so authors may change it.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -1670,7 +1670,7 @@ spec:
     - name: written
       expression: >-
         ['purelb.io/allocated-by', 'purelb.io/allocated-from', 'purelb.io/pool-type', 'purelb.io/skip-ipv6-dad', 'purelb.io/announcing-IPv4',
-        'purelb.io/announcing-IPv6', 'purelb.io/address-conflict', 'purelb.io/last-addresses'].filter(key, key in variables.after &&
+        'purelb.io/announcing-IPv6', 'purelb.io/address-conflict'].filter(key, key in variables.after &&
         !(key in variables.before && variables.before[key] == variables.after[key]))
   validations:
     - expression: size(variables.written) == 0

@@ -174,7 +174,7 @@ lbnodeagent:
   sendFlowsOn: true
 
   # Seconds after which open connections to Pods on a dead node are reset, so that clients do not wait for an answer. Choose more than your
-  # usual network interruptions: connections survive those. 0: never, but forwarded connections wait five minutes at most.
+  # usual network interruptions: connections survive those. 0: never, but those of a dead owner wait five minutes at most.
   resetAfterSeconds: 30
 
   # Marks, rules and tables for ServiceGroups with an interface or a gateway (docs/vlan.md). Change them if another program of the nodes

@@ -37,8 +37,8 @@ fn plain_service(name: &str) -> ServiceManifest {
     ServiceManifest::web(name).namespace("default")
 }
 
-/// All annotations that the allocator writes into a Service.
-const MANAGED_ANNOTATIONS: [&str; 8] = [
+/// The annotations of a Service that only the allocator may change.
+const MANAGED_ANNOTATIONS: [&str; 7] = [
     "purelb.io/allocated-by=PureLB",
     "purelb.io/allocated-from=default",
     "purelb.io/pool-type=local",
@@ -46,7 +46,6 @@ const MANAGED_ANNOTATIONS: [&str; 8] = [
     "purelb.io/announcing-IPv4=node,eth0",
     "purelb.io/announcing-IPv6=node,eth0",
     "purelb.io/address-conflict=10.31.200.1,02:00:00:00:00:01,node",
-    "purelb.io/last-addresses=10.31.200.1",
 ];
 
 struct KubectlUser<'a> {
