@@ -290,10 +290,10 @@ pub(crate) fn controller_manager_program(lab: &Lab) -> CommandSpec {
     // Without kubelets, the node lifecycle controllers would mark all nodes as dead. With kubelets, they remove the
     // taint not-ready, which keeps all Pods away.
     let controllers = if lab.options().kubelets {
-        "*,-node-ipam-controller,-service-lb-controller"
+        "*,-node-ipam-controller"
     } else {
         // The last one only writes warnings into the status of admission policies, and compiles them all for it.
-        "*,-node-lifecycle-controller,-taint-eviction-controller,-node-ipam-controller,-service-lb-controller,\
+        "*,-node-lifecycle-controller,-taint-eviction-controller,-node-ipam-controller,\
          -validatingadmissionpolicy-status-controller"
     };
     CommandSpec::new([
