@@ -56,6 +56,8 @@ const MANY_VIP_COUNT: usize = 200;
 const MANY_PROBE_INTERVAL: Duration = Duration::from_millis(20);
 /// Addresses of a node whose agent starts, for `full`.
 const STARTUP_VIP_COUNT: usize = 2000;
+/// The pool of the scenarios `many` and `full`.
+const LARGE_POOL: &str = "10.31.192.0/19";
 
 /// The result of one round of a scenario.
 struct RoundResult {
@@ -518,7 +520,7 @@ async fn wait_for_many_vips(lab: &Lab, owner: &str, addresses: &[Ipv4Addr]) -> R
 
 /// The group of the scenarios `many` and `full`. Every node wins about the same number of its addresses.
 fn large_group() -> GroupManifest {
-    GroupManifest::local("many", "10.31.192.0/19", "10.31.192.0/19")
+    GroupManifest::local("many", LARGE_POOL, LARGE_POOL)
         .aggregation("/32")
         .v1()
 }
@@ -564,7 +566,9 @@ fn measure_agent_start(rounds: usize) -> Result<()> {
 
         let mut durations = Vec::new();
         for _ in 0..rounds {
+            // Without kube-proxy, a stopping agent leaves its addresses on the node. A reboot would remove them.
             agent.stop().await?;
+            lab.exec("w11", ["ip", "address", "flush", "to", LARGE_POOL]).await?;
             wait_for_startup_vips(&lab, "m").await?;
             // The move leads to annotations and events.
             tokio::time::sleep(10 * COOL_DOWN_TIME).await;
