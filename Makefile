@@ -258,7 +258,7 @@ versions: needs-test kubernetes ## Test the API and the walkthrough on the oldes
 vm: needs-vm kubernetes ## Test the dummy driver, IPVS, a bond and a VLAN on a virtual machine (KERNEL_SUITE=sid: the newest kernel)
 	@$(MAKE) --no-print-directory fetch-vm
 ifdef IS_AMD64
-	$(build_optimised)
+	$(if $(PURELB_BIN_DIR),,$(build_optimised))
 	e2e/labs --ignored --nocapture --test-threads 1 vm::
 else
 	@.ci/not-run 'the virtual machine needs an amd64 host' vm::
