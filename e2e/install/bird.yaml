@@ -13,6 +13,7 @@ data:
       local as 64515;
       neighbor 10.31.254.251 external as 64512;
       connect delay time 1;
+      error wait time 1, 30;
       ipv4 { import none; export where source ~ [ RTS_STATIC, RTS_BGP, RTS_DEVICE ]; };
     }
 ---

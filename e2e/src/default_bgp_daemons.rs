@@ -189,8 +189,7 @@ fn frr_config(neighbors: &[&LabNode]) -> String {
          bgp router-id {ROUTER_IPV4}\n \
          no bgp ebgp-requires-policy\n \
          no bgp default ipv4-unicast\n \
-         timers bgp 3 9\n \
-         timers connect 1\n\
+         timers bgp 3 9\n\
          {remote_as_lines} \
          address-family ipv4 unicast\n  maximum-paths 8\n{ipv4} exit-address-family\n \
          address-family ipv6 unicast\n  maximum-paths 8\n{ipv6} exit-address-family\n"
@@ -200,6 +199,8 @@ fn frr_config(neighbors: &[&LabNode]) -> String {
 /// The node as in the walkthrough, and with IPv6.
 fn bird_config(node: &LabNode) -> String {
     let export = "import none; export where source ~ [ RTS_STATIC, RTS_BGP, RTS_DEVICE ];";
+    // A starting FRR refuses a session until it knows its interfaces. BIRD would then wait for a minute.
+    let timers = "connect delay time 1; error wait time 1, 30;";
     let LabNode { ipv4, ipv6, .. } = node;
     format!(
         "log stderr all;\n\
@@ -207,13 +208,11 @@ fn bird_config(node: &LabNode) -> String {
          protocol device {{ scan time 1; }}\n\
          protocol direct {{ ipv4; ipv6; interface \"kube-lb0\"; }}\n\
          protocol bgp uplink1 {{\n  \
-           local {ipv4} as {CLUSTER_AS};\n  neighbor {ROUTER_IPV4} external as {ROUTER_AS};\n  connect delay time \
-           1;\n  \
+           local {ipv4} as {CLUSTER_AS};\n  neighbor {ROUTER_IPV4} external as {ROUTER_AS};\n  {timers}\n  \
            ipv4 {{ {export} }};\n\
          }}\n\
          protocol bgp uplink1_v6 {{\n  \
-           local {ipv6} as {CLUSTER_AS};\n  neighbor {ROUTER_IPV6} external as {ROUTER_AS};\n  connect delay time \
-           1;\n  \
+           local {ipv6} as {CLUSTER_AS};\n  neighbor {ROUTER_IPV6} external as {ROUTER_AS};\n  {timers}\n  \
            ipv6 {{ {export} }};\n\
          }}\n"
     )
