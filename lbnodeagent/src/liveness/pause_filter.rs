@@ -28,7 +28,7 @@ pub(crate) struct PauseFilter {
 #[derive(Debug)]
 struct Failures<K> {
     started_at: BTreeMap<K, Duration>,
-    /// Those that are younger than the delay, and when it ends.
+    /// The failures whose delay is still running, each with the time at which its delay ends.
     withheld: BTreeMap<K, Duration>,
 }
 
