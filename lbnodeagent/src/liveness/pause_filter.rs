@@ -1,8 +1,8 @@
 //! The takeover delay: an agent learns of a failure only when it has lasted that long.
 //!
 //! A node that pauses, as a virtual machine does in a live migration, looks like a dead one. This filter withholds the
-//! three signs of that: a silent peer, a member that vanishes without notice, and the lost carrier of an own link. All
-//! decisions read the filtered state, so none of them needs a rule for pauses. Pure: time is a parameter.
+//! three signs of that: a silent peer, a member that vanishes without notice, and the lost carrier of an own link. The
+//! election reads the filtered state, so it needs no rule for pauses. Pure: time is a parameter.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
