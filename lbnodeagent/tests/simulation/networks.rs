@@ -193,6 +193,34 @@ fn smaller_side_of_a_split_yields() {
     );
 }
 
+/// Node 0 takes the VIPs of node 1, and releases them when it loses the nodes' network. Only node 2 still hears it.
+#[test]
+fn owner_reclaims_vips_that_a_detached_node_has_released() {
+    const AT_ONCE: &[(Duration, SimEvent)] = &[
+        at(4, SimEvent::SetCut((1, 0, 1), true)),
+        at(4, SimEvent::SetCut((0, 0, 1), true)),
+        at(4, SimEvent::SetCut((0, 0, 2), true)),
+        at(4, SimEvent::SetCut((0, 0, ROUTER), true)),
+    ];
+    const IN_TURN: &[(Duration, SimEvent)] = &[
+        at(4, SimEvent::SetCut((1, 0, 1), true)),
+        at(5, SimEvent::SetCut((0, 0, 1), true)),
+        at(5, SimEvent::SetCut((0, 0, 2), true)),
+        at(5, SimEvent::SetCut((0, 0, ROUTER), true)),
+    ];
+
+    for script in [AT_ONCE, IN_TURN] {
+        simulate(
+            2,
+            |_| SimOptions {
+                vips: 24,
+                ..options(3, Topology { script, ..TWO_LINKS }, 9)
+            },
+            |sim| assert!(sim.vips().iter().all(|vip| sim.is_served(*vip)), "seed {}", sim.seed),
+        );
+    }
+}
+
 #[test]
 fn unusual_nodes_keep_their_vips() {
     for (setup, links) in [
