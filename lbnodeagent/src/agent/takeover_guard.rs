@@ -39,7 +39,7 @@ struct CutOffLink {
 }
 
 impl TakeoverGuard {
-    /// Checks the links on which peers have just fallen silent.
+    /// Checks the links on which peers have just fallen silent, and releases those on which all answer again.
     pub(super) async fn check_links(
         &mut self,
         ctx: &Context,
@@ -53,6 +53,12 @@ impl TakeoverGuard {
             &mut self.unresponsive,
             unresponsive.map(|(target, _)| target.clone()).collect(),
         );
+
+        // Peers release VIPs to a node that answers them, so it must not wait once it has found them all again.
+        let has_silent_peer = |link: u32| self.unresponsive.iter().any(|target| target.link == link);
+        self.cut_off
+            .retain(|link, _| has_silent_peer(*link) || !ctx.hears_peer_on(*link));
+
         let is_cut_off = |link: &u32| self.cut_off.get(link).is_some_and(|state| state.ends_at.is_none());
         let links = self.unresponsive.difference(&before).map(|target| target.link);
         let links: BTreeSet<u32> = links

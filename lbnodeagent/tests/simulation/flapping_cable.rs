@@ -52,6 +52,15 @@ fn cut_during_the_first_probes_causes_no_conflict() {
     simulate(12, sweep, Simulation::assert_converged);
 }
 
+/// After the first cut the node ranks last and releases its VIPs. Its demotion ends during the second one, so its peers
+/// release them as soon as it answers.
+#[test]
+fn returning_node_takes_its_vips_before_its_peers_release_them() {
+    let times = [6000, 7200, 8500, 22_000].map(Duration::from_millis);
+    let outages = simulate(4, |_| options(&times), |sim| sim.longest_outage);
+    assert!(outages.iter().all(|outage| *outage < 200 * MS), "{outages:?}");
+}
+
 #[test]
 fn flapping_cable_causes_no_conflict() {
     let flaps = |seed: u64| {
