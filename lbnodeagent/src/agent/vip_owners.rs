@@ -10,7 +10,7 @@ use k8s_openapi::jiff::SignedDuration;
 
 use super::context::Context;
 use super::effect_queue::EffectQueue;
-use crate::liveness::detector::{PeerState, ProbeTarget, has_peer_state};
+use crate::liveness::detector::{PeerState, ProbeTarget};
 use crate::liveness::members::NodeMeta;
 use crate::report::lbnode_status::AnnouncementHistory;
 use crate::report::metrics::TakeoverCause;
@@ -83,11 +83,6 @@ pub(super) fn is_unreachable(ctx: &Context, name: &str, candidate: &CandidateNod
     let is_answering = states.any(|(target, state)| target.node == name && state.is_answering());
     let is_member = ctx.peer_view.live_members.contains_key(name);
     silent_target(ctx, name, candidate, address).is_some() || !(is_member || is_answering)
-}
-
-/// Whether a node has left the gossip, while its agent still answers probes.
-fn answers_outside_gossip(ctx: &Context, name: &str) -> bool {
-    !ctx.peer_view.live_members.contains_key(name) && has_peer_state(&ctx.peer_view.peer_states, name, PeerState::Agent)
 }
 
 /// The owners of VIPs, as far as this node knows.
@@ -170,8 +165,6 @@ impl VipOwnerTracker {
             if matches!(takeover.cause, TakeoverCause::Silent | TakeoverCause::Departed) {
                 self.presumed_dead.insert(*ip, previous.to_owned());
             }
-            // Such a node also releases VIPs that it had taken from living owners, and its report reaches no member.
-            is_handback |= takeover.cause == TakeoverCause::Departed && answers_outside_gossip(ctx, previous);
             takeovers.insert(*ip, takeover);
         }
 

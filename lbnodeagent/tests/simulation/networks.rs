@@ -193,7 +193,8 @@ fn smaller_side_of_a_split_yields() {
     );
 }
 
-/// Node 0 takes the VIPs of node 1, and releases them when it loses the nodes' network. Only node 2 still hears it.
+/// Node 0 takes the two VIPs of node 1, and releases them when it loses the nodes' network. Node 1 cannot learn of that.
+/// It has three VIPs then, and each has a turn within four seconds.
 #[test]
 fn owner_reclaims_vips_that_a_detached_node_has_released() {
     const AT_ONCE: &[(Duration, SimEvent)] = &[
@@ -212,10 +213,7 @@ fn owner_reclaims_vips_that_a_detached_node_has_released() {
     for script in [AT_ONCE, IN_TURN] {
         simulate(
             2,
-            |_| SimOptions {
-                vips: 24,
-                ..options(3, Topology { script, ..TWO_LINKS }, 9)
-            },
+            |_| options(3, Topology { script, ..TWO_LINKS }, 18),
             |sim| assert!(sim.vips().iter().all(|vip| sim.is_served(*vip)), "seed {}", sim.seed),
         );
     }

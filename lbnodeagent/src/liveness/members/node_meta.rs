@@ -112,8 +112,7 @@ pub struct NodeMeta {
     pub health: BTreeMap<IpNet, SubnetHealth>,
     /// Counts how often the node has released VIPs that another node may have held all the time, modulo
     /// `NodeMeta::HANDBACK_MODULUS`. It had wrongly considered that node dead, or received two changes of objects out
-    /// of order. Neighbours may send to the wrong node until the right one announces the VIPs again. It also counts for
-    /// a living node outside the gossip, when it takes over VIPs of that one.
+    /// of order. Neighbours may send to the wrong node until the right one announces the VIPs again.
     pub handback_count: u8,
     /// Grows with every start of the agent on this node; 0 if unknown.
     pub generation: u64,

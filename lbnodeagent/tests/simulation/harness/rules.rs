@@ -84,6 +84,21 @@ impl Simulation {
         })
     }
 
+    /// Whether the router sends to a node that has released a VIP, and is cut off from its owner on both links. Only the
+    /// owner's paced announcements end that (docs/failover-reference.md). The VIP must still be served at the end.
+    fn awaits_refresh(&self, vip: IpAddr) -> bool {
+        let Some(&former) = self.neighbor_cache.get(&vip) else {
+            return false;
+        };
+        let is_uninformed_owner = |owner: usize| {
+            self.nodes[owner].holds(vip)
+                && self.reaches_router(owner, vip)
+                && self.is_cut(link_of(vip), former, owner)
+                && !self.can_gossip(former, owner)
+        };
+        link_of(vip) > 0 && !self.nodes[former].holds(vip) && (0..self.nodes.len()).any(is_uninformed_owner)
+    }
+
     pub(crate) fn check_rules(&mut self) {
         let elapsed = self
             .now
@@ -91,7 +106,8 @@ impl Simulation {
         for vip in &self.rules.unserved {
             *self.rules.downtime.entry(*vip).or_default() += elapsed;
         }
-        self.rules.unserved = self.vips().into_iter().filter(|vip| !self.is_served(*vip)).collect();
+        let is_down = |vip: &IpAddr| !self.is_served(*vip) && !self.awaits_refresh(*vip);
+        self.rules.unserved = self.vips().into_iter().filter(is_down).collect();
 
         let before = std::mem::take(&mut self.rules.shared_since);
         for pair in self
