@@ -52,8 +52,8 @@ fn cut_during_the_first_probes_causes_no_conflict() {
     simulate(12, sweep, Simulation::assert_converged);
 }
 
-/// After the first cut the node ranks last and releases its VIPs. Its demotion ends during the second one, so its peers
-/// release them as soon as it answers.
+/// After the first cut the node ranks last and releases its VIPs. Its demotion ends during the second cut, so its peers
+/// give the VIPs back as soon as it answers.
 #[test]
 fn returning_node_takes_its_vips_before_its_peers_release_them() {
     let times = [6000, 7200, 8500, 22_000].map(Duration::from_millis);

@@ -194,9 +194,9 @@ fn smaller_side_of_a_split_yields() {
 }
 
 /// Node 0 takes the two VIPs of node 1, and releases them when it loses the nodes' network. Node 1 cannot learn of that.
-/// It has three VIPs then, and each has a turn within four seconds.
+/// When node 0 leaves the gossip, node 1 announces its three VIPs again, at most four seconds apart.
 #[test]
-fn owner_reclaims_vips_that_a_detached_node_has_released() {
+fn owner_reannounces_vips_that_a_detached_node_has_released() {
     const AT_ONCE: &[(Duration, SimEvent)] = &[
         at(4, SimEvent::SetCut((1, 0, 1), true)),
         at(4, SimEvent::SetCut((0, 0, 1), true)),
