@@ -1,7 +1,8 @@
 # All commands are targets of the Makefile, which do the same anywhere.
 #
 # BUILDER, a variable of the project's settings, is an image of Debian bookworm with make, git, Go 1.26, and Rust 1.95 with rustfmt and
-# clippy or with rustup. The runner is privileged: labs make network namespaces and mount file systems.
+# clippy or with rustup. The runner is privileged: labs make network namespaces and mount file systems. Two tests need br_netfilter:
+# load it on the runner's host, or they are reported as not run.
 #
 # Each job has its own timeout: one under `default` has no effect.
 default:

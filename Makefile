@@ -14,8 +14,8 @@ vm := $(cluster) bird2 busybox-static conntrack containernetworking-plugins frr 
 smoke := $(unit) $(demo) gobgpd iputils-arping iputils-ping shellcheck tcpdump
 test := $(smoke) $(vm) avahi-daemon chromium containerd python3-pip runc
 conformance := $(cluster) bird2 containerd containernetworking-plugins jq netcat-openbsd runc wget
-failover := $(cluster) keepalived
-api := $(failover) containerd runc
+failover := $(smoke) keepalived
+api := $(cluster) bird2 containerd containernetworking-plugins jq keepalived runc
 flannel := $(demo) containernetworking-plugins jq
 cilium := $(demo) clang-19 jq
 firewalls := $(cluster) dbus-daemon firewalld ufw
@@ -230,7 +230,6 @@ RELEASE_TESTS := alerts::upgrade distributions::last_release distributions::rele
 lab-tools: needs-test kubernetes
 	@e2e/kubernetes/build --all >/dev/null
 	@charts/helm/build4 >/dev/null
-	@images/routing --lab >/dev/null
 	@charts/monitoring/prometheus >/dev/null
 
 e2e: lab-tools ## Test on real clusters in network namespaces, as root (KUBERNETES=1.31: the oldest version; SHARD=2/3: a third)
@@ -242,7 +241,7 @@ e2e: lab-tools ## Test on real clusters in network namespaces, as root (KUBERNET
 	  .ci/not-run 'this clone lacks the releases (git fetch --unshallow)' $(RELEASE_TESTS); \
 	fi; \
 	PURELB_BIN_DIR=$(abspath $(or $(PURELB_BIN_DIR),target/optimised)) SHARD=$(SHARD) \
-	  e2e/labs --test-threads $(THREADS) $$skipped $(if $(SHARD),,&& target/debug/e2e-rights) || status=1; \
+	  e2e/labs --test-threads $(THREADS) $$skipped $$(.ci/bridge-netfilter) $(if $(SHARD),,&& target/debug/e2e-rights) || status=1; \
 	KEEP= target/debug/demo | tail -n 20 || status=1; \
 	$(if $(SHARD),.ci/not-run 'it needs target/e2e-rights of all shards' make rights;) \
 	exit $$status
@@ -285,7 +284,7 @@ flannel: needs-flannel kubernetes ## Test beside real Flannel (needs Go)
 	@e2e/cni/build flannel >/dev/null
 	e2e/labs --ignored --nocapture --test-threads 1 cni::flannel_
 
-kubeadm: needs-test needs-rust ## Test the API server's address with real kubeadm: init, join, upgrade, reset and a cold start
+kubeadm: needs-test kubernetes ## Test the API server's address with real kubeadm: init, join, upgrade, reset and a cold start
 	@e2e/kubernetes/build --all --kubeadm >/dev/null
 	e2e/labs --ignored --nocapture --test-threads 1 kubeadm::
 
@@ -296,7 +295,7 @@ firewalls: needs-firewalls kubernetes ## Test behind real ufw and firewalld, whi
 	e2e/labs --ignored --test-threads 1 vlan::firewalls::
 
 without-dup: needs-test kubernetes ## Run the labs of forwarding with the target TEE, as on the kernel of Talos
-	PURELB_WITHOUT_DUP=true e2e/labs --test-threads $(THREADS) forwarding::
+	PURELB_WITHOUT_DUP=true e2e/labs --test-threads $(THREADS) $$(.ci/bridge-netfilter) forwarding::
 
 conformance: needs-conformance ## Run Kubernetes' own load-balancer tests on the lab, as root (12 minutes; needs Go)
 	@e2e/conformance/run
@@ -314,7 +313,7 @@ new-seeds: needs-compile ## Run property tests with a new seed, and the simulati
 fuzz: needs-compile ## Fuzz the parsers of untrusted input (SECONDS=20 for each, TARGET=pool for one)
 	fuzz/run $(SECONDS) $(TARGET)
 
-soak: kubernetes ## Check for false failovers while all processors are busy, then apply random faults (MINUTES=30 each, SEED=1)
+soak: needs-smoke kubernetes ## Check for false failovers while all processors are busy, then apply random faults (MINUTES=30 each, SEED=1)
 	@cargo build --quiet --locked --workspace --bins
 	@target/debug/soak $(MINUTES)
 	MINUTES=$(MINUTES) e2e/labs --ignored --nocapture ill_nodes::soak
@@ -356,6 +355,7 @@ bench-service: needs-test kubernetes ## Count failed connections when the node o
 	$(cargo_test) --quiet --test forwarding -- --ignored measured_tenfold
 
 bench-routing: needs-test kubernetes ## Measure outages and broken connections when next hops fail, leave or join
+	@e2e/kubernetes/build --all >/dev/null
 	e2e/labs --ignored --nocapture --test-threads 1 routing::benchmarks
 	$(cargo_test) --quiet --test forwarding -- --ignored --nocapture measured_a_packet
 
@@ -474,9 +474,10 @@ fetch-vm:
 fetch-advisories:
 	@.ci/deny --fetch
 
-kubernetes: needs-cluster needs-rust ## Download or build the newest Kubernetes and Helm, once
+kubernetes: needs-cluster needs-images needs-rust ## Download or build the newest Kubernetes, Helm and the routing images, once
 	@e2e/kubernetes/build >/dev/null
 	@charts/helm/build >/dev/null
+	@images/routing --lab >/dev/null
 
 cgroups: ## Prepare the control groups of a forge's container for the labs
 	@.ci/cgroups

@@ -38,8 +38,8 @@ jobs:
           - {PARTS: e2e, SHARD: 3/3}
           - {PARTS: versions vm simulation}
     runs-on: ubuntu-24.04
-    # Labs make network namespaces and mount file systems.
-    container: {image: "rust:1.95-bookworm", options: --privileged}
+    # The tests create network namespaces, mount file systems and load br_netfilter.
+    container: {image: "rust:1.95-bookworm", options: "--privileged --volume /lib/modules:/lib/modules:ro"}
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
@@ -97,7 +97,7 @@ jobs:
   platforms:
     if: github.event_name == 'schedule'
     runs-on: ubuntu-24.04
-    container: {image: "rust:1.95-bookworm", options: --privileged}
+    container: {image: "rust:1.95-bookworm", options: "--privileged --volume /lib/modules:/lib/modules:ro"}
     timeout-minutes: 240
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1

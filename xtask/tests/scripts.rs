@@ -89,6 +89,20 @@ fn tools_are_fetched_before_tests() {
 }
 
 #[test]
+fn every_target_with_labs_fetches_the_routing_images_first() {
+    let makefile = fs::read_to_string(repo_root().join("Makefile")).unwrap();
+    let rule = regex::Regex::new(r"(?m)^([a-z0-9-]+):.*\n(?:\t.*\n)*\t.*e2e/labs").unwrap();
+    let targets: Vec<String> = rule.captures_iter(&makefile).map(|rule| rule[1].to_owned()).collect();
+    assert!(targets.len() > 10, "{targets:?}");
+
+    for target in targets {
+        let commands = make_dry_run(&target).join("\n");
+        let (before, _) = commands.split_once("e2e/labs").unwrap();
+        assert!(before.contains("images/routing --lab"), "make {target}");
+    }
+}
+
+#[test]
 fn make_test_is_short_and_names_the_rest() {
     let commands = make_dry_run("test");
     let all_commands = commands.join("\n");
