@@ -24,7 +24,7 @@ PACKAGES := $(test)
 
 ifneq ($(shell id -u),0)
 # Fail before minutes of compiling.
-ifneq ($(filter demo lab test test-all smoke smoke-labs slow-tests unit e2e versions conformance calico cilium flannel vm kubeadm firewalls without-dup platforms bench% soak% %-test,$(MAKECMDGOALS)),)
+ifneq ($(filter demo lab test test-all smoke smoke-labs short-tests slow-tests unit e2e versions conformance calico cilium flannel vm kubeadm firewalls without-dup platforms bench% soak% %-test,$(MAKECMDGOALS)),)
 $(error The tests and the lab create network namespaces and need root: sudo make $(MAKECMDGOALS))
 endif
 # Cargo cannot replace the files that `sudo make` left in target/.
@@ -68,7 +68,8 @@ build_optimised := cargo build $(optimised) --bins
 
 # The one debug build of all tests, which e2e/labs shares. Clippy runs while it compiles: a separate run would check all dependencies
 # again. Each command selects the whole workspace, since the selection decides the features of dependencies.
-cargo_test := RUSTC_WORKSPACE_WRAPPER="$(CURDIR)/.cargo/lint" cargo test --locked --workspace
+lint_wrapper := RUSTC_WORKSPACE_WRAPPER="$(CURDIR)/.cargo/lint"
+cargo_test := $(lint_wrapper) cargo test --locked --workspace
 
 # The programs of `make unit`. The demo contains tests, too.
 TEST_ROOTS := $(filter-out e2e/% %/simulation.rs,$(wildcard */tests/*.rs */tests/*/main.rs))
@@ -133,7 +134,7 @@ endef
 demo: demo-build ## Show a cluster with six Services and a node failure (KEEP=1 leaves it running)
 	@KEEP=$(KEEP) target/debug/demo
 
-test smoke: PARTS := prepare format shellcheck unit chart some-seeds smoke-labs
+test smoke: PARTS := prepare format shellcheck short-tests smoke-labs
 test smoke: LEFT_OUT := '' \
   'Left out: the labs that e2e/smoke.txt lacks, such as those of upgrades, kubelets and the browser; most seeds of the simulation;' \
   'the oldest Kubernetes; the virtual machine; and the check of the dependencies. To run them: sudo make test-all'
@@ -168,7 +169,7 @@ demo-kubernetes:
 demo-programs:
 	@unset MAKEFLAGS; \
 	crates=$$(cargo tree --quiet --locked --package allocator --package e2e --edges normal,build --prefix none --no-dedupe | sort -u | wc -l); \
-	cargo build --locked --workspace --bin allocator --bin lbnodeagent --bin e2e-backend --bin demo 2>&1 | \
+	SKIP_LINT=1 $(lint_wrapper) cargo build --locked --workspace --bin allocator --bin lbnodeagent --bin e2e-backend --bin demo 2>&1 | \
 	  e2e/progress "crates compiled" "$$crates"
 
 ##@ Parts of the tests
@@ -210,6 +211,14 @@ unit: needs-unit needs-rust ## Run unit and property tests, and test the node ag
 	PURELB_WITHOUT_DUP=true $(cargo_test) --quiet --test forwarding || status=1; \
 	$(cargo_test) --quiet --no-fail-fast --doc || status=1; \
 	exit $$status
+
+# The unit tests mostly wait, so the simulation and the chart's tests use the idle CPUs at the lowest priority.
+short-tests:
+	+@log=$$(mktemp); trap 'rm "$$log"' EXIT; status=0; \
+	nice -n 19 $(MAKE) --no-print-directory some-seeds chart >"$$log" 2>&1 & \
+	$(MAKE) --no-print-directory unit || status=1; \
+	wait $$! || status=1; \
+	cat "$$log"; exit $$status
 
 chart: needs-chart ## Test the chart, and check that install.yaml matches it
 	charts/test
