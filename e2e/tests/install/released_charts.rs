@@ -10,7 +10,15 @@ use e2e::{Lab, LabOptions};
 const UPGRADING_PAGE: &str = include_str!("../../../docs/upgrading.md");
 const RELEASE_SCRIPT: &str = include_str!("../../released/build");
 /// Releases before the last one. Those of one version have different charts.
-const EARLIER_RELEASES: [&str; 6] = ["7429643", "ec97831", "1c0bef7", "5ebe875", RELEASE_0_2, "6561fe7"];
+const EARLIER_RELEASES: [&str; 7] = [
+    "7429643",
+    "ec97831",
+    "1c0bef7",
+    "5ebe875",
+    RELEASE_0_2,
+    "6561fe7",
+    "0dee2d15",
+];
 /// A changed default, a removed one, and an added value.
 const USER_VALUES: &str =
     "--set logLevel=debug,allocator.securityContext.runAsUser=null,lbnodeagent.nodeSelector.rack=a";
