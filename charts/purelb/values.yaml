@@ -1,34 +1,33 @@
-# The registry path and tag of the images: REPOSITORY/NAME:TAG for allocator, lbnodeagent, bird and frr. None is published yet.
-# `make images` builds images with the default repository: import them on every node. Or set the path of your own registry.
+# Images are named REPOSITORY/NAME:TAG, where NAME is allocator, lbnodeagent, bird or frr. None is published yet. Either build them with
+# `make images` and import them on every node, or set your own registry.
 image:
   repository: localhost/bellwether
   pullPolicy: IfNotPresent
-  # Empty: the chart's appVersion.
+  # Defaults to the chart's appVersion.
   tag: ""
-  # Digests (sha256:…) that the images must have. `make images` and `make images-routing` print them.
+  # Pins the images by digest (sha256:…). `make images` and `make images-routing` print the digests.
   digest:
     allocator: ""
     lbnodeagent: ""
     bird: ""
     frr: ""
 
-# Secrets for pulling the images, as in a Pod: a list of {name: …}.
+# Image pull Secrets, as a list of {name: …}.
 imagePullSecrets: []
 
-# Replaces the chart's name in the label app.kubernetes.io/name.
+# Overrides the chart name in the app.kubernetes.io/name label.
 nameOverride: ""
-# No effect: the workloads are always called allocator and lbnodeagent. PureLB's chart has this value.
+# Ignored, and kept for compatibility with PureLB's chart. The workloads are always named allocator and lbnodeagent.
 fullnameOverride: ""
 
 # PriorityClass of all workloads. Empty: system-cluster-critical for the allocator and system-node-critical for the node agents, because a node
 # whose agent is evicted loses its addresses.
 priorityClassName: ""
 
-# PureLB: also serve Services without a loadBalancerClass. Any other value: serve only Services with the class purelb.io/purelb or
-# purelb.io/purelbv2.
+# If set to PureLB, Bellwether also serves Services without a loadBalancerClass. With any other value, a Service needs the class
+# purelb.io/purelb, purelb.io/purelbv2, or one listed below.
 defaultAnnouncer: PureLB
-# Further load-balancer classes to serve, such as [metallb.io/metallb] for charts that set it. No other controller may serve them
-# (docs/install.md).
+# Additional load balancer classes to serve, such as [metallb.io/metallb]. No other controller may serve them (docs/install.md).
 loadBalancerClasses: []
 
 # Log level: info, debug, or a filter such as info,allocator=debug.
@@ -36,42 +35,41 @@ logLevel: info
 # Log format: text, or json with one object per line.
 logFormat: text
 
-# Key that encrypts the gossip between node agents: 16, 24 or 32 characters. Empty (recommended): the allocator generates a random key if the
-# Secret purelb-memberlist does not exist. The key is stored in that Secret in both cases.
+# Encryption key for gossip between the agents: 16, 24 or 32 characters, stored in the purelb-memberlist Secret. If you leave it empty
+# (recommended), the allocator generates a random key unless the Secret already exists.
 memberlistSecretKey: ""
-# A second key that agents accept but do not encrypt with. It needs memberlistSecretKey. Changing the key takes three upgrades: see
-# docs/install.md.
+# A second key, used only for decryption. Requires memberlistSecretKey. Rotating the key takes three upgrades (docs/install.md).
 memberlistSecondaryKey: ""
 
-# Liveness probe (/healthz) and readiness probe (/readyz) of both workloads. They use port 7936; node agents serve it on 127.0.0.1 only.
+# Liveness (/healthz) and readiness (/readyz) probes for both workloads. They use port 7936, which the agents bind to 127.0.0.1.
 probes:
   enabled: true
 
-# Run a Job before each installation and upgrade if the CustomResourceDefinitions are outdated, since Helm never updates them. Its
-# ServiceAccount can patch these and create any, and is deleted when the Job has succeeded. false: apply the chart's directory crds/ yourself.
+# Run a Job that updates outdated CRDs before each installation and upgrade, because Helm doesn't update them. Its ServiceAccount can patch
+# these CRDs and create any CRD, and is deleted when the Job succeeds. If false, apply the chart's crds/ directory yourself.
 crds:
   upgrade: true
 
-# Policies of the API server (ValidatingAdmissionPolicy) that limit what each account can write: an agent writes the LBNode of its own node
-# only, the allocator writes only the fields that it needs, and authors of Services cannot change the allocator's annotations.
-# Without them a compromised allocator can create any Secret in its namespace (docs/security.md).
+# ValidatingAdmissionPolicies that restrict writes: an agent can write only its own node's LBNode, the allocator only the fields it needs,
+# and Service authors can't change the allocator's annotations. Without the policies, a compromised allocator can create any Secret in its
+# namespace (docs/security.md).
 admissionPolicies:
   enabled: true
-  # Action if an author changes such an annotation: Deny, Warn or Audit. A new Service may have them, as in a restore.
+  # What to do when a Service author changes those annotations: Deny, Warn or Audit. New Services may include them, so restores work.
   authors: Deny
 
 # `helm test` creates a Service, waits for its address and connects to it.
 test:
-  # ServiceGroup that this Service takes its address from. Empty: the default for Services in the release's namespace.
+  # ServiceGroup for the test Service. If empty, it uses the default group for the release namespace.
   serviceGroup: ""
 
-# Creates a first ServiceGroup. There is none by default.
+# Optionally create an initial ServiceGroup.
 serviceGroup:
-  # Services that name no group use the group "default".
+  # Services that don't name a group use the one called "default".
   name: default
   create: false
-  # purelb.io/v1 or purelb.io/v2. Empty: v2 if the spec has remote or external, otherwise v1. A v1 group decides for each address: it is
-  # announced on a node's interface if a node has its subnet, and routed otherwise.
+  # purelb.io/v1 or purelb.io/v2. Defaults to v2 if the spec has remote or external, and to v1 otherwise. In a v1 group, a VIP is local
+  # (layer 2) if a node has its subnet, and routed (BGP) otherwise.
   apiVersion: ""
   # For example:
   #   local:
@@ -83,135 +81,135 @@ serviceGroup:
 
 # The allocator assigns addresses to Services.
 allocator:
-  # One replica is active. If its node fails, another one takes over within ten seconds; if it is stopped, immediately.
+  # One replica is active. A standby takes over immediately if it is stopped, or within ten seconds if its node fails.
   replicas: 2
-  # Volume with the sockets of programs that provide addresses (docs/ipam.md): {emptyDir: {}} for a program in a sidecar, or
-  # {hostPath: {path: /var/run/purelb, type: Directory}} for a program on the node. It is mounted at /var/run/purelb.
+  # Volume for external IPAM sockets, mounted at /var/run/purelb (docs/ipam.md). Use {emptyDir: {}} for a sidecar provider, or {hostPath:
+  # {path: /var/run/purelb, type: Directory}} for a provider on the node.
   ipamVolume: {}
-  # Additional containers of the Pod, for example a program that provides addresses. They can mount that volume by the name ipam.
+  # Sidecar containers, such as an IPAM provider. The volume above is available to them as "ipam".
   sidecars: []
-  # Additional environment variables of the container, as in a Pod.
+  # Additional environment variables.
   extraEnv: []
-  # Mark the Pods of a dead node as not ready when more than half of the agents report that the node is dead. All Services, also with
-  # ClusterIPs, then stop sending to them within two seconds instead of after 50 (docs/maintenance.md). This gives the allocator the right to
-  # list Pods and patch their status; a policy limits it to turning Ready from True to False.
+  # Mark a node's Pods as not ready when more than half of the agents report the node dead. All Services, including ClusterIP Services, then
+  # stop using those Pods within two seconds instead of 50 (docs/maintenance.md). This lets the allocator list Pods and patch their status.
+  # An admission policy allows only changing Ready from True to False.
   markPodsOfDeadNodes: false
-  # Resources of the container.
+  # Container resource requests and limits.
   resources:
     limits:
       memory: 100Mi
-  # Labels of the nodes that it can run on, in addition to kubernetes.io/os: linux.
+  # Node selector, in addition to kubernetes.io/os: linux.
   nodeSelector: {}
-  # Taints that its Pods tolerate.
+  # Pod tolerations.
   tolerations: []
-  # Topology spread constraints, as in a Pod. Empty: replicas run on different nodes if possible.
+  # Topology spread constraints. By default, replicas run on different nodes if possible.
   topologySpreadConstraints: []
   # Allow only one Pod at a time to be evicted, if there are several replicas.
   podDisruptionBudget:
     enabled: true
-  # Create a NetworkPolicy: other Pods can reach the allocator's metrics port only.
+  # Create a NetworkPolicy that lets other Pods reach only the allocator's metrics port.
   networkPolicy:
     enabled: false
-    # Clients that can read metrics, as the "from" of a NetworkPolicy. Empty: all.
+    # Clients allowed to read metrics, in the format of a NetworkPolicy's "from". If empty, all clients are allowed.
     metricsFrom: []
-  # Security context of the Pod.
+  # Pod security context.
   securityContext:
     runAsNonRoot: true
     runAsUser: 65534
     runAsGroup: 65534
     seccompProfile:
       type: RuntimeDefault
-  # Security context of the container.
+  # Container security context.
   containerSecurityContext:
     allowPrivilegeEscalation: false
     readOnlyRootFilesystem: true
     capabilities:
       drop: [ALL]
 
-# The node agent announces the addresses. One Pod runs on every node.
+# The node agent runs on every node and announces the VIPs.
 lbnodeagent:
-  # false: do not run agents. Another program has to announce the addresses, such as Calico or Cilium with BGP.
+  # Set to false if something else announces the VIPs, such as Calico's or Cilium's BGP.
   enabled: true
 
-  # The next six values are the LBNodeAgent "default". It is written as purelb.io/v1 with localint and extlbint. If localInterface,
-  # dummyInterface, garpConfig or addressConfig is set, it is written as purelb.io/v2.
+  # The next six values configure the "default" LBNodeAgent. It uses purelb.io/v2 if localInterface, dummyInterface, garpConfig or
+  # addressConfig is set, and purelb.io/v1 otherwise.
   #
-  # Interface for addresses in the nodes' own subnets: default (those with a default route or the Node's address) or a regular expression.
+  # Interface for local (layer 2) VIPs: a regular expression, or "default" for NICs with a default route or the node IP.
   localint: default
-  # Dummy interface for routed addresses.
+  # Dummy interface for routed (BGP) VIPs.
   extlbint: kube-lb0
-  # Names of these two fields in purelb.io/v2. They take precedence.
+  # The purelb.io/v2 names for the two values above. They take precedence.
   localInterface: ""
   dummyInterface: ""
   # Gratuitous ARP and unsolicited neighbor advertisements: enabled (true by default), initialDelay, interval, count, verifyBeforeSend.
   garpConfig: {}
-  # Lifetimes and routes of the addresses in the kernel: {localInterface, dummyInterface}, each with validLifetime, preferredLifetime and
-  # noPrefixRoute.
+  # Kernel address options: {localInterface, dummyInterface}, each with validLifetime, preferredLifetime and noPrefixRoute.
   addressConfig: {}
 
-  # Seconds that an agent keeps running after it has withdrawn its routed addresses, 0 to 600. Routers use them to stop sending to the node.
-  # The Pod's termination grace period is 25 seconds longer.
+  # Seconds (0 to 600) that a stopping agent waits for routers to converge after withdrawing its routed VIPs. The Pod's termination grace
+  # period is 25 seconds longer.
   routersFollowSeconds: 5
 
-  # Keep new connections to a VIP away from Pods on a dead node, until the control plane removes these Pods after about 50 seconds
+  # Stop sending new VIP connections to Pods on a dead node, without waiting about 50 seconds for the control plane to remove them
   # (docs/failover-reference.md).
   bypassDeadNodes: true
 
-  # Move addresses away from a node whose link, gateway or forwarding of packets fails while those of other nodes work. With false, the
-  # agents send no requests to check links and gateways, and only report faults of their kernels (docs/failover-reference.md).
+  # Move VIPs off a node whose link, gateway or IP forwarding fails while other nodes are healthy. If false, the agents don't probe links
+  # and gateways, and only report kernel faults (docs/failover-reference.md).
   rankByHealth: true
 
-  # Seconds for which a node must be silent before its addresses move and its Pods count as dead, 0 to 60. 0: about 0.1 s. Choose more than
-  # the pauses of your virtual machines, if connections cannot follow an address. Every failover takes that much longer (docs/failover.md).
+  # Seconds (0 to 60) that a node must be unresponsive before its VIPs fail over and its Pods count as dead. 0 means about 0.1 s. If
+  # connections can't survive a VIP move, set this above your longest VM pause. Every failover takes that much longer (docs/failover.md).
   takeoverDelaySeconds: 0
 
-  # Most frames a second with which a node announces or probes addresses that move. 0: no limit. Set 4 if the switch shuts a port
-  # above 15 ARP frames a second. Each IPv4 address then adds half a second to a failover, and each node up to 0.4 s (docs/firewall.md).
+  # Maximum ARP/NDP packets per second that a node sends during a failover, or 0 for no limit. Use 4 if your switch disables ports above 15
+  # ARP packets per second. Each IPv4 VIP then adds 0.5 s to a failover, and each node up to 0.4 s (docs/firewall.md).
   arpBurstRate: 0
 
-  # Forwarding: the node that receives a packet passes it to the node that serves the connection, so open connections continue when an
-  # address or its next hops change. Agents check that the network allows it (docs/forwarding.md).
+  # Direct server return (DSR): the node that receives a packet passes it to the node that serves the connection, so open connections
+  # survive VIP moves and ECMP changes. The agents verify that the network allows it (docs/forwarding.md).
   sendFlowsOn: true
 
-  # Seconds after which open connections to Pods on a dead node are reset, so that clients do not wait for an answer. Choose more than your
-  # usual network interruptions: connections survive those. 0: never, but those of a dead owner wait five minutes at most.
+  # Seconds before open connections to Pods on a dead node are reset, so that clients don't hang. Set this above your typical network
+  # interruptions, so that connections survive them. 0 disables the reset, but a dead VIP owner's connections still wait at most five
+  # minutes.
   resetAfterSeconds: 30
 
-  # Marks, rules and tables for ServiceGroups with an interface or a gateway (docs/vlan.md). Change them if another program of the nodes
-  # uses the same.
+  # Policy routing for ServiceGroups with an interface or gateway (docs/vlan.md). Change these if they conflict with other software on the
+  # nodes.
   replyRouting:
     # Eight bits of the packet mark. One of them is also set in the connection mark.
     markMask: "0x309f"
-    # The first of five priorities of `ip rule`.
+    # The first of five `ip rule` priorities.
     rulePriority: 300
     # The first of 32 routing tables.
     firstTable: 20560
 
-  # Port on which kube-proxy reports its health on each node (healthzBindAddress), or its replacement does
-  # (kubeProxyReplacementHealthzBindAddr of Cilium). The agent checks it on 127.0.0.1, and `kubectl get lbnodes` shows a kube-proxy that
-  # stops answering. 0: no check.
+  # Health port of kube-proxy (healthzBindAddress) or a kube-proxy replacement (Cilium's kubeProxyReplacementHealthzBindAddr). The agent
+  # checks it on 127.0.0.1, and `kubectl get lbnodes` shows if it stops responding. 0 disables the check.
   kubeProxyHealthPort: 10256
 
-  # Socket of your own BIRD or FRR on the nodes, which the agent queries for advertised routes (docs/routing-reference.md): bird=PATH or frr=PATH, such
-  # as bird=/run/bird/bird.ctl or frr=/run/frr/bgpd.vty. Its directory is mounted read-only. Leave it empty with bird.enabled or frr.enabled.
+  # If you run your own BIRD or FRR, the socket that the agent queries for advertised routes, such as bird=/run/bird/bird.ctl or
+  # frr=/run/frr/bgpd.vty. Its directory is mounted read-only. Leave this empty with bird.enabled or frr.enabled
+  # (docs/routing-reference.md).
   routingDaemon: ""
 
-  # Port for metrics, on the node's address. Change it if another program uses this port, such as MetalLB's speaker during a migration.
+  # Metrics port on the node IP. Change it if the port is taken, for example by MetalLB's speaker during a migration.
   metricsPort: 7472
-  # Additional environment variables of the container, as in a Pod.
+  # Additional environment variables.
   extraEnv: []
-  # Resources of the container.
+  # Container resource requests and limits.
   resources:
     limits:
       memory: 100Mi
-  # Update strategy, as in a DaemonSet. By default nodes are updated one by one.
+  # DaemonSet update strategy. By default, one node is updated at a time.
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
       maxUnavailable: 1
-  # Labels of the nodes that it runs on, in addition to kubernetes.io/os: linux.
+  # Node selector, in addition to kubernetes.io/os: linux.
   nodeSelector: {}
-  # Taints that its Pods tolerate. With [] control-plane nodes announce no addresses.
+  # Pod tolerations. Set to [] to keep VIPs off tainted control-plane nodes.
   tolerations:
     - key: node-role.kubernetes.io/control-plane
       operator: Exists
@@ -219,12 +217,12 @@ lbnodeagent:
     - key: node-role.kubernetes.io/master
       operator: Exists
       effect: NoSchedule
-  # Security context of the Pod.
+  # Pod security context.
   securityContext:
     runAsUser: 0
     seccompProfile:
       type: RuntimeDefault
-  # Security context of the container. NET_ADMIN is for addresses and kube-lb0, NET_RAW for ARP and neighbor discovery.
+  # Container security context. NET_ADMIN is needed for addresses and kube-lb0, and NET_RAW for ARP and NDP.
   containerSecurityContext:
     allowPrivilegeEscalation: false
     readOnlyRootFilesystem: true
@@ -232,27 +230,27 @@ lbnodeagent:
       drop: [ALL]
       add: [NET_ADMIN, NET_RAW]
 
-# A routing daemon on the nodes that announces routed addresses to your routers by BGP. Enable BIRD or FRR, not both. If you already run a
-# routing daemon on the nodes, leave both off; docs/routing-reference.md shows its configuration.
+# Routing daemon that advertises routed VIPs to your routers over BGP. Enable either BIRD or FRR. If you already run a routing daemon on the
+# nodes, leave both disabled and see docs/routing-reference.md.
 bird:
   enabled: false
-  # Image with BIRD 2 and a shell. Empty: REPOSITORY/bird:TAG, which the Dockerfile builds.
+  # Any image with BIRD 2 and a shell. Defaults to REPOSITORY/bird:TAG, which the Dockerfile builds.
   image: ""
-  # Resources of the container.
+  # Container resource requests and limits.
   resources:
     limits:
       memory: 100Mi
-  # Labels of the nodes that it runs on, in addition to kubernetes.io/os: linux.
+  # Node selector, in addition to kubernetes.io/os: linux.
   nodeSelector: {}
-  # Taints that its Pods tolerate. By default it does not run on control-plane nodes, so routers send no traffic there.
+  # Pod tolerations. By default, the daemon doesn't run on control-plane nodes, so routers send them no traffic.
   tolerations: []
-  # Security context of the Pod. With SELinux, set seLinuxOptions: {type: spc_t} here and for lbnodeagent (docs/recipes.md).
+  # Pod security context. With SELinux, set seLinuxOptions: {type: spc_t} here and for lbnodeagent (docs/recipes.md).
   securityContext: {}
-  # An upgrade leaves the Pods running until you delete them. Use it if your routers lack graceful restart (docs/routing-reference.md).
+  # Upgrade each Pod only when you delete it. Use this if your routers lack graceful restart (docs/routing-reference.md).
   updateOnDelete: false
 frr:
   enabled: false
-  # Image with FRR and a shell. Empty: REPOSITORY/frr:TAG, which the Dockerfile builds.
+  # Any image with FRR and a shell. Defaults to REPOSITORY/frr:TAG, which the Dockerfile builds.
   image: ""
   resources:
     limits:
@@ -262,13 +260,13 @@ frr:
   securityContext: {}
   updateOnDelete: false
 
-# PureLB's BGP speaker (k8gobgp), which this chart does not have. PureLB from v0.16 on runs it in the DaemonSet that this chart replaces. If the
-# chart finds it, or its configuration, it refuses to install without bird, frr or lbnodeagent.routingDaemon. {enabled: false} turns this check
-# off: set it if another program announces the routed addresses, or if there are none.
+# Replacing PureLB v0.16 or later removes its BGP speaker, k8gobgp. If the chart finds that speaker or its configuration, it refuses to
+# install without bird, frr or lbnodeagent.routingDaemon. Set {enabled: false} to skip this check if you have no routed VIPs, or if
+# something else advertises them.
 gobgp: {}
 
-# BGP settings for bird and frr. They become spec.bgp of the LBNodeAgent "default"; some changes reopen a session (docs/routing-reference.md). Leave them
-# empty to write your own LBNodeAgents. BIRD and FRR announce the addresses of the dummy interface only and accept no routes.
+# BGP settings for bird and frr, copied to spec.bgp in the "default" LBNodeAgent. Leave them empty to write your own LBNodeAgents. Some
+# changes reset sessions (docs/routing-reference.md). The daemons advertise only the dummy interface's addresses, and import no routes.
 bgp:
   # AS number of the nodes.
   localAS: 0
@@ -279,37 +277,36 @@ bgp:
   #     bfd: true            # the router needs BFD for this session, too
   #     multihop: 2          # number of hops, for a router of another AS that is not in the node's subnet
   #     passwordSecret: {name: bgp, key: password}   # for TCP MD5 (RFC 2385)
-  # A node leaves out its own address, so you can list all nodes for a full mesh.
+  # Each node skips its own address, so you can list all nodes for a full mesh.
   neighbors: []
-  # Groups of nodes with other settings, for example one for each rack. Each group has its own DaemonSet, with the neighbors above and its own:
+  # Node groups with their own settings, such as one per rack. Each gets a DaemonSet that uses the neighbors above plus its own:
   #   - name: rack1
   #     nodeSelector: {rack: "1"}
   #     localAS: 64601
   #     neighbors: [{address: 10.1.0.1, as: 64601}]
   nodes: []
-  # Secrets with passwords for the neighbors in your LBNodeAgents. The Secret "bgp", and those of the neighbors above, need no entry.
+  # Password Secrets used by your own LBNodeAgents. You don't need to list "bgp", or Secrets used by the neighbors above.
   passwordSecrets: []
   # Communities of all announced routes, such as "64512:100", "64512:1:100" for a large community, or no-export.
   communities: []
-  # Seconds without a message after which a session ends.
+  # BGP hold time in seconds.
   holdTime: 9
-  # BFD: milliseconds between two packets, and the number of missing packets after which a session ends.
+  # BFD packet interval in milliseconds, and the number of missed packets that ends a session.
   bfd:
     interval: 300
     multiplier: 3
 
-# Metrics. A Prometheus that follows the annotations prometheus.io/scrape finds the Pods without these values.
+# Monitoring. If your Prometheus discovers Pods by the prometheus.io/scrape annotation, it needs none of these values.
 Prometheus:
-  # URL of the published docs (the output of `make docs`), such as https://docs.example/bellwether. If it is set, each alert has an annotation
-  # runbook_url.
+  # URL where you publish the output of `make docs`, such as https://docs.example/bellwether. Adds a runbook_url annotation to each alert.
   docsURL: ""
-  # Serve metrics over TLS, and only to users who can get the non-resource URL /metrics. Prometheus then needs the ClusterRole
-  # purelb:metrics-reader and has to send its token. The programs generate their certificates when they start. They get the right to create
-  # TokenReviews and SubjectAccessReviews.
+  # Serve metrics over TLS, and only to users who can get the /metrics non-resource URL. Prometheus must have the purelb:metrics-reader
+  # ClusterRole and send its token. The components generate certificates at startup, and get permission to create TokenReviews and
+  # SubjectAccessReviews.
   auth:
     enabled: false
   allocator:
-    # Create the Service allocator-metrics.
+    # Create the allocator-metrics Service.
     Metrics:
       enabled: false
     # Create a ServiceMonitor for the Prometheus Operator. It needs Metrics.enabled.
@@ -317,9 +314,9 @@ Prometheus:
       enabled: false
       # Labels that your Prometheus selects ServiceMonitors by.
       extraLabels: {}
-      # Endpoints, as in a ServiceMonitor. Empty: /metrics on the port metrics.
+      # ServiceMonitor endpoints. Defaults to /metrics on the metrics port.
       endpoints: []
-    # Create a PodMonitor for the Prometheus Operator. It needs no Service; use it instead of the ServiceMonitor. Not with auth.enabled.
+    # Create a PodMonitor instead of a ServiceMonitor. It needs no Service, but can't be used with auth.enabled.
     podMonitor:
       enabled: false
       # Labels that your Prometheus selects PodMonitors by.
@@ -327,14 +324,14 @@ Prometheus:
     # Create a PrometheusRule with alerts for the Prometheus Operator.
     prometheusRules:
       enabled: false
-      # Empty: the release's namespace.
+      # Defaults to the release namespace.
       namespace: ""
       # Labels that your Prometheus selects rules by.
       extraLabels: {}
-      # Your own rules, instead of those in files/allocator-rules.yaml and files/lbnodeagent-rules.yaml. Helm renders them as a template, so
-      # write braces of Prometheus as {{`{{`}} $labels.pool {{`}}`}}.
+      # Custom rules that replace files/allocator-rules.yaml or files/lbnodeagent-rules.yaml. Helm renders them as a template, so you must
+      # escape Prometheus braces: {{`{{`}} $labels.pool {{`}}`}}.
       rules: []
-  # The same for the node agent, with the Service lbnodeagent-metrics.
+  # The same options for the node agent. Its Service is named lbnodeagent-metrics.
   lbnodeagent:
     Metrics:
       enabled: false
@@ -356,9 +353,9 @@ Prometheus:
     extraLabels:
       grafana_dashboard: "1"
 
-# Additional objects, each as a text or a map. Helm renders them as templates.
+# Additional objects, each a string or a map. Helm renders them as templates.
 extraObjects: []
 
-# Do not change this. charts/render sets it for the manifest for kubectl: without an LBNodeAgent, without Helm's labels, and with the Pod
-# selectors of PureLB's manifest.
+# Internal; don't change. charts/render sets this to generate install.yaml, which has no LBNodeAgent or Helm labels, and uses the Pod
+# selectors from PureLB's manifest.
 plainManifest: false
