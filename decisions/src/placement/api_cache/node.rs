@@ -15,8 +15,10 @@ use crate::lists::parse_valid;
 use crate::placement::node_identity::{IdentityProgram, annotated_identities};
 use crate::placement::plan::LabelDigests;
 
-/// The label of nodes that load balancers leave out, whatever its value (KEP-1143).
+/// The label of nodes that load balancers leave out, unless its value is false (KEP-1143).
 pub(super) const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+/// The values that Kubernetes reads as false since 1.34, with Go's `strconv.ParseBool`. All others exclude a node.
+const FALSE_LABEL_VALUES: [&str; 6] = ["false", "False", "FALSE", "f", "F", "0"];
 /// The taint of a node that is about to be deleted, for which load balancers leave it out too (KEP-3458).
 pub(super) const TO_BE_DELETED_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
 /// The condition of a node whose Pods have no network yet, as cloud controllers and CNI plugins write it.
@@ -168,10 +170,11 @@ impl CachedNode {
 
 impl From<SlimNode> for Arc<CachedNode> {
     fn from(wire: SlimNode) -> Self {
+        let exclude_label = wire.labels().get(EXCLUDE_LABEL);
         Self::new(CachedNode {
             version: crds::store::resource_version(&wire),
             uid: wire.metadata.uid.as_deref().map(Into::into),
-            has_exclude_label: wire.labels().contains_key(EXCLUDE_LABEL),
+            has_exclude_label: exclude_label.is_some_and(|value| !FALSE_LABEL_VALUES.contains(&value.as_str())),
             labels: LabelDigests::from_labels(wire.labels()),
             ..wire.node
         })

@@ -199,7 +199,6 @@ fn label_or_taint_excludes_node_cordon_does_not() {
     for (name, labels, spec, expected) in [
         ("plain", json!({"a": "b"}), json!({}), false),
         ("labelled", json!({node::EXCLUDE_LABEL: ""}), json!({}), true),
-        ("labelled false", json!({node::EXCLUDE_LABEL: "false"}), json!({}), true),
         (
             "cordoned",
             json!({}),
@@ -221,6 +220,19 @@ fn label_or_taint_excludes_node_cordon_does_not() {
         assert_eq!(cache.is_excluded(name), expected, "{name}");
     }
     assert!(!cache.is_excluded("unknown"));
+}
+
+#[test]
+fn exclude_label_includes_node_only_if_false() {
+    let including = ["false", "False", "FALSE", "f", "F", "0"];
+    let excluding = ["", "true", "1", "no", "fAlse", "00"];
+
+    for value in including.into_iter().chain(excluding) {
+        let mut cache = ApiCache::default();
+        let labels = json!({node::EXCLUDE_LABEL: value});
+        apply_node(&mut cache, json!({"metadata": {"name": "a", "labels": labels}}));
+        assert_eq!(cache.is_excluded("a"), excluding.contains(&value), "{value:?}");
+    }
 }
 
 #[test]
