@@ -128,7 +128,17 @@ fn has_bgp_session(agent: &AgentView<'_>) -> bool {
     sessions.any(|session| session.state == ESTABLISHED)
 }
 
-fn to_candidate(agent: &AgentView<'_>, needs_daemon: bool) -> CandidateNode {
+/// Whether a node can't forward at all. Its agent gossips this as `reaches_pods: false`.
+fn cannot_forward(status: &ForwardingStatus) -> bool {
+    match status.reason.as_str() {
+        "NoKubeProxy" | "KernelRefused" | "TableFull" => true,
+        // A node still has its table if only the ServiceGroups turn forwarding off.
+        "Disabled" => status.moves_break_connections(),
+        _ => false,
+    }
+}
+
+pub(super) fn to_candidate(agent: &AgentView<'_>, needs_daemon: bool) -> CandidateNode {
     let demoted = agent.status.into_iter().flat_map(|status| &status.demoted_subnets);
     let demoted = demoted.filter_map(|subnet| Some((subnet.parse().ok()?, SubnetHealth::failing(HealthCheck::Link))));
     let healthy = agent
@@ -145,6 +155,7 @@ fn to_candidate(agent: &AgentView<'_>, needs_daemon: bool) -> CandidateNode {
         lacks_routes: needs_daemon && (!has_bgp_session(agent) || exports_nothing),
         addresses: agent.numbered_subnets().iter().map(|(_, net)| *net).collect(),
         unnumbered_subnets: agent.unnumbered_subnets().iter().map(|(_, net)| *net).collect(),
+        lacks_forwarding: agent.forwarding().is_some_and(cannot_forward),
         lacks_evidence: agent.forwarding().is_some_and(ForwardingStatus::is_fault),
         ..CandidateNode::default()
     }
