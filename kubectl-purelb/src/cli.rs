@@ -60,7 +60,7 @@ pub enum Command {
     Drain {
         /// Name of the node, or a prefix of the name
         node: String,
-        /// Drain even if no other node can announce some addresses
+        /// Drain even if some Services would stop responding
         #[arg(long)]
         force: bool,
         /// How long to wait

@@ -3,6 +3,7 @@
 mod agents;
 mod api_address;
 mod election;
+mod pod_reachability;
 mod services;
 
 pub use self::agents::{AgentLiveness, AgentView};
@@ -10,7 +11,7 @@ pub use self::services::{AnnouncementState, AssignedVip, PendingReason, ServiceV
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crds::lbnode::{ForwardingStatus, LBNodeStatus};
@@ -46,6 +47,7 @@ pub struct ClusterView<'a> {
     /// By node name, including agents whose Node is gone.
     pub agents: BTreeMap<String, AgentView<'a>>,
     pub(crate) api_cache: ApiCache,
+    unreachable_services: OnceLock<pod_reachability::UnreachableServices>,
 }
 
 /// Result of the election for an address.
@@ -91,6 +93,7 @@ impl<'a> ClusterView<'a> {
             services,
             agents,
             api_cache,
+            unreachable_services: OnceLock::new(),
         }
     }
 

@@ -448,12 +448,12 @@ async fn run_drain(
     let node = nodes::find_node(&view, name)?.to_owned();
     drain::ensure_drainable(&view, &node)?;
 
-    let lost = nodes::simulate_drain(&view, &node)?.lost_addresses();
-    if !lost.is_empty() && !force {
-        bail!(
-            "no other node can announce {}, so nothing was changed. --force drains {node} anyway",
-            lost.join(", ")
+    if let Some(outage) = drain::predict_outage(&view, &node)? {
+        ensure!(
+            force,
+            "nothing was changed, because {outage}. --force drains {node} anyway"
         );
+        print_stderr(format!("warning: {outage}"));
     }
 
     if let Some(warning) = drain::broken_connections_warning(&view, &node) {

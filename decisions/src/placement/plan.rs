@@ -12,6 +12,7 @@ mod group_links;
 mod interfaces;
 mod label_digests;
 mod owner;
+mod pod_reachability;
 mod routed_vips;
 mod service_index;
 mod shared_vip;
@@ -34,6 +35,7 @@ use ipnet::IpNet;
 use kube::core::Selector;
 pub use label_digests::LabelDigests;
 use owner::place_local;
+pub use pod_reachability::{UnreachableReason, unreachable_from_owner, unreachable_services};
 pub use routed_vips::{misrouted_vips, routing_nodes};
 pub use service_index::{ManagedService, ServiceIndex};
 use shared_vip::SharedVip;
@@ -456,59 +458,6 @@ fn place_vip(
 /// Whether the kernel's table has room for all ports of the Services that share a VIP.
 fn fits_forwarding_table(services: &[&ManagedService]) -> bool {
     services.iter().map(|service| service.ports.len()).sum::<usize>() <= crds::slim_service::MAX_PORTS
-}
-
-/// Cause why packets of a Service with `externalTrafficPolicy: Local` reach none of its Pods from this node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum UnreachableReason {
-    /// The address is here for another Service, and packets are not forwarded.
-    NoCommonNode,
-    /// All Pods are on nodes outside the subnet of the local address.
-    OtherSubnet,
-}
-
-impl UnreachableReason {
-    /// The cause and a correction, for messages.
-    pub const fn description(self) -> &'static str {
-        match self {
-            Self::NoCommonNode => {
-                "the Services that share the address have no node in common, and nodes do not forward its packets. \
-                 Run their Pods on the same nodes"
-            }
-            Self::OtherSubnet => "all are on nodes of other subnets. Run one in the subnet of the address",
-        }
-    }
-}
-
-/// The Services whose Pods get no packets from this node, though it announces their address by this plan.
-pub fn unreachable_services(
-    input: &PlanInput<'_>,
-    plan: &VipPlan,
-) -> BTreeMap<(IpAddr, crds::ServiceKey), UnreachableReason> {
-    let forwarding = input.forwarding();
-    let mut unreachable = BTreeMap::new();
-    let placements = plan.placements.iter();
-    for (ip, placement) in placements.filter(|(_, placement)| placement.announced().is_some()) {
-        let is_in_other_subnet = |node: &SmolStr| {
-            let node = input.candidates.get(node.as_str());
-            node.is_some_and(|node| node.has_subnets() && !node.has_subnet_of(*ip))
-        };
-
-        let sharers = input.services.services_sharing(*ip);
-        let is_shared = sharers.len() > 1;
-        let is_forwarded =
-            |service| fits_forwarding_table(&sharers) && forwarding.for_vip(*ip).forwards(input.groups, service);
-
-        let services = input.services.services_with_vip(*ip);
-        for (key, service) in services.filter(|(_, service)| service.is_served_only_elsewhere(input.local_node)) {
-            if matches!(placement, Placement::Local(_)) && service.endpoint_nodes.iter().all(is_in_other_subnet) {
-                unreachable.insert((*ip, key.clone()), UnreachableReason::OtherSubnet);
-            } else if is_shared && !is_forwarded(service) {
-                unreachable.insert((*ip, key.clone()), UnreachableReason::NoCommonNode);
-            }
-        }
-    }
-    unreachable
 }
 
 /// The nodes that the group of a VIP selects; `None` if it treats all alike.

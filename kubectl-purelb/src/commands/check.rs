@@ -190,7 +190,7 @@ fn passed_area_summaries(view: &ClusterView<'_>, findings: &[Finding]) -> Vec<(F
         several => format!("{several} addresses are announced"),
     };
     if cluster.has_agents() {
-        let codes = ["PLB430", "PLB431", "PLB432", "PLB433", "PLB434", "PLB437"];
+        let codes = ["PLB430", "PLB431", "PLB432", "PLB433", "PLB434", "PLB437", "PLB439"];
         add(Services, &["services"], &codes, &text);
     }
     passed

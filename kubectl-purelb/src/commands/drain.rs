@@ -17,13 +17,14 @@ use serde_json::json;
 
 use crate::api_client::patch_params;
 use crate::cluster_view::{AgentView, ClusterView, ElectionResult};
-use crate::commands::nodes::find_node;
+use crate::commands::nodes::{find_node, simulate_drain};
 use crate::render::{Report, TextStyle, join_first, pluralize};
 
-/// A node with this label announces no addresses (KEP-1143).
+/// A node with this label announces no addresses, unless the value is false (KEP-1143).
 pub const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
 const MAX_LISTED_ADDRESSES: usize = 4;
+const MAX_LISTED_SERVICES: usize = 10;
 
 /// A node that was drained, or is in use again.
 #[derive(Debug, Serialize)]
@@ -53,6 +54,28 @@ pub fn ensure_drainable(view: &ClusterView<'_>, node: &str) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// Describes the addresses and Services that would stop responding if a node were drained.
+///
+/// # Errors
+/// If there is no such node.
+pub fn predict_outage(view: &ClusterView<'_>, node: &str) -> Result<Option<String>> {
+    let mut problems = Vec::new();
+    let lost = simulate_drain(view, node)?.lost_addresses();
+    if !lost.is_empty() {
+        problems.push(format!("no other node can announce {}", lost.join(", ")));
+    }
+
+    let cut_off = view.services_cut_off_by_drain(node);
+    if !cut_off.is_empty() {
+        problems.push(format!(
+            "no other node can send traffic to the Pods of {} (externalTrafficPolicy: Local). Move the Pods first: \
+             kubectl drain {node} --ignore-daemonsets",
+            join_first(cut_off, MAX_LISTED_SERVICES, ", ")
+        ));
+    }
+    Ok((!problems.is_empty()).then(|| problems.join(", and ")))
 }
 
 /// A warning if a drain of this node breaks open connections, with the first cause.

@@ -162,7 +162,9 @@ fn service_stages(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceVie
     });
     let announced = announcements.max().unwrap_or(StageState::Pending);
 
+    let is_unreachable = |vip: &AssignedVip| view.unreachable_reason(key, vip.ip).is_some();
     let traffic = match view.announced_service(key) {
+        _ if managed.vips.iter().any(is_unreachable) => StageState::Failed,
         Some(service) if service.has_endpoints || !service.endpoint_nodes.is_empty() => StageState::Healthy,
         _ => StageState::Pending,
     };

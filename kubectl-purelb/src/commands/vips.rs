@@ -122,6 +122,14 @@ fn address_row(
     };
     row.set_announcement(view, vip, standby);
 
+    if holders
+        .iter()
+        .any(|(key, _)| view.unreachable_reason(key, vip.ip).is_some())
+    {
+        row.is_healthy = false;
+        row.state += ", but reaches no Pod";
+    }
+
     let mut services = holders.iter().filter_map(|(key, _)| view.services.get(*key));
     match services.find_map(|managed| managed.pending.as_ref()) {
         _ if !row.is_healthy => {}

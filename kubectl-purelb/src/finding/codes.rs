@@ -403,6 +403,12 @@ codes! {
         "As PLB437, but nodes forward these connections, or all have a Pod. Connections are lost if that ends."
         "`kubectl purelb explain SERVICE`"
         "Set `aggregation` of the range to `/32` or `/128`, if your routers accept such routes.";
+    PLB439 Error "the node that announces an address reaches no Pod"
+        "The Service has `externalTrafficPolicy: Local`, and the announcing node has none of its Pods and can't \
+         forward traffic to them. Usually the Pods' nodes are drained, or excluded by a label or `nodeSelector`."
+        "`kubectl purelb explain SERVICE` and `kubectl get pods -o wide`"
+        "Move a Pod to a node that can announce the address, undrain its node, or use `externalTrafficPolicy: \
+         Cluster`.";
     PLB447 Warning "the ServiceGroup of an address is gone"
         "The group was deleted. The Service keeps its address, but would not get it again. Settings of the group, such \
          as `routes` or `interface`, may stop applying."

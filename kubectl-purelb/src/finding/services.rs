@@ -15,7 +15,7 @@ use super::aggregation::check_aggregation;
 use super::codes::{
     PLB109, PLB401, PLB402, PLB403, PLB404, PLB410, PLB411, PLB412, PLB413, PLB414, PLB415, PLB416, PLB417, PLB418,
     PLB419, PLB420, PLB421, PLB422, PLB423, PLB424, PLB425, PLB426, PLB430, PLB431, PLB432, PLB433, PLB434, PLB435,
-    PLB447,
+    PLB439, PLB447,
 };
 use super::model::{Finding, FindingCode};
 use crate::cluster_view::{AnnouncementState, AssignedVip, ClusterView, ServiceView};
@@ -127,6 +127,12 @@ pub(crate) fn check_service(view: &ClusterView<'_>, key: &ServiceKey, managed: &
     };
     let vips = managed.vips.iter().filter(|vip| !is_misrouted(vip));
     findings.extend(vips.filter_map(|vip| check_announcement(key, vip)));
+    findings.extend(
+        managed
+            .vips
+            .iter()
+            .filter_map(|vip| check_pods_reachable(view, key, vip)),
+    );
     let aggregation = check_aggregation(view, key, managed);
     findings.extend(aggregation.map(|(code, message)| code.finding(service_title(key), message)));
     findings.extend(managed.vips.iter().filter_map(|vip| check_group_exists(view, key, vip)));
@@ -139,6 +145,16 @@ pub(crate) fn check_service(view: &ClusterView<'_>, key: &ServiceKey, managed: &
         findings.push(PLB435.finding(service_title(key), message));
     }
     findings
+}
+
+fn check_pods_reachable(view: &ClusterView<'_>, key: &ServiceKey, vip: &AssignedVip) -> Option<Finding> {
+    let owner = vip.announcement.owner()?;
+    let cause = view.unreachable_reason(key, vip.ip)?.description();
+    let message = format!(
+        "{owner} announces {} but reaches none of its Pods: {cause}, or set externalTrafficPolicy: Cluster",
+        vip.ip
+    );
+    Some(PLB439.finding(service_title(key), message))
 }
 
 /// Finds a recorded address that kube-proxy does not serve.

@@ -11,6 +11,7 @@ mod explain;
 mod findings;
 mod fixtures;
 mod import;
+mod local_policy;
 mod manifests;
 mod network_plugins;
 mod routed_addresses;

@@ -753,6 +753,21 @@ fn unreachable_pods_are_detected() {
     assert_eq!(unreachable(&cluster, &[NODES[0]]), []);
     cluster.candidates.get_mut(NODES[0]).unwrap().addresses = ["192.0.2.1/24".parse().unwrap()].into();
     assert_eq!(unreachable(&cluster, &[NODES[0]]), [UnreachableReason::OtherSubnet]);
+
+    // The Pod is on a drained node. Only forwarding to that node matters.
+    for (unable_node, expected) in [(NODES[0], &[UnreachableReason::IneligibleNodes][..]), (NODES[2], &[])] {
+        let mut cluster = PlannedCluster::new();
+        cluster.candidates.get_mut(NODES[0]).unwrap().is_withdrawn = true;
+        cluster.candidates.get_mut(unable_node).unwrap().lacks_forwarding = true;
+        assert_eq!(unreachable(&cluster, &[NODES[0]]), expected);
+    }
+
+    // The Pod's node has no agent, as during an upgrade.
+    assert_eq!(unreachable(&PlannedCluster::new(), &["absent"]), []);
+    assert_eq!(
+        unreachable(&PlannedCluster::new().without_forwarding(), &["absent"]),
+        [UnreachableReason::IneligibleNodes]
+    );
 }
 
 #[test]

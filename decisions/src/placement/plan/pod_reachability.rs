@@ -1,0 +1,129 @@
+//! Finds Services with `externalTrafficPolicy: Local` whose VIP is announced by a node that reaches none of their Pods.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use crds::ServiceKey;
+use smol_str::SmolStr;
+
+use super::{
+    CandidateNode, ClusterForwardingState, ManagedService, Placement, PlanInput, SharedVip, VipPlan,
+    fits_forwarding_table, node_selector_filter,
+};
+
+/// Why the node that announces a VIP reaches none of a Service's Pods.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UnreachableReason {
+    /// The address is here for another Service, and packets are not forwarded.
+    NoCommonNode,
+    /// All Pods are on nodes outside the subnet of the local address.
+    OtherSubnet,
+    /// All Pods are on nodes that may not announce the address, and packets are not forwarded to them.
+    IneligibleNodes,
+}
+
+impl UnreachableReason {
+    /// The cause and a correction, for messages.
+    pub const fn description(self) -> &'static str {
+        match self {
+            Self::NoCommonNode => {
+                "the Services that share the address have no node in common, and nodes do not forward its packets. \
+                 Run their Pods on the same nodes"
+            }
+            Self::OtherSubnet => "all are on nodes of other subnets. Run one in the subnet of the address",
+            Self::IneligibleNodes => {
+                "all are on nodes that are drained, excluded by a label or nodeSelector, or without an agent, and \
+                 traffic is not forwarded to them. Move a Pod to a node that can announce the address"
+            }
+        }
+    }
+}
+
+/// The Services whose Pods get no packets from this node, though it announces their address by this plan.
+pub fn unreachable_services(
+    input: &PlanInput<'_>,
+    plan: &VipPlan,
+) -> BTreeMap<(IpAddr, ServiceKey), UnreachableReason> {
+    let placements = plan.placements.iter();
+    let announced = placements.filter(|(_, placement)| placement.announced().is_some());
+    find_unreachable(
+        input,
+        announced.map(|(ip, placement)| (*ip, matches!(placement, Placement::Local(_)))),
+    )
+}
+
+/// The Services whose Pods would get no packets if this node owned these local VIPs.
+pub fn unreachable_from_owner(
+    input: &PlanInput<'_>,
+    vips: &[IpAddr],
+) -> BTreeMap<(IpAddr, ServiceKey), UnreachableReason> {
+    find_unreachable(input, vips.iter().map(|ip| (*ip, true)))
+}
+
+/// Each VIP comes with whether it is local, as opposed to routed.
+fn find_unreachable(
+    input: &PlanInput<'_>,
+    vips: impl Iterator<Item = (IpAddr, bool)>,
+) -> BTreeMap<(IpAddr, ServiceKey), UnreachableReason> {
+    let forwarding = input.forwarding();
+    let mut unreachable = BTreeMap::new();
+    for (ip, is_local) in vips {
+        let vip = SharedVip {
+            forwarding: forwarding.for_vip(ip),
+            ..SharedVip::for_routing(input.services, ip)
+        };
+
+        let services = input.services.services_with_vip(ip);
+        for (key, service) in services.filter(|(_, service)| service.is_served_only_elsewhere(input.local_node)) {
+            if let Some(reason) = find_reason(input, &vip, is_local, service) {
+                unreachable.insert((ip, key.clone()), reason);
+            }
+        }
+    }
+    unreachable
+}
+
+/// Judges a Service that has Pods only on other nodes.
+fn find_reason(
+    input: &PlanInput<'_>,
+    vip: &SharedVip<'_>,
+    is_local: bool,
+    service: &ManagedService,
+) -> Option<UnreachableReason> {
+    let pod_nodes = || service.endpoint_nodes.iter().map(SmolStr::as_str);
+    let is_in_other_subnet = |name| {
+        let node = input.candidates.get(name);
+        node.is_some_and(|node| node.has_subnets() && !node.has_subnet_of(vip.ip))
+    };
+    if is_local && pod_nodes().all(is_in_other_subnet) {
+        return Some(UnreachableReason::OtherSubnet);
+    }
+
+    if is_local && !pod_nodes().any(|name| forwards_to(input, vip, service, name) || is_eligible(input, vip, name)) {
+        return Some(UnreachableReason::IneligibleNodes);
+    }
+
+    let is_forwarded = fits_forwarding_table(&vip.services) && vip.forwarding.forwards(input.groups, service);
+    (vip.services.len() > 1 && !is_forwarded).then_some(UnreachableReason::NoCommonNode)
+}
+
+/// Whether a node may own a local VIP. Liveness is ignored, because a failed node's Pods are gone too.
+fn is_eligible(input: &PlanInput<'_>, vip: &SharedVip<'_>, name: &str) -> bool {
+    let node = input.candidates.get(name);
+    node.is_some_and(|node| !node.is_withdrawn && node.has_subnet_of(vip.ip)) && node_selector_filter(input, vip)(name)
+}
+
+/// Whether this node forwards a Service's packets to a node. The cluster's forwarding state is not enough to tell,
+/// because it leaves out drained nodes.
+fn forwards_to(input: &PlanInput<'_>, vip: &SharedVip<'_>, service: &ManagedService, name: &str) -> bool {
+    let peer = input.candidates.get(name);
+    let mut both_ends = input.candidates.get(input.local_node).into_iter().chain(peer);
+    let is_unable = |node: &CandidateNode| {
+        let lacks_address = node.has_subnets() && node.address_in_subnet_of(vip.ip).is_none();
+        node.lacks_forwarding || node.lacks_evidence || lacks_address
+    };
+
+    // A node is unknown while its agent is replaced, but its kernel still serves forwarded packets.
+    let state = peer.map_or(vip.forwarding, |_| ClusterForwardingState::Working);
+    state.forwards(input.groups, service) && !both_ends.any(is_unable) && fits_forwarding_table(&vip.services)
+}
