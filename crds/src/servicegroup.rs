@@ -104,6 +104,9 @@ pub struct ServiceGroupSpec {
     /// highest sum come first.
     #[schemars(length(max = MOST_PREFERENCES))]
     pub preferred_nodes: Option<Vec<PreferredNodes>>,
+    /// Whether a local (layer 2) VIP moves to a higher-ranked node as soon as one is available. With false, a VIP stays
+    /// on its node while that node is healthy and eligible. Default: true.
+    pub preempt: Option<bool>,
 }
 
 /// Most entries of `preferredNodes`.
@@ -448,6 +451,8 @@ pub struct Group {
     pub serves: Serves,
     /// Whether the node's own ports answer on its addresses.
     pub opens_node_ports: bool,
+    /// Whether its local VIPs move to a higher-ranked node as soon as one is available.
+    pub preempts: bool,
     /// Whether it assigns no more addresses.
     pub is_disabled: bool,
     /// Whether all nodes serve its addresses.
@@ -596,6 +601,7 @@ impl ServiceGroupSpec {
                 order: self.order,
             },
             opens_node_ports: self.open_node_ports.unwrap_or(false),
+            preempts: self.preempt.unwrap_or(true),
             is_disabled: self.disabled.unwrap_or(false),
             returns_directly: self.direct_server_return.unwrap_or(true),
             forces_forwarding: self.direct_server_return == Some(true),
@@ -714,6 +720,7 @@ impl Group {
             skip_ipv6_dad: false,
             serves: Serves::default(),
             opens_node_ports: false,
+            preempts: true,
             is_disabled: false,
             returns_directly: true,
             forces_forwarding: false,
