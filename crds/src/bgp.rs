@@ -12,43 +12,43 @@ use schemars::{Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, Serialize, de};
 use serde_with::skip_serializing_none;
 
-use crate::pool::Pool;
+use crate::pool::{Family, Pool};
 
-/// BGP sessions of the nodes. The routing daemon that Bellwether installs on a node (BIRD or FRR) uses them. It announces the
-/// addresses of the dummy interface and accepts no routes.
+/// The nodes' BGP sessions, for the routing daemon that Bellwether installs (BIRD or FRR). The daemon advertises the
+/// addresses on the dummy interface and accepts no routes.
 #[skip_serializing_none]
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BgpConfig {
-    /// AS number of the nodes.
+    /// The nodes' AS number.
     #[serde(rename = "as")]
     #[schemars(range(min = 1, max = 4_294_967_295_u32))]
     pub asn: Option<u32>,
-    /// Routers that the nodes peer with. A node leaves out its own address, so you can list all nodes for a full mesh. An empty list
-    /// closes all sessions.
+    /// Routers that the nodes peer with. A node skips its own address, so you can list all nodes for a full mesh. An
+    /// empty list closes all sessions.
     #[schemars(length(max = 1024))]
     pub neighbors: Option<Vec<BgpNeighbor>>,
-    /// Communities of all announced routes, as in the `routes` of a ServiceGroup.
+    /// Communities to add to every advertised route, in the same format as in a ServiceGroup's `routes`.
     #[schemars(
         length(max = 64),
         inner(length(max = 32), regex(pattern = COMMUNITY_PATTERN))
     )]
     pub communities: Option<Vec<String>>,
-    /// Seconds without a message after which a session ends: 0 (never), or 3 and more. Absent: 9.
+    /// BGP hold time in seconds: at least 3, or 0 to disable the hold timer. Default: 9.
     pub hold_time: Option<u16>,
-    /// Timers of the sessions with `bfd: true`.
+    /// BFD timers for neighbors with `bfd: true`.
     pub bfd: Option<BfdTimers>,
 }
 
-/// Timers of BFD.
+/// BFD timers.
 #[skip_serializing_none]
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BfdTimers {
-    /// Milliseconds between two packets. Absent: 300.
+    /// Transmit and receive interval in milliseconds. Default: 300.
     #[schemars(range(min = 1, max = 60000))]
     pub interval: Option<u16>,
-    /// Number of missing packets after which a session ends. Absent: 3.
+    /// Detection multiplier: the session goes down after this many missed packets. Default: 3.
     #[schemars(range(min = 1, max = 255))]
     pub multiplier: Option<u8>,
 }
@@ -65,52 +65,95 @@ pub struct BfdTimers {
     validation = (
         "!has(self.address) || self.address == 'gateway' || isIP(self.address)",
         "address must be an IP address or gateway"
+    ),
+    validation = (
+        "!has(self.sourceAddress) || isIP(self.sourceAddress) || isCIDR(self.sourceAddress)",
+        "sourceAddress must be an IP address or a CIDR"
+    ),
+    validation = (
+        "!has(self.sourceAddress) || (has(self.address) && \
+         (self.address == 'gateway' || self.address.contains(':') == self.sourceAddress.contains(':')))",
+        "sourceAddress needs an address of the same IP family, and cannot be used with interface"
     )
 )]
 pub struct BgpNeighbor {
-    /// Name for the `routes` of ServiceGroups. Several neighbors can have the same. Absent: the address or interface, as written.
+    /// Name by which a ServiceGroup's `routes` refer to this neighbor. Several neighbors can share a name. Default: the
+    /// value of `address` or `interface`.
     #[schemars(length(min = 1, max = 63))]
     pub name: Option<String>,
-    /// IP address of the router, or `gateway`: the node's default gateways, one session for each address family.
+    /// The router's IP address, or `gateway` to peer with the node's default gateways (one session per IP family).
     #[schemars(length(max = 45))]
     pub address: Option<String>,
-    /// Interface of the node that leads to the router (BGP unnumbered). The router has to do the same.
+    /// The node's interface to the router, for BGP unnumbered. The router must use BGP unnumbered too.
     #[schemars(length(max = 15), regex(pattern = INTERFACE_PATTERN))]
     pub interface: Option<String>,
-    /// AS number of the router, or `external` for any other than the node's.
+    /// The router's AS number, or `external` to accept any AS except the node's own.
     #[serde(rename = "as")]
     #[schemars(schema_with = "as_schema")]
     pub asn: As,
-    /// AS number of the nodes in this session, instead of `bgp.as`.
+    /// The nodes' AS number in this session. Default: `bgp.as`.
     #[serde(rename = "localAS")]
     #[schemars(range(min = 1, max = 4_294_967_295_u32))]
     pub local_as: Option<u32>,
-    /// The nodes that peer with this router. Absent or empty: all.
+    /// Selects the nodes that peer with this router. Default: all nodes.
     #[serde(default)]
     #[schemars(schema_with = "crate::schema::label_selector")]
     pub node_selector: Option<LabelSelector>,
-    /// TCP port of the router. Absent: 179.
+    /// The router's TCP port. Default: 179.
     #[schemars(range(min = 1, max = 65535))]
     pub port: Option<u16>,
-    /// Number of hops to a router of another AS that is not in a subnet of the node.
+    /// Maximum number of hops (TTL) to an eBGP router that is not in one of the node's subnets.
     #[schemars(range(min = 1, max = 255))]
     pub multihop: Option<u8>,
-    /// Detect a failed router or node by BFD, within a second with the default timers.
-    /// The router needs BFD for this session, too.
+    /// Use BFD, which detects a failed router or node within a second with the default timers. BFD must also be enabled
+    /// on the router. Default: false.
     pub bfd: Option<bool>,
-    /// Password of the session (TCP MD5, RFC 2385).
+    /// The Secret key that holds the session's TCP MD5 password (RFC 2385).
     pub password_secret: Option<SecretKey>,
-    /// Seconds without a message after which this session ends, instead of `bgp.holdTime`.
+    /// Hold time for this session, in seconds. Default: `bgp.holdTime`.
     pub hold_time: Option<u16>,
-    /// Let the router keep the node's routes while the routing daemon starts again after a crash (RFC 4724). The router also keeps
-    /// them for 30 seconds if the node fails, unless BFD detects the failure. Absent: false.
+    /// Use graceful restart (RFC 4724), so that the router keeps the node's routes while the routing daemon restarts.
+    /// If the node fails, the router also keeps them for 30 seconds, unless BFD detects the failure. Default: false.
     pub graceful_restart: Option<bool>,
-    /// Wait for the router's connection on TCP port 179 instead of connecting to it. Set it for a router that accepts no
-    /// connections. FRR restarts if it does not listen yet. Absent: false.
+    /// Wait for the router to connect to TCP port 179 instead of connecting to it. Set this if the router accepts no
+    /// connections. FRR restarts if it is not listening yet. Default: false.
     pub passive: Option<bool>,
+    /// IP families to advertise over this session: `IPv4`, `IPv6` or both. The next hop is the node's address in the
+    /// route's family. Default: the family of the router's address, or both with `interface`.
+    #[serde(default)]
+    #[schemars(schema_with = "families_schema")]
+    pub families: Option<Vec<Family>>,
+    /// The node's source IP for this session: an address, or a CIDR that contains one address of each node. A node
+    /// without a matching address reports that and skips this session. Default: the node's address in the router's
+    /// subnet, or else its InternalIP.
+    #[schemars(length(max = 49))]
+    pub source_address: Option<String>,
 }
 
 impl BgpNeighbor {
+    /// A neighbor in this AS with all optional fields unset. It still needs an `address` or an `interface`.
+    ///
+    /// Write `BgpNeighbor { address, ..BgpNeighbor::new(asn) }`, so that your code compiles when fields are added.
+    pub const fn new(asn: As) -> Self {
+        Self {
+            name: None,
+            address: None,
+            interface: None,
+            asn,
+            local_as: None,
+            node_selector: None,
+            port: None,
+            multihop: None,
+            bfd: None,
+            password_secret: None,
+            hold_time: None,
+            graceful_restart: None,
+            passive: None,
+            families: None,
+            source_address: None,
+        }
+    }
+
     /// Name that ServiceGroups use.
     pub fn name(&self) -> &str {
         let names = [&self.name, &self.address, &self.interface];
@@ -118,23 +161,23 @@ impl BgpNeighbor {
     }
 }
 
-/// BGP attributes of a group's routes, for some neighbors or all.
+/// BGP attributes of a group's routes, for some or all neighbors.
 #[skip_serializing_none]
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RouteAttributes {
-    /// Names of the neighbors that this entry is for, as in the LBNodeAgent. Absent: all.
+    /// The neighbors that this entry applies to, by their names in the LBNodeAgent. Default: all neighbors.
     #[schemars(length(min = 1, max = 64), inner(length(min = 1, max = 63)))]
     pub neighbors: Option<Vec<String>>,
-    /// Communities: `64512:100`, `64512:1:100` for a large community, or `no-export`, `no-advertise`, `no-export-subconfed`, `no-peer`,
-    /// `graceful-shutdown` or `blackhole`.
+    /// Communities to add: standard (`64512:100`), large (`64512:1:100`) or well-known (`no-export`, `no-advertise`,
+    /// `no-export-subconfed`, `no-peer`, `graceful-shutdown`, `blackhole`).
     #[schemars(length(max = 64), inner(length(max = 32), regex(pattern = COMMUNITY_PATTERN)))]
     pub communities: Option<Vec<String>>,
-    /// Local preference, for neighbors in the nodes' own AS.
+    /// Local preference, for iBGP neighbors.
     pub local_preference: Option<u32>,
-    /// Multi-exit discriminator: of several routes from one AS, routers prefer the lowest.
+    /// Multi-exit discriminator (MED). Among routes from the same AS, routers prefer the lowest value.
     pub med: Option<u32>,
-    /// Number of times that the nodes' AS number is added to the path, for neighbors in another AS. Routers prefer short paths.
+    /// How many times to prepend the nodes' AS number to the AS path, for eBGP neighbors. Routers prefer shorter paths.
     #[schemars(range(max = 10))]
     pub prepend: Option<u8>,
 }
@@ -233,15 +276,15 @@ pub fn route_conflicts<'a>(
 /// Names of interfaces that configurations of routing daemons can contain.
 const INTERFACE_PATTERN: &str = "^[A-Za-z0-9][A-Za-z0-9._-]*$";
 
-/// An entry of a Secret in the install namespace. The Pods of the routing daemon can read the Secret `bgp`, and those that the chart's values
-/// under `bgp` name.
+/// A key of a Secret in the install namespace. The routing daemon's Pods can read the Secret `bgp` and any Secret named
+/// in the chart's `bgp` values.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SecretKey {
     /// Name of the Secret.
     #[schemars(length(max = 253), regex(pattern = "^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$"))]
     pub name: String,
-    /// Key in its data.
+    /// Key in the Secret's data.
     #[schemars(length(max = 253), regex(pattern = "^[A-Za-z0-9_-][-A-Za-z0-9_.]*$"))]
     pub key: String,
 }
@@ -251,9 +294,9 @@ pub struct SecretKey {
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 pub enum As {
-    /// Any other than the node's.
+    /// Any AS except the node's own.
     External,
-    /// This one.
+    /// A specific AS number.
     #[serde(untagged)]
     #[strum(transparent)]
     Number(u32),
@@ -296,6 +339,17 @@ fn as_schema(_: &mut SchemaGenerator) -> Schema {
         "minimum": 1,
         "maximum": u32::MAX,
         "pattern": "^external$",
+    })
+}
+
+fn families_schema(_: &mut SchemaGenerator) -> Schema {
+    json_schema!({
+        "type": "array",
+        "nullable": true,
+        "minItems": 1,
+        "maxItems": 2,
+        "items": {"type": "string", "enum": [Family::V4, Family::V6]},
+        "x-kubernetes-list-type": "set",
     })
 }
 

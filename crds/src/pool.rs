@@ -5,17 +5,20 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
 use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
 
 /// The `subnet` of a local pool that names none. The API server fills it in, because older releases cannot list groups
 /// without the field.
 pub const AUTO: &str = "auto";
 
 /// An IP address family.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Family {
     /// IPv4, `AF_INET`.
+    #[serde(rename = "IPv4")]
     V4,
     /// IPv6, `AF_INET6`.
+    #[serde(rename = "IPv6")]
     V6,
 }
 

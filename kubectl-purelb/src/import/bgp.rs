@@ -54,7 +54,6 @@ impl BgpSessionSettings {
             name: self.name.as_deref().filter(|name| !name.is_empty()).map(truncate_name),
             address: self.address.clone(),
             interface: self.interface.clone(),
-            asn,
             local_as: self.local_as,
             node_selector: selector.cloned(),
             port: self.port.filter(|port| *port != BGP_PORT),
@@ -63,7 +62,7 @@ impl BgpSessionSettings {
             password_secret: self.secret.clone(),
             hold_time: self.hold_time,
             graceful_restart: self.has_graceful_restart.then_some(true),
-            passive: None,
+            ..BgpNeighbor::new(asn)
         };
         if self.selectors.is_empty() {
             return vec![neighbor(None)];
