@@ -20,8 +20,8 @@ nameOverride: ""
 # Ignored, and kept for compatibility with PureLB's chart. The workloads are always named allocator and lbnodeagent.
 fullnameOverride: ""
 
-# PriorityClass of all workloads. Empty: system-cluster-critical for the allocator and system-node-critical for the node agents, because a node
-# whose agent is evicted loses its addresses.
+# PriorityClass of all workloads. Empty: system-cluster-critical for the allocator and system-node-critical for the node agents, BIRD and FRR,
+# because a node loses its addresses or routes if one of them is evicted.
 priorityClassName: ""
 
 # If set to PureLB, Bellwether also serves Services without a loadBalancerClass. With any other value, a Service needs the class

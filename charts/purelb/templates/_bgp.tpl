@@ -209,9 +209,7 @@ spec:
       imagePullSecrets:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- with $root.Values.priorityClassName }}
-      priorityClassName: {{ . }}
-      {{- end }}
+      priorityClassName: {{ $root.Values.priorityClassName | default "system-node-critical" }}
       {{- with $values.securityContext }}
       securityContext:
         {{- toYaml . | nindent 8 }}
