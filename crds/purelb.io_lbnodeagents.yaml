@@ -30,26 +30,28 @@ spec:
                   it if there were only those with `bgp`.
                 properties:
                   as:
-                    description: AS number of the nodes.
+                    description: The nodes' AS number.
                     maximum: 4294967295.0
                     minimum: 1.0
                     type: integer
                   bfd:
-                    description: "Timers of the sessions with `bfd: true`."
+                    description: "BFD timers for neighbors with `bfd: true`."
                     properties:
                       interval:
-                        description: "Milliseconds between two packets. Absent: 300."
+                        description: "Transmit and receive interval in milliseconds. Default: 300."
                         maximum: 60000.0
                         minimum: 1.0
                         type: integer
                       multiplier:
-                        description: "Number of missing packets after which a session ends. Absent: 3."
+                        description: "Detection multiplier: the session goes down after this many missed packets. Default: 3."
                         maximum: 255.0
                         minimum: 1.0
                         type: integer
                     type: object
                   communities:
-                    description: Communities of all announced routes, as in the `routes` of a ServiceGroup.
+                    description: >-
+                      Communities to add to every advertised route, in the same format as in a
+                      ServiceGroup's `routes`.
                     items:
                       maxLength: 32
                       pattern: >-
@@ -58,68 +60,85 @@ spec:
                     maxItems: 64
                     type: array
                   holdTime:
-                    description: "Seconds without a message after which a session ends: 0 (never), or 3 and more. Absent: 9."
+                    description: "BGP hold time in seconds: at least 3, or 0 to disable the hold timer. Default: 9."
                     maximum: 65535.0
                     minimum: 0.0
                     type: integer
                   neighbors:
                     description: |-
-                      Routers that the nodes peer with. A node leaves out its own address, so you can list all nodes for a full mesh. An empty list
-                      closes all sessions.
+                      Routers that the nodes peer with. A node skips its own address, so you can list all nodes for a full mesh. An
+                      empty list closes all sessions.
                     items:
                       description: A router that nodes peer with.
                       properties:
                         address:
-                          description: "IP address of the router, or `gateway`: the node's default gateways, one session for each address family."
+                          description: >-
+                            The router's IP address, or `gateway` to peer with the node's default gateways
+                            (one session per IP family).
                           maxLength: 45
                           type: string
                         as:
-                          description: AS number of the router, or `external` for any other than the node's.
+                          description: The router's AS number, or `external` to accept any AS except the node's own.
                           maximum: 4294967295.0
                           minimum: 1.0
                           pattern: ^external$
                           x-kubernetes-int-or-string: true
                         bfd:
                           description: |-
-                            Detect a failed router or node by BFD, within a second with the default timers.
-                            The router needs BFD for this session, too.
+                            Use BFD, which detects a failed router or node within a second with the default timers. BFD must also be enabled
+                            on the router. Default: false.
                           type: boolean
+                        families:
+                          description: |-
+                            IP families to advertise over this session: `IPv4`, `IPv6` or both. The next hop is the node's address in the
+                            route's family. Default: the family of the router's address, or both with `interface`.
+                          items:
+                            enum:
+                            - IPv4
+                            - IPv6
+                            type: string
+                          maxItems: 2
+                          minItems: 1
+                          type: array
+                          x-kubernetes-list-type: set
                         gracefulRestart:
                           description: |-
-                            Let the router keep the node's routes while the routing daemon starts again after a crash (RFC 4724). The router also keeps
-                            them for 30 seconds if the node fails, unless BFD detects the failure. Absent: false.
+                            Use graceful restart (RFC 4724), so that the router keeps the node's routes while the routing daemon restarts.
+                            If the node fails, the router also keeps them for 30 seconds, unless BFD detects the failure. Default: false.
                           type: boolean
                         holdTime:
-                          description: >-
-                            Seconds without a message after which this session ends, instead of
-                            `bgp.holdTime`.
+                          description: "Hold time for this session, in seconds. Default: `bgp.holdTime`."
                           maximum: 65535.0
                           minimum: 0.0
                           type: integer
                         interface:
                           description: >-
-                            Interface of the node that leads to the router (BGP unnumbered). The router has
-                            to do the same.
+                            The node's interface to the router, for BGP unnumbered. The router must use BGP
+                            unnumbered too.
                           maxLength: 15
                           pattern: ^[A-Za-z0-9][A-Za-z0-9._-]*$
                           type: string
                         localAS:
-                          description: AS number of the nodes in this session, instead of `bgp.as`.
+                          description: "The nodes' AS number in this session. Default: `bgp.as`."
                           maximum: 4294967295.0
                           minimum: 1.0
                           type: integer
                         multihop:
-                          description: Number of hops to a router of another AS that is not in a subnet of the node.
+                          description: >-
+                            Maximum number of hops (TTL) to an eBGP router that is not in one of the node's
+                            subnets.
                           maximum: 255.0
                           minimum: 1.0
                           type: integer
                         name:
-                          description: "Name for the `routes` of ServiceGroups. Several neighbors can have the same. Absent: the address or interface, as written."
+                          description: |-
+                            Name by which a ServiceGroup's `routes` refer to this neighbor. Several neighbors can share a name. Default: the
+                            value of `address` or `interface`.
                           maxLength: 63
                           minLength: 1
                           type: string
                         nodeSelector:
-                          description: "The nodes that peer with this router. Absent or empty: all."
+                          description: "Selects the nodes that peer with this router. Default: all nodes."
                           properties:
                             matchExpressions:
                               description: Requirements that its labels must meet besides, all of them.
@@ -149,14 +168,14 @@ spec:
                           type: object
                         passive:
                           description: |-
-                            Wait for the router's connection on TCP port 179 instead of connecting to it. Set it for a router that accepts no
-                            connections. FRR restarts if it does not listen yet. Absent: false.
+                            Wait for the router to connect to TCP port 179 instead of connecting to it. Set this if the router accepts no
+                            connections. FRR restarts if it is not listening yet. Default: false.
                           type: boolean
                         passwordSecret:
-                          description: Password of the session (TCP MD5, RFC 2385).
+                          description: The Secret key that holds the session's TCP MD5 password (RFC 2385).
                           properties:
                             key:
-                              description: Key in its data.
+                              description: Key in the Secret's data.
                               maxLength: 253
                               pattern: ^[A-Za-z0-9_-][-A-Za-z0-9_.]*$
                               type: string
@@ -170,10 +189,17 @@ spec:
                           - name
                           type: object
                         port:
-                          description: "TCP port of the router. Absent: 179."
+                          description: "The router's TCP port. Default: 179."
                           maximum: 65535.0
                           minimum: 1.0
                           type: integer
+                        sourceAddress:
+                          description: |-
+                            The node's source IP for this session: an address, or a CIDR that contains one address of each node. A node
+                            without a matching address reports that and skips this session. Default: the node's address in the router's
+                            subnet, or else its InternalIP.
+                          maxLength: 49
+                          type: string
                       required:
                       - as
                       type: object
@@ -182,6 +208,12 @@ spec:
                         rule: has(self.address) != has(self.interface)
                       - message: address must be an IP address or gateway
                         rule: "!has(self.address) || self.address == 'gateway' || isIP(self.address)"
+                      - message: sourceAddress must be an IP address or a CIDR
+                        rule: "!has(self.sourceAddress) || isIP(self.sourceAddress) || isCIDR(self.sourceAddress)"
+                      - message: >-
+                          sourceAddress needs an address of the same IP family, and cannot be used with
+                          interface
+                        rule: "!has(self.sourceAddress) || (has(self.address) && (self.address == 'gateway' || self.address.contains(':') == self.sourceAddress.contains(':')))"
                     maxItems: 1024
                     type: array
                 type: object
@@ -432,26 +464,28 @@ spec:
                   it if there were only those with `bgp`.
                 properties:
                   as:
-                    description: AS number of the nodes.
+                    description: The nodes' AS number.
                     maximum: 4294967295.0
                     minimum: 1.0
                     type: integer
                   bfd:
-                    description: "Timers of the sessions with `bfd: true`."
+                    description: "BFD timers for neighbors with `bfd: true`."
                     properties:
                       interval:
-                        description: "Milliseconds between two packets. Absent: 300."
+                        description: "Transmit and receive interval in milliseconds. Default: 300."
                         maximum: 60000.0
                         minimum: 1.0
                         type: integer
                       multiplier:
-                        description: "Number of missing packets after which a session ends. Absent: 3."
+                        description: "Detection multiplier: the session goes down after this many missed packets. Default: 3."
                         maximum: 255.0
                         minimum: 1.0
                         type: integer
                     type: object
                   communities:
-                    description: Communities of all announced routes, as in the `routes` of a ServiceGroup.
+                    description: >-
+                      Communities to add to every advertised route, in the same format as in a
+                      ServiceGroup's `routes`.
                     items:
                       maxLength: 32
                       pattern: >-
@@ -460,68 +494,85 @@ spec:
                     maxItems: 64
                     type: array
                   holdTime:
-                    description: "Seconds without a message after which a session ends: 0 (never), or 3 and more. Absent: 9."
+                    description: "BGP hold time in seconds: at least 3, or 0 to disable the hold timer. Default: 9."
                     maximum: 65535.0
                     minimum: 0.0
                     type: integer
                   neighbors:
                     description: |-
-                      Routers that the nodes peer with. A node leaves out its own address, so you can list all nodes for a full mesh. An empty list
-                      closes all sessions.
+                      Routers that the nodes peer with. A node skips its own address, so you can list all nodes for a full mesh. An
+                      empty list closes all sessions.
                     items:
                       description: A router that nodes peer with.
                       properties:
                         address:
-                          description: "IP address of the router, or `gateway`: the node's default gateways, one session for each address family."
+                          description: >-
+                            The router's IP address, or `gateway` to peer with the node's default gateways
+                            (one session per IP family).
                           maxLength: 45
                           type: string
                         as:
-                          description: AS number of the router, or `external` for any other than the node's.
+                          description: The router's AS number, or `external` to accept any AS except the node's own.
                           maximum: 4294967295.0
                           minimum: 1.0
                           pattern: ^external$
                           x-kubernetes-int-or-string: true
                         bfd:
                           description: |-
-                            Detect a failed router or node by BFD, within a second with the default timers.
-                            The router needs BFD for this session, too.
+                            Use BFD, which detects a failed router or node within a second with the default timers. BFD must also be enabled
+                            on the router. Default: false.
                           type: boolean
+                        families:
+                          description: |-
+                            IP families to advertise over this session: `IPv4`, `IPv6` or both. The next hop is the node's address in the
+                            route's family. Default: the family of the router's address, or both with `interface`.
+                          items:
+                            enum:
+                            - IPv4
+                            - IPv6
+                            type: string
+                          maxItems: 2
+                          minItems: 1
+                          type: array
+                          x-kubernetes-list-type: set
                         gracefulRestart:
                           description: |-
-                            Let the router keep the node's routes while the routing daemon starts again after a crash (RFC 4724). The router also keeps
-                            them for 30 seconds if the node fails, unless BFD detects the failure. Absent: false.
+                            Use graceful restart (RFC 4724), so that the router keeps the node's routes while the routing daemon restarts.
+                            If the node fails, the router also keeps them for 30 seconds, unless BFD detects the failure. Default: false.
                           type: boolean
                         holdTime:
-                          description: >-
-                            Seconds without a message after which this session ends, instead of
-                            `bgp.holdTime`.
+                          description: "Hold time for this session, in seconds. Default: `bgp.holdTime`."
                           maximum: 65535.0
                           minimum: 0.0
                           type: integer
                         interface:
                           description: >-
-                            Interface of the node that leads to the router (BGP unnumbered). The router has
-                            to do the same.
+                            The node's interface to the router, for BGP unnumbered. The router must use BGP
+                            unnumbered too.
                           maxLength: 15
                           pattern: ^[A-Za-z0-9][A-Za-z0-9._-]*$
                           type: string
                         localAS:
-                          description: AS number of the nodes in this session, instead of `bgp.as`.
+                          description: "The nodes' AS number in this session. Default: `bgp.as`."
                           maximum: 4294967295.0
                           minimum: 1.0
                           type: integer
                         multihop:
-                          description: Number of hops to a router of another AS that is not in a subnet of the node.
+                          description: >-
+                            Maximum number of hops (TTL) to an eBGP router that is not in one of the node's
+                            subnets.
                           maximum: 255.0
                           minimum: 1.0
                           type: integer
                         name:
-                          description: "Name for the `routes` of ServiceGroups. Several neighbors can have the same. Absent: the address or interface, as written."
+                          description: |-
+                            Name by which a ServiceGroup's `routes` refer to this neighbor. Several neighbors can share a name. Default: the
+                            value of `address` or `interface`.
                           maxLength: 63
                           minLength: 1
                           type: string
                         nodeSelector:
-                          description: "The nodes that peer with this router. Absent or empty: all."
+                          description: "Selects the nodes that peer with this router. Default: all nodes."
                           properties:
                             matchExpressions:
                               description: Requirements that its labels must meet besides, all of them.
@@ -551,14 +602,14 @@ spec:
                           type: object
                         passive:
                           description: |-
-                            Wait for the router's connection on TCP port 179 instead of connecting to it. Set it for a router that accepts no
-                            connections. FRR restarts if it does not listen yet. Absent: false.
+                            Wait for the router to connect to TCP port 179 instead of connecting to it. Set this if the router accepts no
+                            connections. FRR restarts if it is not listening yet. Default: false.
                           type: boolean
                         passwordSecret:
-                          description: Password of the session (TCP MD5, RFC 2385).
+                          description: The Secret key that holds the session's TCP MD5 password (RFC 2385).
                           properties:
                             key:
-                              description: Key in its data.
+                              description: Key in the Secret's data.
                               maxLength: 253
                               pattern: ^[A-Za-z0-9_-][-A-Za-z0-9_.]*$
                               type: string
@@ -572,10 +623,17 @@ spec:
                           - name
                           type: object
                         port:
-                          description: "TCP port of the router. Absent: 179."
+                          description: "The router's TCP port. Default: 179."
                           maximum: 65535.0
                           minimum: 1.0
                           type: integer
+                        sourceAddress:
+                          description: |-
+                            The node's source IP for this session: an address, or a CIDR that contains one address of each node. A node
+                            without a matching address reports that and skips this session. Default: the node's address in the router's
+                            subnet, or else its InternalIP.
+                          maxLength: 49
+                          type: string
                       required:
                       - as
                       type: object
@@ -584,6 +642,12 @@ spec:
                         rule: has(self.address) != has(self.interface)
                       - message: address must be an IP address or gateway
                         rule: "!has(self.address) || self.address == 'gateway' || isIP(self.address)"
+                      - message: sourceAddress must be an IP address or a CIDR
+                        rule: "!has(self.sourceAddress) || isIP(self.sourceAddress) || isCIDR(self.sourceAddress)"
+                      - message: >-
+                          sourceAddress needs an address of the same IP family, and cannot be used with
+                          interface
+                        rule: "!has(self.sourceAddress) || (has(self.address) && (self.address == 'gateway' || self.address.contains(':') == self.sourceAddress.contains(':')))"
                     maxItems: 1024
                     type: array
                 type: object

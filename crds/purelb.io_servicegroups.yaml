@@ -497,6 +497,11 @@ spec:
                 maximum: 1000000.0
                 minimum: 0.0
                 type: integer
+              preempt:
+                description: |-
+                  Whether a local (layer 2) VIP moves to a higher-ranked node as soon as one is available. With false, a VIP stays
+                  on its node while that node is healthy and eligible. Default: true.
+                type: boolean
               preferredNodes:
                 description: |-
                   Nodes that announce its local addresses if they can. The weights of all entries that select a node are added, and the nodes with the
@@ -816,12 +821,12 @@ spec:
                   BGP attributes of this group's routes. Of several entries for a neighbor, the first counts; neighbors without an entry learn none of
                   these routes. Absent: all neighbors learn them, without attributes. For `remote` groups.
                 items:
-                  description: BGP attributes of a group's routes, for some neighbors or all.
+                  description: BGP attributes of a group's routes, for some or all neighbors.
                   properties:
                     communities:
                       description: |-
-                        Communities: `64512:100`, `64512:1:100` for a large community, or `no-export`, `no-advertise`, `no-export-subconfed`, `no-peer`,
-                        `graceful-shutdown` or `blackhole`.
+                        Communities to add: standard (`64512:100`), large (`64512:1:100`) or well-known (`no-export`, `no-advertise`,
+                        `no-export-subconfed`, `no-peer`, `graceful-shutdown`, `blackhole`).
                       items:
                         maxLength: 32
                         pattern: >-
@@ -830,17 +835,19 @@ spec:
                       maxItems: 64
                       type: array
                     localPreference:
-                      description: Local preference, for neighbors in the nodes' own AS.
+                      description: Local preference, for iBGP neighbors.
                       maximum: 4294967295.0
                       minimum: 0.0
                       type: integer
                     med:
-                      description: "Multi-exit discriminator: of several routes from one AS, routers prefer the lowest."
+                      description: >-
+                        Multi-exit discriminator (MED). Among routes from the same AS, routers prefer
+                        the lowest value.
                       maximum: 4294967295.0
                       minimum: 0.0
                       type: integer
                     neighbors:
-                      description: "Names of the neighbors that this entry is for, as in the LBNodeAgent. Absent: all."
+                      description: "The neighbors that this entry applies to, by their names in the LBNodeAgent. Default: all neighbors."
                       items:
                         maxLength: 63
                         minLength: 1
@@ -850,8 +857,8 @@ spec:
                       type: array
                     prepend:
                       description: >-
-                        Number of times that the nodes' AS number is added to the path, for neighbors
-                        in another AS. Routers prefer short paths.
+                        How many times to prepend the nodes' AS number to the AS path, for eBGP
+                        neighbors. Routers prefer shorter paths.
                       maximum: 10.0
                       minimum: 0.0
                       type: integer
@@ -1583,6 +1590,11 @@ spec:
                 maximum: 1000000.0
                 minimum: 0.0
                 type: integer
+              preempt:
+                description: |-
+                  Whether a local (layer 2) VIP moves to a higher-ranked node as soon as one is available. With false, a VIP stays
+                  on its node while that node is healthy and eligible. Default: true.
+                type: boolean
               preferredNodes:
                 description: |-
                   Nodes that announce its local addresses if they can. The weights of all entries that select a node are added, and the nodes with the
@@ -1902,12 +1914,12 @@ spec:
                   BGP attributes of this group's routes. Of several entries for a neighbor, the first counts; neighbors without an entry learn none of
                   these routes. Absent: all neighbors learn them, without attributes. For `remote` groups.
                 items:
-                  description: BGP attributes of a group's routes, for some neighbors or all.
+                  description: BGP attributes of a group's routes, for some or all neighbors.
                   properties:
                     communities:
                       description: |-
-                        Communities: `64512:100`, `64512:1:100` for a large community, or `no-export`, `no-advertise`, `no-export-subconfed`, `no-peer`,
-                        `graceful-shutdown` or `blackhole`.
+                        Communities to add: standard (`64512:100`), large (`64512:1:100`) or well-known (`no-export`, `no-advertise`,
+                        `no-export-subconfed`, `no-peer`, `graceful-shutdown`, `blackhole`).
                       items:
                         maxLength: 32
                         pattern: >-
@@ -1916,17 +1928,19 @@ spec:
                       maxItems: 64
                       type: array
                     localPreference:
-                      description: Local preference, for neighbors in the nodes' own AS.
+                      description: Local preference, for iBGP neighbors.
                       maximum: 4294967295.0
                       minimum: 0.0
                       type: integer
                     med:
-                      description: "Multi-exit discriminator: of several routes from one AS, routers prefer the lowest."
+                      description: >-
+                        Multi-exit discriminator (MED). Among routes from the same AS, routers prefer
+                        the lowest value.
                       maximum: 4294967295.0
                       minimum: 0.0
                       type: integer
                     neighbors:
-                      description: "Names of the neighbors that this entry is for, as in the LBNodeAgent. Absent: all."
+                      description: "The neighbors that this entry applies to, by their names in the LBNodeAgent. Default: all neighbors."
                       items:
                         maxLength: 63
                         minLength: 1
@@ -1936,8 +1950,8 @@ spec:
                       type: array
                     prepend:
                       description: >-
-                        Number of times that the nodes' AS number is added to the path, for neighbors
-                        in another AS. Routers prefer short paths.
+                        How many times to prepend the nodes' AS number to the AS path, for eBGP
+                        neighbors. Routers prefer shorter paths.
                       maximum: 10.0
                       minimum: 0.0
                       type: integer

@@ -147,6 +147,7 @@ spec:
       serviceAccountName: lbnodeagent
       # Only the container "bgp" gets a token.
       automountServiceAccountToken: false
+      priorityClassName: system-node-critical
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       terminationGracePeriodSeconds: 10
@@ -308,6 +309,7 @@ spec:
       serviceAccountName: lbnodeagent
       # Only the container "bgp" gets a token.
       automountServiceAccountToken: false
+      priorityClassName: system-node-critical
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       terminationGracePeriodSeconds: 10

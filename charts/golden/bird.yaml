@@ -95,6 +95,7 @@ spec:
       serviceAccountName: lbnodeagent
       # Only the container "bgp" gets a token.
       automountServiceAccountToken: false
+      priorityClassName: system-node-critical
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       terminationGracePeriodSeconds: 10
