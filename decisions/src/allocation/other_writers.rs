@@ -60,7 +60,11 @@ struct OwnerObject {
 impl OtherWriters {
     pub fn to_event(&self, part: UndonePart) -> Notice {
         let (part, effect) = match part {
-            UndonePart::Annotations => ("annotations of purelb.io", "The addresses are not affected"),
+            UndonePart::Annotations => (
+                "annotations of purelb.io",
+                "The Service keeps its addresses, but backups will lack them: request a static IP to keep it after a \
+                 restore",
+            ),
             UndonePart::Status => ("status", "In between, the Service can be unreachable"),
             UndonePart::Finalizers => (
                 "finalizers of ipam.purelb.io",
@@ -104,7 +108,7 @@ mod tests {
 
     fn message_for(metadata: &Value) -> String {
         let writers: OtherWriters = serde_json::from_value(json!({"metadata": metadata})).unwrap();
-        writers.to_event(UndonePart::Finalizers).message
+        writers.to_event(UndonePart::Annotations).message
     }
 
     #[test]
@@ -120,6 +124,12 @@ mod tests {
         }));
         let expected = r#"belongs to "Gateway web". Its other writers are "operator", "helm", the latest first."#;
         assert!(message.contains(expected), "{message}");
+    }
+
+    #[test]
+    fn event_about_annotations_warns_of_incomplete_backups() {
+        let message = message_for(&json!({}));
+        assert!(message.contains("backups will lack them"), "{message}");
     }
 
     #[test]

@@ -58,6 +58,13 @@ fn restore_obstacle(view: &ClusterView<'_>, managed: &ServiceView<'_>, vip: &Ass
         ));
     }
 
+    if group.is_some_and(|group| group.is_disabled) {
+        return Some(format!(
+            "{ip} is in a disabled ServiceGroup, so a restored Service will not get it back. Enable the group during \
+             the restore, or move the Service to another group"
+        ));
+    }
+
     let is_requested = managed.request().is_some_and(|request| request.is_pinned(ip));
     (requested_addresses(managed.service).is_some() && !is_requested).then(|| {
         format!("it has {ip}, but requests only other addresses. To keep it, add it to the request in your manifest")

@@ -423,6 +423,14 @@ fn pin_remarks_on_an_address_outside_the_groups() {
 }
 
 #[test]
+fn pin_remarks_on_a_disabled_group() {
+    let cluster = cluster_with(&["{kind: ServiceGroup, metadata: {name: default, namespace: purelb}, \
+         spec: {disabled: true, local: {v4pool: {pool: 10.0.0.1-10.0.0.9, subnet: 10.0.0.0/16}}}}"]);
+    let output = render_table(&pin::list_pins(&ClusterView::new(&cluster), None));
+    assert!(output.contains("10.0.0.1 is in a disabled ServiceGroup"), "{output}");
+}
+
+#[test]
 fn missing_kubeconfig_names_its_cause_once() {
     let path = concat!(env!("CARGO_TARGET_TMPDIR"), "/no-such-kubeconfig");
     for arguments in [
