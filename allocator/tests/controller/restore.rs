@@ -230,6 +230,84 @@ proptest! {
             prop_assert!(kind > 2 || addresses == format!("10.0.0.{number}"), "s{number} has {addresses}");
         }
     }
+
+    /// The range has a free address above all former ones for each Service.
+    #[test]
+    fn only_services_whose_addresses_were_taken_change(
+        services in prop::collection::btree_map(1..=12_usize, any::<bool>(), 2..10)
+            .prop_flat_map(|services| Just(Vec::from_iter(services)).prop_shuffle()),
+        group_position in 0..3_usize,
+        restart_position in 0..12_usize,
+    ) {
+        let mut cluster = FakeCluster::default();
+        for (number, _) in services.iter().filter(|(_, is_taken)| *is_taken) {
+            create(&mut cluster, &format!("holder{number}"), annotated(&[(ADDRESSES, &format!("10.0.0.{number}"))]));
+        }
+        for (position, (number, _)) in services.iter().enumerate() {
+            if position == group_position % services.len() {
+                cluster.put_group("default", &group_spec(0, 12 + services.len()));
+            }
+            if position == restart_position {
+                cluster.restart();
+            }
+            create(&mut cluster, &format!("s{number}"), restored(&format!("10.0.0.{number}")));
+            cluster.run_for(MINUTE);
+        }
+
+        for (number, is_taken) in &services {
+            let address = addresses_of(&cluster, &format!("s{number}"));
+            prop_assert!(!address.is_empty(), "s{number} waits");
+            prop_assert_eq!(address != format!("10.0.0.{number}"), *is_taken, "s{} has {}", number, address);
+        }
+
+        create(&mut cluster, "new", service_manifest());
+        cluster.run_for(SECOND);
+        let lowest = (1..=12).find(|free| services.iter().all(|(number, _)| number != free)).unwrap();
+        prop_assert_eq!(addresses_of(&cluster, "new"), format!("10.0.0.{lowest}"));
+    }
+}
+
+#[test]
+fn replacement_is_the_highest_ordinary_address() {
+    let v4 = |range: &str| json!({"v4pool": {"pool": range, "subnet": "10.0.0.0/16"}});
+    let v6 = |range: &str, subnet: &str| json!({"v6pool": {"pool": range, "subnet": subnet}});
+    let ranges = json!([pool(0, 9), pool(1, 5)]);
+    for (pools, expected) in [
+        (v4("10.0.1.0/24"), "10.0.1.254"),
+        (v4("10.0.1.9-10.0.2.0"), "10.0.1.254"),
+        (v4("10.0.1.255/32"), "10.0.1.255"),
+        (v6("fd00::/64", "fd00::/64"), "fd00::ffff:ffff:ffff:ff7f"),
+        (v6("fd00::/112", "fd00::/112"), "fd00::ff7f"),
+        (v6("fd00::fd00:0:0:0/72", "fd00::/64"), "fd00::fdff:ffff:ffff:ff7f"),
+        (v6("fd00::1-fd00::ff", "fd00::/64"), "fd00::ff"),
+        (json!({"v4pools": ranges}), "10.0.1.5"),
+        (json!({"v4pools": ranges, "balancePools": true}), "10.0.0.9"),
+        (json!({"v4pools": ranges, "multiPool": true}), "10.0.0.9,10.0.1.5"),
+    ] {
+        let mut cluster = FakeCluster::default();
+        cluster.put_group("default", &json!({"remote": pools}));
+        create(
+            &mut cluster,
+            "web",
+            dual_stack(restored("10.9.9.9,fd09::9"), "PreferDualStack"),
+        );
+        cluster.run_for(MINUTE);
+        assert_eq!(addresses_of(&cluster, "web"), expected, "{pools}");
+    }
+}
+
+#[test]
+fn replacement_comes_from_the_group_of_the_former_address() {
+    let mut cluster = FakeCluster::default();
+    cluster.put_group("first", &group_with(0, "order", 1.into()));
+    cluster.put_group("spare", &group_with(1, "order", 2.into()));
+    for (name, former) in [("holder", "10.0.1.1"), ("web", "10.0.1.1"), ("late", "10.0.0.9")] {
+        create(&mut cluster, name, restored(former));
+        cluster.run_for(MINUTE);
+    }
+
+    assert_eq!(addresses_of(&cluster, "web"), "10.0.1.9");
+    assert_eq!(addresses_of(&cluster, "late"), "10.0.0.9");
 }
 
 #[test]
@@ -290,8 +368,13 @@ fn unusable_former_address_is_replaced_with_one_event() {
             warnings.len() == 1 && warnings[0].contains(cause),
             "{cause}: {warnings:?}"
         );
-        assert_eq!(addresses_of(&cluster, "web"), "10.0.0.2", "{cause}");
-        assert_eq!(annotation_of(&cluster, "web"), Some("10.0.0.2"), "{cause}");
+        let expected = if cause == "is unreadable" {
+            "10.0.0.2"
+        } else {
+            "10.0.0.7"
+        };
+        assert_eq!(addresses_of(&cluster, "web"), expected, "{cause}");
+        assert_eq!(annotation_of(&cluster, "web"), Some(expected), "{cause}");
         assert_eq!(addresses_of(&cluster, "holder"), "10.0.0.1", "{cause}");
         assert_eq!(write_count(&effects), 1, "{cause}");
     }
@@ -302,7 +385,7 @@ fn requests_and_sharing_keys_take_precedence() {
     for (setting, expected, warning_count) in [
         ((ADDRESSES, "10.0.0.7"), "10.0.0.7", 0),
         ((RE_EVALUATE, "true"), "10.0.0.2", 0),
-        ((SERVICE_GROUP, "other"), "10.0.1.1", 1),
+        ((SERVICE_GROUP, "other"), "10.0.1.9", 1),
         ((ALLOW_SHARED_IP, "key"), "10.0.0.1", 1),
     ] {
         let mut cluster = cluster_with_default_group();
@@ -483,4 +566,8 @@ fn second_cluster_on_the_link_gets_other_addresses() {
         assert_eq!(annotation_of(&cluster, &key.name), Some(address.as_str()));
     }
     assert_eq!(addresses_of(&cluster, "tcp"), addresses_of(&cluster, "udp"));
+
+    create(&mut cluster, "late", restored("10.0.0.9"));
+    cluster.run_for(SECOND);
+    assert_eq!(addresses_of(&cluster, "late"), "10.0.0.9");
 }

@@ -441,8 +441,8 @@ impl<'a> AllocationContext<'a> {
         Ok(taken)
     }
 
-    /// Takes an address of the first group that can serve the Service, unless it has one. The group of an available
-    /// former address comes first, since the Service may have got it when the others were full.
+    /// Takes an address of the first group that can serve the Service, unless it has one. The group of a former
+    /// address comes first, even if that address is taken: the other groups may have been full at the time of the backup.
     fn take_from_first_group(
         &self,
         family: Family,
@@ -461,8 +461,15 @@ impl<'a> AllocationContext<'a> {
         }
 
         let has_former = |candidate: &CandidateGroup| self.former_in_group(candidate, family).is_some();
+        let had_former = |candidate: &CandidateGroup| {
+            let mut former = self.former_addresses();
+            former.any(|ip| Family::of(ip) == family && is_in_ranges(candidate.group, ip))
+        };
         let mut candidates: Vec<_> = self.candidates.iter().collect();
-        candidates.sort_by_key(|candidate| !candidate.as_ref().is_ok_and(has_former));
+        candidates.sort_by_key(|candidate| {
+            let candidate = candidate.as_ref();
+            (!candidate.is_ok_and(has_former), !candidate.is_ok_and(had_former))
+        });
 
         let mut refusals: Vec<Refusal> = Vec::new();
         for candidate in candidates {
@@ -546,7 +553,7 @@ impl<'a> AllocationContext<'a> {
             return offered::take_offered(ledger, request, candidate.name, family, None);
         }
 
-        let free = former.or_else(|| ledger.lowest_free_address(candidate.name, family));
+        let free = former.or_else(|| ledger.next_free_address(candidate.name, family, self.search_order()));
         let free = free.ok_or_else(|| self.exhaustion_refusal(candidate, family))?;
         Ok(vec![free])
     }
@@ -590,7 +597,10 @@ impl<'a> AllocationContext<'a> {
 
         let mut taken = Vec::new();
         let mut full_ranges = Vec::new();
-        for (pool, free) in self.ledger.pools_with_lowest_free(candidate.name, family) {
+        for (pool, free) in self
+            .ledger
+            .pools_with_next_free(candidate.name, family, self.search_order())
+        {
             let before = taken.len();
             taken.extend(held.iter().copied().filter(|ip| pool.range.contains(*ip)));
             if taken.len() == before {

@@ -4,6 +4,7 @@
 //! decisions and knows nothing of Kubernetes. A held address may lie in no pool, since changing or deleting a group
 //! never releases an address.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -25,7 +26,7 @@ use crate::allocation::group_selection::NamespaceRules;
 use crate::allocation::ipam_offers::IpamOffers;
 use crate::allocation::ipam_query;
 use crate::allocation::message_parts::RedactedServices;
-use crate::allocation::pool_allocator::PoolAllocator;
+use crate::allocation::pool_allocator::{PoolAllocator, SearchOrder, is_special_address};
 use crate::allocation::pool_usage::PoolUsage;
 use crate::allocation::refusal::Refusal;
 use crate::allocation::request::AddressRequest;
@@ -408,34 +409,53 @@ impl Ledger {
         })
     }
 
-    /// The address that first-fit assigns next from a group in a family.
-    pub(crate) fn lowest_free_address(&self, group: &str, family: Family) -> Option<IpAddr> {
-        let mut spaces: Vec<_> = self.pool_allocators(group, family).map(|(_, space)| space).collect();
-        if self.group(group)?.balance_pools {
-            // The sort is stable: ties go by order.
-            spaces.sort_by_key(|space| space.used_count());
+    /// The address that a group assigns next in a family.
+    pub(crate) fn next_free_address(&self, group: &str, family: Family, order: SearchOrder) -> Option<IpAddr> {
+        let mut pools: Vec<_> = self.pool_allocators(group, family).collect();
+        // The sorts are stable, so the order of the ranges breaks ties.
+        match (order, self.group(group)?.balance_pools) {
+            (SearchOrder::LowestFirst, false) => {}
+            (SearchOrder::LowestFirst, true) => pools.sort_by_key(|(_, space)| space.used_count()),
+            // Start with the range that new Services fill last.
+            (SearchOrder::HighestFirst, false) => pools.reverse(),
+            (SearchOrder::HighestFirst, true) => pools.sort_by_key(|(_, space)| Reverse(space.free_count())),
         }
-        self.first_free_address(&spaces)
+        self.first_free_address(&pools, order)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn lowest_free_address(&self, group: &str, family: Family) -> Option<IpAddr> {
+        self.next_free_address(group, family, SearchOrder::LowestFirst)
     }
 
     /// The pools of a group in a family, in order, each with the address that it assigns next.
-    pub fn pools_with_lowest_free(&self, group: &str, family: Family) -> impl Iterator<Item = (&Pool, Option<IpAddr>)> {
+    pub(crate) fn pools_with_next_free(
+        &self,
+        group: &str,
+        family: Family,
+        order: SearchOrder,
+    ) -> impl Iterator<Item = (&Pool, Option<IpAddr>)> {
         let pools = self.pool_allocators(group, family);
-        pools.map(|(pool, space)| (pool, self.first_free_address(&[space])))
+        pools.map(move |(pool, space)| (pool, self.first_free_address(&[(pool, space)], order)))
     }
 
     /// The first free address of some pools. Former addresses of waiting Services come late, and pinned ones last.
-    fn first_free_address(&self, spaces: &[&PoolAllocator]) -> Option<IpAddr> {
+    /// A search from the top also avoids special addresses, because most CIDR ranges end in one.
+    fn first_free_address(&self, pools: &[(&Pool, &PoolAllocator)], order: SearchOrder) -> Option<IpAddr> {
         let unmet = &self.unmet_requests;
-        let unpinned = || {
-            let free = spaces.iter().flat_map(|space| space.free_addresses());
-            free.filter(|ip| !unmet.is_pinned(*ip))
-        };
+        let is_unwanted = |ip: IpAddr| !unmet.is_pinned(ip) && !unmet.is_former(ip);
+        let preferred = pools.iter().find_map(|(pool, space)| {
+            let is_avoided = |ip| order == SearchOrder::HighestFirst && is_special_address(ip, pool.subnet);
+            space
+                .free_addresses(order)
+                .find(|ip| is_unwanted(*ip) && !is_avoided(*ip))
+        });
 
-        let unwanted = unpinned().find(|ip| !unmet.is_former(*ip));
-        unwanted
-            .or_else(|| unpinned().next())
-            .or_else(|| spaces.iter().find_map(|space| space.lowest_free()))
+        let free = || pools.iter().flat_map(|(_, space)| space.free_addresses(order));
+        preferred
+            .or_else(|| free().find(|ip| is_unwanted(*ip)))
+            .or_else(|| free().find(|ip| !unmet.is_pinned(*ip)))
+            .or_else(|| free().next())
     }
 
     /// The address that `service` must use because of its sharing key: the first in a family that a sharing partner

@@ -1,13 +1,34 @@
-//! The free space of one pool, and its lowest free address.
+//! The free space of one pool, and its lowest and highest free addresses.
 //!
 //! A pool is never materialized. Only the intervals of unavailable addresses are stored, merged where they touch. So
-//! the lowest free address is found in O(log n) of the number of intervals, whatever the pool's size.
+//! the next free address is found in O(log n) of the number of intervals, whatever the pool's size.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crds::pool::{address, number};
 use crds::{AddressRange, Family};
+use ipnet::IpNet;
+
+/// Which free address of a group a Service gets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SearchOrder {
+    LowestFirst,
+    HighestFirst,
+}
+
+/// Whether clients or routers may not treat an address as an ordinary host: an IPv4 address that ends in 0 or 255, or a
+/// reserved IPv6 subnet anycast address (RFC 2526).
+pub(crate) fn is_special_address(ip: IpAddr, subnet: IpNet) -> bool {
+    const ANYCAST_ID_MASK: u128 = 0x7f;
+    const LAST_EUI64_ANYCAST: u128 = 0xfdff_ffff_ffff_ffff;
+
+    if let IpAddr::V4(ip) = ip {
+        return matches!(ip.octets(), [.., 0 | 255]);
+    }
+    let block_end = number(ip) | ANYCAST_ID_MASK;
+    block_end == number(subnet.broadcast()) || block_end & u128::from(u64::MAX) == LAST_EUI64_ANYCAST
+}
 
 /// A set of numbers as inclusive intervals, from first to last. No two touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -58,6 +79,14 @@ impl IntervalSet {
         match self.0.range(..=first).next_back() {
             Some((_, &end)) if end >= first => end.checked_add(1),
             _ => Some(first),
+        }
+    }
+
+    /// The highest number up to `last` that is not in the set.
+    fn last_gap(&self, last: u128) -> Option<u128> {
+        match self.0.range(..=last).next_back() {
+            Some((&start, &end)) if end >= last => start.checked_sub(1),
+            _ => Some(last),
         }
     }
 }
@@ -121,16 +150,23 @@ impl PoolAllocator {
         u64::try_from(self.unavailable_count.saturating_sub(self.used.into())).unwrap_or(u64::MAX)
     }
 
-    /// The lowest free address.
-    pub(crate) fn lowest_free(&self) -> Option<IpAddr> {
-        self.free_addresses().next()
+    #[cfg(test)]
+    fn lowest_free(&self) -> Option<IpAddr> {
+        self.free_addresses(SearchOrder::LowestFirst).next()
     }
 
-    /// The free addresses, the lowest first.
-    pub(crate) fn free_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        let lowest = self.unavailable.first_gap(number(self.range.first()));
-        let gaps = std::iter::successors(lowest, |gap| self.unavailable.first_gap(gap.checked_add(1)?));
-        gaps.take_while(|gap| *gap <= number(self.range.last()))
+    pub(crate) fn free_addresses(&self, order: SearchOrder) -> impl Iterator<Item = IpAddr> {
+        let bounds = number(self.range.first())..=number(self.range.last());
+        let start = match order {
+            SearchOrder::LowestFirst => self.unavailable.first_gap(*bounds.start()),
+            SearchOrder::HighestFirst => self.unavailable.last_gap(*bounds.end()),
+        };
+        let gaps = std::iter::successors(start, move |gap| match order {
+            SearchOrder::LowestFirst => self.unavailable.first_gap(gap.checked_add(1)?),
+            SearchOrder::HighestFirst => self.unavailable.last_gap(gap.checked_sub(1)?),
+        });
+
+        gaps.take_while(move |gap| bounds.contains(gap))
             .map_while(|gap| address(self.family(), gap))
     }
 
@@ -292,6 +328,8 @@ mod tests {
                 prop_assert_eq!(space.excluded_count(), excluded.difference(&used).count() as u64);
                 prop_assert_eq!(space.free_count(), (4..=35).filter(is_free).count() as u64);
                 prop_assert_eq!(space.lowest_free(), (4..=35).find(is_free).map(ip));
+                let descending = (4..=35).rev().filter(is_free).map(ip);
+                prop_assert!(space.free_addresses(SearchOrder::HighestFirst).eq(descending));
             }
         }
     }

@@ -6,6 +6,7 @@ use crds::Family;
 
 use super::{AddressGrant, AllocationContext, is_in_ranges};
 use crate::allocation::message_parts::RedactedServices;
+use crate::allocation::pool_allocator::SearchOrder;
 use crate::allocation::refusal::Refusal;
 
 /// The former addresses that a grant lacks.
@@ -18,6 +19,23 @@ pub struct MissingFormer {
 }
 
 impl AllocationContext<'_> {
+    /// The former addresses that the Service lacks, or that it got back and is now losing to a foreign host.
+    pub(super) fn former_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let held = self.ledger.addresses_of(&self.request.service).iter();
+        let quarantined = held.filter(|ip| self.ledger.foreign_hosts().is_quarantined_former(**ip));
+        self.request.former.iter().chain(quarantined).copied()
+    }
+
+    /// Pools fill from the bottom, so during a restore the lowest free address probably belongs to a Service that has
+    /// not been created yet. Taking it would displace that Service, which would displace the next one.
+    pub(super) fn search_order(&self) -> SearchOrder {
+        if self.former_addresses().next().is_some() {
+            SearchOrder::HighestFirst
+        } else {
+            SearchOrder::LowestFirst
+        }
+    }
+
     /// The first former address that `is_in_scope` accepts, and that the Service can get.
     pub(super) fn available_former(&self, is_in_scope: impl Fn(IpAddr) -> bool) -> Option<IpAddr> {
         let mut former = self.request.former.iter().copied();
