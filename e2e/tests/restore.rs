@@ -11,10 +11,11 @@ use crate::fixtures::{
     wait_for_announced_reason, wait_for_first_ingress,
 };
 
+const PAGE: &str = include_str!("../../docs/install.md");
 const ADDRESS_LIST: &str =
     r#"{range .items[?(@.spec.type=="LoadBalancer")]}{.metadata.name}={.status.loadBalancer.ingress[*].ip} {end}"#;
 
-/// Exports objects as the manual does, and returns the path of the file.
+/// Exports objects as a backup tool does, and returns the path of the file.
 async fn export(lab: &Lab, namespace: &str, kind: &str, is_wanted: fn(&Value) -> bool) -> Result<String> {
     let list: Value = serde_json::from_str(&lab.kubectl(["get", kind, "-n", namespace, "-o", "json"]).await?)?;
     let mut text = String::new();
@@ -56,6 +57,69 @@ async fn namespace_administrator(lab: &Lab, namespace: &str) -> Result<String> {
         lab.kubectl(command.split(' ').chain(["-n", namespace])).await?;
     }
     lab.service_account_kubeconfig(namespace, "team").await
+}
+
+/// The manual's loop that writes the backup files.
+fn backup_command() -> Result<String> {
+    let (_, rest) = PAGE.split_once("for kind in").context("no backup command")?;
+    let (body, _) = rest.split_once("done\n").context("the loop has no end")?;
+    Ok(format!("for kind in{body}done"))
+}
+
+/// The manual's commands that read the backup files, in order.
+fn restore_commands() -> Vec<&'static str> {
+    let parts = PAGE.split(['`', '\n']).map(str::trim);
+    parts
+        .filter(|part| part.starts_with("kubectl ") && part.contains("s.json"))
+        .collect()
+}
+
+/// Creates objects as Velero does: it writes their former `managedFields` in a second request.
+async fn create_then_patch(lab: &Lab, file: &str) -> Result<()> {
+    let entry = json!({"manager": "backup", "operation": "Update", "apiVersion": "v1", "fieldsType": "FieldsV1",
+        "fieldsV1": {"f:metadata": {"f:labels": {}}}});
+    let patch = json!({"metadata": {"managedFields": [entry]}}).to_string();
+    lab.kubectl(["create", "-f", file]).await?;
+    lab.kubectl(["patch", "-f", file, "--type=merge", "-p", &patch]).await?;
+    Ok(())
+}
+
+#[test]
+fn documented_restore_survives_applying_the_manifests() -> Result<()> {
+    Lab::run(LabOptions::one_node(), async |lab| {
+        let lab = &lab;
+        lab.install().await?;
+        lab.start_allocator().await?;
+        lab.apply(&local_group()).await?;
+        let run = async |command: &str| lab.kubectl_script(&format!("cd /run/lab\n{command}")).await;
+
+        // The Services are restored in alphabetical order, which is the reverse of this one.
+        for name in ["web", "mail", "db"] {
+            let path = lab.host_path(&format!("/run/lab/{name}.yaml"));
+            std::fs::write(path, ServiceManifest::new(name).to_string())?;
+            run(&format!("kubectl apply -f {name}.yaml")).await?;
+            wait_for_first_ingress(lab, "default", name, WAIT_TIMEOUT).await?;
+        }
+        let pin = get_field(lab, "default", "service/mail", "{.status.loadBalancer.ingress[0].ip}").await?;
+        run(&format!("kubectl annotate service mail purelb.io/addresses={pin}")).await?;
+        let addresses = KubectlQuery::field(lab, "default", "services", ADDRESS_LIST);
+        let before = addresses.read().await?;
+
+        run(&backup_command()?).await?;
+        run("kubectl delete -f services.json -f servicegroups.json").await?;
+        let commands = restore_commands();
+        ensure!(commands.len() == 3, "{commands:?}");
+        for command in commands {
+            run(command).await?;
+            if command.contains("services.json") {
+                run("kubectl apply -f web.yaml -f mail.yaml -f db.yaml").await?;
+            }
+        }
+
+        let kept = run(r"kubectl get service mail -o 'jsonpath={.metadata.annotations.purelb\.io/addresses}'").await?;
+        ensure!(kept.trim() == pin, "the pin {pin} is now {kept:?}");
+        addresses.wait_for_value(&before, WAIT_TIMEOUT).await
+    })
 }
 
 #[test]
@@ -121,8 +185,9 @@ fn cluster_administrator_restores_history_and_agent_settings() -> Result<()> {
         let is_history = |item: &Value| item["metadata"]["labels"]["app"] == "purelb";
         let history = export(lab, "purelb", "configmaps", is_history).await?;
         let agents = export(lab, "purelb", "lbnodeagents", |_| true).await?;
+        let services = export_services(lab).await?;
         allocator.kill().await?;
-        lab.kubectl(["delete", "-f", &history]).await?;
+        lab.kubectl(["delete", "-f", &history, "-f", &services]).await?;
         set_bgp(Value::Null).await?;
 
         wait_until(
@@ -139,7 +204,30 @@ fn cluster_administrator_restores_history_and_agent_settings() -> Result<()> {
         )
         .await?;
 
-        lab.kubectl(["create", "-f", &history]).await?;
+        create_then_patch(lab, &history).await?;
+        create_then_patch(lab, &services).await?;
+        let admin = lab.admin_kubeconfig().to_owned();
+        for (user, patch) in [
+            (&admin, r#"{"data": {"entries": "forged"}}"#),
+            (&admin, r#"{"data": null}"#),
+            (&admin, r#"{"binaryData": {"more": "AA=="}}"#),
+            (&admin, r#"{"immutable": true}"#),
+            (&team, r#"{"metadata": {"labels": {"a": "b"}}}"#),
+        ] {
+            let command = [
+                "patch",
+                "--kubeconfig",
+                user,
+                "-f",
+                &history,
+                "--type=merge",
+                "-p",
+                patch,
+            ];
+            let error = lab.kubectl(command).await.err().context(patch)?;
+            ensure!(format!("{error:#}").contains("only the allocator writes"), "{error:#}");
+        }
+
         lab.kubectl(["apply", "-f", &agents]).await?;
         entries.wait_for_text("web", WAIT_TIMEOUT).await?;
         let number = get_field(lab, "purelb", "lbnodeagent/default", "{.spec.bgp.as}").await?;

@@ -109,7 +109,7 @@ spec:
   validationActions: [Deny]
 ---
 # Only the allocator writes the ConfigMaps with the history of addresses, and it writes no other ConfigMap. Deleting them is not limited.
-# To restore a backup, users who could delete this policy can create them too.
+# To restore a backup, users who could delete this policy can create them too, and then edit their metadata, as Velero does.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -134,7 +134,9 @@ spec:
         object.metadata.name.matches('^purelb-history-(given|moved)-[0-3]$')
     - name: is-no-restore
       expression: >-
-        request.operation != 'CREATE' || !object.metadata.name.startsWith('purelb-history-') ||
+        !object.metadata.name.startsWith('purelb-history-') ||
+        (request.operation != 'CREATE' &&
+        (object.?data != oldObject.?data || object.?binaryData != oldObject.?binaryData || object.?immutable != oldObject.?immutable)) ||
         !authorizer.group('admissionregistration.k8s.io').resource('validatingadmissionpolicies').name('purelb-history').check('delete').allowed()
   validations:
     - expression: "false"
