@@ -12,12 +12,16 @@ mod agent_configs;
 mod bgp;
 mod calico;
 mod cilium;
+mod cilium_overrides;
 pub(crate) mod cluster_reader;
 mod draft;
+mod dual_announcement;
+mod families;
 mod groups;
 mod input;
 mod kubevip;
 mod metallb;
+mod node_selectors;
 mod purelb;
 mod ranges;
 mod route_attributes;
@@ -40,7 +44,7 @@ use self::input::{ExistingObjects, ImportInput};
 use self::tracked_field::InputField;
 use crate::input_files::{InputFiles, YamlDocument};
 
-pub use self::draft::ImportRemark;
+pub use self::draft::{ImportRemark, RemarkSeverity};
 pub(crate) use self::input::is_convertible;
 pub use self::input::{ImportOptions, SourceBalancer};
 pub use self::service_annotations::ServiceAnnotations;
@@ -52,7 +56,7 @@ pub struct ImportResult {
     pub services: Vec<ServiceAnnotations>,
     /// BGP sessions as values of the chart.
     pub chart_values: Option<Value>,
-    /// Steps that the user has to take by hand.
+    /// Differences and manual steps, with the warnings first.
     pub remarks: Vec<ImportRemark>,
     /// The first remark about input that could not be read. If there is one, the result is incomplete.
     pub failure: Option<ImportRemark>,
@@ -109,9 +113,9 @@ fn convert_objects(
     let existing = ExistingObjects::from_input(objects, input, options);
     for balancer in balancers {
         match balancer {
-            SourceBalancer::Metallb => metallb::read_objects(input, &mut draft),
+            SourceBalancer::Metallb => metallb::read_objects(input, &existing.subnets, &mut draft),
             SourceBalancer::KubeVip => kubevip::read_objects(input, &mut draft),
-            SourceBalancer::Cilium => cilium::read_objects(input, &mut draft),
+            SourceBalancer::Cilium => cilium::read_objects(input, &existing, &mut draft),
             SourceBalancer::Servicelb => servicelb::read_objects(input, &mut draft),
             SourceBalancer::Purelb => purelb::read_objects(input, &existing.groups, &mut draft),
         }
@@ -124,12 +128,13 @@ fn convert_objects(
     }
 
     calico::route_advertised_pools(input, &mut draft);
-    bgp::report_missing_families(&mut draft);
+    families::resolve_session_families(&mut draft, &existing);
+    node_selectors::warn_of_control_plane(&mut draft, &existing);
     groups::report_routed_in_subnets(&mut draft, &existing);
     groups::assign_group_names(&mut draft, &existing);
     let mut import = ImportResult {
         groups: groups::build_groups(&mut draft, &existing, namespace),
-        agents: agent_configs::build_agent_configs(&mut draft, namespace),
+        agents: agent_configs::build_agent_configs(&mut draft, &existing, namespace),
         ..ImportResult::default()
     };
 
@@ -161,6 +166,7 @@ fn convert_objects(
     let is_empty = import.groups.is_empty() && import.agents.is_empty();
     import.failure = draft.failure.or(draft.skipped.filter(|_| is_empty));
     import.remarks = draft.remarks;
+    import.remarks.sort_by_key(|remark| remark.severity);
     import
 }
 
@@ -174,7 +180,7 @@ fn report_route_conflicts(groups: &[ServiceGroup], draft: &mut ImportDraft) {
         .iter()
         .map(|(name, group, routes)| (*name, group.pools(), *routes));
     for conflict in route_conflicts(routes) {
-        draft.add_remark("ServiceGroups", conflict.to_string());
+        draft.add_warning("ServiceGroups", conflict.to_string());
     }
 }
 

@@ -4,21 +4,68 @@ use crds::lbnodeagent::LocalConfig;
 use crds::{LBNodeAgent, LBNodeAgentSpec};
 use decisions::placement::config::NodeConfig;
 
-use super::draft::{DEFAULT_GROUP, ImportDraft, L2Settings};
+use super::draft::{DEFAULT_GROUP, ImportDraft, L2Settings, PoolMode, RemarkSeverity};
+use super::input::ExistingObjects;
+use super::node_selectors::{join_alternatives, merge_alternatives};
 use crate::render::text_if;
 
 /// The LBNodeAgents that select the announcing nodes and interfaces.
-pub(super) fn build_agent_configs(draft: &mut ImportDraft, namespace: &str) -> Vec<LBNodeAgent> {
-    let Some(announcer) = common_announcer(draft) else {
+///
+/// A node that no LBNodeAgent selects announces nothing, not even routed addresses. So LBNodeAgents limit the nodes only
+/// if all pools use the same nodes, and a group's single selector cannot describe them.
+pub(super) fn build_agent_configs(
+    draft: &mut ImportDraft,
+    existing: &ExistingObjects,
+    namespace: &str,
+) -> Vec<LBNodeAgent> {
+    let announcer = common_announcer(draft);
+    let selectors = announcer.as_ref().map_or(&[][..], |announcer| &announcer.selectors);
+    let mut pools = draft.pools.iter();
+    let limits_nodes = !selectors.is_empty()
+        && pools.all(|pool| pool.node_selectors == selectors && merge_alternatives(selectors).is_none());
+    if !limits_nodes {
+        warn_of_lost_selectors(draft);
+    }
+
+    let Some(announcer) = announcer else {
         return Vec::new();
     };
+    let sets_interfaces =
+        announcer.interfaces.is_some() && (announcer.selectors.is_empty() || !announcer.pools_have_interfaces);
+    if !limits_nodes && !sets_interfaces {
+        return Vec::new();
+    }
+
+    let mut specs = build_specs(&announcer, draft);
+    if specs.is_empty() {
+        return Vec::new();
+    }
+    if !limits_nodes && !announcer.selectors.is_empty() {
+        let other_nodes = LBNodeAgentSpec {
+            local: Some(LocalConfig::default()),
+            ..LBNodeAgentSpec::default()
+        };
+        specs.insert(0, other_nodes);
+    }
+    report_effect_on_other_groups(&announcer, limits_nodes, existing, draft);
+
+    let names = (1..).map(|number| DEFAULT_GROUP.to_owned() + &text_if(number > 1, format!("-{number}")));
+    specs
+        .into_iter()
+        .zip(names)
+        .map(|(spec, name)| new_agent_config(&name, namespace, spec))
+        .collect()
+}
+
+/// One spec for each of the announcer's selectors.
+fn build_specs(announcer: &L2Settings, draft: &mut ImportDraft) -> Vec<LBNodeAgentSpec> {
     let mut selectors: Vec<_> = announcer.selectors.iter().cloned().map(Some).collect();
     if selectors.is_empty() {
         selectors.push(None);
     }
 
-    let mut agents = Vec::new();
-    for (node_selector, number) in selectors.into_iter().zip(1..) {
+    let mut specs = Vec::new();
+    for node_selector in selectors {
         let local = LocalConfig {
             local_interface: announcer.interfaces.clone(),
             ..LocalConfig::default()
@@ -34,22 +81,44 @@ pub(super) fn build_agent_configs(draft: &mut ImportDraft, namespace: &str) -> V
             let message = format!("it cannot be translated: {problem}. Write an LBNodeAgent by hand");
             draft.add_failure(&announcer.origin, message);
         } else {
-            let name = DEFAULT_GROUP.to_owned() + &text_if(number > 1, format!("-{number}"));
-            agents.push(new_agent_config(&name, namespace, spec));
+            specs.push(spec);
         }
     }
+    specs
+}
 
-    if announcer.interfaces.is_some() && !agents.is_empty() {
-        let message = "its interfaces become localInterface of an LBNodeAgent, which applies to all groups without an \
+fn warn_of_lost_selectors(draft: &mut ImportDraft) {
+    let limited = draft.pools.iter().filter(|pool| !pool.node_selectors.is_empty());
+    let unmerged = limited.filter(|pool| merge_alternatives(&pool.node_selectors).is_none());
+    for origin in unmerged.map(|pool| pool.origin.clone()).collect::<Vec<_>>() {
+        let message = "only some nodes announced it, but their selectors cannot be merged into one, so all nodes will \
+                       announce it. Give those nodes a common label, and set the group's spec.nodeSelector";
+        draft.add_warning(origin, message);
+    }
+}
+
+fn report_effect_on_other_groups(
+    announcer: &L2Settings,
+    limits_nodes: bool,
+    existing: &ExistingObjects,
+    draft: &mut ImportDraft,
+) {
+    if announcer.interfaces.is_some() {
+        let message = "its interfaces become an LBNodeAgent's localInterface, which applies to all groups that set no \
                        interface. Remove that field if such a group is on another link";
-        draft.add_remark(&announcer.origin, message);
+        let has_other_pools = announcer.pools_have_interfaces
+            && draft
+                .pools
+                .iter()
+                .any(|pool| pool.mode == PoolMode::Local && pool.interfaces.is_empty());
+        let severity = RemarkSeverity::warning_if(has_other_pools || !existing.groups.is_empty());
+        draft.add_remark(severity, &announcer.origin, message);
     }
-    if !announcer.selectors.is_empty() && !agents.is_empty() {
-        let message = "only the nodes that it selects announce addresses. Nodes that no LBNodeAgent selects announce \
-                       neither local nor routed addresses";
-        draft.add_remark(&announcer.origin, message);
+    if limits_nodes {
+        let message = "its node selectors become LBNodeAgents. All other nodes will announce nothing, even for groups \
+                       that are not part of this import";
+        draft.add_warning(&announcer.origin, message);
     }
-    agents
 }
 
 pub(super) fn new_agent_config(name: &str, namespace: &str, spec: LBNodeAgentSpec) -> LBNodeAgent {
@@ -58,27 +127,25 @@ pub(super) fn new_agent_config(name: &str, namespace: &str, spec: LBNodeAgentSpe
     agent
 }
 
-/// The interfaces and nodes that all pools have in common; `None` if these are the defaults, or the pools differ.
+/// All announcers as one, unless their interfaces differ.
 fn common_announcer(draft: &mut ImportDraft) -> Option<L2Settings> {
-    let mut distinct: Vec<L2Settings> = Vec::new();
-    for announcer in std::mem::take(&mut draft.announcers) {
-        let is_same =
-            |other: &L2Settings| other.interfaces == announcer.interfaces && other.selectors == announcer.selectors;
-        if !distinct.iter().any(is_same) {
-            distinct.push(announcer);
-        }
+    let announcers = std::mem::take(&mut draft.announcers);
+    let first = announcers.first()?;
+    if announcers.iter().all(|other| other.interfaces == first.interfaces) {
+        let selectors = join_alternatives(announcers.iter().map(|announcer| announcer.selectors.clone()));
+        return Some(L2Settings {
+            selectors,
+            ..first.clone()
+        });
     }
 
-    if distinct.len() > 1 {
-        let message = "it selects other nodes or interfaces for some pools than for the rest, but an LBNodeAgent \
-                       applies to all addresses of a node. Write one for each kind of node, with nodeSelector and \
-                       localInterface. A node announces only addresses in the subnets of these interfaces";
-        for announcer in distinct {
-            draft.add_remark(announcer.origin, message);
+    for announcer in announcers.iter().filter(|announcer| announcer.interfaces.is_some()) {
+        if !announcer.pools_have_interfaces || draft.pools.is_empty() {
+            let message = "its interfaces differ from those in other L2 settings, so they do not become an \
+                           LBNodeAgent. Write one for each kind of node, with nodeSelector and localInterface, or set \
+                           spec.local.interface in the groups";
+            draft.add_warning(&announcer.origin, message);
         }
-        return None;
     }
-    distinct
-        .pop()
-        .filter(|only| only.interfaces.is_some() || !only.selectors.is_empty())
+    None
 }

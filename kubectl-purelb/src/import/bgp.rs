@@ -1,18 +1,14 @@
 //! BGP sessions of other load balancers, as an LBNodeAgent and as the chart's values.
 
-use std::collections::BTreeSet;
-use std::fmt::Write as _;
 use std::net::IpAddr;
 
-use crds::Family;
 use crds::bgp::{BfdTimers, BgpConfig, BgpNeighbor, RouteAttributes, SecretKey};
 use crds::duration::parse_seconds_or_duration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde_json::{Value, json};
 
-use super::draft::{BgpSessionSettings, ForeignPool, ImportDraft, PoolMode};
+use super::draft::{BgpSessionSettings, ForeignPool, ImportDraft};
 use super::tracked_field::InputField;
-use crate::render::join_first;
 
 /// Hops to a neighbor for which the other load balancer only switches multihop on.
 pub(super) const MAX_HOPS: u8 = 255;
@@ -20,16 +16,11 @@ const BGP_PORT: u16 = 179;
 /// Timers of an LBNodeAgent that sets none.
 const DEFAULT_BFD_INTERVAL: u16 = 300;
 const DEFAULT_BFD_MULTIPLIER: u8 = 3;
+const DEFAULT_HOLD_TIME: u16 = 9;
 
 impl BgpSessionSettings {
-    /// Whether it carries routes of a family here. A session by interface or with the gateway carries both.
-    fn carries(&self, family: Family) -> bool {
-        let address = self.address.as_ref().and_then(|address| address.parse::<IpAddr>().ok());
-        address.is_none_or(|address| Family::of(address) == family)
-    }
-
     /// The name by which `spec.routes` refers to it.
-    fn neighbor_name(&self) -> String {
+    pub(super) fn neighbor_name(&self) -> String {
         let names = [&self.name, &self.address, &self.interface].into_iter().flatten();
         names
             .map(|name| truncate_name(name))
@@ -37,7 +28,7 @@ impl BgpSessionSettings {
             .unwrap_or_default()
     }
 
-    fn learns(&self, pool: &ForeignPool) -> bool {
+    pub(super) fn learns(&self, pool: &ForeignPool) -> bool {
         let name = self.neighbor_name();
         let is_for_it = |entry: &RouteAttributes| entry.neighbors.as_ref().is_none_or(|names| names.contains(&name));
         pool.routes.as_ref().is_none_or(|entries| entries.iter().any(is_for_it))
@@ -60,6 +51,8 @@ impl BgpSessionSettings {
             multihop: self.multihop,
             bfd: self.bfd.is_some().then_some(true),
             password_secret: self.secret.clone(),
+            families: self.neighbor_families(),
+            source_address: self.source_address.map(|ip| ip.to_string()),
             hold_time: self.hold_time,
             graceful_restart: self.has_graceful_restart.then_some(true),
             ..BgpNeighbor::new(asn)
@@ -71,7 +64,7 @@ impl BgpSessionSettings {
     }
 }
 
-/// Adds a session, and a remark with the steps that remain for the user.
+/// Adds a session, and remarks with the steps that remain for the user.
 pub(super) fn add_session(draft: &mut ImportDraft, origin: &str, session: BgpSessionSettings) {
     if session.to_neighbors().is_empty() {
         let message = "it is a BGP session without a router or its AS number, and is left out";
@@ -79,56 +72,34 @@ pub(super) fn add_session(draft: &mut ImportDraft, origin: &str, session: BgpSes
         return;
     }
 
-    let mut message =
-        "it becomes a neighbor of the LBNodeAgent bgp, which BIRD or FRR of the chart uses (bird.enabled: true)"
-            .to_owned();
+    draft.add_note(
+        origin,
+        "it becomes a neighbor of the LBNodeAgent bgp, which configures the chart's BIRD or FRR (bird.enabled: true)",
+    );
     if let Some(SecretKey { name, .. }) = &session.secret {
-        let _ = write!(
-            message,
-            ". Copy the Secret {name} with its password into the namespace of the release, and name it in the chart's \
-             bgp.passwordSecrets"
+        let message = format!(
+            "the session needs a password. Copy the Secret {name} into Bellwether's namespace, and list it in the \
+             chart's bgp.passwordSecrets"
         );
+        draft.add_warning(origin, message);
     }
     if session.has_inline_password {
-        message.push_str(
-            ". Its password is not carried over: store it in a Secret, and name the Secret in passwordSecret of the \
-             neighbor",
-        );
+        let message = "the session will not come up. Its password is not carried over: store it in a Secret, and set \
+                       the neighbor's passwordSecret";
+        draft.add_warning(origin, message);
     }
-    draft.add_remark(origin, message);
+    if let Some(ip) = session.source_address
+        && session.selectors.is_empty()
+    {
+        let message = format!(
+            "only the node with the source address {ip} can open this session. Add a nodeSelector to the neighbor, or \
+             set sourceAddress to a CIDR that contains an address of each node"
+        );
+        draft.add_warning(origin, message);
+    }
 
     if !draft.sessions.contains(&session) {
         draft.sessions.push(session);
-    }
-}
-
-/// Reports the routed pools with a family that no session carries, or that one of the routers may lose.
-pub(super) fn report_missing_families(draft: &mut ImportDraft) {
-    let mut remarks = Vec::new();
-    for pool in draft.pools.iter().filter(|pool| pool.mode != PoolMode::Local) {
-        let families: BTreeSet<Family> = pool.ranges.iter().map(|written| written.range.family()).collect();
-        for family in families {
-            let sessions = draft.sessions.iter().filter(|session| session.learns(pool));
-            let (carriers, mut others): (Vec<_>, Vec<_>) = sessions.partition(|session| session.carries(family));
-            // A session with the same AS counts as the router's other address.
-            others.retain(|other| {
-                let has_twin = carriers.iter().any(|carrier| carrier.peer_as == other.peer_as);
-                carriers.is_empty() || (other.may_be_dual_stack && !has_twin)
-            });
-
-            if !others.is_empty() {
-                let names = join_first(others.iter().map(|session| session.neighbor_name()), 4, ", ");
-                let message = format!(
-                    "its {family} addresses are not announced to {names}: a session with an address carries only the \
-                     routes of its own family. Add a neighbor with the router's {family} address"
-                );
-                remarks.push((pool.origin.clone(), message));
-            }
-        }
-    }
-
-    for (origin, message) in remarks {
-        draft.add_remark(origin, message);
     }
 }
 
@@ -145,8 +116,7 @@ pub(super) fn build_bgp_config(draft: &mut ImportDraft) -> Option<BgpConfig> {
 
     let asn = neighbors.iter().find_map(|neighbor| neighbor.local_as);
     if neighbors.iter().any(|neighbor| neighbor.local_as.is_none()) {
-        let message =
-            "a session lacks the AS number of the nodes: write it into spec.bgp.as, or bgp.localAS of the chart";
+        let message = "a session lacks the nodes' AS number. Set spec.bgp.as, or the chart's bgp.localAS";
         draft.add_failure("LBNodeAgent bgp", message);
     }
     for neighbor in &mut neighbors {
@@ -173,8 +143,9 @@ fn slowest_bfd_timers(draft: &mut ImportDraft) -> Option<BfdTimers> {
         return Some(first.clone());
     }
 
-    let message = "the sessions have different BFD timers, but an LBNodeAgent has one set: the slowest are used";
-    draft.add_remark("LBNodeAgent bgp", message);
+    let message = "the sessions have different BFD timers, but an LBNodeAgent has only one set, so the slowest are \
+                   used";
+    draft.add_note("LBNodeAgent bgp", message);
     Some(BfdTimers {
         interval: all_timers
             .iter()
@@ -210,9 +181,10 @@ pub(super) fn read_bfd_timers(
     if let [Some(a), Some(b)] = intervals
         && a != b
     {
-        let message =
-            format!("{receive} and {transmit} differ, but an LBNodeAgent has one BFD interval: the longer is used");
-        draft.add_remark(origin, message);
+        let message = format!(
+            "{receive} and {transmit} differ, but an LBNodeAgent has a single BFD interval, so the longer one is used"
+        );
+        draft.add_note(origin, message);
     }
     BfdTimers {
         interval: intervals.into_iter().flatten().max(),
@@ -235,6 +207,29 @@ pub(super) fn read_hold_time(settings: &InputField, path: &str) -> Option<u16> {
         u16::try_from(time.as_secs()).ok().filter(|_| time.subsec_nanos() == 0)
     });
     time.filter(|seconds| *seconds > 0)
+}
+
+/// Marks a keepalive interval as converted if it is a third of the hold time, which is what the routing daemons use.
+pub(super) fn accept_default_keepalive(settings: &InputField, path: &str, hold_time: Option<u16>) {
+    let Some(field) = settings.get_path(path) else { return };
+    let interval = field.peek_text("").and_then(parse_seconds_or_duration);
+    if interval.is_some_and(|interval| interval.as_secs() == u64::from(hold_time.unwrap_or(DEFAULT_HOLD_TIME) / 3)) {
+        field.mark_read();
+    }
+}
+
+/// The source IP of a session with `router`. A value that a neighbor cannot have stays unread, so it is reported.
+pub(super) fn read_source_address(settings: &InputField, path: &str, router: Option<&str>) -> Option<IpAddr> {
+    let source: IpAddr = settings.peek_text(path)?.trim().parse().ok()?;
+    if router?
+        .parse::<IpAddr>()
+        .is_ok_and(|router| router.is_ipv4() != source.is_ipv4())
+    {
+        return None;
+    }
+
+    settings.get_path(path)?.mark_read();
+    (!source.is_unspecified()).then_some(source)
 }
 
 /// The address of a router, without the prefix length that Cilium has behind it.

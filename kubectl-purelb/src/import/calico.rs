@@ -3,7 +3,7 @@
 use crds::pool::AddressRange;
 use ipnet::IpNet;
 
-use super::draft::{ImportDraft, PoolMode};
+use super::draft::{ImportDraft, PoolMode, RemarkSeverity};
 use super::input::ImportInput;
 use super::tracked_field::InputField;
 use crate::render::{join_all, text_if};
@@ -22,10 +22,10 @@ pub(super) fn route_advertised_pools(input: &ImportInput, draft: &mut ImportDraf
         if has_own_announcer || !pool.ranges.iter().any(|written| is_advertised(&written.range)) {
             if let Some(cause) = pool.missing_announcer {
                 let message = format!(
-                    "{cause}, so its addresses were not announced. Here one node announces each of them. If Calico \
+                    "{cause}, so its addresses were not announced. Bellwether will announce them on layer 2. If Calico \
                      or another program advertises them by BGP, make the group remote"
                 );
-                draft.add_remark(&pool.origin, message);
+                draft.add_warning(&pool.origin, message);
             }
             continue;
         }
@@ -37,14 +37,14 @@ pub(super) fn route_advertised_pools(input: &ImportInput, draft: &mut ImportDraf
         let missing = ranges.filter(|written| !networks.iter().any(|net| written.range.is_inside(*net)));
         let missing = join_all(missing.map(|written| &written.text), ", ");
         let message = format!(
-            "Calico advertises it (serviceLoadBalancerIPs), so its group is remote. Calico continues to do so: if you \
-             have no other groups, install with lbnodeagent.enabled=false (docs/recipes.md#calico-without-agents){}",
+            "Calico advertises it (serviceLoadBalancerIPs) and will continue to, so its group is remote. If you have \
+             no other groups, install with lbnodeagent.enabled=false (docs/recipes.md#calico-without-agents){}",
             text_if(
                 !missing.is_empty(),
-                format!(". No entry of that field contains all of {missing}")
+                format!(". No entry in serviceLoadBalancerIPs contains all of {missing}")
             )
         );
-        draft.add_remark(&pool.origin, message);
+        draft.add_remark(RemarkSeverity::warning_if(!missing.is_empty()), &pool.origin, message);
     }
     draft.pools = pools;
 }

@@ -2,13 +2,20 @@
 
 use std::collections::BTreeSet;
 
+use crds::Family;
 use crds::bgp::{As, RouteAttributes};
+use decisions::placement::plan::is_plain_name;
+use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use super::bgp;
+use super::cilium_overrides::{NodeOverride, split_session};
 use super::draft::{BgpSessionSettings, ForeignPool, ImportDraft, L2Settings, RangeWithText};
-use super::input::{ImportInput, SourceBalancer, TrustedNamespaces};
+use super::dual_announcement::choose_local_or_routed;
+use super::groups::has_outside_range;
+use super::input::{ExistingObjects, ImportInput, SourceBalancer, TrustedNamespaces};
 use super::metallb;
+use super::node_selectors::{join_alternatives, selector_requirements};
 use super::ranges::{parse_ranges, remove_first_and_last, routed_mode};
 use super::route_attributes::{MatchCoverage, NeighborRoutes, merge_attributes, parse_community, route_entries};
 use super::selectors::{selects_object, to_service_selector};
@@ -30,6 +37,26 @@ struct ServiceAdvert {
     selector: LabelSelector,
     lengths: (Option<u8>, Option<u8>),
     attributes: RouteAttributes,
+    /// The family for which a neighbor selects it. `None`: both.
+    family: Option<Family>,
+}
+
+impl ServiceAdvert {
+    /// How many of a pool's Services it announces. `selector` is the pool's Service selector.
+    fn coverage(&self, pool: &ForeignPool, selector: &LabelSelector) -> MatchCoverage {
+        if self.family.is_some_and(|family| !pool.has_family(family)) {
+            return MatchCoverage::None;
+        }
+        selector_coverage(&self.selector, selector)
+    }
+}
+
+/// A `CiliumL2AnnouncementPolicy` for load balancer addresses.
+struct L2Policy {
+    services: LabelSelector,
+    nodes: Vec<LabelSelector>,
+    /// Empty unless all its patterns are plain names: a pattern such as `^eth[0-9]+` identifies no particular link.
+    interface_names: Vec<String>,
 }
 
 /// A neighbor of the nodes, and the routes that it learns.
@@ -40,7 +67,7 @@ struct NeighborAdverts {
     adverts: Vec<ServiceAdvert>,
 }
 
-pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
+pub(super) fn read_objects(input: &ImportInput, existing: &ExistingObjects, draft: &mut ImportDraft) {
     let objects = input.objects.iter();
     let configs = objects.filter(|object| metallb::legacy_config_entry(object, BGP_CONFIG_MAP_KEY).is_some());
     for object in TrustedNamespaces::for_balancer(input, SourceBalancer::Cilium).select_trusted(configs, draft) {
@@ -59,21 +86,23 @@ pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
     let mut clusters = objects_of_kind("CiliumBGPPeeringPolicy");
     clusters.extend(objects_of_kind("CiliumBGPClusterConfig"));
     let policies = objects_of_kind("CiliumL2AnnouncementPolicy").into_iter();
-    let l2: Vec<LabelSelector> = policies.filter_map(|policy| read_l2_policy(policy, draft)).collect();
+    let l2: Vec<L2Policy> = policies.filter_map(|policy| read_l2_policy(policy, draft)).collect();
     let has_selector = |instance: &InputField| instance.get_path("serviceSelector").is_some();
     let mut instances = clusters.iter().copied().flat_map(bgp_instances);
     if pools.is_empty() && adverts.is_empty() && !instances.any(has_selector) {
         for object in clusters.iter().chain(&configs) {
             object.mark_read();
-            let message = "it is left out: the input has no pool, and no advertisement for Services";
-            draft.add_remark(object.title(), message);
+            let message = "it is left out, because the input has no pool and no advertisement for Services";
+            draft.add_note(object.title(), message);
         }
         return;
     }
 
+    let overrides = objects_of_kind("CiliumBGPNodeConfigOverride").into_iter();
+    let overrides: Vec<_> = overrides.map(|object| NodeOverride::new(object, existing)).collect();
     let mut neighbors: Vec<NeighborAdverts> = Vec::new();
     for object in &clusters {
-        read_sessions(object, &configs, draft);
+        read_sessions(object, &configs, &overrides, draft);
         for instance in bgp_instances(object) {
             for neighbor in instance_neighbors(instance) {
                 neighbors.push(neighbor_adverts(instance, neighbor, &adverts, &configs, draft));
@@ -86,25 +115,20 @@ pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
     }
 
     for object in pools {
-        read_pool(object, &l2, &neighbors, draft);
-    }
-    for object in objects_of_kind("CiliumBGPNodeConfigOverride") {
-        let message =
-            "to give a node other settings, use neighbors with nodeSelector and localAS in spec.bgp of an LBNodeAgent";
-        draft.add_remark(object.title(), message);
+        read_pool(object, &l2, &neighbors, &existing.subnets, draft);
     }
     let message = "Cilium assigns addresses as long as it has pools. Delete its CiliumLoadBalancerIPPools after you \
                    create the ServiceGroups, or set defaultLBServiceIPAM: none";
-    draft.add_remark("Cilium", message);
+    draft.add_warning("Cilium", message);
 }
 
 /// Warns that the sessions of an object carry routes that Bellwether does not announce.
 fn warn_of_other_routes(origin: &str, routes: &str, draft: &mut ImportDraft) {
     let message = format!(
-        "Cilium's sessions also carry other routes ({routes}), and Bellwether announces only the addresses of load \
-         balancers. If you move the sessions, routers lose these routes. Keep the sessions in Cilium if you need them"
+        "Cilium's sessions also carry other routes ({routes}), but Bellwether advertises only load balancer addresses. \
+         If your routers need those routes, keep the sessions in Cilium"
     );
-    draft.add_remark(origin, message);
+    draft.add_warning(origin, message);
 }
 
 /// Whether a list of the kinds of Service addresses contains those of load balancers. Warns of the other kinds.
@@ -130,9 +154,8 @@ fn read_advert(object: &InputField, entry: &InputField, draft: &mut ImportDraft)
 
     let selector = entry.selector("selector");
     if selector.is_none() {
-        let message =
-            "it has no selector, so Cilium announced no Service by it. import reads it as one for all Services";
-        draft.add_remark(&origin, message);
+        let message = "it has no selector, so it matched no Service in Cilium. The import applies it to all Services";
+        draft.add_warning(&origin, message);
     }
     let kinds = ["standard", "wellKnown", "large"].into_iter();
     let communities = kinds.flat_map(|kind| entry.list(&format!("attributes.communities.{kind}")));
@@ -143,6 +166,7 @@ fn read_advert(object: &InputField, entry: &InputField, draft: &mut ImportDraft)
     Some(ServiceAdvert {
         origin,
         selector: selector.unwrap_or_default(),
+        family: None,
         lengths: bgp::read_prefix_lengths(
             entry,
             ["service.aggregationLengthIPv4", "service.aggregationLengthIPv6"],
@@ -180,49 +204,53 @@ fn neighbor_adverts(
     draft: &mut ImportDraft,
 ) -> NeighborAdverts {
     let address = router_address(neighbor);
-    let name = neighbor.text("name").map(ToOwned::to_owned).or_else(|| address.clone());
+    let name = neighbor.text("name").map(ToOwned::to_owned).or(address);
     let origin = format!("BGP neighbor {}", name.as_deref().unwrap_or("without an address"));
     if instance.get_path("neighbors").is_some() {
         let adverts = read_legacy_advert(origin, instance, draft).into_iter().collect();
         return NeighborAdverts { name, adverts };
     }
 
-    let families = find_peer_config(neighbor, configs)
-        .into_iter()
-        .flat_map(|config| config.list("spec.families"));
-    let families = families.filter_map(|family| Some((family.text("afi"), family.selector("advertisements")?)));
-    let families: Vec<(Option<&str>, LabelSelector)> = families.collect();
+    let families = advertised_families(neighbor, configs);
     if families.is_empty() {
         if !adverts.is_empty() {
-            let message =
-                "no CiliumBGPPeerConfig selects advertisements for it: import assumes that it learns all of them";
-            draft.add_remark(origin, message);
+            let message = "no CiliumBGPPeerConfig selects advertisements for it, so the import assumes that it learns \
+                           all of them";
+            draft.add_warning(origin, message);
         }
         let adverts = adverts.iter().map(|(_, advert)| advert.clone()).collect();
         return NeighborAdverts { name, adverts };
     }
 
-    // A session with an address carries the routes of its family.
-    let own_family = address.filter(|address| address != "gateway");
-    let own_family = own_family.map(|address| if address.contains(':') { "ipv6" } else { "ipv4" });
-    let (carried, others): (Vec<_>, Vec<_>) = families
-        .iter()
-        .partition(|(afi, _)| own_family.is_none() || *afi == own_family);
-    for (afi, _) in others {
-        let message = format!(
-            "its session also carried routes of {}. Here a session with an address carries those of its own family: \
-             add a neighbor with the router's other address",
-            afi.unwrap_or_default()
-        );
-        draft.add_remark(&origin, message);
+    let mut learned = Vec::new();
+    for (family, selector) in families {
+        let selected = adverts.iter().filter(|(object, _)| selects_object(&selector, object));
+        learned.extend(selected.map(|(_, advert)| ServiceAdvert {
+            family: Some(family),
+            ..advert.clone()
+        }));
     }
+    NeighborAdverts { name, adverts: learned }
+}
 
-    let is_learned = |object: &InputField| carried.iter().any(|(_, selector)| selects_object(selector, object));
-    let learned = adverts.iter().filter(|(object, _)| is_learned(object));
-    NeighborAdverts {
-        name,
-        adverts: learned.map(|(_, advert)| advert.clone()).collect(),
-    }
+/// The families in a neighbor's `CiliumBGPPeerConfig`, each with its selector for advertisements.
+fn advertised_families(neighbor: &InputField, configs: &[&InputField]) -> Vec<(Family, LabelSelector)> {
+    let config = find_peer_config(neighbor, configs);
+    let entries = config.into_iter().flat_map(|config| config.list("spec.families"));
+    entries
+        .filter_map(|entry| Some((read_family(entry)?, entry.selector("advertisements")?)))
+        .collect()
+}
+
+/// An unknown family stays unread, so it is reported.
+fn read_family(entry: &InputField) -> Option<Family> {
+    let family = match entry.peek_text("afi")? {
+        "ipv4" => Family::V4,
+        "ipv6" => Family::V6,
+        _ => return None,
+    };
+    entry.get_path("afi")?.mark_read();
+    Some(family)
 }
 
 /// The routes of Services that a virtual router of a `CiliumBGPPeeringPolicy` announces.
@@ -233,6 +261,7 @@ fn read_legacy_advert(origin: String, instance: &InputField, draft: &mut ImportD
         origin,
         selector,
         lengths: (None, None),
+        family: None,
         attributes: RouteAttributes::default(),
     })
 }
@@ -241,17 +270,6 @@ fn read_legacy_advert(origin: String, instance: &InputField, draft: &mut ImportD
 fn router_address(neighbor: &InputField) -> Option<String> {
     let discovery = || neighbor.choice("autoDiscovery.mode", "DefaultGateway");
     bgp::read_router_address(neighbor, "peerAddress").or_else(|| discovery().map(|_| "gateway".to_owned()))
-}
-
-/// The requirements of a selector as key, operator and values.
-fn selector_requirements(selector: &LabelSelector) -> impl Iterator<Item = (&str, &str, BTreeSet<&str>)> {
-    let labels = selector.match_labels.iter().flatten();
-    let labels = labels.map(|(key, value)| (key.as_str(), "In", BTreeSet::from([value.as_str()])));
-    let expressions = selector.match_expressions.iter().flatten().map(|requirement| {
-        let values = requirement.values.iter().flatten().map(String::as_str);
-        (&*requirement.key, &*requirement.operator, values.collect())
-    });
-    labels.chain(expressions)
 }
 
 /// How many Services of a pool a selector of Services selects.
@@ -296,15 +314,16 @@ fn label_coverage(key: &str, values: Option<&BTreeSet<&str>>, pool: &LabelSelect
 
 /// The attributes with which a neighbor learns the routes of a pool; none if it learns none of them.
 fn learned_routes(
-    origin: &str,
-    pool: &LabelSelector,
+    pool: &ForeignPool,
+    selector: &LabelSelector,
     neighbor: &NeighborAdverts,
     draft: &mut ImportDraft,
 ) -> NeighborRoutes {
+    let origin = &pool.origin;
     let mut full = Vec::new();
     let mut partial = Vec::new();
     for advert in &neighbor.adverts {
-        match selector_coverage(&advert.selector, pool) {
+        match advert.coverage(pool, selector) {
             MatchCoverage::All => full.push(advert),
             MatchCoverage::Some => partial.push(advert),
             MatchCoverage::None => {}
@@ -317,11 +336,11 @@ fn learned_routes(
         let is_same = partial.iter().all(|part| part.attributes == first.attributes);
         let suffix = text_if(!is_same, ", without communities and local preference");
         let message = format!(
-            "{} announced only Services with some labels (selector), and a ServiceGroup announces all of its \
-             Services{suffix}: use a group of its own for the others",
+            "{} announced only Services with some labels (selector), but a ServiceGroup announces all of its \
+             Services{suffix}. Move Services that must not be advertised to a separate group",
             first.origin
         );
-        draft.add_remark(origin, message);
+        draft.add_warning(origin, message);
         if is_same {
             full.push(*first);
         }
@@ -329,13 +348,19 @@ fn learned_routes(
         let plain = RouteAttributes::default();
         for part in partial.iter().filter(|part| part.attributes != plain) {
             let message = format!(
-                "{} sets {} for Services with some labels (selector), and spec.routes is for all Services of a \
-                 ServiceGroup: use a group of its own for them",
+                "{} sets {} for Services with some labels (selector), but spec.routes applies to a whole ServiceGroup. \
+                 Move those Services to a separate group",
                 part.origin,
                 describe_attributes(&part.attributes)
             );
-            draft.add_remark(origin, message);
+            draft.add_warning(origin, message);
         }
+    }
+
+    if differs_by_family(&full) {
+        let message = "its IPv4 and IPv6 routes had different attributes, which are merged in spec.routes. To keep \
+                       them apart, create a group for each family";
+        draft.add_warning(origin, message);
     }
 
     let is_learned = !full.is_empty() || !partial.is_empty();
@@ -343,6 +368,14 @@ fn learned_routes(
         neighbor: neighbor.name.clone(),
         attributes: is_learned.then(|| merge_attributes(full.into_iter().map(|advert| &advert.attributes))),
     }
+}
+
+fn differs_by_family(adverts: &[&ServiceAdvert]) -> bool {
+    let [v4, v6] = [Family::V4, Family::V6].map(|family| {
+        let in_family = adverts.iter().filter(|advert| advert.family == Some(family));
+        in_family.map(|advert| &advert.attributes).collect::<Vec<_>>()
+    });
+    !v4.is_empty() && !v6.is_empty() && merge_attributes(v4) != merge_attributes(v6)
 }
 
 /// Attributes as people write them.
@@ -355,7 +388,13 @@ fn describe_attributes(attributes: &RouteAttributes) -> String {
     join_all(communities.chain(preference), ", ")
 }
 
-fn read_pool(object: &InputField, l2: &[LabelSelector], neighbors: &[NeighborAdverts], draft: &mut ImportDraft) {
+fn read_pool(
+    object: &InputField,
+    l2: &[L2Policy],
+    neighbors: &[NeighborAdverts],
+    node_subnets: &[IpNet],
+    draft: &mut ImportDraft,
+) {
     let selector = object.selector("spec.serviceSelector").unwrap_or_default();
     let mut pool = ForeignPool {
         origin: object.title(),
@@ -367,34 +406,40 @@ fn read_pool(object: &InputField, l2: &[LabelSelector], neighbors: &[NeighborAdv
     apply_service_selector(&mut pool, selector.clone(), draft);
     pool.ranges = read_blocks(object, draft);
 
-    let origin = &pool.origin;
-    let has_l2 = l2
-        .iter()
-        .any(|policy| selector_coverage(policy, &selector) > MatchCoverage::None);
-    let adverts = neighbors.iter().flat_map(|neighbor| &neighbor.adverts);
-    let adverts: Vec<&ServiceAdvert> = adverts
-        .filter(|advert| selector_coverage(&advert.selector, &selector) > MatchCoverage::None)
-        .collect();
-    match (has_l2, adverts.is_empty()) {
-        (true, true) => {}
-        (true, false) => draft.add_remark(
-            origin,
-            "addresses are announced by L2 policies and by BGP, but a ServiceGroup is either local or remote: this \
-             one is local, without the attributes of its routes. Put addresses outside the nodes' subnets into a \
-             remote group",
-        ),
-        (false, true) => {
-            pool.missing_announcer =
-                Some("no CiliumL2AnnouncementPolicy and no BGP advertisement selects its Services");
+    let mut policies: Vec<&L2Policy> = l2.iter().collect();
+    policies.retain(|policy| selector_coverage(&policy.services, &selector) > MatchCoverage::None);
+    pool.node_selectors = join_alternatives(policies.iter().map(|policy| policy.nodes.clone()));
+    let mut adverts: Vec<&ServiceAdvert> = neighbors.iter().flat_map(|neighbor| &neighbor.adverts).collect();
+    adverts.retain(|advert| advert.coverage(&pool, &selector) > MatchCoverage::None);
+
+    // Inside the nodes' subnets, the subnet identifies the link.
+    if has_outside_range(&pool, node_subnets) || node_subnets.is_empty() && !adverts.is_empty() {
+        let names: BTreeSet<&String> = policies.iter().flat_map(|policy| &policy.interface_names).collect();
+        pool.interfaces = names.into_iter().cloned().collect();
+    }
+
+    let make_routed = |pool: &mut ForeignPool, draft: &mut ImportDraft| {
+        pool.mode = routed_mode(
+            &pool.origin,
+            adverts.iter().map(|advert| advert.lengths),
+            &pool.ranges,
+            draft,
+        );
+        let learned: Vec<NeighborRoutes> = neighbors
+            .iter()
+            .map(|neighbor| learned_routes(pool, &selector, neighbor, draft))
+            .collect();
+        pool.routes = route_entries(&pool.origin, &learned, draft);
+        // The sessions select the nodes.
+        pool.node_selectors.clear();
+    };
+    match (policies.is_empty(), adverts.is_empty()) {
+        (false, true) => {}
+        (false, false) => pool = choose_local_or_routed(pool, make_routed, node_subnets, draft),
+        (true, true) => {
+            pool.missing_announcer = Some("no CiliumL2AnnouncementPolicy or BGP advertisement selects its Services");
         }
-        (false, false) => {
-            pool.mode = routed_mode(origin, adverts.iter().map(|advert| advert.lengths), &pool.ranges, draft);
-            let learned: Vec<NeighborRoutes> = neighbors
-                .iter()
-                .map(|neighbor| learned_routes(origin, &selector, neighbor, draft))
-                .collect();
-            pool.routes = route_entries(origin, &learned, draft);
-        }
+        (true, false) => make_routed(&mut pool, draft),
     }
     draft.pools.push(pool);
 }
@@ -448,35 +493,34 @@ fn apply_service_selector(pool: &mut ForeignPool, mut labels: LabelSelector, dra
     let labels = to_service_selector(labels).ok().filter(|_| !is_special);
 
     let Some(labels) = labels else {
-        let message = "its selector cannot be converted to a serviceSelector, so Services must name their group. \
-                       Services that already have one of its addresses get the annotation";
-        draft.add_remark(&pool.origin, message);
+        let message = "its selector cannot be converted to a serviceSelector, so new Services must name the group, and \
+                       any Service can. Services that already use the pool get the annotation";
+        draft.add_warning(&pool.origin, message);
         return;
     };
 
     if !namespaces.is_empty() || labels.is_some() {
-        let message = "only the Services that it selects (serviceSelector) got its addresses, but any Service can \
-                       name a ServiceGroup. Set namespaces and enforceNamespaces: true to close the group to other \
-                       namespaces. Its namespaces then cannot use other groups";
-        draft.add_remark(&pool.origin, message);
+        let message = "only Services that match its serviceSelector could use it, but any Service can request a \
+                       ServiceGroup by name. Set namespaces and enforceNamespaces: true to keep other namespaces out. \
+                       This also stops the listed namespaces from using other groups";
+        draft.add_warning(&pool.origin, message);
     }
     pool.is_auto_assigned = !pool.is_disabled;
     pool.namespaces = namespaces;
     pool.service_selector = labels;
 }
 
-/// Reads a `CiliumL2AnnouncementPolicy`, and returns its selector of Services; `None` if it announces no address of a
-/// load balancer.
-fn read_l2_policy(policy: &InputField, draft: &mut ImportDraft) -> Option<LabelSelector> {
+/// Returns `None` if the policy announces no load balancer addresses.
+fn read_l2_policy(policy: &InputField, draft: &mut ImportDraft) -> Option<L2Policy> {
     let origin = policy.title();
     if policy.is_enabled("spec.externalIPs") {
-        let message = "it announces spec.externalIPs, which Bellwether does not: set type LoadBalancer and \
-                       purelb.io/addresses in these Services";
-        draft.add_remark(&origin, message);
+        let message = "it announces spec.externalIPs, which Bellwether does not support. If a Service uses that field, \
+                       change its type to LoadBalancer and set purelb.io/addresses";
+        draft.add_warning(&origin, message);
     }
     if !policy.is_enabled("spec.loadBalancerIPs") {
-        let message = "it is left out: without loadBalancerIPs: true, it announces no address of a pool";
-        draft.add_remark(origin, message);
+        let message = "it is left out, because it announces no pool addresses without loadBalancerIPs: true";
+        draft.add_note(origin, message);
         return None;
     }
 
@@ -484,9 +528,12 @@ fn read_l2_policy(policy: &InputField, draft: &mut ImportDraft) -> Option<LabelS
     if selector != LabelSelector::default() {
         let message =
             "it selects only some Services (serviceSelector), but Bellwether announces every address of a local group";
-        draft.add_remark(&origin, message);
+        draft.add_warning(&origin, message);
     }
-    let interfaces = match policy.texts("spec.interfaces").as_slice() {
+
+    let patterns = policy.texts("spec.interfaces");
+    let names: Option<Vec<String>> = patterns.iter().copied().map(plain_interface_name).collect();
+    let interfaces = match patterns.as_slice() {
         [] => None,
         [only] => Some((*only).to_owned()),
         several => Some(format!("({})", several.join(")|("))),
@@ -494,9 +541,28 @@ fn read_l2_policy(policy: &InputField, draft: &mut ImportDraft) -> Option<LabelS
     draft.announcers.push(L2Settings {
         origin,
         interfaces,
+        pools_have_interfaces: false,
         selectors: read_node_selectors(policy),
     });
-    Some(selector)
+    Some(L2Policy {
+        services: selector,
+        nodes: read_node_selectors(policy),
+        interface_names: names.unwrap_or_default(),
+    })
+}
+
+/// The interface that a pattern such as `eth1` or `^dmz$` stands for.
+fn plain_interface_name(pattern: &str) -> Option<String> {
+    let name = pattern
+        .trim_start_matches('^')
+        .trim_end_matches('$')
+        .replace("\\.", ".");
+    let is_anchored = pattern.starts_with('^') && pattern.ends_with('$');
+    let is_word = !name.is_empty()
+        && name
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'));
+    (is_plain_name(&name) || is_anchored && is_word).then_some(name)
 }
 
 /// The `nodeSelector` of an object; empty if it selects all nodes.
@@ -506,7 +572,12 @@ fn read_node_selectors(object: &InputField) -> Vec<LabelSelector> {
 }
 
 /// Sessions, of the new control plane and of the old one.
-fn read_sessions(object: &InputField, configs: &[&InputField], draft: &mut ImportDraft) {
+fn read_sessions(
+    object: &InputField,
+    configs: &[&InputField],
+    overrides: &[NodeOverride<'_>],
+    draft: &mut ImportDraft,
+) {
     let origin = object.title();
     for instance in bgp_instances(object) {
         if instance.is_enabled("exportPodCIDR") {
@@ -526,14 +597,21 @@ fn read_sessions(object: &InputField, configs: &[&InputField], draft: &mut Impor
                 selectors: read_node_selectors(object),
                 ..read_session_options(&origin, neighbor, configs, draft)
             };
-            bgp::add_session(draft, &origin, session);
+            for session in split_session(
+                session,
+                instance.peek_text("name").unwrap_or_default(),
+                overrides,
+                draft,
+            ) {
+                bgp::add_session(draft, &origin, session);
+            }
         }
     }
 
-    let message = "Cilium can keep its sessions and announce the addresses of this load balancer: give a \
-                   CiliumBGPAdvertisement the entry {advertisementType: Interface, interface: {name: kube-lb0}}, and \
-                   leave bird.enabled off. Versions without that type need the chart's routing daemon";
-    draft.add_remark(origin, message);
+    let message = "Cilium can keep its sessions and advertise Bellwether's addresses: add {advertisementType: \
+                   Interface, interface: {name: kube-lb0}} to a CiliumBGPAdvertisement, and leave bird.enabled off. If \
+                   your Cilium version lacks that type, use the chart's routing daemon";
+    draft.add_note(origin, message);
 }
 
 /// The options of a session: in its `CiliumBGPPeerConfig`, or in the neighbor itself with the old API.
@@ -547,13 +625,22 @@ fn read_session_options(
     if let Some(name) = neighbor.text("peerConfigRef.name").filter(|_| config.is_none()) {
         let message =
             format!("its CiliumBGPPeerConfig {name} is not in the input, so its password and timers are unknown");
-        draft.add_remark(origin, message);
+        draft.add_warning(origin, message);
     }
 
-    let (options, [port, multihop, hold_time]) = match config.and_then(|config| config.get_path("spec")) {
-        Some(spec) => (spec, ["transport.peerPort", "ebgpMultihop", "timers.holdTimeSeconds"]),
-        None => (neighbor, ["peerPort", "eBGPMultihopTTL", "holdTimeSeconds"]),
+    let (options, [port, multihop, timer_prefix]) = match config.and_then(|config| config.get_path("spec")) {
+        Some(spec) => (spec, ["transport.peerPort", "ebgpMultihop", "timers."]),
+        None => (neighbor, ["peerPort", "eBGPMultihopTTL", ""]),
     };
+    let hold_time = bgp::read_hold_time(options, &format!("{timer_prefix}holdTimeSeconds"));
+    bgp::accept_default_keepalive(options, &format!("{timer_prefix}keepAliveTimeSeconds"), hold_time);
+
+    let advertised = advertised_families(neighbor, configs)
+        .into_iter()
+        .map(|(family, _)| family);
+    let families: BTreeSet<Family> = advertised
+        .chain(neighbor.list("families").iter().filter_map(read_family))
+        .collect();
     let timers = [
         "bfd.receiveIntervalMilliseconds",
         "bfd.transmitIntervalMilliseconds",
@@ -562,7 +649,10 @@ fn read_session_options(
     BgpSessionSettings {
         port: options.positive_number(port),
         multihop: options.number(multihop).filter(|hops| *hops > 1),
-        hold_time: bgp::read_hold_time(options, hold_time),
+        hold_time,
+        // Cilium negotiates both families by default.
+        may_be_dual_stack: families.is_empty(),
+        families,
         secret: options.text("authSecretRef").map(bgp::password_secret_key),
         has_graceful_restart: options.is_enabled("gracefulRestart.enabled"),
         bfd: options

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::net::IpAddr;
 
-use crds::ServiceGroup;
 use crds::bgp::{As, BfdTimers, RouteAttributes, SecretKey};
 use crds::event::line;
 use crds::pool::AddressRange;
 use crds::servicegroup::PreferredNodes;
+use crds::{Family, ServiceGroup};
 use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde::Serialize;
@@ -26,6 +27,8 @@ pub(super) struct ImportDraft {
     pub(super) sessions: Vec<BgpSessionSettings>,
     /// Existing ServiceGroups, with their changes.
     pub(super) changed_groups: Vec<ServiceGroup>,
+    /// The input files configure kube-vip, whose Services share an address by requesting it, without a key.
+    pub(super) shares_by_request: bool,
     pub(super) remarks: Vec<ImportRemark>,
     /// The first remark about input that could not be read.
     pub(super) failure: Option<ImportRemark>,
@@ -34,8 +37,19 @@ pub(super) struct ImportDraft {
 }
 
 impl ImportDraft {
-    pub(super) fn add_remark(&mut self, object: impl AsRef<str>, message: impl AsRef<str>) {
-        let remark = ImportRemark::new(object, message);
+    pub(super) fn add_warning(&mut self, object: impl AsRef<str>, message: impl AsRef<str>) {
+        self.add_remark(RemarkSeverity::Warning, object, message);
+    }
+
+    pub(super) fn add_note(&mut self, object: impl AsRef<str>, message: impl AsRef<str>) {
+        self.add_remark(RemarkSeverity::Note, object, message);
+    }
+
+    pub(super) fn add_remark(&mut self, severity: RemarkSeverity, object: impl AsRef<str>, message: impl AsRef<str>) {
+        let remark = ImportRemark {
+            severity,
+            ..ImportRemark::new(object, message)
+        };
         if !self.remarks.contains(&remark) {
             self.remarks.push(remark);
         }
@@ -44,13 +58,13 @@ impl ImportDraft {
     /// A remark about input that cannot be read. The import is then incomplete.
     pub(super) fn add_failure(&mut self, object: impl AsRef<str>, message: impl AsRef<str>) {
         self.failure.get_or_insert_with(|| ImportRemark::new(&object, &message));
-        self.add_remark(object, message);
+        self.add_warning(object, message);
     }
 
     /// A remark about an object that is not used. The import is incomplete if no other object leads to a result.
     pub(super) fn add_skipped(&mut self, object: impl AsRef<str>, message: impl AsRef<str>) {
         self.skipped.get_or_insert_with(|| ImportRemark::new(&object, &message));
-        self.add_remark(object, message);
+        self.add_warning(object, message);
     }
 }
 
@@ -81,8 +95,8 @@ pub(super) struct ForeignPool {
     pub(super) is_disabled: bool,
     /// Attributes of its routes.
     pub(super) routes: Option<Vec<RouteAttributes>>,
-    /// Labels of the nodes that announce it; none: any.
-    pub(super) node_selector: Option<LabelSelector>,
+    /// A node announces it if any of these matches. Empty: all nodes.
+    pub(super) node_selectors: Vec<LabelSelector>,
     /// The interfaces that announce it; none: any.
     pub(super) interfaces: Vec<String>,
     /// Nodes that announce it if they can.
@@ -90,6 +104,10 @@ pub(super) struct ForeignPool {
 }
 
 impl ForeignPool {
+    pub(super) fn has_family(&self, family: Family) -> bool {
+        self.ranges.iter().any(|written| written.range.family() == family)
+    }
+
     /// Whether any Service gets its addresses without naming it.
     pub(super) fn serves_all_services(&self) -> bool {
         self.is_auto_assigned && self.namespaces.is_empty() && self.service_selector.is_none()
@@ -138,6 +156,8 @@ pub(super) struct L2Settings {
     pub(super) origin: String,
     /// A regular expression; none: any.
     pub(super) interfaces: Option<String>,
+    /// Its pools name the interfaces too, so their groups work without an LBNodeAgent.
+    pub(super) pools_have_interfaces: bool,
     /// Any of them selects a node; none: all nodes.
     pub(super) selectors: Vec<LabelSelector>,
 }
@@ -163,10 +183,28 @@ pub(super) struct BgpSessionSettings {
     /// In seconds.
     pub(super) hold_time: Option<u16>,
     pub(super) has_graceful_restart: bool,
+    pub(super) source_address: Option<IpAddr>,
+    /// The IP families of its routes. Empty: the default for its address.
+    pub(super) families: BTreeSet<Family>,
     /// The session may have carried the routes of both families, whatever its address.
     pub(super) may_be_dual_stack: bool,
     /// Any of these selects a node; none: all nodes.
     pub(super) selectors: Vec<LabelSelector>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RemarkSeverity {
+    /// Unless the user acts, a Service can become unreachable, or a restriction is lost.
+    Warning,
+    /// Needs no action.
+    Note,
+}
+
+impl RemarkSeverity {
+    pub(super) const fn warning_if(needs_action: bool) -> Self {
+        if needs_action { Self::Warning } else { Self::Note }
+    }
 }
 
 /// Something that has no equivalent, or a slightly different one.
@@ -176,18 +214,26 @@ pub struct ImportRemark {
     pub object: String,
     /// The difference, and what to do about it.
     pub message: String,
+    pub severity: RemarkSeverity,
 }
 
 impl ImportRemark {
-    /// Both texts contain untrusted input and end up in YAML and terminals, so they are reduced to one line.
+    /// A note. Both texts contain untrusted input and end up in YAML and terminals, so they are reduced to one line.
     pub fn new(object: impl AsRef<str>, message: impl AsRef<str>) -> Self {
         let [object, message] = [object.as_ref(), message.as_ref()].map(|text| line(text).into_owned());
-        Self { object, message }
+        Self {
+            object,
+            message,
+            severity: RemarkSeverity::Note,
+        }
     }
 }
 
 impl fmt::Display for ImportRemark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.severity == RemarkSeverity::Warning {
+            f.write_str("Warning: ")?;
+        }
         write!(f, "{}: {}", self.object, self.message)
     }
 }

@@ -1,5 +1,6 @@
 //! Builds ServiceGroups from the pools of a draft: their names, order and subnets.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -11,8 +12,11 @@ use decisions::allocation::group_validation::{GroupValidity, validate_groups};
 use decisions::placement::plan::is_plain_name;
 use ipnet::IpNet;
 
-use super::draft::{DEFAULT_GROUP, ForeignPool, ImportDraft, MAX_RANGES_PER_FAMILY, PoolMode, RangeWithText};
+use super::draft::{
+    DEFAULT_GROUP, ForeignPool, ImportDraft, MAX_RANGES_PER_FAMILY, PoolMode, RangeWithText, RemarkSeverity,
+};
 use super::input::ExistingObjects;
+use super::node_selectors::merge_alternatives;
 use super::selectors::exact_name_regex;
 use crate::render::join_all;
 
@@ -28,26 +32,27 @@ pub(super) fn assign_group_names(draft: &mut ImportDraft, existing: &ExistingObj
     let candidates = pools
         .iter_mut()
         .filter(|pool| !has_default && pool.serves_all_services());
-    let first = candidates.min_by_key(|pool| (pool.priority, pool.group.clone()));
+    // A pool that an earlier import made the default stays the default.
+    let first = candidates.min_by_key(|pool| (pool.priority, has_other_default(pool, existing), size_rank(pool)));
     let keeps_default = first.as_ref().is_some_and(|first| has_other_default(first, existing));
     if let Some(first) = first.filter(|_| !keeps_default) {
         let old_name = std::mem::replace(&mut first.group, DEFAULT_GROUP.to_owned());
         let message = format!(
-            "{old_name} becomes the group {DEFAULT_GROUP}, which serves Services that name no group. In manifests \
-             that name this pool, write the name {DEFAULT_GROUP:?} instead"
+            "{old_name} becomes the group {DEFAULT_GROUP}, which serves Services that name no group. Use the new name \
+             when you convert manifests that refer to this pool"
         );
-        draft.add_remark(&first.origin, message);
+        draft.add_note(&first.origin, message);
     }
 
     let mut auto_assigned = Vec::new();
     for pool in pools.iter_mut().filter(|pool| pool.is_auto_assigned) {
         if keeps_default && pool.serves_all_services() {
             let message = format!(
-                "Services that named no pool used this one. They will use your group {DEFAULT_GROUP}, unless they \
-                 name {} or you set order in that group",
+                "Services that named no pool used this one. New Services will use your existing group {DEFAULT_GROUP}, \
+                 unless they name the group {} or you give it an order",
                 pool.group
             );
-            draft.add_remark(&pool.origin, message);
+            draft.add_note(&pool.origin, message);
         } else {
             auto_assigned.push(pool);
         }
@@ -55,12 +60,38 @@ pub(super) fn assign_group_names(draft: &mut ImportDraft, existing: &ExistingObj
 
     // If the first cannot serve a Service, the next one does.
     if auto_assigned.len() > 1 {
-        auto_assigned.sort_by_key(|pool| (pool.priority, pool.group != DEFAULT_GROUP, pool.group.clone()));
+        auto_assigned.sort_by_key(|pool| (pool.priority, pool.group != DEFAULT_GROUP, size_rank(pool)));
         for (pool, number) in auto_assigned.into_iter().zip(1..) {
             pool.order = Some(number);
         }
     }
+    report_overridden_priorities(&pools, draft);
     draft.pools = pools;
+}
+
+/// Sorts the largest pool first, since small ones are usually meant for particular Services. IPv4 counts first, because
+/// nearly every IPv6 range is huge.
+fn size_rank(pool: &ForeignPool) -> (Reverse<[u64; 2]>, String) {
+    let sizes = [Family::V4, Family::V6].map(|family| {
+        let ranges = pool.ranges.iter().filter(|written| written.range.family() == family);
+        ranges.map(|written| written.range.size()).fold(0, u64::saturating_add)
+    });
+    (Reverse(sizes), pool.group.clone())
+}
+
+/// Groups that select Services by label are tried before a namespace's groups, whatever their `order`.
+fn report_overridden_priorities(pools: &[ForeignPool], draft: &mut ImportDraft) {
+    let (by_label, others): (Vec<_>, Vec<_>) = pools.iter().partition(|pool| pool.service_selector.is_some());
+    for pool in others.iter().filter(|pool| !pool.namespaces.is_empty()) {
+        if let Some(winner) = by_label.iter().find(|other| other.priority > pool.priority) {
+            let message = format!(
+                "despite its better priority, new Services that also match the group {} will use that group, because \
+                 labels take precedence over namespaces",
+                winner.group
+            );
+            draft.add_note(&pool.origin, message);
+        }
+    }
 }
 
 /// Only a pool that serves all Services keeps the name `default`.
@@ -83,11 +114,11 @@ fn assign_unique_names(pools: &mut [ForeignPool], draft: &mut ImportDraft) {
             pool.group.push('x');
         }
         let message = format!(
-            "its group is called {}: only some Services used this pool automatically, but the group {DEFAULT_GROUP} \
-             serves all that name no group",
+            "its group is called {}, because a group named {DEFAULT_GROUP} would serve every Service that names no \
+             group, which this pool did not",
             pool.group
         );
-        draft.add_remark(&pool.origin, message);
+        draft.add_note(&pool.origin, message);
     }
 }
 
@@ -118,16 +149,16 @@ pub(super) fn report_routed_in_subnets(draft: &mut ImportDraft, existing: &Exist
             Some((written, subnets.find(|net| written.range.overlaps(&(**net).into()))?))
         })?;
         let message = format!(
-            "{} has addresses of {net}, a subnet of the nodes. They are local here: one node announces each by ARP or \
-             neighbor discovery, and no router learns them by BGP. Make the group local, or use a range outside of \
-             the nodes' subnets",
+            "{} has addresses in the node subnet {net}. They are local in Bellwether: one node answers ARP or NDP for \
+             each, and they are not advertised by BGP. If you need BGP or ECMP, use a range outside the nodes' \
+             subnets",
             written.text
         );
         Some((pool.origin.clone(), message))
     });
 
     for (origin, message) in remarks.collect::<Vec<_>>() {
-        draft.add_remark(origin, message);
+        draft.add_note(origin, message);
     }
 }
 
@@ -142,12 +173,13 @@ pub(super) fn build_groups(draft: &mut ImportDraft, existing: &ExistingObjects, 
             ..Pools::default()
         };
 
+        report_interface_limits(&pool, &existing.subnets, draft);
         let interface = choose_interface(&pool, &existing.subnets);
         let mut spec = ServiceGroupSpec {
             namespaces: (!pool.namespaces.is_empty()).then(|| pool.namespaces.into_iter().collect()),
             enforce_namespaces: pool.is_enforced.then_some(true),
             service_selector: pool.service_selector,
-            node_selector: pool.node_selector,
+            node_selector: merge_alternatives(&pool.node_selectors),
             preferred_nodes: pool.preferred_nodes,
             order: pool.order,
             disabled: pool.is_disabled.then_some(true),
@@ -170,13 +202,34 @@ pub(super) fn build_groups(draft: &mut ImportDraft, existing: &ExistingObjects, 
 
     if !guessed.is_empty() {
         let message = format!(
-            "these subnets are guesses, because the pools name none: {}. Pass the nodes' subnet with --subnet, or \
-             correct them. A local pool in another subnet needs interface, and perhaps gateway (docs/vlan.md)",
+            "these subnets are guesses, because the pools do not specify any: {}. Correct them, or pass the nodes' \
+             subnet with --subnet. A local pool in another subnet needs an interface, and possibly a gateway \
+             (docs/vlan.md)",
             join_all(guessed, ", ")
         );
-        draft.add_remark("subnets", message);
+        draft.add_warning("subnets", message);
     }
     groups
+}
+
+fn report_interface_limits(pool: &ForeignPool, node_subnets: &[IpNet], draft: &mut ImportDraft) {
+    if pool.mode != PoolMode::Local || pool.interfaces.is_empty() {
+        return;
+    }
+
+    if pool.interfaces.len() > 1 {
+        let message = format!(
+            "it was announced on {}, but each node will use only one of these interfaces. If they lead to different \
+             networks, create a group for each",
+            pool.interfaces.join(" and ")
+        );
+        draft.add_warning(&pool.origin, message);
+    }
+
+    let message = "its group's interface does not isolate the addresses: Linux also accepts traffic for them on other \
+                   interfaces, and answers ARP there unless you set net.ipv4.conf.all.arp_ignore=1 (docs/vlan.md)";
+    let severity = RemarkSeverity::warning_if(has_outside_range(pool, node_subnets));
+    draft.add_remark(severity, &pool.origin, message);
 }
 
 /// `local.interface` for a pool that names interfaces, or that is outside the nodes' subnets.
@@ -186,9 +239,13 @@ fn choose_interface(pool: &ForeignPool, node_subnets: &[IpNet]) -> Option<String
         [name] if is_plain_name(name) => Some((*name).to_owned()),
         names => exact_name_regex(names).filter(|pattern| pattern.len() <= MAX_INTERFACE_BYTES),
     };
+    pattern.or_else(|| has_outside_range(pool, node_subnets).then(|| "default".to_owned()))
+}
+
+/// Whether a range is known to be outside the nodes' subnets.
+pub(super) fn has_outside_range(pool: &ForeignPool, node_subnets: &[IpNet]) -> bool {
     let mut ranges = pool.ranges.iter();
-    let is_outside = ranges.any(|written| is_outside_node_subnets(written.range, node_subnets));
-    pattern.or_else(|| is_outside.then(|| "default".to_owned()))
+    ranges.any(|written| is_outside_node_subnets(written.range, node_subnets))
 }
 
 /// False if the nodes' subnets of that family are unknown.
@@ -211,12 +268,12 @@ fn build_address_pools(
     ranges.retain(|written| written.range.family() == family);
     if let Some(first_omitted) = ranges.get(MAX_RANGES_PER_FAMILY) {
         let message = format!(
-            "it has {} ranges of {family}, and a ServiceGroup has {MAX_RANGES_PER_FAMILY} at most: those from {} on \
-             are left out. Write another group for them",
+            "it has {} {family} ranges, but a ServiceGroup allows at most {MAX_RANGES_PER_FAMILY}. The ranges from {} \
+             on are left out: create another group for them",
             ranges.len(),
             first_omitted.text
         );
-        draft.add_remark(&pool.origin, message);
+        draft.add_warning(&pool.origin, message);
     }
 
     let mut entries = Vec::new();
@@ -224,10 +281,10 @@ fn build_address_pools(
         let (subnet, is_certain) = subnet_for_range(*range, pool.mode, node_subnets);
         if !is_certain && is_outside_node_subnets(*range, node_subnets) {
             let message = format!(
-                "{text} is in none of the nodes' subnets, so its group has an interface, and its subnet {subnet} is a \
-                 guess. Check both, and add gateway if that network has a router of its own (docs/vlan.md)"
+                "{text} is in none of the nodes' subnets, so its group sets an interface, and the subnet {subnet} is a \
+                 guess. Check both, and set gateway if that network has its own router (docs/vlan.md)"
             );
-            draft.add_remark(&pool.origin, message);
+            draft.add_warning(&pool.origin, message);
         } else if !is_certain {
             guessed.insert(format!("{} ({subnet})", pool.group));
         }
@@ -290,8 +347,8 @@ pub(super) fn drop_invalid_groups(
         let is_retained = matches!(validity, GroupValidity::Overlaps { .. });
         let fault = format!("ServiceGroup {}: {fault}", key.1);
         if is_retained {
-            let advice = "remove the common addresses from one of them: until then it assigns no addresses";
-            draft.add_remark(origin, format!("{fault}; {advice}"));
+            let advice = "this group assigns no addresses until you remove the overlap";
+            draft.add_warning(origin, format!("{fault}; {advice}"));
         } else {
             draft.add_failure(origin, format!("{fault}; it is left out"));
         }

@@ -1,6 +1,6 @@
 //! The input of an import: the supported load balancers, their objects, and the namespaces that are trusted.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use clap::ValueEnum;
@@ -196,8 +196,8 @@ impl TrustedNamespaces {
 
         for object in objects.extract_if(.., |object| !self.contains(object)) {
             let message = format!(
-                "ignored: {} runs in namespace {}, and objects of other namespaces are not trusted. If it does run in \
-                 this one, pass only the objects of this namespace with -f",
+                "ignored: {} runs in namespace {}, and objects in other namespaces are not trusted. If it really runs \
+                 in this object's namespace, pass only that namespace's objects with -f",
                 self.balancer.name(),
                 join_all(&self.namespaces, " and ")
             );
@@ -216,6 +216,8 @@ pub(super) struct ExistingObjects {
     pub(super) subnets: Vec<IpNet>,
     /// Addresses of nodes.
     pub(super) node_ips: BTreeSet<IpAddr>,
+    /// By node name.
+    pub(super) node_labels: BTreeMap<String, BTreeMap<String, String>>,
 }
 
 impl ExistingObjects {
@@ -232,6 +234,9 @@ impl ExistingObjects {
         let given = options.subnets.iter().copied();
 
         let nodes = filter_by_kind(&input.objects, "", "Node").into_iter();
+        let node_labels = nodes
+            .clone()
+            .map(|node| (node.name().to_owned(), node.labels("metadata.labels")));
         let addresses = nodes.flat_map(|node| node.list("status.addresses"));
         let addresses = addresses.filter_map(|address| address.peek_text("address")?.parse().ok());
 
@@ -239,6 +244,7 @@ impl ExistingObjects {
             groups: groups.collect(),
             subnets: given.chain(subnets).map(|net| net.trunc()).collect(),
             node_ips: addresses.collect(),
+            node_labels: node_labels.collect(),
         }
     }
 }

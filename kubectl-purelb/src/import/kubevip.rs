@@ -8,8 +8,11 @@ use crds::bgp::{As, SecretKey};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use super::bgp::{self, MAX_HOPS};
-use super::draft::{BgpSessionSettings, DEFAULT_GROUP, ForeignPool, ImportDraft, L2Settings, PoolMode, RangeWithText};
+use super::draft::{
+    BgpSessionSettings, DEFAULT_GROUP, ForeignPool, ImportDraft, L2Settings, PoolMode, RangeWithText, RemarkSeverity,
+};
 use super::input::{ImportInput, SourceBalancer, TrustedNamespaces};
+use super::node_selectors::{join_alternatives, requires_control_plane};
 use super::ranges::{merge_overlapping, parse_ranges, remove_first_and_last, without_buggy_ips};
 use super::selectors::exact_name_regex;
 use super::tracked_field::{FieldReadState, InputField, filter_by_kind};
@@ -23,10 +26,6 @@ const LOOPBACK_INTERFACE: &str = "lo";
 const DEFAULT_AS: u32 = 65_000;
 const HOST_ROUTES: PoolMode = PoolMode::Routed { v4: 32, v6: 128 };
 const BFD_TIMER_KEYS: [&str; 3] = ["receive_interval", "transmit_interval", "detect_multiplier"];
-const CONTROL_PLANE_LABELS: [&str; 2] = [
-    "node-role.kubernetes.io/control-plane",
-    "node-role.kubernetes.io/master",
-];
 
 /// Flags of kube-vip, with the variables that override them.
 const FLAG_VARIABLES: [(&str, &str); 13] = [
@@ -49,8 +48,8 @@ const FLAG_VARIABLES: [(&str, &str); 13] = [
 #[derive(Clone, Debug, Default, PartialEq)]
 struct AnnounceSettings {
     pool_mode: PoolMode,
-    /// Labels of its nodes, if one selector describes them.
-    node_selector: Option<LabelSelector>,
+    /// It runs on the nodes that match any of these. Empty: all nodes.
+    node_selectors: Vec<LabelSelector>,
     /// The interface for addresses of Services, if one is set.
     interfaces: Vec<String>,
 }
@@ -64,29 +63,32 @@ pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
 
     let modes: Vec<AnnounceSettings> = speakers
         .iter()
-        .filter_map(|workload| read_speaker(workload, draft))
+        .filter_map(|workload| read_speaker(workload, &speakers, draft))
         .collect();
     let routed = modes.iter().find(|mode| mode.pool_mode != PoolMode::Local);
     let mut mode = routed.or(modes.first()).cloned().unwrap_or_default();
-    if modes.iter().any(|other| other.node_selector != mode.node_selector) {
-        mode.node_selector = None;
-    }
+    mode.node_selectors = join_alternatives(modes.iter().map(|other| other.node_selectors.clone()));
     if modes.iter().any(|other| other.interfaces != mode.interfaces) {
         mode.interfaces.clear();
+        for announcer in &mut draft.announcers {
+            announcer.pools_have_interfaces &= speakers.iter().all(|workload| workload.title() != announcer.origin);
+        }
     }
 
     trusted.namespaces.extend(config_namespaces(input));
     let configs = trusted.select_trusted(find_config_maps(input, &providers, draft), draft);
+    // In a cluster, a tenant could otherwise join any address by requesting it.
+    draft.shares_by_request = input.is_from_files && !(configs.is_empty() && modes.is_empty());
     if configs.is_empty() && !modes.is_empty() {
-        let message = "the input has no ConfigMap of its cloud provider, so there is no pool. Write a ServiceGroup \
-                       with the addresses of the Services";
-        draft.add_remark("kube-vip", message);
+        let message = "the input has no ConfigMap for its cloud provider, so there is no pool to convert. Create a \
+                       ServiceGroup that contains the Services' addresses";
+        draft.add_warning("kube-vip", message);
     }
     for config in configs {
         if modes.is_empty() {
-            let message =
-                "the input has no kube-vip with svc_enable, so its groups are local. If it uses BGP, add its DaemonSet";
-            draft.add_remark(config.title(), message);
+            let message = "the input has no kube-vip with svc_enable, so the groups are assumed to be local. If \
+                           kube-vip uses BGP, add its DaemonSet to the input";
+            draft.add_warning(config.title(), message);
         }
         read_pools(config, &mode, draft);
         unread_fields::report_object(config, draft);
@@ -192,7 +194,7 @@ fn container_settings(workload: &InputField) -> InputField {
 }
 
 /// Reads a workload of kube-vip itself; `None` if it serves no Services.
-fn read_speaker(workload: &InputField, draft: &mut ImportDraft) -> Option<AnnounceSettings> {
+fn read_speaker(workload: &InputField, speakers: &[&InputField], draft: &mut ImportDraft) -> Option<AnnounceSettings> {
     let origin = workload.title();
     let settings = container_settings(workload);
     workload.mark_read();
@@ -206,21 +208,32 @@ fn read_speaker(workload: &InputField, draft: &mut ImportDraft) -> Option<Announ
                 "it is left out: import cannot read {key}, so it is unknown whether this kube-vip serves Services"
             );
             draft.add_failure(origin, message);
+        } else if speakers.iter().any(|base| is_patch_of(workload, base)) {
+            let message = "the input has a second object with this name, probably a Kustomize patch, whose settings \
+                           are ignored. Pass the output of kustomize build";
+            draft.add_warning(origin, message);
         } else {
-            let message = "it serves no Services (svc_enable), so nothing of it is converted and it can stay";
-            draft.add_remark(origin, message);
+            let message = "it serves no Services (svc_enable), so it needs no conversion and can stay";
+            draft.add_note(origin, message);
         }
         return None;
     }
     if serves_api {
-        let message = "it serves the API server's address, which belongs to no Service: keep kube-vip for that, with \
-                       svc_enable: \"false\", or replace it by `lbnodeagent api-address`";
-        draft.add_remark(&origin, message);
+        let message = "it also serves the control plane VIP, which is not converted. Keep kube-vip for that, with \
+                       svc_enable: \"false\", or replace it with `lbnodeagent api-address`";
+        draft.add_warning(&origin, message);
     }
 
     let mode = read_announce_mode(&origin, &settings, read_node_selectors(workload, draft), draft);
     unread_fields::report_unread_fields(&origin, "kube-vip", &settings, draft);
     Some(mode)
+}
+
+/// Whether `base` is the same object as `workload`, and serves Services. A patch may omit the namespace.
+fn is_patch_of(workload: &InputField, base: &InputField) -> bool {
+    (workload.kind(), workload.name()) == (base.kind(), base.name())
+        && workload.namespace().zip(base.namespace()).is_none_or(|(a, b)| a == b)
+        && container_settings(base).is_enabled("svc_enable")
 }
 
 /// Adds the sessions or the interface by which a kube-vip announces on the nodes with these labels.
@@ -240,52 +253,32 @@ fn read_announce_mode(
     if has_bgp {
         read_sessions(origin, settings, &selectors, draft);
     } else if has_table {
-        let message = "it writes routes into a table for your routing daemon (vip_routingtable). Make that daemon \
-                       announce the addresses of kube-lb0 (docs/routing.md)";
-        draft.add_remark(origin, message);
+        let message = "it writes routes into a table for your routing daemon (vip_routingtable). Configure that daemon \
+                       to advertise the addresses on kube-lb0 instead (docs/routing.md)";
+        draft.add_warning(origin, message);
     }
 
-    if selectors.iter().any(selects_control_plane) {
-        // kube-vip is there for the API server. With its selector, a cluster of kubeadm would have no node that
-        // announces.
-        let effect = if has_bgp {
-            "so do the sessions of its neighbors. Remove that label from these nodes, or set ignoreExcludeLabel of an \
-             LBNodeAgent"
-        } else {
-            "its groups have no nodeSelector, so all other nodes can announce"
-        };
-        let message = format!(
-            "Bellwether does not use nodes with the label node.kubernetes.io/exclude-from-external-load-balancers, \
-             which kubeadm puts on the control plane. This kube-vip runs only there; {effect}"
-        );
-        draft.add_remark(origin, message);
+    if selectors.iter().any(requires_control_plane) {
+        // kube-vip runs there for the API server. With its selector, no node of a kubeadm cluster would announce.
+        let message = "it runs on the control plane, which kubeadm excludes from load balancers. Its groups therefore \
+                       have no nodeSelector, and other nodes can announce their addresses";
+        draft.add_note(origin, message);
         selectors.clear();
     }
 
-    let node_selector = match selectors.as_slice() {
-        [only] => Some(only.clone()),
-        _ => None,
-    };
     if interface.is_some() || !has_bgp && !selectors.is_empty() {
         draft.announcers.push(L2Settings {
             origin: origin.to_owned(),
             interfaces: exact_name_regex(interface.as_slice()),
-            selectors,
+            pools_have_interfaces: true,
+            selectors: selectors.clone(),
         });
     }
     AnnounceSettings {
         pool_mode: if is_routed { HOST_ROUTES } else { PoolMode::Local },
-        node_selector,
+        node_selectors: selectors,
         interfaces: interface.into_iter().map(ToOwned::to_owned).collect(),
     }
-}
-
-fn selects_control_plane(selector: &LabelSelector) -> bool {
-    let expressions = selector.match_expressions.iter().flatten();
-    let required = expressions.filter(|requirement| ["In", "Exists"].contains(&requirement.operator.as_str()));
-    let labels = selector.match_labels.iter().flat_map(BTreeMap::keys);
-    let mut keys = labels.chain(required.map(|requirement| &requirement.key));
-    keys.any(|key| CONTROL_PLANE_LABELS.contains(&key.as_str()))
 }
 
 /// The nodes of a workload by its `nodeSelector` and its required node affinity. Any of the selectors selects a node;
@@ -295,9 +288,9 @@ fn read_node_selectors(workload: &InputField, draft: &mut ImportDraft) -> Vec<La
         return Vec::new();
     };
     if workload.kind() == "Pod" {
-        let message = "it is a Pod of some nodes, but here all nodes announce. To choose nodes, set nodeSelector of \
-                       the groups and neighbors";
-        draft.add_remark(workload.title(), message);
+        let message = "this Pod runs only on some nodes, but Bellwether announces from all nodes. To limit them, set \
+                       nodeSelector in the groups and neighbors";
+        draft.add_warning(workload.title(), message);
         return Vec::new();
     }
 
@@ -331,6 +324,11 @@ fn read_sessions(origin: &str, settings: &InputField, selectors: &[LabelSelector
         selectors: selectors.to_vec(),
         ..BgpSessionSettings::default()
     };
+    bgp::accept_default_keepalive(settings, "bgp_keepalive_interval", common.hold_time);
+    let with_source = |session: BgpSessionSettings| BgpSessionSettings {
+        source_address: bgp::read_source_address(settings, "bgp_sourceip", session.address.as_deref()),
+        ..session
+    };
 
     let entries = settings.text("bgp_peers").unwrap_or_default().split(',').map(str::trim);
     let entries: Vec<&str> = entries.filter(|entry| !entry.is_empty()).collect();
@@ -341,7 +339,7 @@ fn read_sessions(origin: &str, settings: &InputField, selectors: &[LabelSelector
         // A password with a colon or a comma shifts the other fields, so nothing of an invalid entry is used.
         let mut states = fields.entries("").into_iter().map(|(_, field)| field.state());
         if !states.any(|state| matches!(state, FieldReadState::Invalid(_))) {
-            bgp::add_session(draft, &origin, session);
+            bgp::add_session(draft, &origin, with_source(session));
         }
         unread_fields::report_unread_fields(&origin, "bgp_peers", &fields, draft);
     }
@@ -360,9 +358,10 @@ fn read_sessions(origin: &str, settings: &InputField, selectors: &[LabelSelector
         ..common
     };
     if single.address.is_some() {
-        bgp::add_session(draft, &format!("{origin}, bgp_peeraddress"), single);
+        bgp::add_session(draft, &format!("{origin}, bgp_peeraddress"), with_source(single));
     } else if entries.is_empty() {
-        let message = "it uses BGP, but bgp_peers and bgp_peeraddress name no router: write spec.bgp of an LBNodeAgent";
+        let message = "it uses BGP, but neither bgp_peers nor bgp_peeraddress names a router. Set spec.bgp in an \
+                       LBNodeAgent";
         draft.add_failure(origin, message);
     }
 }
@@ -430,7 +429,7 @@ fn read_pools(config: &InputField, mode: &AnnounceSettings, draft: &mut ImportDr
         let Some(("cidr" | "range", namespace)) = key.split_once('-') else {
             if let Some(message) = advice_for_key(key) {
                 value.mark_read();
-                draft.add_remark(origin, message);
+                draft.add_remark(RemarkSeverity::warning_if(*key != "search-order"), origin, message);
             }
             continue;
         };
@@ -441,7 +440,7 @@ fn read_pools(config: &InputField, mode: &AnnounceSettings, draft: &mut ImportDr
         let used = order.find(|first| entries.iter().any(|(known, _)| known == first));
         if let Some(used) = used.filter(|used| used != key) {
             let message = format!("left out: kube-vip never used it, since {used} comes first");
-            draft.add_remark(origin, message);
+            draft.add_note(origin, message);
             continue;
         }
 
@@ -454,7 +453,7 @@ fn read_pools(config: &InputField, mode: &AnnounceSettings, draft: &mut ImportDr
             name: if is_global { DEFAULT_GROUP } else { namespace }.to_owned(),
             ranges: assignable,
             mode: mode.pool_mode,
-            node_selector: mode.node_selector.clone(),
+            node_selectors: mode.node_selectors.clone(),
             interfaces: interface.map_or_else(|| mode.interfaces.clone(), |name| vec![name.to_owned()]),
             is_auto_assigned: is_global,
             namespaces: (!is_global).then(|| namespace.to_owned()).into_iter().collect(),
@@ -471,7 +470,7 @@ fn assignable_ranges(origin: &str, value: &str, skips_ends: bool, draft: &mut Im
     if !dhcp.is_empty() {
         let message = "0.0.0.0 requests an address from DHCP, which Bellwether does not support. Write a range that \
                        your DHCP server does not assign, or use an external IPAM (docs/ipam.md)";
-        draft.add_remark(origin, message);
+        draft.add_warning(origin, message);
     }
 
     let mut ranges = parse_ranges(origin, parts, draft);
@@ -485,7 +484,8 @@ fn assignable_ranges(origin: &str, value: &str, skips_ends: bool, draft: &mut Im
 /// Advice for a key of the `ConfigMap` that is no pool.
 fn advice_for_key(key: &str) -> Option<&'static str> {
     Some(if key.starts_with("interface-") {
-        "it names an interface for Services without a pool of their own: write a group with spec.local.interface for them"
+        "it names an interface for a namespace that has no pool. Create a group with spec.local.interface for those \
+         Services"
     } else if key.starts_with("allow-share-") {
         "Services need the same annotation purelb.io/allow-shared-ip to share an address. Services that already share \
          one get the annotation"

@@ -6,11 +6,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use crds::bgp::{As, BfdTimers, RouteAttributes};
 use crds::selector;
 use crds::servicegroup::{MOST_PREFERENCES, PreferredNodes};
+use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use super::bgp::{self, MAX_HOPS};
 use super::draft::{BgpSessionSettings, ForeignPool, ImportDraft, L2Settings};
+use super::dual_announcement::choose_local_or_routed;
+use super::families::BOTH_FAMILIES;
+use super::groups::has_outside_range;
 use super::input::{ImportInput, SourceBalancer, TrustedNamespaces};
+use super::node_selectors::join_alternatives;
 use super::ranges::{parse_ranges, routed_mode, without_buggy_ips};
 use super::route_attributes::{NeighborRoutes, merge_attributes, parse_community, route_entries};
 use super::selectors::{exact_name_regex, selects_object, to_service_selector};
@@ -54,7 +59,7 @@ struct PoolReader<'a> {
     neighbors: Vec<&'a str>,
 }
 
-pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
+pub(super) fn read_objects(input: &ImportInput, node_subnets: &[IpNet], draft: &mut ImportDraft) {
     let objects = input.objects.iter();
     let objects =
         objects.filter(|object| object.api_group() == API_GROUP || legacy_config_entry(object, "config").is_some());
@@ -73,11 +78,17 @@ pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
         neighbors: neighbors.filter(|name| !name.is_empty()).collect(),
     };
 
+    let profiles = objects_of_kind("BFDProfile");
+    for object in &peers {
+        let session = read_bgp_peer(object, &profiles, draft);
+        bgp::add_session(draft, &object.title(), session);
+    }
+
     let pools = objects_of_kind("IPAddressPool");
     let l2 = objects_of_kind("L2Advertisement");
     let bgp = objects_of_kind("BGPAdvertisement");
     for object in &pools {
-        reader.add_address_pool(object, &l2, &bgp, draft);
+        reader.add_address_pool(object, &l2, &bgp, node_subnets, draft);
     }
     for object in objects_of_kind("AddressPool") {
         reader.add_legacy_pool(object.title(), object.name(), spec_of(object), draft);
@@ -87,18 +98,13 @@ pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
         let names = advertisement.texts("spec.ipAddressPools").into_iter();
         for name in names.filter(|name| pools.iter().all(|pool| pool.name() != *name)) {
             let message = format!("it names the pool {name}, which is not in the input");
-            draft.add_remark(advertisement.title(), message);
+            draft.add_warning(advertisement.title(), message);
         }
     }
     for advertisement in l2 {
         read_l2_advertisement(advertisement, draft);
     }
 
-    let profiles = objects_of_kind("BFDProfile");
-    for object in &peers {
-        let session = read_bgp_peer(object, &profiles, draft);
-        bgp::add_session(draft, &object.title(), session);
-    }
     for object in objects {
         read_config_map(object, "config", draft);
     }
@@ -110,7 +116,14 @@ fn spec_of(object: &InputField) -> &InputField {
 
 impl PoolReader<'_> {
     /// Adds an `IPAddressPool`, with the settings of its advertisements.
-    fn add_address_pool(&self, object: &InputField, l2: &[&InputField], bgp: &[&InputField], draft: &mut ImportDraft) {
+    fn add_address_pool(
+        &self,
+        object: &InputField,
+        l2: &[&InputField],
+        bgp: &[&InputField],
+        node_subnets: &[IpNet],
+        draft: &mut ImportDraft,
+    ) {
         let spec = spec_of(object);
         let mut pool = self.read_pool(object.title(), object.name(), spec, draft);
         if let Some(settings) = spec.get_path("serviceAllocation") {
@@ -120,25 +133,20 @@ impl PoolReader<'_> {
         let is_for_pool = |advertisement: &&InputField| advertises_pool(advertisement, object);
         let l2: Vec<&InputField> = l2.iter().copied().filter(is_for_pool).collect();
         let bgp: Vec<&InputField> = bgp.iter().copied().filter(is_for_pool).collect();
-        pool.node_selector = common_node_selector(if l2.is_empty() { &bgp } else { &l2 });
-        pool.interfaces = common_interfaces(&l2);
+        pool.node_selectors = announcing_nodes(&l2);
+        pool.interfaces = common_interfaces(&l2, has_outside_range(&pool, node_subnets));
         pool.preferred_nodes = read_preferred_nodes(&l2, draft);
-        if !l2.is_empty() || pool.node_selector.is_none() {
-            warn_of_lost_node_selectors(&bgp, draft);
-        }
 
+        let make_routed = |pool: &mut ForeignPool, draft: &mut ImportDraft| {
+            let specs: Vec<&InputField> = bgp.iter().copied().map(spec_of).collect();
+            self.make_routed(pool, &specs, draft);
+            pool.node_selectors = announcing_nodes(&bgp);
+        };
         match (l2.is_empty(), bgp.is_empty()) {
             (false, true) => {}
-            (false, false) => draft.add_remark(
-                &pool.origin,
-                "it is advertised by L2 and by BGP, but a ServiceGroup is either local or remote: this one is local. \
-                 Put addresses outside the nodes' subnets into a remote group",
-            ),
-            (true, true) => pool.missing_announcer = Some("no L2Advertisement and no BGPAdvertisement selects it"),
-            (true, false) => {
-                let specs: Vec<&InputField> = bgp.into_iter().map(spec_of).collect();
-                self.make_routed(&mut pool, &specs, draft);
-            }
+            (false, false) => pool = choose_local_or_routed(pool, make_routed, node_subnets, draft),
+            (true, true) => pool.missing_announcer = Some("no L2Advertisement or BGPAdvertisement selects it"),
+            (true, false) => make_routed(&mut pool, draft),
         }
         draft.pools.push(pool);
     }
@@ -191,7 +199,7 @@ impl PoolReader<'_> {
             for text in advertisement.texts("communities") {
                 match parse_community(self.communities.get(text).copied().unwrap_or(text)) {
                     Some(value) => communities.push(value),
-                    None => draft.add_remark(origin, format!("no Community defines {text}, so it is left out")),
+                    None => draft.add_warning(origin, format!("no Community defines {text}, so it is left out")),
                 }
             }
             let attributes = RouteAttributes {
@@ -205,7 +213,7 @@ impl PoolReader<'_> {
         let listed: BTreeSet<&str> = parsed.iter().flat_map(|(peers, _)| peers.iter().copied()).collect();
         for name in listed.iter().filter(|name| !self.neighbors.contains(name)) {
             let message = format!("it is advertised to the BGPPeer {name}, which is not in the input");
-            draft.add_remark(origin, message);
+            draft.add_warning(origin, message);
         }
 
         let neighbors: Vec<Option<&str>> = match self.neighbors.as_slice() {
@@ -237,9 +245,10 @@ fn read_service_allocation(pool: &mut ForeignPool, settings: &InputField, draft:
 
     let by_namespace = !settings.selectors("namespaceSelectors").is_empty();
     if by_namespace {
-        let message = "it selects namespaces by their labels (serviceAllocation.namespaceSelectors): write their \
-                       names into spec.namespaces of its group";
-        draft.add_remark(origin, message);
+        let message = "it selects namespaces by label (serviceAllocation.namespaceSelectors), which a ServiceGroup \
+                       cannot do. Services must name the group, and any namespace can. To restore the rule, list the \
+                       namespaces in spec.namespaces and set enforceNamespaces: true";
+        draft.add_warning(origin, message);
     }
 
     let selectors = settings.narrowing_selectors("serviceSelectors");
@@ -249,33 +258,38 @@ fn read_service_allocation(pool: &mut ForeignPool, settings: &InputField, draft:
     };
     let lacks_selector = !selectors.is_empty() && selector.is_none();
     if lacks_selector {
-        let message = "it selects Services by their labels (serviceAllocation.serviceSelectors), but a ServiceGroup \
-                       has only one serviceSelector. Services must name their group. Services that already have one \
-                       of its addresses get the annotation";
-        draft.add_remark(origin, message);
+        let message = "its serviceAllocation.serviceSelectors cannot be converted to a single serviceSelector, so new \
+                       Services must name the group, and any Service can. Services that already use the pool get the \
+                       annotation";
+        draft.add_warning(origin, message);
     }
     pool.is_auto_assigned &= !by_namespace && !lacks_selector;
     pool.service_selector = selector;
 
     let namespaces = settings.texts("namespaces");
     if namespaces.is_empty() {
+        if pool.service_selector.is_some() {
+            let message = "only Services with matching labels could use it, but any Service can request a ServiceGroup \
+                           by name. To restrict the group, set namespaces and enforceNamespaces: true";
+            draft.add_warning(origin, message);
+        }
         return;
     }
     if pool.is_auto_assigned {
-        let message = "only the namespaces that it lists got its addresses, but any Service can name a ServiceGroup. \
-                       Set enforceNamespaces: true to close the group to other namespaces. Its namespaces then cannot \
-                       use other groups";
-        draft.add_remark(origin, message);
+        let message = "only the namespaces that it lists could use it, but any Service can request a ServiceGroup by \
+                       name. Set enforceNamespaces: true to keep other namespaces out. This also stops the listed \
+                       namespaces from using other groups";
+        draft.add_warning(origin, message);
         pool.namespaces = namespaces.into_iter().map(ToOwned::to_owned).collect();
     } else {
         // The group of a namespace serves all its Services that name none.
         let message = format!(
-            "only some Services of namespace {} got its addresses. Its group lists no namespace, because all Services \
-             there would use it: Services must name the group. To exclude other namespaces, set namespaces and \
-             enforceNamespaces: true",
+            "only some Services of namespace {} could use it, but now any Service can request its group by name. To \
+             keep other namespaces out, set namespaces and enforceNamespaces: true. All Services in the listed \
+             namespaces will then use the group",
             namespaces.join(" and ")
         );
-        draft.add_remark(origin, message);
+        draft.add_warning(origin, message);
     }
 }
 
@@ -295,48 +309,36 @@ fn advertises_pool(advertisement: &InputField, pool: &InputField) -> bool {
 fn read_l2_advertisement(advertisement: &InputField, draft: &mut ImportDraft) {
     let names = advertisement.texts("spec.interfaces");
     if names.is_empty() {
-        let message = "it names no interfaces, so MetalLB answers on all of them. Bellwether uses those with a \
-                       default route or the Node's address: set spec.local.interface of a ServiceGroup for another";
-        draft.add_remark(advertisement.title(), message);
+        let message = "it names no interfaces, so MetalLB answered on all of them. Bellwether uses the interfaces that \
+                       have a default route or the node IP. To use another one, set the group's spec.local.interface";
+        draft.add_note(advertisement.title(), message);
     }
     draft.announcers.push(L2Settings {
         origin: advertisement.title(),
         interfaces: exact_name_regex(&names),
+        pools_have_interfaces: true,
         selectors: advertisement.narrowing_selectors("spec.nodeSelectors"),
     });
 }
 
-/// The interfaces of a pool with these L2 advertisements; none if one of them is for all interfaces.
-fn common_interfaces(advertisements: &[&InputField]) -> Vec<String> {
+/// The interfaces of a pool with these L2 advertisements. An advertisement for all interfaces lifts the limit, unless
+/// the pool is outside the nodes' subnets: only the names identify its link then.
+fn common_interfaces(advertisements: &[&InputField], is_outside: bool) -> Vec<String> {
     let lists = advertisements.iter().map(|object| object.texts("spec.interfaces"));
-    if lists.clone().any(|names| names.is_empty()) {
+    if !is_outside && lists.clone().any(|names| names.is_empty()) {
         return Vec::new();
     }
     let names: BTreeSet<&str> = lists.flatten().collect();
     names.into_iter().map(ToOwned::to_owned).collect()
 }
 
-/// The node selector of a pool, if all of its advertisements have the same single one.
-fn common_node_selector(advertisements: &[&InputField]) -> Option<LabelSelector> {
-    let selectors = advertisements
+/// A node announces a pool if any of its advertisements selects the node.
+fn announcing_nodes(advertisements: &[&InputField]) -> Vec<LabelSelector> {
+    let lists = advertisements
         .iter()
-        .map(|advertisement| advertisement.narrowing_selectors("spec.nodeSelectors"));
-    let selectors: Vec<Vec<LabelSelector>> = selectors.collect();
-    let first = selectors.first()?;
-    let [only] = first.as_slice() else { return None };
-    let is_common = selectors.iter().all(|other| other == first);
-    (is_common && selector::read("nodeSelector", only).is_ok()).then(|| only.clone())
-}
-
-/// Names the BGP advertisements with node selectors, for a pool whose group does not get these.
-fn warn_of_lost_node_selectors(advertisements: &[&InputField], draft: &mut ImportDraft) {
-    for advertisement in advertisements {
-        if !advertisement.narrowing_selectors("spec.nodeSelectors").is_empty() {
-            let message = "only some nodes advertised its routes (nodeSelectors). All nodes with a routing daemon \
-                           will advertise them, unless you set spec.nodeSelector of the group";
-            draft.add_remark(advertisement.title(), message);
-        }
-    }
+        .map(|object| object.narrowing_selectors("spec.nodeSelectors"));
+    // Collecting marks the selectors of every advertisement as read.
+    join_alternatives(lists.collect::<Vec<_>>())
 }
 
 /// The preferred nodes of a pool with these L2 advertisements.
@@ -349,8 +351,9 @@ fn read_preferred_nodes(advertisements: &[&InputField], draft: &mut ImportDraft)
         Some(preferences) if preferences.len() <= MOST_PREFERENCES && advertisements.len() == 1 => Some(preferences),
         _ => {
             for advertisement in advertisements.iter().filter(|object| !object.list(path).is_empty()) {
-                let message = "preferredNodeSelectors is left out: write spec.preferredNodes of its groups";
-                draft.add_remark(advertisement.title(), message);
+                let message = "preferredNodeSelectors is left out. To prefer nodes, set spec.preferredNodes in its \
+                               groups";
+                draft.add_note(advertisement.title(), message);
             }
             None
         }
@@ -385,15 +388,18 @@ fn read_bgp_peer(object: &InputField, profiles: &[&InputField], draft: &mut Impo
     let address = bgp::read_router_address(spec, "peerAddress");
     let interface = address.is_none().then(|| spec.text("interface")).flatten();
 
-    let is_dual_stack = spec.is_enabled("dualStackAddressFamily");
-    if is_dual_stack && address.is_some() {
-        let message = "its session carried routes of IPv4 and IPv6 (dualStackAddressFamily). Here a session with an \
-                       address carries those of its own family: add a neighbor with the router's other address";
-        draft.add_remark(object.title(), message);
-    }
+    let dual_stack = spec.flag("dualStackAddressFamily");
+    let hold_time = bgp::read_hold_time(spec, "holdTime");
+    bgp::accept_default_keepalive(spec, "keepaliveTime", hold_time);
 
     BgpSessionSettings {
         name: Some(object.name().to_owned()),
+        source_address: bgp::read_source_address(spec, "sourceAddress", address.as_deref()),
+        families: if dual_stack == Some(true) {
+            BOTH_FAMILIES.into()
+        } else {
+            BTreeSet::new()
+        },
         address,
         interface: interface.map(ToOwned::to_owned),
         peer_as,
@@ -403,10 +409,10 @@ fn read_bgp_peer(object: &InputField, profiles: &[&InputField], draft: &mut Impo
         secret: spec.text("passwordSecret.name").map(bgp::password_secret_key),
         has_inline_password: spec.has_secret("password"),
         bfd,
-        hold_time: bgp::read_hold_time(spec, "holdTime"),
+        hold_time,
         has_graceful_restart: spec.is_enabled("enableGracefulRestart"),
         // Releases without dualStackAddressFamily send both families by default.
-        may_be_dual_stack: !spec.is_enabled("disableMP") || is_dual_stack,
+        may_be_dual_stack: !spec.is_enabled("disableMP") && dual_stack.is_none(),
         selectors: spec.narrowing_selectors("nodeSelectors"),
     }
 }
@@ -425,6 +431,7 @@ fn add_legacy_peer(origin: &str, config: &InputField, peer: &InputField, draft: 
     });
 
     let session = BgpSessionSettings {
+        source_address: bgp::read_source_address(peer, "source-address", address.as_deref()),
         address,
         peer_as: peer.positive_number("peer-asn").map(As::Number),
         local_as: peer.positive_number("my-asn"),
@@ -437,12 +444,13 @@ fn add_legacy_peer(origin: &str, config: &InputField, peer: &InputField, draft: 
         selectors: peer.narrowing_selectors("node-selectors"),
         ..BgpSessionSettings::default()
     };
+    bgp::accept_default_keepalive(peer, "keepalive-time", session.hold_time);
     bgp::add_session(draft, origin, session);
 }
 
 fn warn_of_missing_profile(origin: &str, name: &str, draft: &mut ImportDraft) -> BfdTimers {
-    let message = format!("its BFD profile {name} is not in the input: the default timers are used");
-    draft.add_remark(origin, message);
+    let message = format!("its BFD profile {name} is not in the input, so the default timers are used");
+    draft.add_note(origin, message);
     BfdTimers::default()
 }
 

@@ -32,26 +32,25 @@ pub(super) fn read_objects(input: &ImportInput, groups: &[ServiceGroup], draft: 
 
 fn read_configuration(object: &InputField, draft: &mut ImportDraft) {
     let origin = object.title();
-    let message = "the upgrade removes PureLB's BGP speaker, so routers lose the routed addresses. Install with the \
-                   chart values from this import. For settings that are not carried over, start a routing daemon of \
-                   your own first (docs/routing.md)";
-    draft.add_remark(&origin, message);
+    let message = "the upgrade removes PureLB's BGP speaker, so routers will lose its routes unless you install with \
+                   the chart values from this import. If you need settings that are not carried over, start your own \
+                   routing daemon first (docs/routing.md)";
+    draft.add_warning(&origin, message);
 
     let interfaces = object.texts("spec.netlinkImport.interfaceList").into_iter();
     let (dummy, interfaces): (Vec<&str>, Vec<&str>) = interfaces.partition(|name| *name == DUMMY_INTERFACE);
     let imports_dummy = object.is_enabled("spec.netlinkImport.enabled") && !dummy.is_empty();
     if !interfaces.is_empty() {
         let message = format!(
-            "it announces the routes of {}, too: the chart's routing daemons announce {DUMMY_INTERFACE} alone",
+            "it also advertises the routes on {}, but the chart's routing daemons advertise only {DUMMY_INTERFACE}",
             interfaces.join(", ")
         );
-        draft.add_remark(&origin, message);
+        draft.add_warning(&origin, message);
     } else if !imports_dummy {
         let message = format!(
-            "it does not announce {DUMMY_INTERFACE}, so no routed address was announced by it. The chart's routing \
-             daemons do that"
+            "it did not advertise the routed addresses on {DUMMY_INTERFACE}, but the chart's routing daemons will"
         );
-        draft.add_remark(&origin, message);
+        draft.add_warning(&origin, message);
     }
 
     let local_as = object.positive_number("spec.global.asn");
@@ -60,13 +59,21 @@ fn read_configuration(object: &InputField, draft: &mut ImportDraft) {
         let origin = format!("{origin}, neighbor {}", name.as_deref().unwrap_or("without an address"));
         if neighbor.is_enabled("config.adminDown") {
             neighbor.mark_read();
-            draft.add_remark(origin, "it is switched off (adminDown), and left out");
+            draft.add_note(origin, "it is left out, because it is disabled (adminDown)");
             continue;
         }
         let mut levels = vec![neighbor];
         levels.extend(find_peer_group(object, neighbor));
         let session = read_session(neighbor, &levels, local_as);
-        report_other_families(&origin, &levels, &session, draft);
+        for level in &levels {
+            bgp::accept_default_keepalive(level, "timers.config.keepaliveInterval", session.hold_time);
+        }
+        for name in enabled_families(&levels)
+            .into_iter()
+            .filter(|name| unicast_family(name).is_none())
+        {
+            draft.add_warning(&origin, format!("not carried over: family {name}"));
+        }
         bgp::add_session(draft, &origin, session);
     }
 }
@@ -104,6 +111,10 @@ fn read_session(neighbor: &InputField, levels: &[&InputField], local_as: Option<
 
     BgpSessionSettings {
         interface: router_address(neighbor).filter(|_| address.is_none()),
+        source_address: inherited_setting(levels, |level| {
+            bgp::read_source_address(level, "transport.localAddress", address.as_deref())
+        }),
+        families: unicast_families(levels),
         address,
         peer_as: inherited_setting(levels, |level| level.positive_number("config.peerAsn")).map(As::Number),
         local_as: inherited_setting(levels, |level| level.positive_number("config.localAsn")).or(local_as),
@@ -121,20 +132,30 @@ fn read_session(neighbor: &InputField, levels: &[&InputField], local_as: Option<
     }
 }
 
-/// Reports the address families that a session no longer carries: one with an address carries only the routes of its
-/// family.
-fn report_other_families(origin: &str, levels: &[&InputField], session: &BgpSessionSettings, draft: &mut ImportDraft) {
-    let carried = match &session.address {
-        Some(address) if address.contains(':') => &["ipv6-unicast"][..],
-        Some(_) => &["ipv4-unicast"],
-        None => &["ipv4-unicast", "ipv6-unicast"],
-    };
+/// The names of the enabled `afiSafis` of a neighbor and its group.
+fn enabled_families<'a>(levels: &[&'a InputField]) -> Vec<&'a str> {
+    let mut names = Vec::new();
     for entry in levels.iter().flat_map(|level| level.list("afiSafis")) {
-        let family = entry.text("family");
-        let is_enabled = entry.is_enabled("enabled");
-        if let Some(family) = family.filter(|family| is_enabled && !carried.contains(family)) {
-            draft.add_remark(origin, format!("not carried over: family {family}"));
+        let name = entry.text("family");
+        if entry.is_enabled("enabled") {
+            names.extend(name);
         }
+    }
+    names
+}
+
+fn unicast_families(levels: &[&InputField]) -> BTreeSet<Family> {
+    enabled_families(levels)
+        .into_iter()
+        .filter_map(unicast_family)
+        .collect()
+}
+
+fn unicast_family(name: &str) -> Option<Family> {
+    match name {
+        "ipv4-unicast" => Some(Family::V4),
+        "ipv6-unicast" => Some(Family::V6),
+        _ => None,
     }
 }
 
@@ -151,7 +172,7 @@ fn convert_policies(object: &InputField, groups: &[ServiceGroup], draft: &mut Im
     let origin = object.title();
     for policy in assigned_policies(object).filter_map(|policies| policies.get_path("importPolicy")) {
         policy.mark_read();
-        draft.add_remark(&origin, "not carried over: importPolicy. The nodes accept no routes");
+        draft.add_note(&origin, "not carried over: importPolicy. The nodes accept no routes");
     }
 
     if assigned_policies(object).all(|policies| policies.get_path("exportPolicy").is_none()) {
@@ -159,7 +180,7 @@ fn convert_policies(object: &InputField, groups: &[ServiceGroup], draft: &mut Im
         if let Some(unused) = definitions.filter(|policies| !policies.is_empty()) {
             unused.mark_read();
             let message = "not carried over: policyDefinitions, which no exportPolicy uses";
-            draft.add_remark(&origin, message);
+            draft.add_note(&origin, message);
         }
         return;
     }
@@ -168,9 +189,9 @@ fn convert_policies(object: &InputField, groups: &[ServiceGroup], draft: &mut Im
     let remote = remote.filter_map(|group| Some((group, group.spec.parse().ok()?)));
     let remote: Vec<(&ServiceGroup, Group)> = remote.collect();
     if remote.is_empty() {
-        let message = "its policies become spec.routes of remote ServiceGroups, but no such group exists. Change \
-                       groups of purelb.io/v1 to remote first";
-        draft.add_remark(&origin, message);
+        let message = "its policies would become spec.routes in remote ServiceGroups, but no such group exists. \
+                       Convert your purelb.io/v1 groups to remote groups first";
+        draft.add_warning(&origin, message);
     }
 
     for (group, parsed) in remote {
@@ -180,9 +201,13 @@ fn convert_policies(object: &InputField, groups: &[ServiceGroup], draft: &mut Im
         for neighbor in neighbors.filter(|neighbor| !neighbor.is_enabled("config.adminDown")) {
             let Some(name) = router_address(neighbor) else { continue };
             let address: Option<IpAddr> = name.parse().ok();
-            // A session with an address carries the routes of its family.
+            let levels: Vec<_> = [neighbor]
+                .into_iter()
+                .chain(find_peer_group(object, neighbor))
+                .collect();
+            let session = read_session(neighbor, &levels, None);
             let mut routes: Vec<&RoutedPrefixes> = prefixes.iter().collect();
-            routes.retain(|route| address.is_none_or(|address| Family::of(address) == Family::of(route.net.addr())));
+            routes.retain(|route| session.carries(Family::of(route.net.addr())));
             let evaluator = ExportPolicyEvaluator {
                 object,
                 neighbor,
@@ -241,9 +266,9 @@ impl<'a> ExportPolicyEvaluator<'a> {
         let neighbor_policy = self.neighbor.get_path(path);
         let neighbor_policy = neighbor_policy.or_else(|| find_peer_group(self.object, self.neighbor)?.get_path(path));
         if neighbor_policy.is_some() {
-            let message = "GoBGP uses applyPolicy of a neighbor for route servers only. import converts it anyway: \
-                           check spec.routes";
-            draft.add_remark(&origin, message);
+            let message = "GoBGP uses a neighbor's applyPolicy for route servers only. The policy is converted anyway, \
+                           so check spec.routes";
+            draft.add_warning(&origin, message);
         }
 
         let mut attributes = RouteAttributes::default();
@@ -259,9 +284,9 @@ impl<'a> ExportPolicyEvaluator<'a> {
                     MatchCoverage::Some => {
                         let message = format!(
                             "it applies to a part of the routes of ServiceGroup {group}, but spec.routes applies to \
-                             all of them. It is left out for this group: split the group"
+                             all of them, so it is left out. To keep it, split the group"
                         );
-                        draft.add_remark(name, message);
+                        draft.add_warning(name, message);
                         continue;
                     }
                     MatchCoverage::All => {}
@@ -269,7 +294,7 @@ impl<'a> ExportPolicyEvaluator<'a> {
 
                 let lost = self.apply_actions(statement, &mut attributes);
                 if !lost.is_empty() {
-                    draft.add_remark(name, format!("not carried over: {}", lost.join(", ")));
+                    draft.add_warning(name, format!("not carried over: {}", lost.join(", ")));
                 }
                 match statement.text("actions.routeAction") {
                     Some("reject") => return None,
@@ -297,7 +322,7 @@ impl<'a> ExportPolicyEvaluator<'a> {
         unknown.retain(|(key, value)| !KNOWN_CONDITIONS.contains(key) && !value.is_empty());
         if !unknown.is_empty() {
             let keys = join_all(unknown.iter().map(|(key, _)| key), ", ");
-            draft.add_remark(name, format!("left out, because of its conditions: {keys}"));
+            draft.add_warning(name, format!("left out, because of its conditions: {keys}"));
             return MatchCoverage::None;
         }
 

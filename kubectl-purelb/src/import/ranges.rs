@@ -83,11 +83,11 @@ pub(super) fn without_buggy_ips(
             result.push(written);
         } else if blocks > MAX_RANGES_PER_FAMILY as u128 {
             let message = format!(
-                "{} is imported whole: leaving out addresses that end in 0 and 255 would need more than \
-                 {MAX_RANGES_PER_FAMILY} ranges. If clients cannot use such addresses, write a smaller range",
+                "{} is imported whole, because skipping addresses that end in .0 or .255 would take more than \
+                 {MAX_RANGES_PER_FAMILY} ranges. If clients cannot reach such addresses, use a smaller range",
                 written.text
             );
-            draft.add_remark(origin, message);
+            draft.add_warning(origin, message);
             result.push(written);
         } else {
             let parts = ((first >> 8)..=(last >> 8)).filter_map(|block| {
@@ -130,12 +130,12 @@ pub(super) fn routed_mode(
     let v6 = v6.last().copied().unwrap_or(128);
     if !lost.is_empty() {
         let message = format!(
-            "it was announced with several prefix lengths, but a ServiceGroup has one: /{v4} for IPv4, /{v6} for \
-             IPv6. The nodes will not announce {}, so routers that reject longer prefixes lose the route. Set \
-             aggregation to that length, or use a routing daemon of your own (docs/routing-reference.md)",
+            "it was announced with several prefix lengths, but a ServiceGroup has one: /{v4} for IPv4, /{v6} for IPv6. \
+             The nodes will not announce {}, so routers that reject longer prefixes lose the route. Set aggregation to \
+             that length, or use your own routing daemon (docs/routing-reference.md)",
             join_all(lost, " and ")
         );
-        draft.add_remark(origin, message);
+        draft.add_warning(origin, message);
     }
     PoolMode::Routed { v4, v6 }
 }

@@ -42,10 +42,11 @@ pub(super) fn route_entries(
             if same.attributes != routes.attributes {
                 let name = routes.neighbor.as_deref().unwrap_or_default();
                 let message = format!(
-                    "several neighbors are called {name}, and they learned different routes. spec.routes has those of \
-                     the first: give the neighbors different names in the LBNodeAgent, and add entries for them"
+                    "several neighbors are called {name}, but they learned different routes. spec.routes has only the \
+                     first neighbor's routes. Give the neighbors unique names in the LBNodeAgent, and add an entry for \
+                     each"
                 );
-                draft.add_remark(origin, message);
+                draft.add_warning(origin, message);
             }
             continue;
         }

@@ -51,7 +51,7 @@ pub(super) fn annotate_services<'a>(
         field.mark_read();
     }
 
-    let users = address_users(&services);
+    let users = address_users(&services, draft.shares_by_request);
     let mut annotated = Vec::new();
     for service in &services {
         if Granted::read(service).is_some() {
@@ -61,9 +61,9 @@ pub(super) fn annotate_services<'a>(
         if !annotations.is_empty() {
             let metadata = &service.metadata;
             if metadata.namespace.is_none() {
-                let message = "its file has no namespace, so its command uses that of your context. Add --namespace, \
-                               or pass the output of kustomize build";
-                draft.add_remark(service_title(service), message);
+                let message = "its manifest has no namespace, so its command uses your current context's namespace. \
+                               Add --namespace, or pass the output of kustomize build";
+                draft.add_warning(service_title(service), message);
             }
             annotated.push(ServiceAnnotations {
                 namespace: metadata.namespace.clone(),
@@ -110,9 +110,11 @@ type AddressWithKey<'a> = (IpAddr, Option<&'a str>);
 ///
 /// Services in files have no status. MetalLB shares a requested address across namespaces by key, and kube-vip without
 /// one. Cilium has its own annotation for this.
-fn shared_addresses(service: &Service) -> Vec<AddressWithKey<'_>> {
+fn shared_addresses(service: &Service, shares_by_request: bool) -> Vec<AddressWithKey<'_>> {
     let key = foreign_annotation(service, SourceBalancer::Metallb, annotations::ALLOW_SHARED_IP).map(String::as_str);
-    let key = key.or_else(|| foreign_annotation(service, SourceBalancer::KubeVip, annotations::ADDRESSES).map(|_| ""));
+    let is_kube_vip =
+        shares_by_request || foreign_annotation(service, SourceBalancer::KubeVip, annotations::ADDRESSES).is_some();
+    let key = key.or(is_kube_vip.then_some(""));
 
     let current_ips = ingress(service);
     let used = if current_ips.is_empty() {
@@ -127,10 +129,10 @@ fn shared_addresses(service: &Service) -> Vec<AddressWithKey<'_>> {
 /// The Services that use each address.
 type AddressUsers<'a> = BTreeMap<AddressWithKey<'a>, BTreeSet<ServiceKey>>;
 
-fn address_users(services: &[Service]) -> AddressUsers<'_> {
+fn address_users(services: &[Service], shares_by_request: bool) -> AddressUsers<'_> {
     let mut users = AddressUsers::new();
     for service in services {
-        for address in shared_addresses(service) {
+        for address in shared_addresses(service, shares_by_request) {
             users.entry(address).or_default().insert(ServiceKey::of(service));
         }
     }
@@ -145,9 +147,10 @@ fn report_missing_group(service: &Service, existing: &ExistingObjects, draft: &m
         let is_known = groups.iter().flat_map(Group::pools).any(|pool| pool.range.contains(ip));
         if find_pool(&draft.pools, ip).is_none() && !is_known {
             let message = format!(
-                "it requests {ip}, which is in none of these pools. Add it to a ServiceGroup, or it gets no address"
+                "it requests {ip}, which is in none of these pools. Add the address to a ServiceGroup, or the Service \
+                 will stay pending"
             );
-            draft.add_remark(service_title(service), message);
+            draft.add_warning(service_title(service), message);
         }
     }
 }
@@ -176,7 +179,7 @@ fn convert_annotations(
                  move {name} replaces the class and keeps the address. To keep the class, add it to the chart's \
                  loadBalancerClasses"
             );
-            draft.add_remark(object, message);
+            draft.add_warning(object, message);
         }
         return BTreeMap::new();
     }
@@ -196,7 +199,7 @@ fn convert_annotations(
             "it has {outside}, which is in none of these pools, so Bellwether ignores the Service. Add a range with \
              this address, and import again"
         );
-        draft.add_remark(&object, message);
+        draft.add_warning(&object, message);
     }
 
     if all_in_pools {
@@ -209,7 +212,7 @@ fn convert_annotations(
         if let Some(other) = desired.get(annotations::ADDRESSES).filter(|other| **other != ips) {
             let message =
                 format!("it requests {other} but has {ips}: it moves to the requested address as soon as that is free");
-            draft.add_remark(&object, message);
+            draft.add_warning(&object, message);
         } else if !options.skips_pinning {
             // With this request, the Service keeps its addresses even if its status is lost.
             desired.insert(annotations::ADDRESSES, ips);
@@ -220,14 +223,14 @@ fn convert_annotations(
     } else if service.spec.as_ref().and_then(|spec| spec.load_balancer_ip.as_deref()) == Some("0.0.0.0") {
         let message = "spec.loadBalancerIP 0.0.0.0 requests an address from DHCP, which Bellwether does not support: \
                        remove the field";
-        draft.add_remark(&object, message);
+        draft.add_warning(&object, message);
     }
 
     if current_ips.is_empty() && (!desired.is_empty() || !draft.pools.is_empty()) {
         report_missing_group(service, existing, draft);
     }
-    if all_in_pools || current_ips.is_empty() && !desired.is_empty() {
-        preserve_sharing(service, users, &mut desired);
+    if all_in_pools || current_ips.is_empty() && (!desired.is_empty() || draft.shares_by_request) {
+        preserve_sharing(service, users, draft.shares_by_request, &mut desired);
     }
 
     desired.retain(|key, value| {
@@ -235,7 +238,7 @@ fn convert_annotations(
     });
 
     if let Some(message) = validate_annotations(service, &desired) {
-        draft.add_remark(&object, message);
+        draft.add_warning(&object, message);
     }
     desired
 }
@@ -271,7 +274,7 @@ fn convert_requests(service: &Service, balancers: &[SourceBalancer], draft: &mut
 
         let Some((_, owner, native_key)) = FOREIGN.iter().find(|(foreign, ..)| foreign == key) else {
             if !FOREIGN_STATUS_ANNOTATIONS.iter().any(|written| key.ends_with(written)) {
-                draft.add_remark(object, format!("{key} has no equivalent here"));
+                draft.add_warning(object, format!("{key} has no equivalent in Bellwether"));
             }
             continue;
         };
@@ -284,7 +287,7 @@ fn convert_requests(service: &Service, balancers: &[SourceBalancer], draft: &mut
             .find_map(|balancer| foreign_annotation(service, *balancer, native_key));
         if first != Some(value) {
             let message = format!("{key} is left out: another annotation has a different value for {native_key}");
-            draft.add_remark(object, message);
+            draft.add_warning(object, message);
             continue;
         }
 
@@ -296,12 +299,12 @@ fn convert_requests(service: &Service, balancers: &[SourceBalancer], draft: &mut
                         "{key} requests an address from DHCP, which Bellwether does not support: the Service gets an \
                          address of its group"
                     );
-                    draft.add_remark(object, message);
+                    draft.add_warning(object, message);
                 } else if ips.iter().all(|ip| ip.parse::<IpAddr>().is_ok()) {
                     desired.insert(*native_key, ips.join(","));
                 } else {
                     let message = format!("{key} is not a list of addresses: {value}{}", template_hint(value));
-                    draft.add_remark(object, message);
+                    draft.add_warning(object, message);
                 }
             }
             annotations::SERVICE_GROUP => {
@@ -309,20 +312,20 @@ fn convert_requests(service: &Service, balancers: &[SourceBalancer], draft: &mut
                 if let Some(pool) = pool {
                     desired.insert(*native_key, pool.group.clone());
                 } else {
-                    draft.add_remark(object, format!("{key} names the pool {value}, which does not exist"));
+                    draft.add_warning(object, format!("{key} names the pool {value}, which does not exist"));
                 }
             }
             native_key if native_key.starts_with(OURS) => _ = desired.insert(native_key, value.clone()),
-            native_key => draft.add_remark(object, format!("{key} is {value}: that is {native_key} here")),
+            native_key => draft.add_warning(object, format!("{key} is {value}. In Bellwether, use {native_key}")),
         }
     }
     desired
 }
 
 /// Adds the annotations that let Services keep sharing an address.
-fn preserve_sharing(service: &Service, users: &AddressUsers<'_>, desired: &mut AnnotationMap) {
+fn preserve_sharing(service: &Service, users: &AddressUsers<'_>, shares_by_request: bool, desired: &mut AnnotationMap) {
     let key = ServiceKey::of(service);
-    let addresses = shared_addresses(service);
+    let addresses = shared_addresses(service, shares_by_request);
     let others = addresses.iter().filter_map(|address| users.get(address)).flatten();
     let others: BTreeSet<&ServiceKey> = others.filter(|other| **other != key).collect();
     let Some((ip, _)) = addresses.first().filter(|_| !others.is_empty()) else {

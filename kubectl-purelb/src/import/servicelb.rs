@@ -15,11 +15,11 @@ pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
     let count = 1 + daemonsets.count();
     let message = format!(
         "it serves {count} Services (such as {}) on the nodes' own addresses, which a ServiceGroup cannot assign. \
-         Create the ServiceGroup default with a range of the nodes' subnet that DHCP does not use. Then start K3s \
-         with --disable=servicelb. These Services get new addresses",
+         Create the ServiceGroup default with a range of the nodes' subnet that DHCP does not use. Then start K3s with \
+         --disable=servicelb. These Services get new addresses",
         daemonset.title()
     );
-    draft.add_remark("K3s' servicelb", message);
+    draft.add_warning("K3s' servicelb", message);
 
     let nodes = filter_by_kind(&input.objects, "", "Node").into_iter();
     let mut enabled = nodes.filter(|node| {
@@ -29,9 +29,9 @@ pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
     });
     if let Some(node) = enabled.next() {
         let message = format!(
-            "the label {ENABLE_LABEL} confines servicelb to some nodes: nodeSelector: {{matchLabels: \
-             {{{ENABLE_LABEL}: \"true\"}}}} of an LBNodeAgent does the same"
+            "the label {ENABLE_LABEL} limits servicelb to some nodes. To keep that limit, set nodeSelector: \
+             {{matchLabels: {{{ENABLE_LABEL}: \"true\"}}}} in the ServiceGroup"
         );
-        draft.add_remark(node.title(), message);
+        draft.add_warning(node.title(), message);
     }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crds::annotations::FOREIGN;
 
-use super::draft::{ImportDraft, template_hint};
+use super::draft::{ImportDraft, RemarkSeverity, template_hint};
 use super::input::{CUSTOM_KINDS, SourceBalancer};
 use super::tracked_field::{FieldContent, FieldReadState, InputField};
 use crate::render::join_all;
@@ -21,6 +21,8 @@ const FIELDS_WITHOUT_EFFECT: &[(&str, &[&str])] = &[
         &["bgpInstances.name", "peerConfigRef.group", "peerConfigRef.kind"],
     ),
     ("CiliumBGPPeerConfig", &["families.safi=unicast"]),
+    ("CiliumBGPPeeringPolicy", &["families.safi=unicast"]),
+    ("CiliumBGPNodeConfigOverride", &["bgpInstances.name", "peers.name"]),
     (
         "BGPConfiguration",
         &[
@@ -92,6 +94,38 @@ const FIELDS_WITHOUT_EFFECT: &[(&str, &[&str])] = &[
     ),
 ];
 
+/// Fields whose loss cannot make a Service unreachable or lift a restriction. Losing any other field is a warning.
+const HARMLESS_FIELDS: &[&str] = &[
+    // Session timers.
+    "bgp_keepalive_interval",
+    "connectRetry",
+    "connectRetryTimeSeconds",
+    "connectTime",
+    "keepAliveTimeSeconds",
+    "keepalive-time",
+    "keepaliveInterval",
+    "keepaliveTime",
+    "restartTime",
+    "restartTimeSeconds",
+    // Router IDs.
+    "bgp_routerid",
+    "bgp_routerinterface",
+    "router-id",
+    "routerID",
+    // BFD options.
+    "detectMultiplier",
+    "echo-interval",
+    "echo-mode",
+    "echoInterval",
+    "echoMode",
+    "minimum-ttl",
+    "minimumTtl",
+    "passive-mode",
+    "passiveMode",
+    "receiveInterval",
+    "transmitInterval",
+];
+
 /// Fields that every object has, and that configure nothing.
 const COMMON_FIELDS: [&str; 18] = [
     "apiVersion",
@@ -143,6 +177,8 @@ const MAX_NAMED_FIELDS: usize = 4;
 struct UnconvertedFields {
     unread: Vec<String>,
     invalid: Vec<String>,
+    /// An unread field is not among the [`HARMLESS_FIELDS`].
+    needs_action: bool,
 }
 
 impl UnconvertedFields {
@@ -167,6 +203,7 @@ impl UnconvertedFields {
             FieldContent::Scalar(value) => {
                 let mut ignored = without_effect.iter();
                 if !value.is_empty() && !ignored.any(|entry| matches_ignored_field(entry, keys, value)) {
+                    self.needs_action |= !keys.split('.').any(|key| HARMLESS_FIELDS.contains(&key));
                     self.unread.push(display_path.to_owned());
                 }
             }
@@ -212,7 +249,12 @@ pub(super) fn report_unread_fields(origin: &str, kind: &str, settings: &InputFie
         draft.add_failure(origin, format!("cannot be read: {}", unconverted.invalid.join("; ")));
     }
     if !unconverted.unread.is_empty() {
-        draft.add_remark(origin, format!("not carried over: {}", unconverted.unread.join(", ")));
+        let severity = RemarkSeverity::warning_if(unconverted.needs_action);
+        draft.add_remark(
+            severity,
+            origin,
+            format!("not carried over: {}", unconverted.unread.join(", ")),
+        );
     }
 }
 
@@ -239,7 +281,7 @@ pub(super) fn report_custom_resources(objects: &[InputField], balancers: &[Sourc
             "the input has {count} different objects of this name, and all are converted. Pass the files of one \
              cluster, or the output of kustomize build"
         );
-        draft.add_remark(title, message);
+        draft.add_warning(title, message);
     }
 }
 
@@ -268,15 +310,16 @@ pub(super) fn report_other_objects(objects: &[InputField], balancers: &[SourceBa
             .collect();
         if !found.is_empty() {
             let found = join_all(found, ", ");
-            let message =
-                format!("import converts only the annotations of Services of type LoadBalancer. Write {found}");
-            draft.add_remark(object.title(), message);
+            let message = format!(
+                "import converts annotations only on LoadBalancer Services. In this object, substitute {found}"
+            );
+            draft.add_warning(object.title(), message);
         }
 
         if let Some(setting) = settings.iter().find(|setting| contains_word(object, setting)) {
             let message = format!(
-                "it contains settings of a load balancer ({setting}) that are not converted. Import from the cluster, \
-                 or pass the output of helm template"
+                "it contains load balancer settings ({setting}) that are not converted. Import from the cluster, or \
+                 pass the output of helm template"
             );
             draft.add_skipped(object.title(), message);
         }

@@ -3,10 +3,13 @@
 mod bgp_differences;
 mod cilium;
 mod completeness;
+mod dual_announcement;
 mod fixtures;
 mod groups;
 mod kubevip;
 mod metallb;
+mod node_selectors;
 mod purelb;
+mod remarks;
 mod services;
 mod untrusted_input;

@@ -1,6 +1,11 @@
 //! Routers learn what they learned before, or a remark says what differs.
 
-use super::fixtures::{custom_resource, describe_groups, has_remark, import_as_files};
+use serde_json::json;
+
+use super::fixtures::{
+    bgp_spec, cilium_bgp, custom_resource, describe_groups, has_remark, has_warning, import_as_files,
+    kube_vip_daemonset, metallb_peer,
+};
 
 fn routed_pool(addresses: &str, advertisement: &str) -> String {
     custom_resource("IPAddressPool", "default", &format!("{{addresses: [{addresses}]}}"))
@@ -14,8 +19,8 @@ fn peer(name: &str, fields: &str) -> String {
 #[test]
 fn family_without_session_gets_remark() {
     let dual = "10.9.0.0/24, 'fd00:9::/112'";
-    let v4 = peer("v4", "peerASN: 1, peerAddress: 10.0.0.1");
-    let v6 = peer("v6", "peerASN: 1, peerAddress: 'fd00::1'");
+    let v4 = peer("v4", "peerASN: 1, peerAddress: 10.0.0.1, disableMP: true");
+    let v6 = peer("v6", "peerASN: 1, peerAddress: 'fd00::1', disableMP: true");
     let second = |field: &str| v4.clone() + &v6 + &peer("second", &format!("peerASN: 2, peerAddress: 10.0.0.2{field}"));
     for (addresses, advertisement, peers, expected) in [
         (dual, "{}", v4.clone(), Some("IPv6 addresses are not announced to v4")),
@@ -32,12 +37,7 @@ fn family_without_session_gets_remark() {
             v4.clone() + &v6,
             Some("IPv6 addresses are not announced to v4"),
         ),
-        (
-            dual,
-            "{}",
-            second(", disableMP: false"),
-            Some("IPv6 addresses are not announced to second"),
-        ),
+        (dual, "{}", second(", disableMP: false"), None),
         (dual, "{}", second(", disableMP: true"), None),
         (dual, "{}", v4.clone() + &v6, None),
         (dual, "{}", peer("link", "peerASN: 1, interface: eth0"), None),
@@ -47,12 +47,49 @@ fn family_without_session_gets_remark() {
         let is_found = has_remark(&import, "IPAddressPool", expected.unwrap_or("are not announced"));
         assert_eq!(is_found, expected.is_some(), "{peers}: {:#?}", import.remarks);
     }
+}
 
-    let import = import_as_files(&peer(
-        "v4",
-        "peerASN: 1, peerAddress: 10.0.0.1, dualStackAddressFamily: true",
-    ));
-    assert!(has_remark(&import, "BGPPeer", "IPv4 and IPv6"), "{:#?}", import.remarks);
+#[test]
+fn session_carries_the_families_that_its_pools_need() {
+    let dual = routed_pool("10.9.0.0/24, 'fd00:9::/112'", "{}");
+    let v6_peer = peer("v6", "peerASN: 2, peerAddress: 'fd00::1'");
+    let (v4_block, blocks) = ("{cidr: 10.9.0.0/24}", "{cidr: 10.9.0.0/24}, {cidr: 'fd00:9::/112'}");
+    let config = "{families: [{afi: ipv4, advertisements: {}}, {afi: ipv6, advertisements: {}}]}";
+    let (both, unset) = (json!(["IPv4", "IPv6"]), json!(null));
+
+    for (text, expected) in [
+        (dual.clone() + &metallb_peer("dualStackAddressFamily: true"), &both),
+        (metallb_peer("dualStackAddressFamily: true"), &both),
+        (dual.clone() + &metallb_peer(""), &both),
+        (dual.clone() + &metallb_peer("dualStackAddressFamily: false"), &unset),
+        (dual + &metallb_peer("") + &v6_peer, &unset),
+        (cilium_bgp(blocks, config), &both),
+        (cilium_bgp(v4_block, config), &unset),
+        (
+            cilium_bgp(blocks, "{families: [{afi: ipv6, advertisements: {}}]}"),
+            &json!(["IPv6"]),
+        ),
+    ] {
+        let import = import_as_files(&text);
+        assert_eq!(bgp_spec(&import)["neighbors"][0]["families"], *expected, "{text}");
+        assert!(import.failure.is_none() && import.groups.iter().all(|group| group.spec.remote.is_some()));
+    }
+}
+
+#[test]
+fn source_address_is_converted_or_reported() {
+    let variables = "svc_enable=true bgp_enable=true bgp_peers=10.0.0.1:2 bgp_sourceip=10.0.0.7";
+    for (text, expected) in [
+        (metallb_peer("sourceAddress: 10.0.0.7"), Some("10.0.0.7")),
+        (kube_vip_daemonset(variables, ""), Some("10.0.0.7")),
+        (metallb_peer("sourceAddress: 'fd00::7'"), None),
+        (metallb_peer("sourceAddress: $NODE_IP"), None),
+    ] {
+        let import = import_as_files(&text);
+        assert_eq!(bgp_spec(&import)["neighbors"][0]["sourceAddress"], json!(expected));
+        assert_eq!(has_warning(&import, "not carried over"), expected.is_none(), "{text}");
+        assert_eq!(import.failure, None);
+    }
 }
 
 #[test]

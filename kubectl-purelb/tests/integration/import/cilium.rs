@@ -187,7 +187,7 @@ fn cilium_advertisements_become_routes() {
             vec![],
         ),
         (
-            "each neighbor learns what its configuration selects, by the family of its address",
+            "each neighbor learns what its configuration selects, for the family of the pool",
             cilium_pool("a", "10.9.0.0/24", "")
                 + &cilium_advert("x", &format!("{ALL_SERVICES}, {}", route_attributes("100")))
                 + &cilium_advert("w", &format!("{ALL_SERVICES}, {}", route_attributes("200")))
@@ -205,10 +205,9 @@ fn cilium_advertisements_become_routes() {
                     .join(", "),
                 ),
             json!({"default": [
-                {"neighbors": ["tor"], "communities": ["64512:100"], "localPreference": 100},
-                {"neighbors": ["six"], "communities": ["64512:200"], "localPreference": 200},
+                {"neighbors": ["tor", "six"], "communities": ["64512:100"], "localPreference": 100},
             ]}),
-            vec![("neighbor tor", "routes of ipv6"), ("neighbor six", "routes of ipv4")],
+            vec![],
         ),
         (
             "communities of all kinds, and nothing else that is known",

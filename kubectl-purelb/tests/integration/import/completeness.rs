@@ -126,7 +126,7 @@ fn full_configurations() -> Vec<Vec<Value>> {
         custom_resource(
             "CiliumBGPPeerConfig",
             "p",
-            "{authSecretRef: s, ebgpMultihop: 4, timers: {holdTimeSeconds: 12, keepAliveTimeSeconds: 4}, \
+            "{authSecretRef: s, ebgpMultihop: 4, timers: {holdTimeSeconds: 12, keepAliveTimeSeconds: 5}, \
              transport: {peerPort: 1790}, gracefulRestart: {enabled: true, restartTimeSeconds: 15}, \
              families: [{afi: ipv4, advertisements: {}}]}",
         ),

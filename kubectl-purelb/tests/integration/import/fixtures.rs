@@ -210,3 +210,33 @@ pub(crate) fn assert_remark(import: &ImportResult, object: &str, part: &str) {
         import.remarks
     );
 }
+
+pub(crate) fn has_warning(import: &ImportResult, part: &str) -> bool {
+    let mut lines = import.remarks.iter().map(ToString::to_string);
+    lines.any(|line| line.starts_with("Warning: ") && line.contains(part))
+}
+
+/// A `BGPPeer` with an IPv4 address and further fields.
+pub(crate) fn metallb_peer(fields: &str) -> String {
+    let spec = format!("{{myASN: 1, peerASN: 2, peerAddress: 10.0.0.1, {fields}}}");
+    custom_resource("BGPPeer", "router", &spec)
+}
+
+/// A Cilium pool that is advertised to one IPv4 peer, whose `CiliumBGPPeerConfig` has this spec.
+pub(crate) fn cilium_bgp(blocks: &str, peer_config: &str) -> String {
+    let advertisement =
+        "{advertisements: [{advertisementType: Service, service: {addresses: [LoadBalancerIP]}, selector: {}}]}";
+    let cluster = "{bgpInstances: [{name: main, localASN: 1, peers: [{name: router, peerASN: 2, \
+                   peerAddress: 10.0.0.1, peerConfigRef: {name: config}}]}]}";
+    [
+        custom_resource(
+            "CiliumLoadBalancerIPPool",
+            "default",
+            &format!("{{blocks: [{blocks}]}}"),
+        ),
+        custom_resource("CiliumBGPAdvertisement", "all", advertisement),
+        custom_resource("CiliumBGPClusterConfig", "all", cluster),
+        custom_resource("CiliumBGPPeerConfig", "config", peer_config),
+    ]
+    .concat()
+}

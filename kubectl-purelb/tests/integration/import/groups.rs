@@ -369,3 +369,24 @@ fn pool_outside_the_nodes_subnets_is_reported() {
     );
     assert!(!has_remark(&import, "", "--subnet"), "{:#?}", import.remarks);
 }
+
+#[test]
+fn largest_of_equal_pools_comes_first() {
+    let pools = metallb_pool("dns", "{addresses: [10.0.1.8/32]}")
+        + &metallb_pool("internal", "{addresses: [10.0.2.0/24]}")
+        + &metallb_pool("spare", "{addresses: [10.0.3.0/28]}");
+    let order = |text: &str| -> Value {
+        let groups = import_text(text).groups.into_iter();
+        groups
+            .map(|group| json!([group.metadata.name, group.spec.order]))
+            .collect()
+    };
+    assert_eq!(order(&pools), json!([["dns", 3], ["default", 1], ["spare", 2]]));
+
+    let imported = "{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {name: default, namespace: purelb}, \
+                    spec: {local: {v4pool: {pool: 10.0.1.8/32, subnet: 10.0.0.0/16}}}}";
+    assert_eq!(
+        order(&(pools + imported)),
+        json!([["default", 1], ["internal", 2], ["spare", 3]])
+    );
+}

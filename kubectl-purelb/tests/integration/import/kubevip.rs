@@ -214,3 +214,34 @@ fn kube_vip_pools_are_found_or_reported() {
     assert_remark(&import, "kube-vip", "no ConfigMap");
     assert_remark(&import, "web/s", "10.0.0.77, which is in none of these pools");
 }
+
+#[test]
+fn kustomize_patch_is_not_an_idle_kube_vip() {
+    let base = kube_vip_range() + &kube_vip_daemonset("svc_enable=true", "");
+    let patch = kube_vip_daemonset("vip_loglevel=5", "");
+    let unrelated = patch.replace("name: kube-vip", "name: api");
+    for (text, can_stay) in [
+        (base.clone() + &patch, false),
+        (patch + &base, false),
+        (base + &unrelated, true),
+    ] {
+        let import = import_as_files(&text);
+        assert_eq!(has_remark(&import, "", "can stay"), can_stay, "{text}");
+        assert_eq!(has_remark(&import, "", "kustomize build"), !can_stay, "{text}");
+    }
+}
+
+#[test]
+fn kube_vip_services_share_by_load_balancer_ip() {
+    let service = |name, ip| service_manifest(name, "{}", &format!(", loadBalancerIP: {ip}"), &[]);
+    let services = service("a", "10.0.1.10") + &service("b", "10.0.1.10") + &service("alone", "10.0.1.11");
+
+    let import = import_as_files(&(kube_vip_range() + &services));
+    let annotations: Vec<_> = import.services.iter().map(|service| &service.annotations).collect();
+    let key = json!({"purelb.io/allow-shared-ip": "shared-10.0.1.10"});
+    assert_eq!(json!(annotations), json!([key, key]));
+
+    // MetalLB needs a key, and in a cluster the status shows which Services really share.
+    assert_eq!(import_as_files(&(lan_pool() + &services)).services, []);
+    assert_eq!(import_text(&(kube_vip_range() + &services)).services, []);
+}

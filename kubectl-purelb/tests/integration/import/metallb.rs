@@ -229,7 +229,7 @@ fn metallb_advertisements_decide_pool_mode() {
             vec!["default local: 10.0.1.1-10.0.1.9 in 10.0.0.0/16"],
             vec![
                 ("metallb-system/default", "by L2 and by BGP"),
-                ("BGPAdvertisement", "only some nodes"),
+                ("metallb-system/default", "BGP advertisement is lost"),
             ],
         ),
     ]);
@@ -492,8 +492,11 @@ fn metallb_node_selectors_move_to_group() {
 
     for (kind, specs, expected) in [
         (bgp, vec![json!({"nodeSelectors": [a]})], &json!([a, null])),
-        (bgp, vec![json!({"nodeSelectors": [a, b]})], &nothing),
-        (bgp, vec![json!({"nodeSelectors": [a]}), json!({})], &nothing),
+        (
+            bgp,
+            vec![json!({"nodeSelectors": [a, {"matchLabels": {"edge": "yes"}}]})],
+            &nothing,
+        ),
         (
             l2,
             vec![json!({"nodeSelectors": [a], "preferredNodeSelectors": preferred})],
@@ -515,4 +518,12 @@ fn metallb_node_selectors_move_to_group() {
         let is_named = has_remark(&import, "", "only some nodes") || has_remark(&import, "", "preferredNodeSelectors");
         assert_eq!(is_named, *expected == nothing, "{text}");
     }
+}
+
+#[test]
+fn advertisement_for_all_nodes_overrides_selectors() {
+    let limited = bgp_advertisement("{nodeSelectors: [{matchLabels: {rack: a}}]}");
+    let import = import_text(&(metallb_pool("a", "{addresses: [10.9.0.0/24]}") + &limited + &bgp_advertisement("{}")));
+    assert_eq!(import.groups[0].spec.node_selector, None);
+    assert!(!has_remark(&import, "", "only some nodes"), "{:#?}", import.remarks);
 }

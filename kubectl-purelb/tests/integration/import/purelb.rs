@@ -49,7 +49,7 @@ spec:
         ("BGPConfiguration purelb-system/default", "the upgrade removes"),
         (
             "BGPConfiguration purelb-system/default",
-            "global.bindToDevice, peerGroups[0].timers.config.keepaliveInterval",
+            "not carried over: global.bindToDevice",
         ),
         ("BGPConfiguration purelb-system/default", "policyDefinitions"),
         ("neighbor 192.0.2.1", "not carried over: family l2vpn-evpn"),

@@ -1,0 +1,73 @@
+//! Pools that were announced both on layer 2 and by BGP. A ServiceGroup is either local or remote, so one half is lost.
+
+use ipnet::IpNet;
+
+use super::draft::{ForeignPool, ImportDraft};
+use super::families::may_advertise;
+use crate::render::text_if;
+
+/// Returns the `local` pool or its routed form, whichever keeps the addresses reachable. The draft must already have
+/// the BGP sessions.
+pub(super) fn choose_local_or_routed(
+    local: ForeignPool,
+    make_routed: impl FnOnce(&mut ForeignPool, &mut ImportDraft),
+    node_subnets: &[IpNet],
+    draft: &mut ImportDraft,
+) -> ForeignPool {
+    let mut routed = ForeignPool {
+        interfaces: Vec::new(),
+        ..local.clone()
+    };
+    // Remarks about routes only apply if the routed form is chosen.
+    let mut routed_draft = ImportDraft::default();
+    make_routed(&mut routed, &mut routed_draft);
+
+    if let Some(reason) = reason_to_stay_local(&local, &routed, node_subnets, draft) {
+        let message = format!(
+            "it was announced by L2 and by BGP, but a ServiceGroup is either local or remote. Its group is local \
+             because {reason}, so the BGP advertisement is lost. Clients that depend on the BGP route need a remote \
+             group outside the nodes' subnets"
+        );
+        draft.add_warning(&local.origin, message);
+        return local;
+    }
+
+    let message = format!(
+        "it was announced by L2 and by BGP, but a ServiceGroup is either local or remote. Its group is remote, so the \
+         L2 announcement is lost for addresses outside the nodes' subnets. If clients reach them by ARP or NDP, make \
+         the group local and set its interface (docs/vlan.md){}",
+        text_if(
+            node_subnets.is_empty(),
+            ". The nodes' subnets are unknown: pass them with --subnet"
+        )
+    );
+    draft.add_warning(&routed.origin, message);
+    draft.remarks.append(&mut routed_draft.remarks);
+    routed
+}
+
+fn reason_to_stay_local(
+    local: &ForeignPool,
+    routed: &ForeignPool,
+    node_subnets: &[IpNet],
+    draft: &ImportDraft,
+) -> Option<&'static str> {
+    let mut outside: Vec<_> = local.ranges.iter().map(|written| written.range).collect();
+    outside.retain(|range| !node_subnets.iter().any(|net| range.is_inside(*net)));
+    let is_received = |family| {
+        draft
+            .sessions
+            .iter()
+            .any(|session| may_advertise(session, routed, family))
+    };
+
+    if outside.is_empty() {
+        Some("the pool is inside a node subnet")
+    } else if !local.interfaces.is_empty() {
+        Some("its L2 settings name interfaces, as for a VLAN")
+    } else if outside.iter().any(|range| is_received(range.family())) {
+        None
+    } else {
+        Some("no BGP peer in the input receives its routes")
+    }
+}
