@@ -234,7 +234,7 @@ impl Agent {
 
     /// Records the families in which other nodes probe this one, and the gossip bytes received since the start. Returns
     /// whether a full sync is necessary.
-    pub(crate) fn record_inbound_traffic(&mut self, probed_families: BTreeSet<Family>, gossip_bytes: u64) -> bool {
+    pub fn record_inbound_traffic(&mut self, probed_families: BTreeSet<Family>, gossip_bytes: u64) -> bool {
         self.peers.record_inbound_traffic(probed_families, gossip_bytes)
     }
 
