@@ -7,7 +7,9 @@
 //! - The kernel holds addresses.
 //! - Gossip reports a dead or paused agent after 0.5 to 1 s, a return somewhat later, and metadata within 0.2 s. Like
 //!   the real one, it is wrong for a while after a partition heals.
-//! - The API has one Service, which records the owners.
+//! - The API has one Service with local VIPs, which records the owners, and optionally one with a routed VIP. Watches
+//!   can lag or stop.
+//! - Announcements reach the router and the other agents. The router never refreshes its ARP cache by itself.
 //!
 //! Every scenario checks three rules all the time (`harness/rules.rs`): no VIP serves less than without the ranking by
 //! health, two nodes that hear each other do not share a VIP, and a node sends at most ten ARP frames a second.
@@ -15,11 +17,16 @@
 //! Agents probe for conflicts in every scenario, and half of the probes end as if the answering node was cut off. No
 //! host outside the cluster has a VIP, so no node may ever report a conflict (`harness/invariants.rs`).
 //!
-//! Every run is repeated without the ranking by health, and must end with one holder there too. With half of the seeds,
-//! most Nodes have no agent.
+//! Every run of `simulate` is repeated without the ranking by health, and must end with one holder there too. With half
+//! of the seeds, most Nodes have no agent.
 //!
 //! A failing seed is printed. `SIMULATION_SEED=<seed>` runs it alone and traces all events (with `--nocapture`).
 //! `SIMULATION_TIMES=20` runs twenty times as many seeds.
+//!
+//! Enumerated cases have names. `SIMULATION_CASES=<regex>` selects them, and `SIMULATION_TRACE=1` prints their events.
+//!
+//! `SIMULATION_DIGESTS=<file>` appends a digest of each run's trace to a file. If a refactoring has changed no
+//! behaviour, the sorted files from before and after it are equal.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)] // Tests may, their helpers too.
 
@@ -27,6 +34,7 @@ mod simulation {
     mod api_election;
     mod detector_scale;
     mod failures;
+    mod fault_pairs;
     mod flapping_cable;
     mod harness;
     mod ill_nodes;
@@ -34,5 +42,6 @@ mod simulation {
     mod pauses;
     mod placement;
     mod service_changes;
+    mod split_brain;
     mod upgrades;
 }

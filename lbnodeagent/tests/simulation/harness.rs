@@ -2,10 +2,12 @@
 
 mod agent_runner;
 mod api_server;
+pub(crate) mod cases;
 pub(crate) mod event;
 mod faults;
 mod gossip;
 mod illness;
+mod inbound;
 mod invariants;
 mod network;
 pub(crate) mod node;
@@ -13,10 +15,13 @@ pub(crate) mod rng;
 mod rules;
 pub(crate) mod scenario;
 pub(crate) mod topology;
+mod trace;
+pub(crate) mod watches;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::net::IpAddr;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use crds::Family;
@@ -29,6 +34,7 @@ use self::rng::Rng;
 use self::rules::RuleMonitor;
 use self::scenario::{Scenario, SimOptions};
 use self::topology::{Cut, CutPlan, NodeSetup, ROUTER, Topology, address, all_cuts};
+use self::trace::Trace;
 
 pub(crate) const MS: Duration = Duration::from_millis(1);
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
@@ -53,7 +59,7 @@ pub(crate) struct Simulation {
     pub(crate) dead_nodes: BTreeSet<String>,
     /// Whether any node has ever gossiped that.
     pub(crate) has_forwarding_failed: bool,
-    now: Duration,
+    pub(crate) now: Duration,
     queue: BinaryHeap<Reverse<(Duration, u64, SimEvent)>>,
     event_count: u64,
     pub(crate) nodes: Vec<SimNode>,
@@ -70,7 +76,11 @@ pub(crate) struct Simulation {
     affinity: Option<&'static str>,
     /// The nodes with the Service's Pods.
     pods: BTreeSet<usize>,
-    is_verbose: bool,
+    /// `spec.preempt` of the ServiceGroup.
+    preempt: bool,
+    trace: Trace,
+    /// The local VIPs.
+    vips: Vec<IpAddr>,
     /// To which node each VIP's neighbours send.
     neighbor_cache: BTreeMap<IpAddr, usize>,
     /// The VIPs for which neighbours still sent to a node when its agent had released them and exited.
@@ -94,7 +104,7 @@ pub(crate) struct Simulation {
 }
 
 impl Simulation {
-    fn new(seed: u64, options: SimOptions, ranks_by_health: bool) -> Self {
+    pub(crate) fn new(seed: u64, options: SimOptions, ranks_by_health: bool) -> Self {
         let topology = match options.scenario {
             Scenario::Network(topology) => topology,
             _ => Topology::PLAIN,
@@ -129,7 +139,9 @@ impl Simulation {
             affinity: None,
             pods: BTreeSet::from([1.min(count - 1)]),
             neighbor_cache: BTreeMap::new(),
-            is_verbose: std::env::var_os("SIMULATION_SEED").is_some(),
+            preempt: topology.preempt,
+            trace: Trace::from_env(),
+            vips: Vec::new(),
             stale_entries_at_exit: 0,
             takeovers: 0,
             wrong_takeovers: 0,
@@ -142,6 +154,7 @@ impl Simulation {
             address_changes: Vec::new(),
         };
 
+        sim.vips = sim.allocate_vips();
         for index in 0..count {
             sim.nodes[index].has_proxy_rules = !sim.options.scenario.lacks_kube_proxy();
             sim.nodes[index].is_old_release = sim.options.scenario == Scenario::SelectorUpgrade;
@@ -150,10 +163,15 @@ impl Simulation {
             sim.start_agent(index);
         }
 
+        sim.schedule_faults();
         sim
     }
 
     pub(crate) fn vips(&self) -> Vec<IpAddr> {
+        self.vips.clone()
+    }
+
+    fn allocate_vips(&self) -> Vec<IpAddr> {
         let topology = self.topology();
         let link = |number: u8| match topology.links {
             _ if topology.setup == NodeSetup::ManagementCard => 0,
@@ -168,33 +186,32 @@ impl Simulation {
         families.flat_map(vips).collect()
     }
 
-    fn schedule(&mut self, wait: Duration, event: SimEvent) {
+    pub(crate) fn schedule(&mut self, wait: Duration, event: SimEvent) {
         self.event_count += 1;
         self.queue.push(Reverse((self.now + wait, self.event_count, event)));
-    }
-
-    fn trace(&self, message: impl FnOnce() -> String) {
-        if self.is_verbose {
-            println!("{:9.3} {}", self.now.as_secs_f64(), message());
-        }
     }
 
     fn is_paused(&self, node: usize) -> bool {
         self.nodes[node].paused_until > self.now
     }
 
-    fn run(&mut self) {
-        self.schedule_faults();
+    /// If the node's agent is paused, repeats the event when it resumes, and returns true.
+    fn defer_while_paused(&mut self, node: usize, event: SimEvent) -> bool {
+        let wait = self.nodes[node].paused_until.saturating_sub(self.now);
+        if !wait.is_zero() {
+            self.schedule(wait, event);
+        }
+        !wait.is_zero()
+    }
 
-        while let Some(Reverse((at, _, event))) = self.queue.pop() {
-            if at > self.options.duration {
-                break;
-            }
+    pub(crate) fn run_for(&mut self, time: Duration) {
+        let end = self.now + time;
+        while self.queue.peek().is_some_and(|Reverse((at, ..))| *at <= end) {
+            let Reverse((at, _, event)) = self.queue.pop().unwrap();
             self.now = at;
             self.handle_event(event);
         }
-
-        self.now = self.options.duration;
+        self.now = end;
     }
 
     fn handle_event(&mut self, event: SimEvent) {
@@ -205,6 +222,8 @@ impl Simulation {
                 | SimEvent::AnswerArrives { .. }
                 | SimEvent::AlertArrives { .. }
                 | SimEvent::SendAnnouncement { .. }
+                | SimEvent::ReadClaims(_)
+                | SimEvent::CheckInbound(..)
         );
         if !is_detector_event && !matches!(event, SimEvent::Step(..) | SimEvent::DeadlineReached(_)) {
             self.trace(|| format!("{event:?}"));
@@ -269,20 +288,15 @@ impl Simulation {
             SimEvent::ContinueShutdown(node) => self.continue_shutdown(node),
             SimEvent::ReportArrives(node) => self.apply_report(node),
             SimEvent::SyncService(node) => self.sync_service(node),
-            SimEvent::RecreateService => {
-                self.service_generation += 1;
-                for node in 0..self.nodes.len() {
-                    let wait = self.rng.between(MS, SECOND);
-                    self.schedule(wait, SimEvent::SyncService(node));
-                }
-            }
-            SimEvent::AddVips => {
-                self.options.vips += 1;
-                for node in 0..self.nodes.len() {
-                    self.sync_service(node);
-                }
-            }
-            SimEvent::Relabel(_)
+            SimEvent::ReadClaims(node) => self.read_claims(node),
+            SimEvent::CheckInbound(node, generation) => self.check_inbound(node, generation),
+            SimEvent::FlushWatches(node) => self.flush_watches(node),
+            SimEvent::RecreateService
+            | SimEvent::AddVips
+            | SimEvent::SetDrained(..)
+            | SimEvent::SetPreempt(_)
+            | SimEvent::SyncGroup(_)
+            | SimEvent::Relabel(_)
             | SimEvent::SyncNode { .. }
             | SimEvent::ChangeAffinity
             | SimEvent::MovePods
@@ -326,11 +340,12 @@ pub(crate) fn simulate_seeds<T: Send>(
     options: impl Fn(u64) -> SimOptions + Sync,
     check: impl Fn(&Simulation) -> T + Sync,
 ) -> Vec<T> {
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    let test = std::thread::current().name().unwrap_or_default().to_owned();
     let run = |seed: &u64| {
         let [sim, unranked] = [true, false].map(|ranks_by_health| {
             let mut sim = Simulation::new(*seed, options(*seed), ranks_by_health);
-            sim.run();
+            sim.run_for(sim.options.duration);
+            sim.write_digest(&format!("{test}/seed={seed}/ranked={ranks_by_health}"));
             sim
         });
         sim.assert_no_worse_than(&unranked);
@@ -338,17 +353,36 @@ pub(crate) fn simulate_seeds<T: Send>(
         check(&sim)
     };
 
-    // A seed that fails does not hide the others.
-    let try_run = |seed: &u64| std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| run(seed))).map_err(|_| *seed);
-    let results: Vec<Result<T, u64>> = std::thread::scope(|scope| {
-        let chunks: Vec<_> = seeds
-            .chunks(seeds.len().div_ceil(threads))
+    run_all(seeds, run)
+}
+
+/// Runs the cases on all CPUs. A case that fails does not hide the others.
+pub(crate) fn run_all<C: std::fmt::Display + Sync, T: Send>(cases: &[C], run: impl Fn(&C) -> T + Sync) -> Vec<T> {
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    let try_run = |case: &C| {
+        catch_unwind(AssertUnwindSafe(|| run(case))).map_err(|panic| {
+            let message = panic.downcast_ref::<String>().map_or("", String::as_str);
+            format!("FAILED {case}: {}\n", message.replace('\n', " "))
+        })
+    };
+    let results: Vec<Result<T, String>> = std::thread::scope(|scope| {
+        let chunks: Vec<_> = cases
+            .chunks(cases.len().div_ceil(threads).max(1))
             .map(|chunk| scope.spawn(move || chunk.iter().map(try_run).collect::<Vec<_>>()))
             .collect();
         chunks.into_iter().flat_map(|chunk| chunk.join().unwrap()).collect()
     });
 
-    let failed: Vec<&u64> = results.iter().filter_map(|result| result.as_ref().err()).collect();
-    assert!(failed.is_empty(), "these seeds fail: {failed:?}");
+    let failed: Vec<String> = results
+        .iter()
+        .filter_map(|result| result.as_ref().err().cloned())
+        .collect();
+    assert!(
+        failed.is_empty(),
+        "{} of {} runs fail:\n{}",
+        failed.len(),
+        cases.len(),
+        failed.concat()
+    );
     results.into_iter().flatten().collect()
 }

@@ -26,6 +26,7 @@ use lbnodeagent::vips::kernel::{
 use lbnodeagent::vips::reannounce::AnnouncedVips;
 
 use super::event::SimEvent;
+use super::inbound::InboundTraffic;
 use super::node::{AgentProcess, DUMMY_LINK, ShutdownStep, agent_time, mac, to_kernel_address};
 use super::scenario::{FAULT_WINDOW, Scenario};
 use super::topology::link_of;
@@ -72,6 +73,8 @@ impl Simulation {
             is_ready: false,
             announced: AnnouncedVips::new(),
             reported: BTreeSet::new(),
+            inbound: InboundTraffic::default(),
+            watches: VecDeque::new(),
         });
         if self.options.scenario == Scenario::LateAllocator && self.now > Duration::ZERO {
             self.awaiting_adoption = Some(node);
@@ -87,9 +90,12 @@ impl Simulation {
         let rules = JobResult::ProxyRules(Some(self.nodes[node].has_proxy_rules));
         let process = self.nodes[node].process.as_mut().unwrap();
         process.handle_input(self.now, AgentInput::JobDone(rules));
-        for event in objects {
-            process.handle_input(self.now, AgentInput::Watch(event));
-        }
+        process
+            .watches
+            .extend(objects.into_iter().map(|event| (self.now, event)));
+
+        self.schedule(20 * MS, SimEvent::FlushWatches(node));
+        self.schedule(20 * MS, SimEvent::CheckInbound(node, self.nodes[node].generation));
 
         self.schedule(20 * MS, SimEvent::Step(node, true));
     }
@@ -261,6 +267,10 @@ impl Simulation {
 
     fn execute_effect(&mut self, node: usize, effect: Effect) -> Option<JobResult> {
         self.assert_no_conflict(node, &effect);
+        if let Effect::EmitEvent(_, notice) = &effect {
+            self.trace(|| format!("node{node} emits {:?}", notice.reason));
+        }
+
         match effect {
             Effect::AnswerProbes => self.nodes[node].answers_probes = true,
             Effect::RemoveDummy(_) => self.nodes[node].has_dummy = false,
@@ -325,6 +335,10 @@ impl Simulation {
                 self.end_probe(node, AgentInput::ConflictProbeDone(addresses, Ok(holders)));
             }
             Effect::ProbeIsolatedVips(probe) => {
+                // An isolated node probes all VIPs only while they are contested.
+                if probe.targets.len() > 1 {
+                    self.rules.moved_at = self.now;
+                }
                 let holders = self
                     .probe_conflicts(node, &probe)
                     .into_iter()
@@ -390,9 +404,15 @@ impl Simulation {
                 }
             }
             Job::CheckArp(..) => JobResult::LinksIgnoringArp([].into()),
-            Job::ProbeApiServer => JobResult::ApiServer(self.nodes[node].is_reachable_by(Family::V4)),
+            Job::ProbeApiServer => JobResult::ApiServer(self.reaches_api(node)),
+            Job::CheckGateways(mut gateways, _) => {
+                gateways.retain(|(_, ip)| {
+                    !self.are_connected(node, node, 0, Family::of(*ip)) || !self.reaches_router(node, *ip)
+                });
+                JobResult::UnresolvedGateways(gateways)
+            }
             Job::ReadProxyRules => JobResult::ProxyRules(Some(self.nodes[node].has_proxy_rules)),
-            Job::ProbeProxy(_) | Job::ReadRoutes(..) | Job::CheckGateways(..) => panic!("{job:?} is not configured"),
+            Job::ProbeProxy(_) | Job::ReadRoutes(..) => panic!("{job:?} is not configured"),
         }
     }
 
@@ -421,7 +441,7 @@ impl Simulation {
         if result == Some(AddAddressOutcome::New) || matches!(change, AddressChange::Remove { .. }) {
             self.rules.moved_at = self.now;
         }
-        if result == Some(AddAddressOutcome::New) {
+        if result == Some(AddAddressOutcome::New) && change.key().0 != DUMMY_LINK {
             self.check_takeover(node, change.key().1);
         }
         AddressChangeResult {
@@ -534,7 +554,10 @@ impl HostOperations for SimHost<'_> {
             self.sim.health_requests += u32::try_from(round.requests.len()).unwrap();
         }
         assert!(self.sim.ranks_by_health || (round.requests.is_empty() && round.echoes.is_empty()));
-        self.sim.nodes[self.node].health_answers = self.sim.send_requests(self.node, round);
+        let readings = self.sim.send_requests(self.node, round);
+        let unread = &mut self.sim.nodes[self.node].health_answers;
+        unread.answers.extend(readings.answers);
+        unread.echoes = readings.echoes;
     }
 
     async fn ask_hosts(&mut self, round: &HealthRound, _: Duration) -> bool {

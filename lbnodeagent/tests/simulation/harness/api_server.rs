@@ -1,47 +1,65 @@
 //! The model of the API server and the allocator.
 
-use std::time::Duration;
-
 use crds::record::{Announced, Granted, Voice};
 use crds::{Announce, Family};
+use decisions::allocation::node_reports::AnnouncementReports;
 use decisions::placement::api_cache::WatchEvent;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::jiff::Timestamp;
 use kube::runtime::watcher;
-use lbnodeagent::agent::AgentInput;
 use serde_json::json;
 
 use super::event::SimEvent;
 use super::node::SimNode;
 use super::scenario::TIERS;
-use super::topology::{NodeSetup, Topology, address};
-use super::{MS, Simulation};
+use super::topology::{NodeSetup, ROUTED_VIP, Topology, address, link_of};
+use super::{MS, SECOND, Simulation};
 
 impl Simulation {
-    /// Changes a Node, the Service or its Pods, and delivers the watch events.
+    /// Changes a Node, the ServiceGroup, the Service or its Pods, and delivers the watch events.
     pub(crate) fn change_objects(&mut self, event: SimEvent) {
         match event {
+            SimEvent::RecreateService => {
+                self.service_generation += 1;
+                for node in 0..self.nodes.len() {
+                    let wait = self.rng.between(MS, SECOND);
+                    self.schedule(wait, SimEvent::SyncService(node));
+                }
+            }
+            SimEvent::AddVips => {
+                self.options.vips += 1;
+                self.vips = self.allocate_vips();
+                for node in 0..self.nodes.len() {
+                    self.sync_service(node);
+                }
+            }
+            SimEvent::SetDrained(about, is_drained) => {
+                self.nodes[about].is_drained = is_drained;
+                self.notify_agents(|at| SimEvent::SyncNode { at, about });
+            }
+            SimEvent::SetPreempt(preempt) => {
+                self.preempt = preempt;
+                self.notify_agents(SimEvent::SyncGroup);
+            }
+            SimEvent::SyncGroup(node) => {
+                let group = WatchEvent::Group(watcher::Event::Apply(from_json(&self.group_for(node))));
+                self.deliver_watch_event(node, group);
+            }
             SimEvent::Relabel(node) => self.relabel(node),
             SimEvent::SyncNode { at, about } => self.sync_node(at, about),
             SimEvent::MovePods => {
                 let count = self.nodes.len();
                 let nodes = (0..2).map(|_| self.rng.index_below(count));
                 self.pods = nodes.collect();
-                for node in 0..self.nodes.len() {
-                    let wait = self.rng.between(MS, 500 * MS);
-                    self.schedule(wait, SimEvent::SyncPods(node));
-                }
+                self.notify_agents(SimEvent::SyncPods);
             }
             SimEvent::SyncPods(node) => {
-                let slice = WatchEvent::Slice(watcher::Event::Apply(from_json(&self.endpoint_slice())));
+                let slice = WatchEvent::Slice(watcher::Event::Apply(from_json(&self.endpoint_slice("web"))));
                 self.deliver_watch_event(node, slice);
             }
             SimEvent::ChangeAffinity => {
                 self.affinity = Some(self.random_tier());
-                for node in 0..self.nodes.len() {
-                    let wait = self.rng.between(MS, 500 * MS);
-                    self.schedule(wait, SimEvent::SyncService(node));
-                }
+                self.notify_agents(SimEvent::SyncService);
             }
             _ => {}
         }
@@ -51,17 +69,14 @@ impl Simulation {
         TIERS[self.rng.index_below(TIERS.len())]
     }
 
-    /// Each agent receives the new label within half a second. The first node is always selected.
+    /// The first node is always selected.
     fn relabel(&mut self, node: usize) {
         let tier = self.random_tier();
         if node == 0 && tier == "excluded" {
             return;
         }
         self.nodes[node].tier = tier;
-        for at in 0..self.nodes.len() {
-            let wait = self.rng.between(MS, 500 * MS);
-            self.schedule(wait, SimEvent::SyncNode { at, about: node });
-        }
+        self.notify_agents(|at| SimEvent::SyncNode { at, about: node });
     }
 
     fn sync_node(&mut self, at: usize, about: usize) {
@@ -69,18 +84,23 @@ impl Simulation {
         self.deliver_watch_event(at, node);
     }
 
-    fn deliver_watch_event(&mut self, node: usize, event: WatchEvent) {
-        self.deliver_input(node, AgentInput::Watch(event));
+    /// Each agent receives a change within half a second.
+    fn notify_agents(&mut self, event: impl Fn(usize) -> SimEvent) {
+        for node in 0..self.nodes.len() {
+            let wait = self.rng.between(MS, 500 * MS);
+            self.schedule(wait, event(node));
+        }
     }
 
     /// The allocator reads an agent's report, and records the owners in the Service. Of several, the latest one wins.
     pub(crate) fn apply_report(&mut self, node: usize) {
         let now = self.now;
-        let sim_node = &self.nodes[node];
-        let is_reached = sim_node.is_reachable_by(Family::V4);
-        let Some(process) = sim_node.process.as_ref().filter(|_| is_reached) else {
+        let Some(process) = &self.nodes[node].process else {
             return;
         };
+        if !self.reaches_api(node) {
+            return self.schedule(SECOND, SimEvent::ReportArrives(node));
+        }
 
         let report = self.reports.entry(node).or_default();
         report.retain(|vip, _| process.reported.contains(vip));
@@ -109,24 +129,26 @@ impl Simulation {
     /// Delivers the current Service to an agent.
     pub(crate) fn sync_service(&mut self, node: usize) {
         let service = self.service_for(node);
-        let (now, sim_node) = (self.now, &mut self.nodes[node]);
-        let is_reached = sim_node.is_reachable_by(Family::V4);
-        if let Some(process) = sim_node.process.as_mut().filter(|_| is_reached) {
-            let event = AgentInput::Watch(WatchEvent::Service(watcher::Event::Apply(from_json(&service))));
-            process.handle_input(now, event);
-            self.schedule(Duration::ZERO, SimEvent::Step(node, false));
-        }
+        self.deliver_watch_event(node, WatchEvent::Service(watcher::Event::Apply(from_json(&service))));
     }
 
     /// The first listing of each kind, as a starting agent receives it.
     pub(crate) fn initial_watch_events(&self, node: usize) -> Vec<WatchEvent> {
         let nodes = self.nodes.iter().map(SimNode::to_json);
         let nodes: Vec<_> = nodes.chain(self.nodes_without_agents()).collect();
+        let (mut groups, mut services) = (vec![self.group_for(node)], vec![self.service_for(node)]);
+        let mut slices = vec![self.endpoint_slice("web")];
+        if self.topology().has_routed_pool {
+            groups.push(routed_group());
+            services.push(routed_service());
+            slices.push(self.endpoint_slice("routed"));
+        }
+
         let mut events: Vec<_> = listing(&nodes).map(WatchEvent::Node).collect();
-        events.extend(listing(&[self.endpoint_slice()]).map(WatchEvent::Slice));
-        events.extend(listing(&[self.group_for(node)]).map(WatchEvent::Group));
+        events.extend(listing(&slices).map(WatchEvent::Slice));
+        events.extend(listing(&groups).map(WatchEvent::Group));
         events.extend(listing(&[node_agent_config(self.topology())]).map(WatchEvent::Agent));
-        events.extend(listing(&[self.service_for(node)]).map(WatchEvent::Service));
+        events.extend(listing(&services).map(WatchEvent::Service));
         events
     }
 
@@ -147,6 +169,10 @@ impl Simulation {
     /// The ServiceGroup as a node reads it.
     fn group_for(&self, node: usize) -> serde_json::Value {
         let mut group = service_group(self.topology());
+        group["metadata"]["resourceVersion"] = json!((self.event_count + 1).to_string());
+        if !self.preempt && !self.nodes[node].is_old_release {
+            group["spec"]["preempt"] = json!(false);
+        }
         if self.options.scenario.has_selectors() && !self.nodes[node].is_old_release {
             let excluded = json!({"key": "place", "operator": "NotIn", "values": ["excluded"]});
             let first = json!({"matchLabels": {"place": "first"}});
@@ -156,15 +182,15 @@ impl Simulation {
         group
     }
 
-    fn endpoint_slice(&self) -> serde_json::Value {
+    fn endpoint_slice(&self, service: &str) -> serde_json::Value {
         let endpoints = self.pods.iter().map(|node| {
             let address = format!("10.244.{node}.1");
             json!({"addresses": [address], "nodeName": self.nodes[*node].name, "conditions": {"ready": true}})
         });
         json!({
             "metadata": {
-                "namespace": "default", "name": "web", "resourceVersion": (self.event_count + 1).to_string(),
-                "labels": {"kubernetes.io/service-name": "web"},
+                "namespace": "default", "name": service, "resourceVersion": (self.event_count + 1).to_string(),
+                "labels": {"kubernetes.io/service-name": service},
             },
             "addressType": "IPv4",
             "ports": [{"port": 80, "protocol": "TCP"}],
@@ -192,12 +218,16 @@ impl Simulation {
             addresses: ips.iter().map(|ip| (*ip, Some("default".into()))).collect(),
         };
         let owners = self.announcers.iter().map(|(ip, node)| {
-            let (node, interface) = (node.clone(), "eth0".into());
+            let (node, interface) = (node.clone(), format!("eth{}", link_of(*ip)));
             (*ip, Voice::Local { node, interface })
         });
-        let announced = Announced(owners.collect());
+        let reports = AnnouncementReports {
+            announced: Announced(owners.collect()),
+            ..AnnouncementReports::default()
+        };
         let now = Timestamp::UNIX_EPOCH;
-        let conditions = vec![granted.condition(&service, now), announced.condition(&service, now)];
+        let mut conditions = vec![granted.condition(&service, now)];
+        conditions.extend(reports.conditions(&service, now).into_iter().filter_map(|(_, it)| it));
         service.status.as_mut().unwrap().conditions = Some(conditions);
 
         let affinity = self.affinity.map(|tier| format!("place={tier}"));
@@ -223,20 +253,50 @@ fn listing<K: serde::de::DeserializeOwned>(objects: &[serde_json::Value]) -> imp
 
 fn service_group(topology: Topology) -> serde_json::Value {
     let pools = |family: Family| {
-        let pools = (0..topology.links).map(|link| {
+        let pools = (usize::from(topology.is_unnumbered)..topology.links).map(|link| {
             let [first, last] = [0xff00, 0xfff0].map(|host| address(link, family, host));
-            json!({"pool": format!("{}-{}", first.addr(), last.addr()), "subnet": first.trunc()})
+            let mut pool = json!({"pool": format!("{}-{}", first.addr(), last.addr()), "subnet": first.trunc()});
+            if topology.is_unnumbered && topology.has_all_routers {
+                pool["gateway"] = json!(address(link, family, 0xfffe).addr());
+            }
+            pool
         });
         pools.collect::<Vec<_>>()
     };
+
+    let mut local = json!({"v4pools": pools(Family::V4), "v6pools": pools(Family::V6)});
+    if topology.is_unnumbered {
+        local["interface"] = json!("eth1");
+    }
+    json!({"metadata": {"namespace": "purelb", "name": "default"}, "spec": {"local": local}})
+}
+
+fn routed_group() -> serde_json::Value {
+    let subnet = format!("{ROUTED_VIP}/32");
     json!({
-        "metadata": {"namespace": "purelb", "name": "default", "resourceVersion": "1"},
-        "spec": {"local": {"v4pools": pools(Family::V4), "v6pools": pools(Family::V6)}},
+        "metadata": {"namespace": "purelb", "name": "routed", "resourceVersion": "1"},
+        "spec": {"remote": {"v4pools": [{"pool": subnet, "subnet": subnet}]}},
     })
 }
 
+fn routed_service() -> serde_json::Value {
+    let mut service = json!({
+        "metadata": {"namespace": "default", "name": "routed", "uid": "routed", "resourceVersion": "1"},
+        "spec": {"type": "LoadBalancer", "ports": [{"port": 80, "protocol": "TCP"}]},
+        "status": {"loadBalancer": {"ingress": [{"ip": ROUTED_VIP}]}},
+    });
+    let granted = Granted {
+        announce: Announce::Remote,
+        addresses: vec![(ROUTED_VIP, Some("routed".into()))],
+    };
+    service["status"]["conditions"] = json!([granted.condition(&from_json(&service), Timestamp::UNIX_EPOCH)]);
+    service
+}
+
 fn node_agent_config(topology: Topology) -> serde_json::Value {
-    let interfaces: Vec<String> = (1..topology.links).map(|link| format!("eth{link}")).collect();
+    let interfaces: Vec<String> = (1..topology.numbered_links())
+        .map(|link| format!("eth{link}"))
+        .collect();
     let mut spec = json!({"local": {"interfaces": interfaces}});
     if topology.setup == NodeSetup::Unselected {
         spec["nodeSelector"] = json!({"matchExpressions": [{"key": "name", "operator": "NotIn", "values": ["node0"]}]});

@@ -8,6 +8,7 @@ use lbnodeagent::liveness::detector::IncomingProbe;
 
 use super::scenario::Illness;
 use super::topology::Cut;
+use super::watches::ApiFault;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SimEvent {
@@ -52,6 +53,12 @@ pub(crate) enum SimEvent {
         by: usize,
         vip: IpAddr,
     },
+    /// An agent reads the announcements of other nodes from its socket.
+    ReadClaims(usize),
+    /// The agent of this generation checks whether gossip and probes still arrive.
+    CheckInbound(usize, u64),
+    /// The API server tries to send the watch events that an agent has not received yet.
+    FlushWatches(usize),
     /// An agent's deadline, and the end of a pause during its shutdown.
     DeadlineReached(usize),
     ContinueShutdown(usize),
@@ -73,7 +80,15 @@ pub(crate) enum SimEvent {
     SetCarrier(usize, bool),
     LoseFamily(usize, Family),
     RegainFamily(usize, Family),
+    /// Adds a fault to a node. `None` ends all of them.
     SetIllness(usize, Option<Illness>),
+    EndIllness(usize, Illness),
+    SetApiFault(usize, ApiFault, bool),
+    SetDrained(usize, bool),
+    /// Changes `spec.preempt` of the ServiceGroup.
+    #[expect(dead_code, reason = "agents do not read the field yet")]
+    SetPreempt(bool),
+    SyncGroup(usize),
     Kill(usize),
     Stop(usize),
     Restart(usize),
@@ -83,7 +98,9 @@ pub(crate) enum SimEvent {
     ProxyReady(usize),
     AllocatorAdopts,
     /// A firewall blocks the failure detector and ARP for a node.
-    BlockDetector(usize),
+    BlockDetector(usize, bool),
+    /// A firewall blocks a node's gossip, heartbeats and API requests. ARP and clients pass.
+    BlockAgent(usize, bool),
     /// A node's label changes.
     Relabel(usize),
     ChangeAffinity,

@@ -38,7 +38,7 @@ impl Simulation {
             Scenario::FirewalledNode => {
                 let node = self.rng.index_below(count);
                 let at = self.rng.between(begin, end);
-                self.schedule(at, SimEvent::BlockDetector(node));
+                self.schedule(at, SimEvent::BlockDetector(node, true));
             }
             Scenario::LateProxy => {
                 let node = self.rng.index_below(count);
@@ -137,12 +137,14 @@ impl Simulation {
             SimEvent::Reconnect(node) => {
                 self.nodes[node].is_disconnected = false;
                 self.spread_membership(node);
-                self.schedule(100 * MS, SimEvent::ReportArrives(node));
-                self.schedule(100 * MS, SimEvent::SyncService(node));
                 self.spread_false_deaths(node);
             }
             SimEvent::SetCarrier(node, has_carrier) => {
                 self.nodes[node].has_carrier = has_carrier;
+                self.spread_membership(node);
+                if has_carrier {
+                    self.spread_false_deaths(node);
+                }
                 self.schedule(MS, SimEvent::Step(node, true));
             }
 
@@ -162,8 +164,6 @@ impl Simulation {
                 self.nodes[node].regained_at.insert(family, now);
                 if family == Family::V4 {
                     self.spread_membership(node);
-                    self.schedule(100 * MS, SimEvent::ReportArrives(node));
-                    self.schedule(100 * MS, SimEvent::SyncService(node));
                 }
                 self.schedule(MS, SimEvent::Step(node, true));
             }
@@ -173,11 +173,10 @@ impl Simulation {
                 self.spread_membership(node);
             }
             SimEvent::Stop(node) => {
-                let (now, has_peers) = (self.now, self.nodes[node].live_members.len() > 1);
-                let wait = self.nodes[node].paused_until.saturating_sub(now);
-                if !wait.is_zero() {
-                    return self.schedule(wait, event);
+                if self.defer_while_paused(node, event) {
+                    return;
                 }
+                let has_peers = self.nodes[node].live_members.len() > 1;
                 if let Some(process) = self.nodes[node].process.as_mut().filter(|process| !process.is_leaving) {
                     process.is_leaving = true;
                     self.with_host(node, async |agent, host| agent.shut_down(host, has_peers).await);
@@ -186,7 +185,13 @@ impl Simulation {
             }
 
             SimEvent::SetCut(cut, is_cut) => self.set_cut(cut, is_cut),
-            SimEvent::SetIllness(node, illness) => self.set_illness(node, illness),
+            SimEvent::SetIllness(node, illness) => self.change_illnesses(node, |all| match illness {
+                Some(illness) => _ = all.insert(illness),
+                None => all.clear(),
+            }),
+            SimEvent::EndIllness(node, illness) => self.change_illnesses(node, |all| _ = all.remove(&illness)),
+            SimEvent::SetApiFault(node, fault, true) => _ = self.nodes[node].api_faults.insert(fault),
+            SimEvent::SetApiFault(node, fault, false) => _ = self.nodes[node].api_faults.remove(&fault),
             SimEvent::ProxyReady(node) => self.nodes[node].has_proxy_rules = true,
             SimEvent::AllocatorAdopts => {
                 if let Some(node) = self.awaiting_adoption.take() {
@@ -205,7 +210,8 @@ impl Simulation {
                 self.spread_membership(node);
             }
             SimEvent::Restart(node) => match &self.nodes[node].process {
-                Some(process) if process.is_leaving => self.schedule(100 * MS, event),
+                // A paused agent has not handled its stop signal yet.
+                Some(process) if process.is_leaving || self.is_paused(node) => self.schedule(100 * MS, event),
                 Some(_) => {}
                 None => {
                     let scenario = self.options.scenario;
@@ -222,8 +228,12 @@ impl Simulation {
                 self.spread_membership(node);
                 self.schedule(time, SimEvent::Resume(node));
             }
+            SimEvent::BlockAgent(node, is_blocked) => {
+                self.nodes[node].is_agent_blocked = is_blocked;
+                self.spread_membership(node);
+            }
             SimEvent::Resume(node) => self.spread_membership(node),
-            SimEvent::BlockDetector(node) => self.nodes[node].is_firewalled = true,
+            SimEvent::BlockDetector(node, is_blocked) => self.nodes[node].is_firewalled = is_blocked,
             _ => {}
         }
     }

@@ -10,7 +10,7 @@ use super::{MS, Simulation};
 impl Simulation {
     pub(crate) fn can_gossip(&self, first: usize, second: usize) -> bool {
         let runs = |node: usize| self.nodes[node].process.is_some() && !self.is_paused(node);
-        let is_available = |node: usize| runs(node) && self.are_connected(node, node, 0, Family::V4);
+        let is_available = |node: usize| runs(node) && self.passes_ip(node, node, 0, Family::V4);
         let is_same_side = self.nodes[first].gossip_side == self.nodes[second].gossip_side;
         first == second || (is_same_side && is_available(first) && is_available(second))
     }
@@ -43,6 +43,9 @@ impl Simulation {
                 continue;
             }
             for &at in others.iter().filter(|at| **at != about) {
+                if !self.can_gossip(node, at) {
+                    continue;
+                }
                 self.nodes[at].live_members.remove(&about);
                 let wait = self.rng.between(50 * MS, 400 * MS);
                 self.schedule(wait, SimEvent::MembershipUpdate { at, about });
@@ -84,6 +87,9 @@ impl Simulation {
             live_members.remove(&about).is_some()
         };
 
+        if is_changed && !is_alive {
+            self.nodes[at].departed_at.insert(about, self.now);
+        }
         if is_changed {
             self.schedule(Duration::ZERO, SimEvent::Step(at, true));
         }

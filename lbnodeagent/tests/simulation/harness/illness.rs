@@ -1,11 +1,13 @@
 //! Faults of living nodes, and what their health checks see of them.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use crds::Family;
 use lbnodeagent::liveness::health::round::{
     EchoCount, EchoRequest, FirewallReading, FirewallVerdict, HealthReadings, HealthRound, HostQuery, HostReading,
 };
+use lbnodeagent::vips::neighbor::claim_listener::BEACON_ADDRESS;
 
 use super::event::SimEvent;
 use super::node::ETH_LINK;
@@ -47,9 +49,10 @@ impl Simulation {
         }
     }
 
-    pub(crate) fn set_illness(&mut self, node: usize, illness: Option<Illness>) {
-        self.nodes[node].illness = illness;
-        if illness == Some(Illness::ReceivesNothing) {
+    pub(crate) fn change_illnesses(&mut self, node: usize, change: impl FnOnce(&mut BTreeSet<Illness>)) {
+        let received_nothing = self.nodes[node].has_illness(Illness::ReceivesNothing);
+        change(&mut self.nodes[node].illnesses);
+        if received_nothing != self.nodes[node].has_illness(Illness::ReceivesNothing) {
             self.spread_membership(node);
         }
         self.schedule(MS, SimEvent::Step(node, true));
@@ -57,7 +60,7 @@ impl Simulation {
 
     /// Whether a packet passes the cable of a node.
     pub(crate) fn passes_cable(&mut self, node: usize) -> bool {
-        self.nodes[node].illness != Some(Illness::PacketLoss) || !self.rng.with_percent_chance(30)
+        !self.nodes[node].has_illness(Illness::PacketLoss) || !self.rng.with_percent_chance(30)
     }
 
     /// Sends the requests of a round. Returns their answers.
@@ -66,7 +69,11 @@ impl Simulation {
         for request in &round.requests {
             let family = Family::of(request.ip);
             self.count_frame(node, family, "health", false);
-            if self.are_connected(node, node, 0, family)
+            if request.ip == BEACON_ADDRESS {
+                for to in self.broadcast(node, usize::try_from(request.link - ETH_LINK).unwrap(), family) {
+                    self.nodes[to].health_answers.answers.insert((request.link, request.ip));
+                }
+            } else if self.are_connected(node, node, 0, family)
                 && self.reaches_router(node, request.ip)
                 && (0..2).all(|_| self.passes_cable(node))
                 && self.router_answers(family)
@@ -92,7 +99,7 @@ impl Simulation {
             && sim_peer.answers_probes
             && !sim_peer.is_firewalled
             && !self.is_paused(peer)
-            && self.are_connected(node, peer, link_of(ip), Family::of(ip))
+            && self.passes_ip(node, peer, link_of(ip), Family::of(ip))
             && (0..2).all(|_| {
                 self.passes_cable(node)
                     && self.passes_cable(peer)
@@ -101,9 +108,8 @@ impl Simulation {
     }
 
     pub(crate) fn read_health(&mut self, node: usize, round: &HealthRound) -> HealthReadings {
-        let illness = self.nodes[node].illness;
         let setup = self.topology().setup;
-        let is_closed = illness == Some(Illness::Firewall);
+        let is_closed = self.nodes[node].has_illness(Illness::Firewall);
         let firewall = FirewallReading {
             verdict: if is_closed {
                 FirewallVerdict::Closed
@@ -125,7 +131,7 @@ impl Simulation {
 
         let mut not_forwarding = round.interfaces.clone();
         not_forwarding.retain(|(_, name)| {
-            illness == Some(Illness::NoForwarding)
+            self.nodes[node].has_illness(Illness::NoForwarding)
                 || (setup == NodeSetup::ManagementCard && node == 0 && name == "eth1")
         });
         HealthReadings {

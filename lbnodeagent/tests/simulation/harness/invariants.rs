@@ -8,12 +8,16 @@ use crds::Family;
 use crds::event::Reason;
 use lbnodeagent::agent::{Effect, Job};
 
-use super::Simulation;
-use super::node::agent_time;
+use super::node::{DUMMY_LINK, SimNode, agent_time};
 use super::scenario::FAULT_WINDOW;
+use super::topology::ROUTED_VIP;
+use super::{MS, Simulation};
 
 /// Longest wait for peers of a node that has just started, or whose subnet is back.
 const MAX_SETTLE_TIME: Duration = Duration::from_secs(4);
+const AGENT_RESTART_GRACE: Duration = Duration::from_secs(30);
+/// A cluster has converged if nothing moves for this long. Conflict probes and the closed-port overrule take 5 s.
+const STABLE_TIME: Duration = Duration::from_secs(7);
 
 impl Simulation {
     /// Ranks these nodes for a VIP, assuming that all agents are of one release.
@@ -58,10 +62,20 @@ impl Simulation {
         }
     }
 
-    /// Only nodes have VIPs, so every conflict is false. Its report could cost a Service its address.
+    /// A node whose agent has been away for too long still has the VIPs that others take over. That warning is true.
+    fn names_long_absent_agent(&self, reporter: usize, message: &str) -> bool {
+        let mut departures = self.nodes[reporter].departed_at.iter();
+        departures.any(|(peer, at)| {
+            *at + AGENT_RESTART_GRACE <= self.now && message.contains(&format!("02:00:00:00:00:{peer:02x}"))
+        })
+    }
+
+    /// Only nodes have VIPs, so no foreign host may be reported. Such a report could cost a Service its address.
     pub(crate) fn assert_no_conflict(&self, node: usize, effect: &Effect) {
         let is_conflict = match effect {
-            Effect::EmitEvent(_, notice) => notice.reason == Reason::AddressConflict,
+            Effect::EmitEvent(_, notice) => {
+                notice.reason == Reason::AddressConflict && !self.names_long_absent_agent(node, &notice.message)
+            }
             Effect::StartJob(Job::WriteLbNode(_, status)) => !status.conflicts.is_empty(),
             _ => false,
         };
@@ -76,8 +90,8 @@ impl Simulation {
         self.check_rules();
         for vip in self.vips() {
             let family = Family::of(vip);
-            let is_served = self.is_served(vip);
-            let is_possible = (0..self.nodes.len()).any(|node| self.can_take_over(node, family));
+            let is_outage = !self.is_served(vip)
+                && (0..self.nodes.len()).any(|node| self.can_take_over(node, family) && self.reaches_router(node, vip));
 
             if self.nodes.iter().filter(|node| node.announces(vip)).count() > 1 {
                 let since = *self.overlap_since.entry(vip).or_insert(self.now);
@@ -86,11 +100,11 @@ impl Simulation {
                 self.overlap_since.remove(&vip);
             }
 
-            if is_served || !is_possible {
-                self.unowned_since.remove(&vip);
-            } else {
+            if is_outage {
                 let since = *self.unowned_since.entry(vip).or_insert(self.now);
                 self.longest_outage = self.longest_outage.max(self.now.saturating_sub(since));
+            } else {
+                self.unowned_since.remove(&vip);
             }
         }
     }
@@ -110,57 +124,94 @@ impl Simulation {
             && self.awaiting_adoption != Some(index)
             && node.is_reachable_by(family)
             && !self.is_paused(index)
-            && node.illness.is_none()
+            && node.illnesses.is_empty()
+            && !node.is_drained
+            && !node.meta.is_drained
+    }
+
+    pub(crate) fn holders(&self, vip: IpAddr) -> Vec<usize> {
+        (0..self.nodes.len())
+            .filter(|node| self.nodes[*node].holds(vip))
+            .collect()
+    }
+
+    /// The node that must have a VIP after the faults. Without preemption, any running node may keep it.
+    fn expected_owner(&self, vip: IpAddr) -> Option<&str> {
+        let agents = self
+            .nodes
+            .iter()
+            .filter(|node| node.process.is_some() && !node.is_drained);
+        match agents.clone().find(|node| node.holds(vip)) {
+            Some(holder) if !self.preempt => Some(&holder.name),
+            _ => self
+                .ranking(agents.map(|node| node.name.as_str()), vip)
+                .first()
+                .copied(),
+        }
+    }
+
+    /// Describes a VIP on whose owner the kernels, the agents, the router and the Service do not all agree.
+    fn find_divergence(&self) -> Option<String> {
+        let names = |matches: &dyn Fn(&SimNode) -> bool| -> Vec<&str> {
+            self.nodes
+                .iter()
+                .filter(|node| matches(node))
+                .map(|node| node.name.as_str())
+                .collect()
+        };
+
+        for vip in &self.vips {
+            let owner = self.expected_owner(*vip);
+            let announces = |node: &SimNode| node.process.as_ref().is_some_and(|it| it.announced.contains_key(vip));
+            let next_hop = self.neighbor_cache.get(vip).map(|node| &self.nodes[*node].name);
+            for (relation, nodes) in [
+                ("held by", names(&|node| node.holds(*vip))),
+                ("announced by", names(&announces)),
+                ("resolved by the router to", names(&|node| next_hop == Some(&node.name))),
+                (
+                    "recorded for",
+                    names(&|node| self.announcers.get(vip) == Some(&node.name)),
+                ),
+            ] {
+                if nodes != owner.as_slice() {
+                    return Some(format!("{vip} is {relation} {nodes:?} instead of {owner:?}"));
+                }
+            }
+        }
+
+        let routing = names(&|node| node.vips.contains_key(&(DUMMY_LINK, ROUTED_VIP)));
+        let expected = names(&|node| self.topology().has_routed_pool && node.process.is_some() && !node.is_drained);
+        (routing != expected).then(|| format!("the routed VIP is on {routing:?}"))
     }
 
     /// After the faults, each VIP is on exactly the elected node, which announces it.
     pub(crate) fn assert_converged(&self) {
-        for vip in self.vips() {
-            let holders: Vec<&str> = self
-                .nodes
-                .iter()
-                .filter(|node| node.holds(vip))
-                .map(|node| node.name.as_str())
-                .collect();
-
-            let agents = self.nodes.iter().filter(|node| node.process.is_some());
-            let order = self.ranking(agents.clone().map(|node| node.name.as_str()), vip);
-            let owner = order.first().copied();
-            assert_eq!(
-                holders,
-                owner.into_iter().collect::<Vec<_>>(),
-                "seed {}: {vip}",
-                self.seed
-            );
-
-            let announcers = agents.filter(|node| {
-                node.process
-                    .as_ref()
-                    .is_some_and(|process| process.announced.contains_key(&vip))
-            });
-            assert!(
-                announcers.map(|node| node.name.as_str()).eq(owner),
-                "seed {}: {vip} is announced by its owner",
-                self.seed
-            );
-            assert_eq!(
-                self.neighbor_cache
-                    .get(&vip)
-                    .map(|node| self.nodes[*node].name.as_str()),
-                owner,
-                "seed {}: {vip}'s neighbours send there",
-                self.seed
-            );
-            assert_eq!(
-                self.announcers.get(&vip).map(String::as_str),
-                owner,
-                "seed {}: {vip}'s Service says so",
-                self.seed
-            );
+        if let Some(divergence) = self.find_divergence() {
+            panic!("seed {}: {divergence}", self.seed);
         }
-
         self.assert_reported_state();
         assert_eq!(self.misordered_effects, 0, "seed {}", self.seed);
+    }
+
+    /// Runs until the cluster has converged and stayed so. Fails if it still changes after `timeout`.
+    pub(crate) fn run_until_converged(&mut self, timeout: Duration) {
+        let deadline = self.now + timeout;
+        let mut changed_at = self.now;
+        while self.now < changed_at + STABLE_TIME {
+            let takeovers = self.takeovers;
+            self.run_for(500 * MS);
+
+            let divergence = self.find_divergence();
+            if divergence.is_some() || self.takeovers != takeovers {
+                assert!(
+                    self.now < deadline,
+                    "{}",
+                    divergence.as_deref().unwrap_or("VIPs keep moving")
+                );
+                changed_at = self.now;
+            }
+        }
+        self.assert_converged();
     }
 
     /// Checks that every agent reports the owner of each VIP, and the owner its standby.
@@ -177,7 +228,8 @@ impl Simulation {
                 .unwrap()
                 .state(agent_time(self.now, process.started));
             assert_eq!(state.members.len(), names.len(), "seed {}: {name}", self.seed);
-            let reported = state.vips.iter().map(|vip| {
+            let local_vips = state.vips.iter().filter(|vip| vip.ip != ROUTED_VIP.to_string());
+            let reported = local_vips.map(|vip| {
                 let is_local = vip.interface.is_some() && vip.since.is_some();
                 (
                     vip.ip.parse::<IpAddr>().unwrap(),
@@ -188,7 +240,7 @@ impl Simulation {
             });
 
             let expected = self.vips().into_iter().map(|vip| {
-                let owner = self.ranking(names.iter().copied(), vip).first().copied();
+                let owner = self.expected_owner(vip);
                 let others = names.iter().copied().filter(|name| Some(*name) != owner);
                 let standby = self.ranking(others, vip).first().copied();
                 let is_local = owner == Some(name.as_str());

@@ -19,14 +19,32 @@ impl Simulation {
     pub(crate) fn are_connected(&self, first: usize, second: usize, link: usize, family: Family) -> bool {
         let is_available = |index: usize| {
             let node = &self.nodes[index];
-            node.is_reachable_by(family) && node.illness != Some(Illness::ReceivesNothing)
+            node.is_reachable_by(family) && !node.has_illness(Illness::ReceivesNothing)
         };
         is_available(first) && is_available(second) && !self.is_cut(link, first, second)
     }
 
+    /// Whether the agents of two nodes can exchange IP packets.
+    pub(crate) fn passes_ip(&self, first: usize, second: usize, link: usize, family: Family) -> bool {
+        !self.nodes[first].is_agent_blocked
+            && !self.nodes[second].is_agent_blocked
+            && self.are_connected(first, second, link, family)
+    }
+
     /// Sends a packet, which may be lost or delayed.
     fn send(&mut self, from: usize, to: usize, link: usize, family: Family, event: SimEvent) {
-        if !self.are_connected(from, to, link, family) || self.rng.with_percent_chance(self.options.loss_percent) {
+        let has_path = match event {
+            SimEvent::ProbeArrives {
+                kind: SimProbe::Kernel(_),
+                ..
+            }
+            | SimEvent::AnswerArrives {
+                kind: SimAnswer::Kernel(_),
+                ..
+            } => self.are_connected(from, to, link, family),
+            _ => self.passes_ip(from, to, link, family),
+        };
+        if !has_path || self.rng.with_percent_chance(self.options.loss_percent) {
             return;
         }
 
@@ -47,11 +65,7 @@ impl Simulation {
             return false;
         }
 
-        let wait = sim_node.paused_until.saturating_sub(self.now);
-        if !wait.is_zero() {
-            self.schedule(wait, event);
-        }
-        wait.is_zero()
+        !self.defer_while_paused(node, event)
     }
 
     pub(crate) fn receive_probe(&mut self, event: SimEvent) {
@@ -74,6 +88,7 @@ impl Simulation {
             SimProbe::Kernel(ip) => {
                 let is_firewalled = target.is_firewalled && ip.is_ipv4();
                 if !is_firewalled && (target.node_addresses().any(|net| net.addr() == ip) || target.holds(ip)) {
+                    self.nodes[at].health_answers.active_links.insert(link_index(link));
                     let (_, is_burst) = self.rules.kernel_probes[&(by, at, family)];
                     self.count_frame(at, family, "reply", is_burst || self.is_alerted(at));
                     self.send_answer(at, by, link, family, SimAnswer::Kernel(ip));
@@ -83,6 +98,8 @@ impl Simulation {
                 if target.is_firewalled || !target.answers_probes || !self.can_receive(at, family, event) {
                     return;
                 }
+                let process = self.nodes[at].process.as_mut().unwrap();
+                process.inbound.probed_at.insert(family, self.now);
                 if has_taken_over {
                     // Another node has announced its VIPs meanwhile.
                     self.deliver_input(at, AgentInput::TakenOver);
@@ -240,7 +257,7 @@ impl Simulation {
         let is_lossy = self.options.loss_percent > 0
             || [by, at]
                 .iter()
-                .any(|it| self.nodes[*it].illness == Some(Illness::PacketLoss));
+                .any(|it| self.nodes[*it].has_illness(Illness::PacketLoss));
         let lost_at = self.rules.heartbeat_lost_at.get(&by);
         let is_after_loss = is_repeat && lost_at.is_some_and(|at| self.now < *at + 20 * SECOND);
         let is_burst = is_mass_failure || is_after_loss || (is_lossy && (is_repeat || self.is_alerted(at)));
@@ -250,17 +267,25 @@ impl Simulation {
     }
 
     fn schedule_poll(&mut self, node: usize, at: Duration) {
-        self.nodes[node].poll_at = Some(at);
-        self.schedule(at.saturating_sub(self.now), SimEvent::PollDetector(node));
+        if self.nodes[node].poll_at.replace(at) != Some(at) {
+            self.schedule(at.saturating_sub(self.now), SimEvent::PollDetector(node));
+        }
     }
 
     pub(crate) fn send_announcement(&mut self, by: usize, vip: IpAddr, verify_ownership: bool) {
+        if self.defer_while_paused(
+            by,
+            SimEvent::SendAnnouncement {
+                by,
+                vip,
+                verify_ownership,
+            },
+        ) {
+            return;
+        }
         let sim_node = &self.nodes[by];
         let Some(process) = &sim_node.process else { return };
-        if !sim_node.is_reachable_by(Family::of(vip))
-            || self.is_paused(by)
-            || (verify_ownership && !process.announced.contains_key(&vip))
-        {
+        if !sim_node.is_reachable_by(Family::of(vip)) || (verify_ownership && !process.announced.contains_key(&vip)) {
             return;
         }
 
@@ -276,6 +301,7 @@ impl Simulation {
         for _ in 0..=u8::from(vip.is_ipv4()) {
             self.count_frame(by, Family::of(vip), "announcement", self.has_vip_moved());
         }
+        self.broadcast_claim(by, vip);
         if self.reaches_router(by, vip) {
             let wait = self.rng.between(MS / 10, 2 * MS);
             self.schedule(wait, SimEvent::AnnouncementArrives { by, vip });

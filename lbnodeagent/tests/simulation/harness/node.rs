@@ -17,8 +17,10 @@ use lbnodeagent::vips::kernel::{
 use lbnodeagent::vips::reannounce::AnnouncedVips;
 use serde_json::json;
 
+use super::inbound::InboundTraffic;
 use super::scenario::{Illness, TIERS};
 use super::topology::{NodeSetup, Topology, address, link_index, link_of};
+use super::watches::{ApiFault, WatchBacklog};
 
 pub(crate) const ETH_LINK: u32 = 2;
 pub(crate) const DUMMY_LINK: u32 = 99;
@@ -34,7 +36,10 @@ pub(crate) struct SimNode {
     has_default_routes: [bool; 2],
     pub(crate) is_disconnected: bool,
     pub(crate) has_carrier: bool,
-    pub(crate) illness: Option<Illness>,
+    links: usize,
+    pub(crate) illnesses: BTreeSet<Illness>,
+    pub(crate) api_faults: BTreeSet<ApiFault>,
+    pub(crate) is_drained: bool,
     /// The hosts that have answered its last round of health checks.
     pub(crate) health_answers: HealthReadings,
     pub(crate) answers_probes: bool,
@@ -44,6 +49,8 @@ pub(crate) struct SimNode {
     pub(crate) regained_at: BTreeMap<Family, Duration>,
     /// By IPv4 only its gossip is reachable, by IPv6 only its kernel.
     pub(crate) is_firewalled: bool,
+    /// Its agent exchanges no IP packets with other hosts.
+    pub(crate) is_agent_blocked: bool,
     /// Its kernel runs.
     pub(crate) is_up: bool,
     /// kube-proxy's rules are in its kernel.
@@ -68,6 +75,8 @@ pub(crate) struct SimNode {
     pub(crate) meta: NodeMeta,
     /// Live members according to this node's gossip, with their metadata.
     pub(crate) live_members: BTreeMap<usize, NodeMeta>,
+    /// When its gossip last removed each peer.
+    pub(crate) departed_at: BTreeMap<usize, Duration>,
     /// Addresses in the kernel, apart from the node's own.
     pub(crate) vips: BTreeMap<(u32, IpAddr), KernelAddress>,
     pub(crate) has_dummy: bool,
@@ -78,8 +87,8 @@ impl SimNode {
     pub(crate) fn new(index: usize, topology: Topology) -> Self {
         let host = u16::try_from(index + 1).unwrap();
         let families = &[Family::V4, Family::V6][..=usize::from(topology.has_ipv6)];
-        let addresses =
-            (0..topology.links).flat_map(|link| families.iter().map(move |family| address(link, *family, host)));
+        let addresses = (0..topology.numbered_links())
+            .flat_map(|link| families.iter().map(move |family| address(link, *family, host)));
         let has_route = match topology.setup {
             NodeSetup::RouteInOtherTable => index > 0,
             NodeSetup::Bastion => index == 0,
@@ -92,10 +101,14 @@ impl SimNode {
             has_default_routes: [has_route, has_route && topology.has_all_routers],
             is_disconnected: false,
             has_carrier: true,
-            illness: None,
+            links: topology.links,
+            illnesses: BTreeSet::new(),
+            api_faults: BTreeSet::new(),
+            is_drained: false,
             health_answers: HealthReadings::default(),
             answers_probes: false,
             is_firewalled: false,
+            is_agent_blocked: false,
             lost_families: BTreeSet::new(),
             regained_at: BTreeMap::new(),
             is_up: true,
@@ -112,6 +125,7 @@ impl SimNode {
             generation: 0,
             meta: NodeMeta::default(),
             live_members: BTreeMap::new(),
+            departed_at: BTreeMap::new(),
             vips: BTreeMap::new(),
             has_dummy: false,
             next_announcement_at: Duration::ZERO,
@@ -119,7 +133,11 @@ impl SimNode {
     }
 
     pub(crate) fn is_reachable_by(&self, family: Family) -> bool {
-        self.is_up && !self.is_disconnected && !self.lost_families.contains(&family)
+        self.is_up && self.has_carrier && !self.is_disconnected && !self.lost_families.contains(&family)
+    }
+
+    pub(crate) fn has_illness(&self, illness: Illness) -> bool {
+        self.illnesses.contains(&illness)
     }
 
     pub(crate) fn holds(&self, vip: IpAddr) -> bool {
@@ -152,20 +170,27 @@ impl SimNode {
             .iter()
             .filter(|net| link_of(net.addr()) == 0)
             .map(|net| json!({"type": "InternalIP", "address": net.addr()}));
+        let mut labels = json!({"place": self.tier, "name": self.name});
+        if self.is_drained {
+            labels["node.kubernetes.io/exclude-from-external-load-balancers"] = json!("");
+        }
+
         json!({
-            "metadata": {"name": self.name, "uid": self.name, "resourceVersion": "1", "labels": {"place": self.tier, "name": self.name}},
+            "metadata": {"name": self.name, "uid": self.name, "resourceVersion": "1", "labels": labels},
             "status": {"addresses": addresses.collect::<Vec<_>>()},
         })
     }
 
     pub(crate) fn snapshot(&self, index: usize) -> KernelSnapshot {
         let mut snapshot = base_snapshot(index, &self.node_addresses().collect());
+        let unnumbered = snapshot.links.len()..self.links;
+        snapshot.links.extend(unnumbered.map(|link| ethernet_link(index, link)));
         for link in &mut snapshot.links {
             link.has_carrier = self.has_carrier;
         }
         snapshot.addresses.extend(self.vips.values());
         snapshot.default_routes.retain(|route| {
-            self.illness != Some(Illness::NoRoute) && self.has_default_routes[usize::from(route.link != ETH_LINK)]
+            !self.has_illness(Illness::NoRoute) && self.has_default_routes[usize::from(route.link != ETH_LINK)]
         });
         if self.has_dummy {
             snapshot.links.push(Link {
@@ -197,6 +222,8 @@ pub(crate) struct AgentProcess {
     /// The VIPs that it announces to the neighbours, and those in its LBNode.
     pub(crate) announced: AnnouncedVips,
     pub(crate) reported: BTreeSet<IpAddr>,
+    pub(crate) inbound: InboundTraffic,
+    pub(crate) watches: WatchBacklog,
 }
 
 impl AgentProcess {
@@ -226,16 +253,19 @@ pub(crate) fn agent_time(now: Duration, started: Duration) -> Now {
     }
 }
 
-pub(crate) fn base_snapshot(node: usize, addresses: &BTreeSet<IpNet>) -> KernelSnapshot {
-    let last_link = addresses.iter().map(|net| link_of(net.addr())).max().unwrap_or(0);
-    let to_link = |link| Link {
+fn ethernet_link(node: usize, link: usize) -> Link {
+    Link {
         index: link_index(link),
         name: format!("eth{link}"),
         is_up: true,
         has_carrier: true,
         mac: Some(mac(node)),
         ..Link::default()
-    };
+    }
+}
+
+pub(crate) fn base_snapshot(node: usize, addresses: &BTreeSet<IpNet>) -> KernelSnapshot {
+    let last_link = addresses.iter().map(|net| link_of(net.addr())).max().unwrap_or(0);
     let to_address = |net: &IpNet| KernelAddress::new(link_index(link_of(net.addr())), net.addr(), net.prefix_len());
     let to_route = |net: &IpNet| DefaultRoute {
         family: Family::of(net.addr()),
@@ -245,7 +275,7 @@ pub(crate) fn base_snapshot(node: usize, addresses: &BTreeSet<IpNet>) -> KernelS
     };
 
     KernelSnapshot {
-        links: (0..=last_link).map(to_link).collect(),
+        links: (0..=last_link).map(|link| ethernet_link(node, link)).collect(),
         addresses: addresses.iter().map(to_address).collect(),
         default_routes: addresses.iter().map(to_route).collect(),
         ..KernelSnapshot::default()

@@ -76,7 +76,7 @@ impl Simulation {
     pub(crate) fn is_served(&self, vip: IpAddr) -> bool {
         self.neighbor_cache.get(&vip).is_some_and(|index| {
             let node = &self.nodes[*index];
-            node.illness.is_none()
+            node.illnesses.is_empty()
                 && node.is_reachable_by(Family::of(vip))
                 && node.holds(vip)
                 && self.reaches_router(*index, vip)
@@ -132,15 +132,14 @@ impl Simulation {
             node.announces(vip)
                 && !self.is_paused(*index)
                 && !node.is_firewalled
-                && node.illness != Some(Illness::PacketLoss)
+                && !node.has_illness(Illness::PacketLoss)
         };
         let holders: Vec<usize> = (0..self.nodes.len()).filter(is_listening).collect();
         let pairs = holders
             .iter()
             .flat_map(|first| holders.iter().map(move |second| (vip, *first, *second)));
-        let is_connected = |&(_, first, second): &_| {
-            first < second && self.are_connected(first, second, link_of(vip), Family::of(vip))
-        };
+        let is_connected =
+            |&(_, first, second): &_| first < second && self.passes_ip(first, second, link_of(vip), Family::of(vip));
         pairs.filter(is_connected).collect()
     }
 

@@ -1,7 +1,7 @@
 //! The links, routers and cuts of a simulated network.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use crds::Family;
@@ -15,6 +15,8 @@ use super::{MS, SECOND, Simulation};
 /// The number of the router among the hosts of a link.
 pub(crate) const ROUTER: usize = usize::MAX;
 
+pub(crate) const ROUTED_VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 200, 0, 1));
+
 /// When a router reboots. The gateways of all subnets have answered by then, so none can have missed a first announcement.
 const REBOOT_AT: Duration = Duration::from_secs(9);
 
@@ -23,11 +25,18 @@ pub(crate) type Cut = (usize, usize, usize);
 
 /// Link 0 carries the gossip. With two links all VIPs are on the second, and with more they are on all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(clippy::struct_excessive_bools)] // Independent settings.
 pub(crate) struct Topology {
     pub(crate) links: usize,
     pub(crate) has_ipv6: bool,
     /// Whether the other links have a router too.
     pub(crate) has_all_routers: bool,
+    /// Whether the second link is a VLAN without node addresses.
+    pub(crate) is_unnumbered: bool,
+    /// Whether a second Service has [`ROUTED_VIP`].
+    pub(crate) has_routed_pool: bool,
+    /// The initial `spec.preempt` of the ServiceGroup.
+    pub(crate) preempt: bool,
     pub(crate) takeover_delay: Duration,
     /// Paces announcements only.
     pub(crate) arp_burst_rate: u32,
@@ -44,6 +53,9 @@ impl Topology {
         links: 1,
         has_ipv6: true,
         has_all_routers: true,
+        is_unnumbered: false,
+        has_routed_pool: false,
+        preempt: true,
         takeover_delay: Duration::ZERO,
         arp_burst_rate: 0,
         setup: NodeSetup::Usual,
@@ -51,6 +63,11 @@ impl Topology {
         router: RouterFault::None,
         script: &[],
     };
+
+    /// The number of links on which the nodes have addresses.
+    pub(crate) fn numbered_links(&self) -> usize {
+        self.links - usize::from(self.is_unnumbered)
+    }
 }
 
 /// How healthy nodes differ from each other.
@@ -144,7 +161,7 @@ impl Simulation {
     }
 
     pub(crate) fn reaches_router(&self, node: usize, ip: IpAddr) -> bool {
-        !self.is_cut(link_of(ip), node, ROUTER) && self.nodes[node].illness != Some(Illness::NoRouter)
+        !self.is_cut(link_of(ip), node, ROUTER) && !self.nodes[node].has_illness(Illness::NoRouter)
     }
 
     /// Whether the router answers an ARP request that it has received.
@@ -220,6 +237,10 @@ impl Simulation {
             self.cuts.remove(&cut);
         }
 
+        // Each side has to assume that the other one has announced its VIPs.
+        if !is_cut && cut.2 != ROUTER {
+            self.rules.moved_at = self.now;
+        }
         if let (0, _, ..ROUTER) = cut {
             self.update_gossip_sides();
         }
@@ -244,8 +265,10 @@ impl Simulation {
             self.nodes[node].gossip_side = *side;
         }
         for node in 0..count {
-            let is_outdated =
-                |other| self.can_gossip(node, other) != self.nodes[node].live_members.contains_key(&other);
+            let is_outdated = |other: usize| {
+                let current = self.can_gossip(node, other).then_some(&self.nodes[other].meta);
+                current != self.nodes[node].live_members.get(&other)
+            };
             if (0..count).any(is_outdated) {
                 self.spread_membership(node);
             }
