@@ -10,7 +10,7 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWrite
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep};
 
-use super::status::{DaemonKind, DaemonSocket, SessionQueryResult, SessionState, bird, frr};
+use super::status::{DaemonKind, DaemonSocket, FAMILY_NOT_NEGOTIATED, SessionQueryResult, SessionState, bird, frr};
 
 /// Enough for a hundred thousand routes. No routing daemon sends a longer reply.
 const MAX_REPLY_BYTES: u64 = 32 * 1024 * 1024;
@@ -119,7 +119,9 @@ async fn query_bird<S: AsyncRead + AsyncWrite + Unpin>(mut bird: BirdClient<S>) 
     for protocol in bird::parse_protocols(&bird.query(bird::SHOW_PROTOCOLS).await?) {
         // Prefixes of both families, where it carries both.
         let mut prefixes = Ok(BTreeSet::new());
+        let mut down = Err(protocol.state_text);
         if protocol.channels.iter().any(|(_, is_up)| *is_up) {
+            down = Err(FAMILY_NOT_NEGOTIATED.to_owned());
             // The session may have gone down meanwhile.
             let reply = bird.query(&bird::show_export_command(&protocol.name)).await;
             prefixes = reply.map(|reply| bird::parse_prefixes(&reply));
@@ -129,7 +131,6 @@ async fn query_bird<S: AsyncRead + AsyncWrite + Unpin>(mut bird: BirdClient<S>) 
         let since = age.and_then(|age| now.checked_sub(age).ok());
         let neighbor = Some(protocol.neighbor).filter(|address| !address.is_empty());
         let neighbor = neighbor.unwrap_or(protocol.name);
-        let down = Err(protocol.state_text);
         for (family, is_up) in protocol.channels {
             sessions.push(SessionState {
                 neighbor: neighbor.clone(),

@@ -99,6 +99,9 @@ pub struct SessionState {
     pub error: Option<String>,
 }
 
+/// The state text of a family that an established session does not carry.
+pub(super) const FAMILY_NOT_NEGOTIATED: &str = "the neighbor has not enabled this address family";
+
 /// The sessions of a daemon, or why it did not return them.
 pub type SessionQueryResult = Result<Vec<SessionState>, String>;
 /// The number of prefixes sent to each neighbor; `None` while it has no established session.

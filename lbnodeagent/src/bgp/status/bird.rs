@@ -5,6 +5,7 @@
 //! line of a reply has a space after its code. Codes from 8000 on are errors.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::Family;
@@ -38,6 +39,8 @@ pub(crate) fn parse_reply_end(line: &str) -> Option<Result<(), String>> {
 pub(crate) struct ProtocolStatus {
     pub(crate) name: String,
     pub(crate) neighbor: String,
+    /// Set for a listener, which spawns a protocol for each neighbor in this range that connects.
+    range: Option<IpNet>,
     pub(crate) state: BgpState,
     /// BIRD's name of the state, with the last error if it is not established.
     pub(crate) state_text: String,
@@ -47,6 +50,20 @@ pub(crate) struct ProtocolStatus {
     /// When its state changed last, as BIRD writes it.
     pub(crate) since: String,
     pub(crate) error: Option<String>,
+}
+
+impl ProtocolStatus {
+    fn has_spawned(&self, other: &Self) -> bool {
+        let Some(range) = self.range else { return false };
+        // The chart's listeners, one for each interface, all have the same range. They pass on their names.
+        if self.name.ends_with('-') {
+            let suffix = other.name.strip_prefix(&self.name);
+            return suffix.is_some_and(|number| number.parse::<u32>().is_ok());
+        }
+
+        let address = other.neighbor.split('%').next().unwrap_or_default();
+        address.parse::<IpAddr>().is_ok_and(|ip| range.contains(&ip))
+    }
 }
 
 /// Shows BIRD's clock, among other things.
@@ -71,8 +88,15 @@ pub(crate) fn parse_age(clock: DateTime, since: &str) -> Option<Duration> {
     Duration::try_from(clock.duration_since(time)).ok()
 }
 
-/// The BGP protocols in a reply to [`SHOW_PROTOCOLS`].
+/// The BGP sessions in a reply to [`SHOW_PROTOCOLS`]. A listener counts as a session that is down until it has spawned
+/// one.
 pub(crate) fn parse_protocols(reply: &str) -> Vec<ProtocolStatus> {
+    let protocols = parse_all_protocols(reply);
+    let is_session = |protocol: &&ProtocolStatus| !protocols.iter().any(|other| protocol.has_spawned(other));
+    protocols.iter().filter(is_session).cloned().collect()
+}
+
+fn parse_all_protocols(reply: &str) -> Vec<ProtocolStatus> {
     let mut protocols: Vec<ProtocolStatus> = Vec::new();
     let mut is_bgp = false;
     for line in reply.lines() {
@@ -104,6 +128,7 @@ pub(crate) fn parse_protocols(reply: &str) -> Vec<ProtocolStatus> {
             // A channel of another table, such as flow4. Its state does not matter here.
             (_, Some(_)) => is_bgp = false,
             (Some(("Neighbor address", address)), None) => address.trim().clone_into(&mut protocol.neighbor),
+            (Some(("Neighbor range", range)), None) => protocol.range = range.trim().parse().ok(),
             (Some(("BGP state", state)), None) => {
                 protocol.state = state.trim().parse().unwrap_or_default();
                 state.trim().clone_into(&mut protocol.state_text);
@@ -166,6 +191,7 @@ mod tests {
             let expected = |protocol: &str, neighbor: &str, family, since: &str| ProtocolStatus {
                 name: protocol.into(),
                 neighbor: neighbor.into(),
+                range: None,
                 state,
                 state_text: state_text.into(),
                 has_wrong_as: false,
@@ -228,5 +254,23 @@ mod tests {
         ] {
             assert_eq!(parse_reply_end(line), expected, "{line:?}");
         }
+    }
+
+    #[test]
+    fn listener_counts_as_session_until_it_spawns_one() {
+        let reply = [
+            ("eth1-", "range: fe80::/10"),
+            ("eth2-", "range: fe80::/10"),
+            ("eth1-1", "address: fe80::1%eth1"),
+            ("rack1", "range: 10.1.0.0/24"),
+            ("rack2", "range: 10.2.0.0/24"),
+            ("dynbgp1", "address: 10.1.0.1"),
+        ]
+        .map(|(name, neighbor)| format!("1002-{name} BGP --- start 12:00:00\n1006-  Neighbor {neighbor}\n"));
+
+        let names = parse_protocols(&reply.concat())
+            .into_iter()
+            .map(|protocol| protocol.name);
+        assert_eq!(names.collect::<Vec<_>>(), ["eth2-", "eth1-1", "rack2", "dynbgp1"]);
     }
 }

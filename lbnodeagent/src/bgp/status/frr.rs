@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use k8s_openapi::jiff::Timestamp;
 use serde_json::Value;
 
-use super::{BgpState, SessionQueryResult, SessionState};
+use super::{BgpState, FAMILY_NOT_NEGOTIATED, SessionQueryResult, SessionState};
 
 pub(crate) const SHOW_NEIGHBORS: &str = "show bgp neighbors json";
 
@@ -63,13 +63,26 @@ pub(crate) fn parse_neighbors(reply: &str) -> SessionQueryResult {
                 family,
                 state,
                 has_wrong_as: text_of("lastErrorCodeSubcode") == Some(BAD_PEER_AS),
-                exported: exported.clone(),
+                exported: if exported.is_ok() && lacks_family(neighbor, key) {
+                    Err(FAMILY_NOT_NEGOTIATED.to_owned())
+                } else {
+                    exported.clone()
+                },
                 since: since.and_then(|second| Timestamp::from_second(second).ok()),
                 error: error.map(ToOwned::to_owned),
             }));
         }
     }
     Ok(sessions)
+}
+
+/// Whether a neighbor has negotiated other address families, but not this one.
+fn lacks_family(neighbor: &Value, family_key: &str) -> bool {
+    let Some(Value::Object(families)) = neighbor.pointer("/neighborCapabilities/multiprotocolExtensions") else {
+        return false;
+    };
+    let is_negotiated = |family: &Value| family.get("advertisedAndReceived").is_some();
+    families.values().any(is_negotiated) && !families.get(family_key).is_some_and(is_negotiated)
 }
 
 /// The prefixes in a reply to [`show_advertised_command`].
