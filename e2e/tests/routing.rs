@@ -3,6 +3,7 @@
 //! The configurations of nodes and routers are in `topologies/`; `docs/routing.md` has the pictures.
 
 mod advertised;
+mod aggregation;
 mod anycast;
 mod benchmarks;
 mod calico_bgp;
@@ -18,6 +19,7 @@ mod graceful_withdrawal;
 mod handover;
 mod home_router;
 mod listen_port;
+mod neighbor_options;
 mod router_restart;
 mod sessions;
 

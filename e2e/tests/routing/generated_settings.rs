@@ -90,6 +90,8 @@ fn any_neighbors() -> impl Strategy<Value = Vec<Value>> {
         "bfd": [null, true],
         "holdTime": [null, 0, 3, 65535],
         "gracefulRestart": [null, true],
+        "families": [null, null, ["IPv4"], ["IPv6"], ["IPv4", "IPv6"]],
+        "sourceAddress": [null, null, null, null, null, null, "192.168.56.11", "fd00::/16"],
         "passwordSecret": [null, null, secrets[0], secrets[1]],
     }));
 

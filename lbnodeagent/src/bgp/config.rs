@@ -12,6 +12,7 @@ mod kernel_sockets;
 mod listen_port;
 mod loader;
 mod route_policy;
+mod session_addresses;
 pub mod sidecar;
 mod state_file;
 
@@ -28,8 +29,9 @@ pub use kernel_routes::GatewaysAndSubnets;
 use kube::ResourceExt;
 use kube::core::SelectorExt;
 pub use loader::{BgpObjects, ConfigLoader};
-use route_policy::{Community, GroupRoutePolicy, parse_communities};
+use route_policy::{Community, DaemonPolicies, parse_communities};
 use serde::{Deserialize, Serialize};
+use session_addresses::assign_addresses;
 use sha2::{Digest, Sha256};
 
 use crate::bgp::status::DaemonKind;
@@ -51,15 +53,21 @@ struct BgpNode {
     name: String,
     labels: BTreeMap<String, String>,
     internal_ips: Vec<IpAddr>,
-    /// The addresses of its interfaces without VIPs, the preferred ones first.
-    host_addresses: Vec<IpAddr>,
+    /// The addresses of its interfaces without VIPs, the preferred ones first, each with the interface's name.
+    host_addresses: Vec<(IpAddr, String)>,
     routes: GatewaysAndSubnets,
 }
 
 impl BgpNode {
     /// All its addresses, the InternalIPs first.
     fn addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.internal_ips.iter().chain(&self.host_addresses).copied()
+        let host_ips = self.host_addresses.iter().map(|(ip, _)| ip);
+        self.internal_ips.iter().chain(host_ips).copied()
+    }
+
+    fn interface_of(&self, ip: IpAddr) -> Option<&str> {
+        let (_, interface) = self.host_addresses.iter().find(|(own, _)| *own == ip)?;
+        Some(interface)
     }
 
     /// Its address in a session with `peer`. With `None`, the daemon uses the link's address, and also accepts
@@ -100,8 +108,7 @@ struct SessionInputs<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct DaemonConfig {
     settings: DaemonSettings,
-    /// The first policy with a route's prefix applies. Other routes only get the global communities.
-    policies: Vec<GroupRoutePolicy>,
+    policies: DaemonPolicies,
     /// Prefixes of the interface that the daemon would lose or miss if it only read the interface.
     explicit_prefixes: BTreeSet<IpNet>,
     /// The peers whose connections to port 179 the daemon accepts.
@@ -161,13 +168,16 @@ impl fmt::Display for SessionPeer {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(clippy::struct_excessive_bools, reason = "independent options")]
 struct BgpSession {
-    /// The neighbor's name in the `routes` of groups.
-    name: String,
+    /// The neighbor's names in the `routes` of groups. Several entries can describe the same session.
+    names: BTreeSet<String>,
     peer: SessionPeer,
     asn: As,
     local_as: u32,
     /// The node's own address in this session. `None`: that of the interface.
     source: Option<IpAddr>,
+    families: BTreeSet<Family>,
+    /// The next hop for routes whose family differs from the peer's address.
+    other_next_hop: Option<IpAddr>,
     port: Option<u16>,
     multihop: Option<u8>,
     bfd: bool,
@@ -192,12 +202,15 @@ impl BgpSession {
         self.multihop.is_some() || self.is_internal() && !self.is_on_link
     }
 
-    /// The address families that the session carries.
-    fn families(&self) -> Vec<Family> {
-        match self.peer {
-            SessionPeer::Address(ip, _) => vec![Family::of(ip)],
-            SessionPeer::Interface(_) => vec![Family::V4, Family::V6],
-        }
+    /// The next hop to configure for a family; `None` if the session's own address is right.
+    fn next_hop(&self, family: Family) -> Option<IpAddr> {
+        self.other_next_hop.filter(|ip| Family::of(*ip) == family)
+    }
+
+    /// Whether at most the names differ.
+    fn has_same_options(&self, other: &Self) -> bool {
+        let names = self.names.clone();
+        *self == Self { names, ..other.clone() }
     }
 
     /// Seconds between two messages.
@@ -291,7 +304,6 @@ fn apply_bgp_config(plan: &mut SessionPlan, agent: &str, bgp: &BgpConfig, node: 
     let field = format!("LBNodeAgent {agent}: bgp.communities");
     settings.communities = parse_communities(bgp.communities.as_deref(), &field, problems);
 
-    let mut peers = BTreeSet::new();
     for (index, neighbor) in bgp.neighbors.iter().flatten().enumerate() {
         let name = neighbor.address.as_deref().or(neighbor.interface.as_deref());
         let name = name.unwrap_or_default();
@@ -300,21 +312,26 @@ fn apply_bgp_config(plan: &mut SessionPlan, agent: &str, bgp: &BgpConfig, node: 
         let sessions = neighbor_sessions(bgp, neighbor, node, ctx);
         let sessions = sessions.map_err(|error| problems.push(format!("{field}: {error}")));
 
+        let mut warn = |warning: String| plan.warnings.push(format!("{field}: {warning}"));
         for mut session in sessions.unwrap_or_default() {
             let peer = &session.peer;
-            if let Err(error) = check_reachable(peer, node) {
-                plan.warnings.push(format!("{field}: {error}"));
+            if peer.has_interface() && session.multihop.take().is_some() {
+                warn(format!(
+                    "multihop is ignored for {peer}, which is reached by an interface"
+                ));
+            }
+            if let Err(error) = assign_addresses(&mut session, neighbor, node, &mut warn) {
+                warn(error);
                 continue;
             }
-            if peer.has_interface() && session.multihop.take().is_some() {
-                let warning = format!("{field}: multihop is ignored for {peer}, which is reached by an interface");
-                plan.warnings.push(warning);
-            }
 
-            if peers.insert(peer.clone()) {
-                settings.sessions.push(session);
-            } else {
-                problems.push(format!("{field}: node {} has this neighbor twice", node.name));
+            match settings.sessions.iter_mut().find(|known| known.peer == session.peer) {
+                None => settings.sessions.push(session),
+                Some(known) if known.has_same_options(&session) => known.names.append(&mut session.names),
+                Some(_) => problems.push(format!(
+                    "{field}: node {} has this neighbor twice, with different settings",
+                    node.name
+                )),
             }
         }
     }
@@ -329,24 +346,6 @@ fn bfd_timers(bgp: &BgpConfig, kind: DaemonKind) -> Result<(u16, u8), String> {
         ));
     }
     Ok((interval, timers.multiplier.unwrap_or(DEFAULT_BFD_TIMERS.1)))
-}
-
-fn check_reachable(peer: &SessionPeer, node: &BgpNode) -> Result<(), String> {
-    let SessionPeer::Address(ip, None) = *peer else {
-        return Ok(());
-    };
-    if is_ipv6_link_local(ip) {
-        return Err("a link-local address gets no session: use interface, or the address gateway".to_owned());
-    }
-
-    let family = Family::of(ip);
-    if node.addresses().all(|own| Family::of(own) != family) {
-        return Err(format!(
-            "node {} has no {family} address for this session: add one, or give the neighbor a nodeSelector",
-            node.name
-        ));
-    }
-    Ok(())
 }
 
 /// The sessions of a node with a neighbor: none if the neighbor is for other nodes, or is the node itself.
@@ -374,31 +373,32 @@ fn neighbor_sessions(
     let local_as = neighbor.local_as.or(bgp.asn).filter(|number| *number > 0);
     let local_as = local_as.ok_or("bgp.as is missing: set it to the AS number of the nodes")?;
 
-    let sessions = peers.into_iter().map(|peer| {
-        let mut session = BgpSession {
-            name: neighbor.name().to_owned(),
-            peer,
-            asn: neighbor.asn,
-            local_as,
-            source: None,
-            port: neighbor.port,
-            multihop: neighbor.multihop,
-            bfd: neighbor.bfd.unwrap_or_default(),
-            password: password.clone(),
-            hold_time,
-            graceful_restart: neighbor.graceful_restart.unwrap_or_default(),
-            is_passive: neighbor.passive.unwrap_or_default(),
-            is_on_link: true,
-        };
-
-        if let SessionPeer::Address(ip, None) = session.peer {
-            session.is_on_link = node.routes.subnet_of(ip).is_some();
-            // Multihop BFD needs both addresses before the session is up.
-            session.source = node.source_address(ip, session.bfd && session.is_multihop());
-        }
-        session
+    let sessions = peers.into_iter().map(|peer| BgpSession {
+        names: [neighbor.name().to_owned()].into(),
+        families: session_families(neighbor, &peer),
+        other_next_hop: None,
+        peer,
+        asn: neighbor.asn,
+        local_as,
+        source: None,
+        port: neighbor.port,
+        multihop: neighbor.multihop,
+        bfd: neighbor.bfd.unwrap_or_default(),
+        password: password.clone(),
+        hold_time,
+        graceful_restart: neighbor.graceful_restart.unwrap_or_default(),
+        is_passive: neighbor.passive.unwrap_or_default(),
+        is_on_link: true,
     });
     Ok(sessions.collect())
+}
+
+fn session_families(neighbor: &BgpNeighbor, peer: &SessionPeer) -> BTreeSet<Family> {
+    match (&neighbor.families, peer.ip()) {
+        (Some(families), _) if !families.is_empty() => families.iter().copied().collect(),
+        (_, Some(ip)) => [Family::of(ip)].into(),
+        (_, None) => [Family::V4, Family::V6].into(),
+    }
 }
 
 fn load_password(secret: &SecretKey, ctx: SessionInputs<'_>) -> Result<String, String> {
@@ -422,7 +422,20 @@ fn resolve_peers(neighbor: &BgpNeighbor, node: &BgpNode) -> Result<Vec<SessionPe
             Err(format!("node {} has no default gateway", node.name))
         }
         (Some("gateway"), None) => {
-            let gateways = node.routes.gateways.iter();
+            // A gateway of an unlisted family is used only if the node has no other.
+            let is_listed = |ip: IpAddr| {
+                neighbor
+                    .families
+                    .iter()
+                    .flatten()
+                    .any(|family| *family == Family::of(ip))
+            };
+            let has_listed = node.routes.gateways.iter().any(|(ip, _)| is_listed(*ip));
+            let gateways = node
+                .routes
+                .gateways
+                .iter()
+                .filter(|(ip, _)| !has_listed || is_listed(*ip));
             gateways.map(|(ip, interface)| gateway_peer(*ip, interface)).collect()
         }
         (Some(text), None) => {
@@ -507,8 +520,8 @@ mod tests {
             name: "n1".into(),
             labels: BTreeMap::from([("rack".into(), "1".into())]),
             internal_ips: ["10.0.0.11", "fd00::11"].map(|ip| ip.parse().unwrap()).into(),
-            host_addresses: ["10.0.0.10", "192.168.56.11", "fd56::11"]
-                .map(|ip| ip.parse().unwrap())
+            host_addresses: [("10.0.0.10", "eth0"), ("192.168.56.11", "eth1"), ("fd56::11", "eth1")]
+                .map(|(ip, interface)| (ip.parse().unwrap(), interface.to_owned()))
                 .into(),
             routes: GatewaysAndSubnets::parse(
                 "eth0 00000000 0100000A 3 0 0 100 00000000\neth0 0000000A 00000000 1 0 0 0 00FFFFFF\n\
@@ -545,7 +558,7 @@ mod tests {
     fn config_without_groups(settings: DaemonSettings) -> DaemonConfig {
         DaemonConfig {
             settings,
-            policies: Vec::new(),
+            policies: DaemonPolicies::default(),
             explicit_prefixes: BTreeSet::new(),
             listen_for: BTreeSet::new(),
         }
@@ -769,7 +782,11 @@ mod tests {
                 json!({"as": 1}),
                 "it needs either an address or an interface",
             ),
-            (DaemonKind::Bird, good.clone(), "node n1 has this neighbor twice"),
+            (
+                DaemonKind::Bird,
+                neighbor_with(&json!({"bfd": true})),
+                "node n1 has this neighbor twice",
+            ),
             (
                 DaemonKind::Bird,
                 json!({"interface": "eth0\"; }", "as": 1}),
@@ -883,6 +900,73 @@ mod tests {
             plan.warnings[1].contains("(fd77::1): node n1 has no IPv6 address"),
             "{plan:?}"
         );
+    }
+
+    #[test]
+    fn identical_sessions_count_as_one_with_all_names() {
+        let rack = json!({"nodeSelector": {"matchLabels": {"rack": "1"}}});
+        let neighbors = [
+            json!({}),
+            rack,
+            json!({"name": "tor", "holdTime": 9, "families": ["IPv4"]}),
+        ];
+        let neighbors = neighbors.map(|fields| neighbor_with(&fields));
+
+        let sessions = valid_config(&json!({"as": 64515, "neighbors": neighbors}))
+            .settings
+            .sessions;
+        assert_eq!(sessions.len(), 1);
+        assert_eq!(Vec::from_iter(&sessions[0].names), ["10.0.0.1", "tor"]);
+    }
+
+    /// Plans one neighbor, and checks that its only effect on the node's status is this warning.
+    fn sessions_with_warning(fields: &Value, warning: &str) -> Vec<BgpSession> {
+        let bgp = json!({"as": 64515, "neighbors": [neighbor_with(fields)]});
+        let plan = plan_for(DaemonKind::Bird, &[agent("default", &json!({"bgp": bgp}))]);
+        assert_eq!(plan.problems, [""; 0], "{fields}");
+        assert_eq!(plan.warnings.is_empty(), warning.is_empty(), "{plan:?}");
+        assert!(plan.warnings.concat().contains(warning), "{plan:?}");
+        plan.settings.sessions
+    }
+
+    #[test]
+    fn source_address_selects_a_host_address_or_skips_the_session() {
+        for (address, source, expected, warning) in [
+            ("10.0.0.1", "10.0.0.10", "[Some(10.0.0.10)]", ""),
+            ("172.16.0.1", "192.168.0.0/16", "[Some(192.168.56.11)]", ""),
+            ("192.168.56.1", "0.0.0.0/0", "[Some(192.168.56.11)]", ""),
+            ("fd77::1", "fd56::/64", "[Some(fd56::11)]", ""),
+            ("gateway", "10.0.0.10", "[Some(10.0.0.10), None]", ""),
+            ("gateway", "fd56::11", "[Some(10.0.0.11), None]", "is ignored"),
+            // An InternalIP that is on no interface.
+            ("10.0.0.1", "10.0.0.11", "[]", "node n1 has no address that matches"),
+            ("10.0.0.1", "fd56::11", "[]", "the same IP family"),
+            ("10.0.0.1", "eth0; }", "[]", "is not an IP address"),
+        ] {
+            let sessions = sessions_with_warning(&json!({"address": address, "sourceAddress": source}), warning);
+            let sources: Vec<_> = sessions.iter().map(|session| session.source).collect();
+            assert_eq!(format!("{sources:?}"), expected, "{address} from {source}");
+        }
+    }
+
+    #[test]
+    fn other_family_needs_a_next_hop_on_the_session_interface() {
+        let both = &["IPv6", "IPv4"][..];
+        for (address, families, expected, warning) in [
+            ("192.168.56.1", both, "{V4, V6} Some(fd56::11)", ""),
+            ("fd56::1", both, "{V4, V6} Some(192.168.56.11)", ""),
+            ("fd56::1", &["IPv4"], "{V4} Some(192.168.56.11)", ""),
+            ("172.16.0.1", both, "{V4, V6} Some(fd00::11)", ""),
+            ("10.0.0.1", both, "{V4} None", "node n1 has no IPv6 address"),
+            ("10.0.0.1", &["IPv6"], "", "node n1 has no IPv6 address"),
+            ("gateway", &["IPv4"], "{V4} None", ""),
+            ("gateway", both, "{V4} None; {V4, V6} Some(10.0.0.10)", "no IPv6"),
+        ] {
+            let sessions = sessions_with_warning(&json!({"address": address, "families": families}), warning);
+            let describe = |session: &BgpSession| format!("{:?} {:?}", session.families, session.other_next_hop);
+            let found: Vec<_> = sessions.iter().map(describe).collect();
+            assert_eq!(found.join("; "), expected, "{address} with {families:?}");
+        }
     }
 
     #[test]
@@ -1099,7 +1183,7 @@ mod tests {
         ]);
         let bgp = json!({"as": 64515, "communities": ["9:9"], "neighbors": neighbors});
         let config = DaemonConfig {
-            policies: table.daemon_policies(),
+            policies: table.daemon_policies(&[]),
             ..valid_config(&bgp)
         };
 

@@ -8,7 +8,7 @@ use crds::bgp::{As, RoutedPrefixes};
 use decisions::allocation::message_parts::join_all;
 use ipnet::IpNet;
 
-use super::route_policy::{Community, ExportRule, export_rules};
+use super::route_policy::{Community, ExportRule};
 use super::{BgpSession, DaemonConfig, GRACEFUL_RESTART_SECS, SessionPeer, content_hash};
 use crate::bgp::status::frr::family_keyword;
 
@@ -79,7 +79,8 @@ fn add_export_filter(
         let _ = writeln!(lines, "  {}", add_community_statement(community));
     }
 
-    for ExportRule { prefixes, attributes } in export_rules(&config.policies, &session.name, family) {
+    let filter = config.policies.export_filter(&session.names, family);
+    for ExportRule { prefixes, attributes } in filter.rules {
         let set = |RoutedPrefixes { net, length }| format!("{net}{{{length},{length}}}");
         let sets = join_all(prefixes.into_iter().map(set), ", ");
         let _ = write!(lines, "  if net ~ [ {sets} ] then ");
@@ -100,7 +101,11 @@ fn add_export_filter(
         let _ = writeln!(lines, "{{ {} }}", actions.join(" "));
     }
 
-    lines.push_str("  accept;\n");
+    lines.push_str(if filter.accepts_others {
+        "  accept;\n"
+    } else {
+        "  reject;\n"
+    });
     let name = format!("announced_{}", content_hash(&lines));
     filters.insert(name.clone(), lines);
     name
@@ -174,12 +179,15 @@ fn render_protocol(session: &BgpSession, config: &DaemonConfig, filters: &mut BT
         lines.push(format!("graceful restart time {GRACEFUL_RESTART_SECS}"));
     }
 
-    for family in session.families() {
+    for &family in &session.families {
         let filter = add_export_filter(session, family, config, filters);
         let is_extended = family == Family::V4 && matches!(session.peer, SessionPeer::Interface(_));
         let extended = if is_extended { "extended next hop; " } else { "" };
+        let address = session
+            .next_hop(family)
+            .map_or_else(String::new, |ip| format!("next hop address {ip}; "));
         // Without `next hop self`, internal neighbors would get the next hops of the static routes.
-        let options = format!("{extended}next hop self; import none; export filter {filter};");
+        let options = format!("{extended}{address}next hop self; import none; export filter {filter};");
         lines.push(format!("{} {{ {options} }}", family_keyword(family)));
     }
 

@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::route_policy::{Community, ExportRule, export_rules};
+use super::route_policy::{Community, ExportRule};
 use super::{BgpSession, DaemonConfig, DaemonSettings, GRACEFUL_RESTART_SECS, SessionPeer, content_hash};
 use crate::bgp::status::BgpState;
 use crate::bgp::status::frr::family_keyword;
@@ -35,7 +35,7 @@ pub(super) struct FrrConfig {
     lists: BTreeMap<String, Vec<String>>,
     /// The map that selects the addresses to announce.
     source: String,
-    /// Prefixes to announce that have no connected route.
+    /// Prefixes to announce that `redistribute connected` can miss.
     #[serde(default)]
     networks: BTreeSet<IpNet>,
     neighbors: BTreeMap<String, FrrNeighbor>,
@@ -112,7 +112,7 @@ impl FrrConfig {
         ]);
 
         for session in &settings.sessions {
-            let families = session.families().into_iter().map(|family| {
+            let families = session.families.iter().map(|&family| {
                 let map = config.add_export_map(session, family, desired);
                 (family_keyword(family).to_owned(), map)
             });
@@ -158,15 +158,22 @@ impl FrrConfig {
     /// Adds the route map for the routes of a family that a session exports, and returns its name.
     fn add_export_map(&mut self, session: &BgpSession, family: Family, desired: &DaemonConfig) -> String {
         let global_communities = &desired.settings.communities;
+        let filter = desired.policies.export_filter(&session.names, family);
+        let next_hop = session.next_hop(family).map(|ip| match family {
+            Family::V4 => format!("set ip next-hop {ip}"),
+            Family::V6 => format!("set ipv6 next-hop global {ip}"),
+        });
+
         let mut entries = Vec::new();
         let mut sequence = 10;
-        for ExportRule { prefixes, attributes } in export_rules(&desired.policies, &session.name, family) {
+        for ExportRule { prefixes, attributes } in filter.rules {
             let ip = if family == Family::V4 { "ip" } else { "ipv6" };
             let list = self.add_prefix_list(ip, &prefixes);
             let action = if attributes.is_some() { "permit" } else { "deny" };
             entries.push(format!("{action} {sequence}"));
             entries.push(format!("match {ip} address prefix-list {list}"));
             if let Some(attributes) = attributes {
+                entries.extend(next_hop.clone());
                 let communities = global_communities.iter().chain(&attributes.communities);
                 entries.extend(community_lines(communities));
                 let preference = attributes.local_preference;
@@ -180,8 +187,12 @@ impl FrrConfig {
             sequence += 10;
         }
 
-        entries.push(format!("permit {sequence}"));
-        entries.extend(community_lines(global_communities.iter()));
+        // A route map denies whatever matches no entry.
+        if filter.accepts_others {
+            entries.push(format!("permit {sequence}"));
+            entries.extend(next_hop);
+            entries.extend(community_lines(global_communities.iter()));
+        }
         self.add_route_map(entries)
     }
 
@@ -313,7 +324,8 @@ impl FrrConfig {
         }
 
         for family in [Family::V4, Family::V6] {
-            let mut lines = self.network_commands(running, family);
+            let networks = self.network_commands(running, family);
+            let mut lines = Vec::new();
             let family = family_keyword(family);
             if restarts_router {
                 lines.push(format!("redistribute connected route-map {}", self.source));
@@ -332,6 +344,8 @@ impl FrrConfig {
                     lines.push(format!("neighbor {name} route-map {map} out"));
                 }
             }
+            // FRR applies each command at once, so a new prefix must follow its route maps.
+            lines.extend(networks);
 
             if !lines.is_empty() {
                 bgpd.push(format!("address-family {family} unicast"));

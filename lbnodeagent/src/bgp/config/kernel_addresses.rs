@@ -1,6 +1,7 @@
 //! The addresses of this node that the configuration of a routing daemon depends on.
 
 use std::collections::BTreeSet;
+use std::iter::successors;
 use std::net::IpAddr;
 
 use crds::Family;
@@ -12,7 +13,7 @@ use crate::bgp::status::DaemonKind;
 
 /// The addresses that a session can start from. Those of the default interface come first, and permanent ones before
 /// expiring ones.
-pub(super) fn host_addresses(kernel: &KernelSnapshot) -> Vec<IpAddr> {
+pub(super) fn host_addresses(kernel: &KernelSnapshot) -> Vec<(IpAddr, String)> {
     let ipvs = kernel.link_by_name(IPVS_INTERFACE).map(|link| link.index);
     let mut addresses: Vec<&KernelAddress> = kernel.addresses.iter().collect();
     addresses.retain(|address| Some(address.link) != ipvs && is_stable_source(address));
@@ -23,7 +24,12 @@ pub(super) fn host_addresses(kernel: &KernelSnapshot) -> Vec<IpAddr> {
         let expires = address.expires_in.is_some();
         (is_on_other_link, address.is_secondary, expires, address.ip)
     });
-    addresses.into_iter().map(|address| address.ip).collect()
+
+    let with_interface = |address: &KernelAddress| {
+        let link = kernel.links.iter().find(|link| link.index == address.link);
+        (address.ip, link.map(|link| link.name.clone()).unwrap_or_default())
+    };
+    addresses.into_iter().map(with_interface).collect()
 }
 
 fn is_stable_source(address: &KernelAddress) -> bool {
@@ -34,22 +40,61 @@ fn is_stable_source(address: &KernelAddress) -> bool {
     !can_move && !has_local_scope && !is_transient
 }
 
-/// The prefixes of an interface that must be listed in the daemon's configuration.
-pub(super) fn explicit_prefixes(kernel: &KernelSnapshot, interface: &str, kind: DaemonKind) -> BTreeSet<IpNet> {
+fn advertised_addresses<'a>(
+    kernel: &'a KernelSnapshot,
+    interface: &str,
+) -> impl Iterator<Item = &'a KernelAddress> + use<'a> {
     let link = kernel.link_by_name(interface).filter(|link| link.is_up);
     let addresses = link.into_iter().flat_map(|link| kernel.addresses_on(link.index));
-    let needed = addresses.filter(|address| match kind {
-        _ if is_ipv6_link_local(address.ip) => false,
+    addresses.filter(|address| !is_ipv6_link_local(address.ip))
+}
+
+const fn is_aggregated(address: &KernelAddress) -> bool {
+    address.prefix_len < Family::of(address.ip).bits()
+}
+
+/// The interface's addresses that are advertised as part of a wider prefix, with their host bits.
+pub(super) fn aggregated_addresses(kernel: &KernelSnapshot, interface: &str) -> Vec<IpNet> {
+    let addresses = advertised_addresses(kernel, interface).filter(|address| is_aggregated(address));
+    addresses
+        .filter_map(|address| IpNet::new(address.ip, address.prefix_len).ok())
+        .collect()
+}
+
+/// The subnets of the VIPs that have no host prefix. All interfaces count, because a local VIP can become a routed one.
+pub(super) fn vip_subnets(kernel: &KernelSnapshot) -> BTreeSet<IpNet> {
+    let vips = kernel.managed_addresses().filter(|address| is_aggregated(address));
+    vips.filter_map(KernelAddress::subnet).collect()
+}
+
+/// The prefixes of an interface that must be listed in the daemon's configuration. `seen_subnets` has all
+/// [`vip_subnets`] since the Pod started.
+///
+/// FRR's list is kept short, because FRR withdraws a listed prefix only when the sidecar removes it.
+pub(super) fn explicit_prefixes(
+    kernel: &KernelSnapshot,
+    interface: &str,
+    kind: DaemonKind,
+    seen_subnets: &BTreeSet<IpNet>,
+) -> BTreeSet<IpNet> {
+    let was_aggregated =
+        |ip: IpAddr| successors(Some(ip.into()), IpNet::supernet).any(|net| seen_subnets.contains(&net));
+    let needed = advertised_addresses(kernel, interface).filter(|address| match kind {
         // BIRD withdraws a prefix when any of its addresses is removed, even if others stay.
-        DaemonKind::Bird => address.prefix_len < Family::of(address.ip).bits(),
+        DaemonKind::Bird => is_aggregated(address),
         // FRR 10 creates no connected route for such an address.
-        DaemonKind::Frr => address.has_no_prefix_route,
+        DaemonKind::Frr if address.has_no_prefix_route => true,
+        // zebra 10 keeps the local route of a removed address if its subnet has other addresses. When the address
+        // returns with a host prefix, that route hides the connected one from `redistribute connected`.
+        DaemonKind::Frr => !is_aggregated(address) && was_aggregated(address.ip),
     });
     needed.filter_map(KernelAddress::subnet).collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use decisions::placement::kernel::Link;
+
     use super::*;
 
     #[test]
@@ -69,6 +114,32 @@ mod tests {
             addresses: vec![vip, api_address, own],
             ..KernelSnapshot::default()
         };
-        assert_eq!(host_addresses(&kernel), [own.ip]);
+        assert_eq!(host_addresses(&kernel), [(own.ip, String::new())]);
+    }
+
+    #[test]
+    fn frr_lists_only_host_routes_that_were_aggregated() {
+        let kernel_with = |vips: [&str; 4]| {
+            let addresses = vips.map(|vip| vip.parse::<IpNet>().unwrap()).map(|vip| KernelAddress {
+                is_managed: true,
+                ..KernelAddress::new(1, vip.addr(), vip.prefix_len())
+            });
+            let link = Link {
+                index: 1,
+                name: "kube-lb0".into(),
+                is_up: true,
+                ..Link::default()
+            };
+            KernelSnapshot {
+                links: vec![link],
+                addresses: addresses.into(),
+                ..KernelSnapshot::default()
+            }
+        };
+        let before = kernel_with(["10.0.0.5/24", "fd00::5/64", "10.1.0.5/32", "10.2.0.5/24"]);
+        let after = kernel_with(["10.0.0.5/32", "fd00::5/128", "10.1.0.5/32", "10.2.0.5/24"]);
+
+        let listed = explicit_prefixes(&after, "kube-lb0", DaemonKind::Frr, &vip_subnets(&before));
+        assert_eq!(format!("{listed:?}"), "{10.0.0.5/32, fd00::5/128}");
     }
 }

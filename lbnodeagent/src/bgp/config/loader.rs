@@ -3,6 +3,7 @@
 //! The daemon's configuration and the last valid settings are in a directory of the Pod, which both containers share.
 //! The policies of former pools are in a directory of the node, so they outlive the Pod.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -11,11 +12,12 @@ use std::time::{Duration, Instant};
 use crds::bgp::SecretKey;
 use crds::{LBNodeAgent, ServiceGroup};
 use decisions::placement::kernel::KernelSnapshot;
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::kernel_addresses::{explicit_prefixes, host_addresses};
+use super::kernel_addresses::{aggregated_addresses, explicit_prefixes, host_addresses, vip_subnets};
 use super::kernel_routes::GatewaysAndSubnets;
 use super::listen_port::ListenPort;
 use super::route_policy::RoutePolicyTable;
@@ -54,6 +56,8 @@ pub struct ConfigLoader {
     /// The last settings without a problem that the daemon accepted.
     last_valid: PersistedValue<Option<DaemonSettings>>,
     policies: PersistedValue<RoutePolicyTable>,
+    /// The subnets that VIPs have had since the Pod started: see [`explicit_prefixes`].
+    seen_subnets: PersistedValue<BTreeSet<IpNet>>,
     listen_port: ListenPort,
     /// The configuration that was last sent to the daemon.
     loaded: Option<DaemonConfig>,
@@ -85,6 +89,7 @@ impl ConfigLoader {
         Self {
             last_valid: PersistedValue::from_file(directory.join("valid.json")),
             policies: PersistedValue::from_file(node_file("routes.json")),
+            seen_subnets: PersistedValue::from_file(directory.join("seen-subnets.json")),
             listen_port: ListenPort::new(daemon.kind, directory.clone(), node_file("active-neighbors.json")),
             daemon,
             directory,
@@ -133,6 +138,11 @@ impl ConfigLoader {
         problems.extend(plan.warnings);
         problems.extend(self.listen_port.problems());
         problems
+    }
+
+    /// Call this for every snapshot, also before the daemon is configured: zebra reads the addresses from its start.
+    pub(super) fn record_subnets(&mut self, kernel: &KernelSnapshot) {
+        self.seen_subnets.set(&self.seen_subnets.value | &vip_subnets(kernel));
     }
 
     /// Whether the daemon has received a configuration.
@@ -220,9 +230,15 @@ impl ConfigLoader {
     }
 
     fn build_config(&mut self, settings: DaemonSettings, kernel: &KernelSnapshot) -> DaemonConfig {
+        let aggregated = aggregated_addresses(kernel, &settings.interface);
         DaemonConfig {
-            policies: self.policies.value.daemon_policies(),
-            explicit_prefixes: explicit_prefixes(kernel, &settings.interface, self.daemon.kind),
+            policies: self.policies.value.daemon_policies(&aggregated),
+            explicit_prefixes: explicit_prefixes(
+                kernel,
+                &settings.interface,
+                self.daemon.kind,
+                &self.seen_subnets.value,
+            ),
             listen_for: self.listen_port.select_peers(&settings),
             settings,
         }

@@ -29,7 +29,7 @@ pub(super) struct RoutePolicyTable {
 
 /// Prefixes of a ServiceGroup, and its `routes`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct GroupRoutePolicy {
+struct GroupRoutePolicy {
     group: String,
     prefixes: BTreeSet<RoutedPrefixes>,
     /// With `None`, all neighbors learn the prefixes, without attributes.
@@ -57,6 +57,23 @@ pub(super) struct RouteAttributes {
 pub(super) struct ExportRule {
     pub(super) prefixes: Vec<RoutedPrefixes>,
     pub(super) attributes: Option<RouteAttributes>,
+}
+
+/// The export filter of one session and family.
+pub(super) struct ExportFilter {
+    /// The first rule with a route's prefix applies.
+    pub(super) rules: Vec<ExportRule>,
+    /// Whether routes that match no rule are sent.
+    pub(super) accepts_others: bool,
+}
+
+/// The part of the policy table that a daemon's configuration needs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct DaemonPolicies {
+    /// The first policy with a route's prefix applies.
+    groups: Vec<GroupRoutePolicy>,
+    /// Other routes that are known to need no policy. Empty if no group has `routes`.
+    unrestricted: BTreeSet<RoutedPrefixes>,
 }
 
 /// The parsed `routes` of each remote group, by the group's name.
@@ -103,15 +120,59 @@ impl RoutePolicyTable {
         (Self { pools, fallback }, problems)
     }
 
-    /// The policies that a daemon needs, in their order: those with `routes`, and the exceptions from them.
-    pub(super) fn daemon_policies(&self) -> Vec<GroupRoutePolicy> {
-        let all_hosts = [IpAddr::from(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()].map(|ip| RoutedPrefixes {
-            length: Family::of(ip).bits(),
-            net: IpNet::new_assert(ip, 0),
-        });
+    /// The policies for a daemon whose interface has these addresses with a prefix wider than a host.
+    pub(super) fn daemon_policies(&self, aggregated: &[IpNet]) -> DaemonPolicies {
+        let groups = self.needed_policies();
+        if groups.is_empty() {
+            return DaemonPolicies::default();
+        }
+        let unrestricted = self.unrestricted_prefixes(aggregated);
+        DaemonPolicies { groups, unrestricted }
+    }
+
+    /// Host routes, whose policies are always loaded in advance, and the aggregates of addresses without `routes`.
+    fn unrestricted_prefixes(&self, aggregated: &[IpNet]) -> BTreeSet<RoutedPrefixes> {
+        let prefixes_of = |has_routes: bool| {
+            let policies = self
+                .pools
+                .iter()
+                .filter(move |policy| policy.entries.is_some() == has_routes);
+            policies.flat_map(|policy| &policy.prefixes)
+        };
+        let mut unrestricted = all_host_routes();
+
+        // Listed in advance, so that the filters stay the same when Services come and go.
+        for open in prefixes_of(false).filter(|open| open.length < open.net.max_prefix_len()) {
+            if !prefixes_of(true).any(|other| other.net.contains(&open.net) || open.net.contains(&other.net)) {
+                unrestricted.insert(*open);
+            }
+        }
+
+        // Addresses from external IPAM, and aggregates that overlap a pool with `routes`.
+        for address in aggregated {
+            let route = RoutedPrefixes {
+                length: address.prefix_len(),
+                net: address.trunc(),
+            };
+            if !is_covered(route, &unrestricted) && !self.has_routes(address.addr()) {
+                unrestricted.insert(route);
+            }
+        }
+        unrestricted
+    }
+
+    /// Whether an address is in a pool with `routes`.
+    fn has_routes(&self, ip: IpAddr) -> bool {
+        let has_ip = |routes: &RoutedPrefixes| routes.length == Family::of(ip).bits() && routes.net.contains(&ip);
+        let policy = self.pools.iter().find(|policy| policy.prefixes.iter().any(has_ip));
+        policy.is_some_and(|policy| policy.entries.is_some())
+    }
+
+    /// The policies with `routes` and the exceptions from them, in their order.
+    fn needed_policies(&self) -> Vec<GroupRoutePolicy> {
         let fallback = self.fallback.clone().map(|entries| GroupRoutePolicy {
             group: String::new(),
-            prefixes: all_hosts.into(),
+            prefixes: all_host_routes(),
             entries: Some(entries),
         });
 
@@ -135,27 +196,49 @@ impl RoutePolicyTable {
 
 impl GroupRoutePolicy {
     /// `None` if the neighbor does not learn the prefixes.
-    fn attributes_for(&self, neighbor: &str) -> Option<RouteAttributes> {
+    fn attributes_for(&self, neighbor_names: &BTreeSet<String>) -> Option<RouteAttributes> {
         let Some(entries) = &self.entries else {
             return Some(RouteAttributes::default());
         };
         let entry = entries.iter().find(|entry| {
             let names = entry.neighbors.as_ref();
-            names.is_none_or(|names| names.iter().any(|name| name == neighbor))
+            names.is_none_or(|names| names.iter().any(|name| neighbor_names.contains(name)))
         });
         entry.map(|entry| entry.attributes.clone())
     }
 }
 
-/// The rules for a neighbor of this name and a family. The first rule with a route's prefix applies.
-pub(super) fn export_rules(policies: &[GroupRoutePolicy], neighbor: &str, family: Family) -> Vec<ExportRule> {
-    let rules = policies.iter().filter_map(|policy| {
-        let mut prefixes: Vec<RoutedPrefixes> = policy.prefixes.iter().copied().collect();
-        prefixes.retain(|prefixes| Family::of(prefixes.net.addr()) == family);
-        let attributes = policy.attributes_for(neighbor);
-        (!prefixes.is_empty()).then_some(ExportRule { prefixes, attributes })
+impl DaemonPolicies {
+    /// The filter for a neighbor with these names.
+    ///
+    /// After an edit of `aggregation`, the agent can add the new prefix before the daemon has its policy. So if `routes`
+    /// make any difference for this neighbor, its filter rejects unknown aggregates.
+    pub(super) fn export_filter(&self, neighbor_names: &BTreeSet<String>, family: Family) -> ExportFilter {
+        let rule_for = |prefixes: &BTreeSet<RoutedPrefixes>, attributes| {
+            let mut prefixes: Vec<RoutedPrefixes> = prefixes.iter().copied().collect();
+            prefixes.retain(|prefixes| Family::of(prefixes.net.addr()) == family);
+            (!prefixes.is_empty()).then_some(ExportRule { prefixes, attributes })
+        };
+        let mut rules = Vec::new();
+        for policy in &self.groups {
+            rules.extend(rule_for(&policy.prefixes, policy.attributes_for(neighbor_names)));
+        }
+
+        let unchanged = Some(RouteAttributes::default());
+        let accepts_others = rules.iter().all(|rule| rule.attributes == unchanged);
+        if !accepts_others {
+            rules.extend(rule_for(&self.unrestricted, unchanged));
+        }
+        ExportFilter { rules, accepts_others }
+    }
+}
+
+fn all_host_routes() -> BTreeSet<RoutedPrefixes> {
+    let routes = [IpAddr::from(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()].map(|ip| RoutedPrefixes {
+        length: Family::of(ip).bits(),
+        net: IpNet::new_assert(ip, 0),
     });
-    rules.collect()
+    routes.into()
 }
 
 /// The policies of the groups' pools: first for their aggregated prefixes, then for their host routes.
@@ -290,13 +373,17 @@ mod tests {
 
     /// Which of the neighbors `tor` and `backup` learn a route.
     fn recipients(table: &RoutePolicyTable, route: &str) -> String {
+        recipients_of(&table.daemon_policies(&[]), route)
+    }
+
+    fn recipients_of(policies: &DaemonPolicies, route: &str) -> String {
         let route: IpNet = route.parse().unwrap();
         let matches =
             |prefixes: &RoutedPrefixes| prefixes.length == route.prefix_len() && prefixes.net.contains(&route);
         let recipients = ["tor", "backup"].into_iter().filter(|neighbor| {
-            let rules = export_rules(&table.daemon_policies(), neighbor, Family::V4);
-            let rule = rules.iter().find(|rule| rule.prefixes.iter().any(matches));
-            rule.is_none_or(|rule| rule.attributes.is_some())
+            let filter = policies.export_filter(&[(*neighbor).to_owned()].into(), Family::V4);
+            let rule = filter.rules.iter().find(|rule| rule.prefixes.iter().any(matches));
+            rule.map_or(filter.accepts_others, |rule| rule.attributes.is_some())
         });
         recipients.collect::<Vec<_>>().join(" ")
     }
@@ -331,7 +418,10 @@ mod tests {
         let table = table_after(&[&[&inner], &[&public]]);
         assert_eq!(recipients(&table, "10.200.0.1/32"), "tor backup");
         assert_eq!(recipients(&table, "10.200.0.9/32"), "backup");
-        assert_eq!(table_after(&[&[&public], &[]]).daemon_policies(), []);
+        assert_eq!(
+            table_after(&[&[&public], &[]]).daemon_policies(&[]),
+            DaemonPolicies::default()
+        );
     }
 
     #[test]
@@ -362,5 +452,39 @@ mod tests {
         let table = table_after(&[&[&one], &[&conflicting, &new, &one]]);
         assert_eq!(recipients(&table, "10.200.0.0/28"), "tor");
         assert_eq!(recipients(&table, "10.200.0.99/32"), "backup");
+    }
+
+    #[test]
+    fn aggregate_that_precedes_its_policy_reaches_no_excluded_neighbor() {
+        let deleted = group("public", "10.200.0.128/25", "/24", &Value::Null);
+        for old in ["/32", "/30", "/28", "/24"] {
+            let inner = group("inner", "10.200.0.0/28", old, &json!(["backup"]));
+            let table = table_after(&[&[&deleted], &[&inner]]);
+
+            for new in 8..=32 {
+                let address: IpNet = format!("10.200.0.5/{new}").parse().unwrap();
+                for seen in [&[][..], &[address]] {
+                    let found = recipients_of(&table.daemon_policies(seen), &address.trunc().to_string());
+                    assert_eq!(found, "backup", "from {old} to /{new}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn aggregates_without_routes_reach_all_neighbors() {
+        let inner = group("inner", "10.200.0.0/28", "/32", &json!(["backup"]));
+        let apart = group("apart", "10.200.0.16/28", "/28", &Value::Null);
+        let around = group("around", "10.200.0.32/28", "/24", &Value::Null);
+        let table = table_after(&[&[&inner, &apart, &around]]);
+        assert_eq!(recipients(&table, "10.200.0.16/28"), "tor backup");
+
+        // The last two are in no pool, as with Netbox.
+        for address in ["10.200.0.33/24", "10.200.9.1/16", "10.9.0.1/24"] {
+            let address: IpNet = address.parse().unwrap();
+            let policies = table.daemon_policies(&[address]);
+            assert_eq!(recipients_of(&policies, &address.trunc().to_string()), "tor backup");
+            assert_eq!(recipients_of(&policies, "10.200.0.1/32"), "backup");
+        }
     }
 }

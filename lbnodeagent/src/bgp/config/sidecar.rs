@@ -19,7 +19,7 @@ use kube::api::{ApiResource, DynamicObject, ListParams};
 use kube::runtime::watcher::Event;
 use kube::{Api, Client};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 
 use super::kernel_routes::GatewaysAndSubnets;
 use super::loader::{BgpObjects, ConfigLoader};
@@ -58,6 +58,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const MIN_REFRESH_PAUSE: Duration = Duration::from_millis(100);
 /// Ratio of the pause after a listing to its duration. It limits the processor time with many addresses.
 const REFRESH_PAUSE_FACTOR: u32 = 10;
+/// Time that the kubelet has to report a shutdown after it has signaled this Pod.
+const SHUTDOWN_REPORT_WAIT: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "events are few")]
@@ -101,6 +103,8 @@ pub async fn run(arguments: impl Iterator<Item = std::ffi::OsString>) -> anyhow:
     let started = Instant::now();
 
     loop {
+        loader.record_subnets(&kernel.snapshot);
+
         // Routers without graceful restart have no routes until a new Pod has configured its daemon.
         if !loader.is_loaded() && started.elapsed() < REPORT_DELAY {
             ticks.reset_after(MIN_REFRESH_PAUSE);
@@ -154,8 +158,8 @@ pub async fn run(arguments: impl Iterator<Item = std::ffi::OsString>) -> anyhow:
 
 /// Whether a newer Pod follows this one. Without answers of the API server, none is expected.
 ///
-/// A node that shuts down stops its Pods too, also outdated ones. Its Node is read anew, because the kubelet reports
-/// the shutdown only just before. The deletion of the namespace stops outdated Pods as well.
+/// A node that shuts down stops its Pods too, also outdated ones. The kubelet reports the shutdown concurrently, so
+/// the Node is read twice. The deletion of the namespace stops outdated Pods as well.
 async fn is_being_updated(client: Client, namespace: &str, daemon_set: Option<&str>, node_name: &str) -> bool {
     let Some(daemon_set) = daemon_set else { return false };
     let resource = ApiResource::erase::<DaemonSet>(&());
@@ -163,17 +167,28 @@ async fn is_being_updated(client: Client, namespace: &str, daemon_set: Option<&s
     let nodes = Api::<SlimNode>::all(client.clone());
     // The account may list Nodes, but not get them.
     let local_node = ListParams::default().fields(&format!("metadata.name={node_name}"));
+    let read_node_stays = || async {
+        let mut nodes = nodes.list(&local_node).await?.into_iter().map(Arc::<CachedNode>::from);
+        Ok::<_, kube::Error>(nodes.any(|node| !node.is_shutting_down))
+    };
 
-    let requests = async { tokio::try_join!(sets.get(daemon_set), nodes.list(&local_node)) };
+    let requests = async { tokio::try_join!(sets.get(daemon_set), read_node_stays()) };
     let (responses, is_terminating) = tokio::join!(
         timeout(POLL_INTERVAL, requests),
         is_namespace_terminating(&client, namespace)
     );
-    let Ok(Ok((set, nodes))) = responses else { return false };
+    let Ok(Ok((set, node_stays))) = responses else {
+        return false;
+    };
 
     let is_removed = is_terminating || set.metadata.deletion_timestamp.is_some();
-    let mut nodes = nodes.into_iter().map(Arc::<CachedNode>::from);
-    nodes.any(|node| !node.is_shutting_down) && has_outdated_pods(&set) && !is_removed
+    if !node_stays || is_removed || !has_outdated_pods(&set) {
+        return false;
+    }
+
+    // If this request fails, the first answer stands.
+    sleep(SHUTDOWN_REPORT_WAIT).await;
+    !matches!(timeout(POLL_INTERVAL / 2, read_node_stays()).await, Ok(Ok(false)))
 }
 
 /// A node without a Pod counts as desired but not as updated, so the comparison is with the Pods that exist.
@@ -324,5 +339,21 @@ mod tests {
             let is_upgrade = is_being_updated(client, "purelb", Some("bird"), "n1").await;
             assert_eq!(is_upgrade, expected, "{namespace}");
         }
+    }
+
+    #[tokio::test]
+    async fn shutdown_reported_after_the_signal_is_no_upgrade() {
+        let status = json!({"observedGeneration": 2, "currentNumberScheduled": 3});
+        let shutdown = json!({"status": {"conditions": [{"type": "Ready", "message": "node is shutting down"}]}});
+        let [before, after] = [json!({}), shutdown].map(|node| fake_client(&status, &[node], &json!({})));
+
+        let mut node_reads = 0;
+        let respond = move |request: http::Request<Body>| {
+            node_reads += usize::from(request.uri().path() == "/api/v1/nodes");
+            let client = if node_reads < 2 { &before } else { &after }.clone();
+            async move { client.send(request).await }
+        };
+        let client = Client::new(tower::service_fn(respond), "purelb");
+        assert!(!is_being_updated(client, "purelb", Some("bird"), "n1").await);
     }
 }
