@@ -267,6 +267,12 @@ codes! {
          of your own are not checked."
         "`ip route get CLIENT` on the node"
         "Set `gateway` of the range: see [a pool on a VLAN](vlan.md).";
+    PLB312 Warning "a pool's aggregation is wider than its subnet"
+        "Routers learn a prefix that includes addresses outside the pool's subnet. Unless they have a more specific \
+         route, they send the traffic for those addresses to the nodes too."
+        "`kubectl get servicegroup -n purelb NAME -o yaml`"
+        "Set `aggregation` to `default` or to a longer prefix. If the whole prefix belongs to the cluster, widen \
+         `subnet` instead.";
     PLB401 Error "an annotation is misspelt"
         "No program reads it. So the Service can have another address than its author expects."
         "`kubectl purelb explain SERVICE` suggests the right name."

@@ -10,7 +10,7 @@ use decisions::allocation::group_validation::GroupValidity;
 use decisions::allocation::reserved::ReservedReason;
 use ipnet::IpNet;
 
-use super::codes::{PLB301, PLB302, PLB303, PLB304, PLB305, PLB306, PLB307, PLB308, PLB309, PLB310, PLB311};
+use super::codes::{PLB301, PLB302, PLB303, PLB304, PLB305, PLB306, PLB307, PLB308, PLB309, PLB310, PLB311, PLB312};
 use super::model::Finding;
 use crate::cluster_snapshot::has_name;
 use crate::cluster_view::ClusterView;
@@ -45,6 +45,8 @@ pub(super) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
                 );
                 let pools = group.pools().iter();
                 findings.extend(pools.filter_map(|pool| check_vlan_clients(view, pool, &object)));
+                let pools = group.pools().iter();
+                findings.extend(pools.filter_map(|pool| check_wide_aggregation(view, group, pool, &object)));
                 findings.extend(check_ranges(view, name, &object));
                 findings.extend(check_exhaustion(view, name, group, &object));
                 findings.extend(check_group_status(view, namespace, name, &object));
@@ -193,6 +195,23 @@ fn check_vlan_clients(view: &ClusterView<'_>, pool: &Pool, object: &str) -> Opti
         );
         Some(PLB311.finding(object, message))
     })
+}
+
+/// Finds a routed pool whose advertised prefix reaches beyond its subnet.
+fn check_wide_aggregation(view: &ClusterView<'_>, group: &Group, pool: &Pool, object: &str) -> Option<Finding> {
+    let length = pool.routed_prefix();
+    if length >= pool.subnet.prefix_len() || group.announce == Announce::Local || view.is_pool_on_link(pool) {
+        return None;
+    }
+
+    let prefix = IpNet::new(pool.range.first(), length).ok()?.trunc();
+    let message = format!(
+        "aggregation /{length} advertises {prefix}, which is wider than the pool's subnet {}. Routers may send other \
+         networks' traffic to the nodes. Set aggregation to /{} or longer, or widen the subnet",
+        pool.subnet.trunc(),
+        pool.subnet.prefix_len()
+    );
+    Some(PLB312.finding(object, message))
 }
 
 fn count_services(view: &ClusterView<'_>, pool: &Pool) -> usize {

@@ -578,6 +578,28 @@ fn group_problems_get_findings() {
 }
 
 #[test]
+fn routed_aggregation_wider_than_subnet_gets_warning() {
+    for (kind, field, subnet, aggregation, advertised) in [
+        ("remote", "v4pool", "10.200.0.0/24", "/8", Some("10.0.0.0/8")),
+        ("remote", "v6pool", "fd00:9:0:1::/64", "/63", Some("fd00:9::/63")),
+        ("remote", "v4pool", "10.200.0.0/24", "/24", None),
+        ("remote", "v4pool", "10.200.0.0/24", "default", None),
+        ("local", "v4pool", "10.200.0.0/24", "/8", None),
+        // Inside the nodes' subnet, so it is not routed.
+        ("remote", "v4pool", "10.0.9.0/24", "/8", None),
+    ] {
+        let spec =
+            format!("{{{kind}: {{{field}: {{pool: '{subnet}', subnet: '{subnet}', aggregation: {aggregation}}}}}}}");
+        let cluster = cluster_with(&[&new_group("wide", "purelb", &spec)]);
+
+        let findings = collect_findings(&ClusterView::new(&cluster));
+        let warning = findings.iter().find(|finding| finding.code == "PLB312");
+        let prefix = warning.and_then(|finding| finding.message.split_once("advertises ")?.1.split(',').next());
+        assert_eq!(prefix, advertised, "{spec}: {findings:#?}");
+    }
+}
+
+#[test]
 fn unmet_requests_get_findings() {
     assert_cause_findings([
         (
