@@ -442,7 +442,7 @@ impl<'a> AllocationContext<'a> {
     }
 
     /// Takes an address of the first group that can serve the Service, unless it has one. The group of a former
-    /// address comes first, even if that address is taken: the other groups may have been full at the time of the backup.
+    /// address comes first, even if that address is taken: the other groups may have been full at backup time.
     fn take_from_first_group(
         &self,
         family: Family,

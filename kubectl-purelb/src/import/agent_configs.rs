@@ -11,8 +11,8 @@ use crate::render::text_if;
 
 /// The LBNodeAgents that select the announcing nodes and interfaces.
 ///
-/// A node that no LBNodeAgent selects announces nothing, not even routed addresses. So LBNodeAgents limit the nodes only
-/// if all pools use the same nodes, and a group's single selector cannot describe them.
+/// A node that no LBNodeAgent selects announces nothing, not even routed addresses. So LBNodeAgents limit the nodes
+/// only if all pools use the same nodes, and a group's single selector cannot describe them.
 pub(super) fn build_agent_configs(
     draft: &mut ImportDraft,
     existing: &ExistingObjects,
