@@ -546,9 +546,14 @@ async fn run_job(
 async fn check_forwarding(announcer: &NeighborAnnouncer, probes: Vec<HopProbe>) -> ForwardingCheckResult {
     let result = forwarding::hop_probe::run_probes(announcer, &probes).await;
     let result = result.inspect_err(|error| tracing::debug!(%error, "forwarding was not probed"));
+
+    let counters = forwarding::nft::read_all_counters();
+    for family in counters.keys() {
+        forwarding::lease::renew(announcer, *family);
+    }
     ForwardingCheckResult {
         probes: result.unwrap_or_default(),
-        counters: forwarding::nft::read_all_counters(),
+        counters,
     }
 }
 

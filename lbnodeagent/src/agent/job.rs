@@ -28,7 +28,8 @@ pub enum Job {
     ProbeSuspect(String, SuspectNode),
     /// Write a table that no step has to wait for.
     WriteTable(TableChange),
-    /// Check that the tables still have these fingerprints. With probes, run them and read the counters of forwarding.
+    /// Check that the tables still have these fingerprints. With probes, also run them, read the forwarding table's
+    /// counters and renew its lease.
     CheckTables(Vec<(OwnedTable, TableFingerprint)>, Option<Vec<HopProbe>>),
     /// Check that these gateways answer ARP or neighbour solicitations. The number counts the runs.
     CheckGateways(BTreeSet<LinkAddress>, usize),

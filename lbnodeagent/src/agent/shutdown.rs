@@ -16,6 +16,8 @@ use super::job_scheduler::lbnode_write_job;
 use super::vip_planner::HANDOVER_DELAY;
 use crate::dataplane::owned_table::OwnedTable;
 use crate::dataplane::reply_routing::ReplyRouting;
+use crate::dataplane::table_change::TableChange;
+use crate::dataplane::table_writer::WriteOutcome;
 use crate::vips::kernel::{AddressChange, AddressLifetime, KernelAddress, KernelSnapshot, VipAddress};
 use crate::vips::neighbor::AnnounceTarget;
 
@@ -60,7 +62,8 @@ impl Agent {
             }
             Err(error) => tracing::warn!(%error, "the addresses on this node will not expire"),
         }
-        self.release_port_filter(host).await;
+        write_final_change(host, TableChange::RevokeLease).await;
+        self.release_port_filter(host, false).await;
     }
 
     /// Notifies the other nodes, gives them time to take over, and withdraws this node's addresses.
@@ -75,8 +78,7 @@ impl Agent {
             Err(error) => tracing::warn!(%error, "some addresses may still be on this node"),
         }
 
-        self.release_port_filter(host).await;
-        self.release_reply_routes(host).await;
+        self.release_tables(host).await;
         if let Some(status) = self.reporter.take_final_status() {
             self.effects.push(Effect::StartJob(lbnode_write_job(&self.ctx, status)));
         }
@@ -189,9 +191,17 @@ impl Agent {
         orphaned.copied().collect()
     }
 
-    /// Removes the routes for answers, unless another agent follows: connections that other nodes forward here use them.
-    async fn release_reply_routes(&mut self, host: &mut impl HostOperations) {
-        if self.replies.has_routes() && !host.expects_restart().await {
+    /// Leaves the choice of Pods to kube-proxy. The bypass and the reply routes stay only if another agent follows:
+    /// connections that other nodes forward here use them.
+    async fn release_tables(&mut self, host: &mut impl HostOperations) {
+        // Connections are still forwarded during the last pause, because this node may be about to shut down.
+        self.flush_effects(host).await;
+        write_final_change(host, TableChange::RevokeLease).await;
+
+        let is_uninstalled = !host.expects_restart().await;
+        self.release_port_filter(host, is_uninstalled).await;
+        if is_uninstalled {
+            write_final_change(host, TableChange::Uninstall).await;
             self.replies.set_routing(&mut self.ctx, ReplyRouting::default());
             self.sync_table(host, OwnedTable::Replies).await;
         }
@@ -199,8 +209,9 @@ impl Agent {
 
     /// Removes the port filter, because the next agent may be of a version that does not maintain it. If addresses stay
     /// on this node, it is renewed instead, and lasts as long as they do.
-    async fn release_port_filter(&mut self, host: &mut impl HostOperations) {
-        if !self.ctx.tables.has_table(OwnedTable::Ports) {
+    async fn release_port_filter(&mut self, host: &mut impl HostOperations, is_uninstalled: bool) {
+        // The previous process may have left a filter that this one has not replaced yet.
+        if !is_uninstalled && !self.ctx.tables.has_table(OwnedTable::Ports) {
             return;
         }
 
@@ -211,6 +222,12 @@ impl Agent {
             self.ctx.tables.invalidate(OwnedTable::Ports);
         }
         self.sync_table(host, OwnedTable::Ports).await;
+    }
+}
+
+async fn write_final_change(host: &mut impl HostOperations, change: TableChange) {
+    if let WriteOutcome::Refused(error) = host.write_table(change).await {
+        tracing::warn!(%error, "the agent's tables may affect new connections until their entries expire");
     }
 }
 

@@ -6,8 +6,8 @@
 //! next hop. If every node served what it receives, each of these changes would break connections. With forwarding, a
 //! dead node breaks only the connections that it served itself.
 //!
-//! The kernel alone handles packets, also without an agent; see `rules`. [`ForwardingPlanner`] decides the content of
-//! the table, with time as a parameter, and [`nft`] writes it.
+//! The kernel alone handles packets; see `rules`. Open connections need no agent, but new ones need its [`lease`].
+//! [`ForwardingPlanner`] decides the content of the table, with time as a parameter, and [`nft`] writes it.
 
 pub mod backend_ids;
 mod chains;
@@ -15,6 +15,7 @@ pub mod counters;
 pub mod health;
 pub mod hop_probe;
 mod kernel_support;
+pub mod lease;
 pub mod nft;
 pub mod peers;
 pub mod port_backends;

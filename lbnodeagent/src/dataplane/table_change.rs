@@ -21,12 +21,16 @@ pub enum TableChange {
     Ports(FilterChange),
     Bypass(BypassTableUpdate),
     Replies(ReplyRouting, RoutingSettings),
+    /// The agent stops, so kube-proxy chooses the Pods from now on.
+    RevokeLease,
+    /// No agent follows, so neither forwarding nor the bypass may affect new connections.
+    Uninstall,
 }
 
 impl TableChange {
     pub const fn table(&self) -> OwnedTable {
         match self {
-            Self::Flows(_) => OwnedTable::Flows,
+            Self::Flows(_) | Self::RevokeLease | Self::Uninstall => OwnedTable::Flows,
             Self::Ports(_) => OwnedTable::Ports,
             Self::Bypass(_) => OwnedTable::Bypass,
             Self::Replies(..) => OwnedTable::Replies,
@@ -53,6 +57,10 @@ impl TableChange {
                 .map(|()| change.replaced_families()),
             Self::Bypass(update) => update.apply(timeout).map(Some),
             Self::Replies(routing, settings) => routing.apply(settings).map(Some),
+            Self::RevokeLease => forwarding::nft::revoke_lease().map(|()| None),
+            Self::Uninstall => forwarding::nft::ignore_new_flows()
+                .and(OwnedTable::Bypass.delete())
+                .map(|()| None),
         };
 
         let fingerprint = replaced.and_then(|families| families.map(|families| verify(table, &families)).transpose());

@@ -15,6 +15,8 @@ use crate::dataplane::netfilter::uapi::{
 #[strum(serialize_all = "kebab-case")]
 pub(super) enum Chain {
     // Hooks
+    /// Takes the packets with which the agent renews its lease.
+    RenewLease,
     /// Finds packets that connection tracking must not take for those of a local connection.
     BeforeConntrack,
     /// Finds packets for ports of Services, ICMP errors about them, and probes.
@@ -153,6 +155,8 @@ impl Chain {
     /// `None` if only other chains lead to it.
     pub(super) const fn hook(self) -> Option<ChainHook> {
         Some(match self {
+            // Before `raw` (-300), where the earliest firewalls drop packets.
+            Self::RenewLease => ChainHook("filter", NF_INET_PRE_ROUTING, -390),
             // Connection tracking is at -200.
             Self::BeforeConntrack => ChainHook("filter", NF_INET_PRE_ROUTING, -201),
             Self::Prerouting => ChainHook("filter", NF_INET_PRE_ROUTING, -199),

@@ -18,7 +18,7 @@ use super::nft;
 use super::rules::{PROBE_TTL, probe_source};
 use crate::dataplane::kube_proxy::masquerade_mark;
 use crate::dataplane::netfilter::expr::{LOOPBACK_IFINDEX, TCP_ACK, TCP_SYN};
-use crate::dataplane::netfilter::table::{address_bytes, port_key};
+use crate::dataplane::netfilter::table::{address_bytes, ether_type, port_key};
 use crate::dataplane::netfilter::uapi::IPPROTO_TCP;
 use crate::liveness::health::round::{FirewallReading, FirewallVerdict, HostQuery};
 use crate::vips::neighbor::NeighborAnnouncer;
@@ -107,11 +107,7 @@ pub(crate) fn probe_firewall(socket: &NeighborAnnouncer, family: Family, query: 
 /// the firewall.
 fn passes_firewall(socket: &NeighborAnnouncer, ip: IpAddr, mark: u32) -> Option<bool> {
     let family = Family::of(ip);
-    let packets = ProbePacketBuilder {
-        source_port: FIRST_DYNAMIC_PORT,
-        nonce: 0,
-    };
-    let frame = packets.build_frame((ip, DISCARD_PORT).into(), 0, 0, TCP_SYN);
+    let frame = local_syn_frame((ip, DISCARD_PORT).into());
 
     // The loopback interface delivers the packet before the call returns.
     let before = nft::read_counters(family)?;
@@ -120,6 +116,15 @@ fn passes_firewall(socket: &NeighborAnnouncer, ip: IpAddr, mark: u32) -> Option<
 
     let has_grown = |counter| after.get(counter) > before.get(counter);
     has_grown(FlowCounter::ProbeBeforeFirewall).then(|| has_grown(FlowCounter::ProbeAfterFirewall))
+}
+
+/// A SYN for the loopback interface that names no peer, so it never leaves this node.
+pub(super) fn local_syn_frame(target: SocketAddr) -> Vec<u8> {
+    let packets = ProbePacketBuilder {
+        source_port: FIRST_DYNAMIC_PORT,
+        nonce: 0,
+    };
+    packets.build_frame(target, 0, 0, TCP_SYN)
 }
 
 /// The packets of one run. The table reads the link from the acknowledgement number, and the peer from the sequence
@@ -160,15 +165,15 @@ impl ProbePacketBuilder {
         let segment = tcp_segment(source, target, numbers, flags, self.tcp_window(flags));
 
         let addresses = [source.ip(), target.ip()].map(address_bytes).concat();
-        let (ether_type, header) = match family {
+        let header = match family {
             Family::V4 => {
                 let start = [0x45, 0, 0, 40, 0, 0, 0x40, 0, PROBE_TTL, IPPROTO_TCP];
                 let sum = internet_checksum(&[&start[..], &addresses].concat());
-                ([0x08, 0x00], [&start[..], &sum].concat())
+                [&start[..], &sum].concat()
             }
-            Family::V6 => ([0x86, 0xdd], vec![0x60, 0, 0, 0, 0, 20, IPPROTO_TCP, PROBE_TTL]),
+            Family::V6 => vec![0x60, 0, 0, 0, 0, 20, IPPROTO_TCP, PROBE_TTL],
         };
-        [&[0; 12][..], &ether_type, &header, &addresses, &segment].concat()
+        [&[0; 12][..], &ether_type(family), &header, &addresses, &segment].concat()
     }
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use crds::Family;
 use strum::VariantNames;
 
+use super::chains::Chain;
 use super::counters::{CounterValues, FlowCounter};
 use super::health::PeerHop;
 use super::kernel_support::{CopyMethod, copy_method, find_refusal_cause};
@@ -88,6 +89,34 @@ fn commit_update(
     batch.commit()
 }
 
+/// Revokes the [lease](super::lease) until the next agent writes the table. A renewal that is still under way cannot
+/// undo this.
+pub fn revoke_lease() -> io::Result<()> {
+    change_existing_tables(|table, batch| {
+        table.flush_rules(batch, Some(Chain::RenewLease.as_ref()));
+        table.flush_set(batch, LEASE_SET);
+        // The rules may still be from a release without a lease.
+        table.flush_set(batch, LOCAL_PODS_MAP);
+    })
+}
+
+/// Makes the table ignore all new flows, including those that are forwarded without a lease.
+pub fn ignore_new_flows() -> io::Result<()> {
+    change_existing_tables(|table, batch| ChainWriter::new(table, batch).write_uninstalled_chain())
+}
+
+/// A table from an earlier release first gets the sets and chains that it lacks.
+fn change_existing_tables(change: impl Fn(NftTable, &mut NftBatch)) -> io::Result<()> {
+    for family in read_all_counters().into_keys() {
+        let table = OwnedTable::Flows.in_family(family);
+        let mut batch = NftBatch::new();
+        add_sets_and_chains(table, OwnedTable::Flows.element_timeout(), &mut batch);
+        change(table, &mut batch);
+        batch.commit()?;
+    }
+    Ok(())
+}
+
 /// The counters of each family whose table is in the kernel.
 pub fn read_all_counters() -> BTreeMap<Family, CounterValues> {
     let families = [Family::V4, Family::V6].into_iter();
@@ -163,6 +192,11 @@ fn add_sets_and_chains(table: NftTable, timeout: Duration, batch: &mut NftBatch)
 
 /// Writes the elements that the agent decides, and the rules that depend on them.
 fn write_elements(table: NftTable, update: &TableUpdate, mark: Option<u32>, is_full_sync: bool, batch: &mut NftBatch) {
+    if is_full_sync {
+        table.flush_set(batch, LEASE_SET);
+        table.add_elements(batch, LEASE_SET, [set_element(&ether_type(table.family))]);
+    }
+
     for (set, elements) in vip_elements(&update.removed, table.family) {
         if is_full_sync {
             table.flush_set(batch, set);

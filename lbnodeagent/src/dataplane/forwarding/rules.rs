@@ -60,6 +60,8 @@ const MIN_TTL: u8 = 5;
 const SEARCH_TTL: u8 = 250;
 /// The TTL of a probe. Each node that forwards it takes one.
 pub(super) const PROBE_TTL: u8 = 64;
+/// The destination port of a packet that renews the lease. No Service has it, so no probe does.
+pub(super) const LEASE_PORT: u16 = 0;
 
 /// The priority of a new flow for which kube-proxy chooses among all Pods.
 const ANY_POD_PRIORITY: u32 = 1;
@@ -127,6 +129,7 @@ impl<'a> ChainWriter<'a> {
 
     /// Writes the chains that do not depend on Services.
     pub(super) fn write_fixed_chains(&mut self) {
+        self.write_lease_chain();
         self.write_classify_chains();
         self.write_new_flow_chains();
         self.write_hop_health_chains();
@@ -160,6 +163,7 @@ impl<'a> ChainWriter<'a> {
     pub(super) fn write_local_pods_chain(&mut self, counts: &BTreeSet<usize>, mark: Option<u32>) {
         self.table.flush_rules(self.batch, Some(DnatToLocalPod.as_ref()));
         rules! { self, DnatToLocalPod; compare_priority(Equal, ANY_POD_PRIORITY), set_priority(0), accept_packet(); }
+        rules! { self, DnatToLocalPod; lacks_lease(), accept_packet(); }
         for (count, mark) in counts.iter().filter_map(|count| Some((*count, mark?))) {
             let to_pod = self.table.dnat_to_pod(LOCAL_PODS_MAP, count, mark);
             let load_link = load_meta(KEY_REG, MetaKey::InputInterface);
@@ -221,13 +225,40 @@ impl<'a> ChainWriter<'a> {
         }
     }
 
+    /// Replaces the entry chain with one that lets new flows pass untouched. Open flows and the peers' messages about
+    /// them are handled as before.
+    pub(super) fn write_uninstalled_chain(&mut self) {
+        self.table.flush_rules(self.batch, Some(Prerouting.as_ref()));
+        rules! { self, Prerouting;
+            self.has_probe_source(), go_to(SendProbe);
+            is_tcp_without_syn(), self.load_backends(), go_to(Classify);
+            self.has_any_signal(), is_from_peer(), self.load_backends(), go_to(Classify);
+            is_protocol(IPPROTO_UDP), self.lookup_flow(FLOWS_MAP), self.load_backends(), go_to(Classify);
+            self.load_backends(), go_to(ServeLocally);
+        }
+        self.write_icmp_entry_rule();
+    }
+
+    fn write_lease_chain(&mut self) {
+        rules! { self, RenewLease;
+            is_from_link(LOOPBACK_IFINDEX), self.has_probe_source(), has_destination_port(LEASE_PORT),
+                load_meta(KEY_REG, MetaKey::EtherType), update_set(LEASE_SET, None), drop_packet();
+        }
+    }
+
+    fn write_icmp_entry_rule(&mut self) {
+        rules! { self, Prerouting;
+            self.is_icmp_error(), lookup_priority(self.load_icmp_port_key(KEY_REG), SERVICES_MAP),
+                go_to(ForwardIcmpError);
+        }
+    }
+
     fn write_classify_chains(&mut self) {
         rules! { self, Prerouting;
             self.has_probe_source(), go_to(SendProbe);
             self.load_backends(), go_to(Classify);
-            self.is_icmp_error(), lookup_priority(self.load_icmp_port_key(KEY_REG), SERVICES_MAP),
-                go_to(ForwardIcmpError);
         }
+        self.write_icmp_entry_rule();
 
         rules! { self, Classify;
             is_from_peer(), go_to(ClassifyFromPeer);
@@ -252,6 +283,8 @@ impl<'a> ChainWriter<'a> {
         rules! { self, BeginFlow;
             has_priority_bits(BackendsId::SLOT_COUNT_MASK, 0), go_to(ClearAndServe);
             has_backends_flag(BackendsId::REMOTE_ONLY_FLAG), go_to(ForwardRemoteOnly);
+            // The slots may be outdated. A sticky client still needs the node that knows its Pod.
+            has_priority_bits(BackendsId::STICKY_FLAG, 0), lacks_lease(), go_to(ClearAndServe);
             // A helper expects the related connections on the node that has seen the first one.
             has_ct_helper(), go_to(ClearAndServe);
             has_backends_flag(BackendsId::FORCED_FLAG), go_to(ForwardAlways);
@@ -1013,6 +1046,10 @@ fn load_hop_key() -> NftExpr {
 /// Matches if the priority is a peer that does not seem dead.
 fn is_live_peer() -> NftExpr {
     sequence([load_priority(KEY_REG), is_in_set(LIVE_PEERS_SET)])
+}
+
+fn lacks_lease() -> NftExpr {
+    sequence([load_meta(KEY_REG, MetaKey::EtherType), is_not_in_set(LEASE_SET)])
 }
 
 fn is_from_internal_link() -> NftExpr {

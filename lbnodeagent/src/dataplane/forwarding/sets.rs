@@ -77,6 +77,8 @@ pub(super) const PROVEN_CLIENTS_SET: &str = "proven-clients";
 pub(super) const TRIAL_HOPS_SET: &str = "trials";
 /// Maps a returned probe packet to 1 if its DSCP is intact.
 pub(super) const PROBE_ECHOES_MAP: &str = "echoes";
+/// Contains the table's Ethernet type while an agent holds the [lease](super::lease).
+pub(super) const LEASE_SET: &str = "lease";
 
 /// Remembered flows of a family. Further TCP connections are found by their slot and by queries; further UDP flows are
 /// served here.
@@ -101,9 +103,13 @@ const MAX_COUNTED_CLIENTS: u32 = 1 << 12;
 const HOP_EVIDENCE_TIMEOUT: Duration = Duration::from_secs(5);
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the table still chooses Pods after an agent has crashed. A running agent renews the lease every second.
+pub const LEASE_TIMEOUT: Duration = Duration::from_secs(8);
+/// Expired elements take up room until the kernel collects them.
+const MAX_LEASE_ELEMENTS: u32 = 16;
 
 /// The elements of VIPs last for `vip_timeout`.
-pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 34] {
+pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 35] {
     use NftDataType as Type;
 
     // Numbers of peers and of backends have the type of the packet's priority, in which rules keep them.
@@ -151,6 +157,7 @@ pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 34]
         dynamic_set(PROVEN_CLIENTS_SET, client_and_peer, None, HOP_EVIDENCE_TIMEOUT),
         dynamic_set(TRIAL_HOPS_SET, hop, None, HOP_EVIDENCE_TIMEOUT),
         dynamic_set(PROBE_ECHOES_MAP, echo, Some(number), SEARCH_TIMEOUT),
+        dynamic_set(LEASE_SET, Type::ETHER_TYPE, None, LEASE_TIMEOUT).with_dynamic_size(MAX_LEASE_ELEMENTS),
     ]
 }
 

@@ -62,6 +62,7 @@ pub(crate) enum PacketHeader {
 #[derive(Clone, Copy, Debug)]
 #[repr(u32)]
 pub(crate) enum MetaKey {
+    EtherType = NFT_META_PROTOCOL,
     Priority = NFT_META_PRIORITY,
     Mark = NFT_META_MARK,
     InputInterface = NFT_META_IIF,

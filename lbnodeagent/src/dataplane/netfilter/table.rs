@@ -24,6 +24,7 @@ impl NftDataType {
     const IPV4_ADDRESS: Self = Self { id: 7, bytes: 4 };
     const IPV6_ADDRESS: Self = Self { id: 8, bytes: 16 };
     pub(crate) const MAC_ADDRESS: Self = Self { id: 9, bytes: 6 };
+    pub(crate) const ETHER_TYPE: Self = Self { id: 10, bytes: 2 };
     pub(crate) const PROTOCOL: Self = Self { id: 12, bytes: 1 };
     pub(crate) const PORT: Self = Self { id: 13, bytes: 2 };
     pub(crate) const MARK: Self = Self { id: 19, bytes: 4 };
@@ -402,6 +403,13 @@ pub(crate) fn address_bytes(ip: IpAddr) -> Vec<u8> {
     match ip {
         IpAddr::V4(ip) => ip.octets().to_vec(),
         IpAddr::V6(ip) => ip.octets().to_vec(),
+    }
+}
+
+pub(crate) const fn ether_type(family: Family) -> [u8; 2] {
+    match family {
+        Family::V4 => [0x08, 0x00],
+        Family::V6 => [0x86, 0xdd],
     }
 }
 
