@@ -483,6 +483,7 @@ fn add_traffic_facts(facts: &mut FactList, view: &ClusterView<'_>, key: &Service
         nodes.retain(|node| is_routed || owners.contains(node));
         let state = service_state.unwrap_or_else(|| match mode {
             _ if !service.ports.iter().any(|port| mode.is_safe_for(port)) => "off for all its ports",
+            _ if service.has_ftp_port() => "off: FTP needs all its ports on the same Pod",
             ForwardingMode::Always if status.needs_evidence() => "on: its group has directServerReturn: true",
             _ => status.message.trim_start_matches("forwarding is "),
         });

@@ -267,6 +267,10 @@ fn explain_names_why_service_is_not_forwarded() {
             vec!["a: off for all its ports", "off for port 21: it needs a helper"],
         ),
         (
+            ports("{port: 21}, {port: 50000}"),
+            vec!["a: off: FTP needs all its ports", "off for port 21"],
+        ),
+        (
             ports("{port: 80}, {port: 9, protocol: SCTP}"),
             vec!["a: on", "off for port 9: only TCP and UDP"],
         ),

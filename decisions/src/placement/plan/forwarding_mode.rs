@@ -42,6 +42,15 @@ impl ForwardingMode {
     }
 }
 
+impl ManagedService {
+    /// Passive FTP opens data connections to the Service's other ports, and they must reach the same Pod.
+    pub fn has_ftp_port(&self) -> bool {
+        self.ports
+            .iter()
+            .any(|port| port.protocol == TCP && port.needs_conntrack_helper())
+    }
+}
+
 /// Whether nodes that query each other find all connections of a Service after its address has moved.
 pub fn connections_can_follow(service: &ManagedService) -> bool {
     let is_found = |port: &NamedPort| matches!(port.protocol, TCP | UDP) && !port.needs_conntrack_helper();

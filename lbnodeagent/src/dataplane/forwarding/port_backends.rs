@@ -116,7 +116,7 @@ fn find_pods<'a>(
     let forwards = match ctx.mode {
         ForwardingMode::Never => false,
         _ if has_hints || !slices.iter().any(|slice| slice.has_usable) => false,
-        _ if service.has_other_proxy => is_remote_only,
+        _ if service.has_other_proxy || service.has_ftp_port() => is_remote_only,
         ForwardingMode::Always => true,
         // The fallback to this node would move a sticky client to another Pod.
         ForwardingMode::Auto => is_remote_only || (ctx.is_auto_mode_active && !service.is_sticky),
@@ -291,6 +291,10 @@ mod tests {
     const AUTO_INACTIVE: FixtureChange = |fixture| fixture.is_auto_mode_active = false;
     const TOPOLOGY_HINTS: FixtureChange = |fixture| fixture.slices[0].has_hints = true;
     const FTP_PORT: FixtureChange = |fixture| fixture.service.ports[0].port = 21;
+    const BESIDE_FTP: FixtureChange =
+        |fixture| fixture.service.ports = [port("http", TCP, 80), port("ftp", TCP, 21)].into();
+    const BESIDE_TFTP: FixtureChange =
+        |fixture| fixture.service.ports = [port("http", TCP, 80), port("tftp", UDP, 69)].into();
     const UDP_PORT: FixtureChange = |fixture| {
         fixture.service.ports[0].protocol = UDP;
         fixture.slices[0].ports = [port("http", UDP, 8080)].into();
@@ -300,7 +304,7 @@ mod tests {
 
     #[test]
     fn mode_policy_and_pods_select_backends() {
-        let rows: [(&[FixtureChange], &str); 27] = [
+        let rows: [(&[FixtureChange], &str); 31] = [
             (&[], "aab++"),
             (&[POLICY_LOCAL], "aab"),
             (&[REMOTE_PODS], "bd"),
@@ -325,6 +329,10 @@ mod tests {
             (&[TOPOLOGY_HINTS, POLICY_LOCAL], "aab"),
             (&[FTP_PORT, MODE_ALWAYS], ""),
             (&[FTP_PORT, POLICY_LOCAL, REMOTE_PODS], "bd!"),
+            (&[BESIDE_FTP, POLICY_LOCAL], ""),
+            (&[BESIDE_FTP, MODE_ALWAYS], ""),
+            (&[BESIDE_FTP, POLICY_LOCAL, REMOTE_PODS], "bd!"),
+            (&[BESIDE_TFTP], "aab++"),
             (&[UDP_PORT], ""),
             (&[UDP_PORT, MODE_ALWAYS], "aab++"),
             (&[POLICY_LOCAL, REMOTE_PODS, UDP_PORT], "bd!"),
