@@ -43,6 +43,8 @@ pub(super) struct ForwardingController {
     pub(super) previous_peers: Vec<ForwardingPeer>,
     /// The nodes that have a penalty in some subnet.
     demoted: BTreeMap<String, CandidateNode>,
+    /// See [`BackendSelectionInput::draining`].
+    draining: BTreeSet<NodeNameHash>,
     /// The names of the links with peers.
     link_names: BTreeMap<u32, String>,
     /// Subnets of VIPs in which this node has no address, and so no peers.
@@ -87,12 +89,13 @@ impl ForwardingController {
         self.is_proxy_replaced = ctx.job_results.has_proxy_rules == Some(true) && !meta.has_proxy_rules;
         self.has_cilium = kube_proxy::has_cilium(kernel);
         self.unnumbered_subnets.clone_from(&meta.unnumbered_subnets);
+        self.draining = draining_nodes(ctx);
 
-        let is_serving = !meta.is_drained && !meta.subnets.is_empty();
         let mut local = LocalNode {
-            node: BackendNode::new(ctx.node_name(), is_serving),
+            node: BackendNode::new(ctx.node_name(), !meta.subnets.is_empty()),
             ..LocalNode::default()
         };
+        local.node.is_excluded = meta.is_drained;
         for (name, subnets) in plan::subnets_by_interface(kernel, config) {
             let Some(link) = kernel.link_by_name(&name) else {
                 continue;
@@ -206,6 +209,7 @@ impl ForwardingController {
             is_auto_mode_active: !self.lacks_kube_proxy(ctx) && self.forwarder.failure().is_none(),
             unnumbered_subnets: &self.unnumbered_subnets,
             demoted: &self.demoted,
+            draining: &self.draining,
             subnets: None,
             eligible: BTreeMap::new(),
         };
@@ -364,6 +368,14 @@ const CONNECTIONS_FAIL_MESSAGE: &str = "forwarded connections completed clearly 
     served. Check that every node can answer the clients directly: its routes, rp_filter, and rules that mark or \
     filter outgoing packets";
 
+/// The exclusion label alone does not announce maintenance: control plane nodes have it all the time.
+fn draining_nodes(ctx: &Context) -> BTreeSet<NodeNameHash> {
+    let nodes = ctx.cluster.nodes();
+    let draining =
+        nodes.filter(|(name, node)| node.is_to_be_deleted || (node.is_cordoned && ctx.cluster.is_excluded(name)));
+    draining.map(|(name, _)| NodeNameHash::from_name(name)).collect()
+}
+
 /// How long a node that seems dead may still be alive.
 fn dead_timeout(ctx: &Context) -> Duration {
     let reset_after = ctx.settings.reset_after;
@@ -377,6 +389,7 @@ struct PortBackendFinder<'a> {
     is_auto_mode_active: bool,
     unnumbered_subnets: &'a BTreeSet<IpNet>,
     demoted: &'a BTreeMap<String, CandidateNode>,
+    draining: &'a BTreeSet<NodeNameHash>,
     /// The subnets of this node and its peers.
     subnets: Option<BTreeSet<IpNet>>,
     eligible: BTreeMap<EligibilityKey<'a>, BTreeSet<NodeNameHash>>,
@@ -400,6 +413,7 @@ impl<'a> PortBackendFinder<'a> {
                 vip,
                 local_node,
                 mode: if is_unnumbered { ForwardingMode::Never } else { mode },
+                draining: self.draining,
                 eligible: self.eligible_nodes(peers, service, vip),
                 is_auto_mode_active,
             };
@@ -444,7 +458,10 @@ impl<'a> PortBackendFinder<'a> {
             let mut selected: Vec<&BackendNode> = selected.collect();
 
             let penalty = |node: &BackendNode| self.demoted.get(&node.name).map_or(0, |node| node.penalty(vip));
-            let serving = selected.iter().copied().filter(|node| node.is_serving);
+            let serving = selected
+                .iter()
+                .copied()
+                .filter(|node| node.is_serving && !node.is_excluded);
             let least = serving.map(penalty).min();
             selected.retain(|node| least.is_none_or(|least| penalty(node) <= least));
             selected.into_iter().filter_map(|node| node.id).collect()

@@ -62,6 +62,7 @@ struct RawNodeMetadata {
 #[serde(default)]
 struct RawSpec {
     taints: Option<Vec<RawTaint>>,
+    unschedulable: Option<bool>,
     #[serde(rename = "podCIDRs")]
     pod_cidrs: Option<Vec<String>>,
 }
@@ -110,6 +111,7 @@ impl From<RawNode> for SlimNode {
             },
             node: CachedNode {
                 is_to_be_deleted: has_taint(TO_BE_DELETED_TAINT),
+                is_cordoned: spec.unschedulable == Some(true),
                 lacks_network: conditions.iter().any(reports_no_network) || has_taint(CILIUM_NOT_READY_TAINT),
                 is_shutting_down: ready_messages.any(|message| message.contains(SHUTDOWN_MESSAGE)),
                 plugin_ips: annotated_identities(&annotations).collect(),
@@ -138,6 +140,7 @@ pub struct CachedNode {
     pub has_exclude_label: bool,
     /// A taint says that it is about to be deleted, and load balancers leave it out (KEP-3458).
     pub is_to_be_deleted: bool,
+    pub is_cordoned: bool,
     /// Its Pods have no network, as its condition `NetworkUnavailable` or Cilium's taint says.
     pub lacks_network: bool,
     /// Its kubelet stops all Pods, because the node shuts down.
@@ -163,6 +166,7 @@ impl CachedNode {
     pub(crate) fn has_same_state(&self, other: &Self) -> bool {
         let flags = |node: &Self| (node.has_exclude_label, node.is_to_be_deleted, node.lacks_network);
         (flags(self), &self.uid, &self.plugin_ips) == (flags(other), &other.uid, &other.plugin_ips)
+            && self.is_cordoned == other.is_cordoned
             && (&self.internal_ips, &self.external_ips, &self.pod_networks)
                 == (&other.internal_ips, &other.external_ips, &other.pod_networks)
     }
@@ -235,6 +239,16 @@ mod tests {
             let wire: SlimNode = serde_json::from_value(node).unwrap();
             assert_eq!(Arc::<CachedNode>::from(wire).is_shutting_down, expected, "{message}");
         }
+    }
+
+    #[test]
+    fn cordon_changes_the_state() {
+        let [cordoned, schedulable] = [json!(true), json!(null)].map(|value| {
+            let wire: SlimNode = serde_json::from_value(json!({"spec": {"unschedulable": value}})).unwrap();
+            wire.node
+        });
+        assert!(cordoned.is_cordoned && !schedulable.is_cordoned);
+        assert!(!cordoned.has_same_state(&schedulable));
     }
 
     #[test]

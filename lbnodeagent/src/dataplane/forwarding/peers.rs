@@ -28,8 +28,10 @@ pub struct BackendNode {
     pub id: Option<NodeNameHash>,
     /// A digest of its name, the same on all nodes.
     pub(super) seed: u64,
-    /// Whether it may take new connections: it is not drained, and its kube-proxy works.
+    /// Whether it can take new connections: its interface is up, and its kube-proxy works.
     pub is_serving: bool,
+    /// Whether a label or taint excludes it from load balancers.
+    pub is_excluded: bool,
     /// Whether its agent stops. The node may be about to shut down.
     pub is_leaving: bool,
 }
@@ -43,6 +45,7 @@ impl BackendNode {
             id: Some(NodeNameHash::from_name(name)),
             seed,
             is_serving,
+            is_excluded: false,
             is_leaving: false,
         }
     }
@@ -166,7 +169,8 @@ impl PeerList {
         let previous = self.entries.remove(name).map(|entry| entry.peer);
         peer.node = BackendNode {
             is_leaving: meta.is_leaving,
-            ..BackendNode::new(name, !meta.is_drained)
+            is_excluded: meta.is_drained,
+            ..BackendNode::new(name, true)
         };
         peer.number = previous
             .as_ref()

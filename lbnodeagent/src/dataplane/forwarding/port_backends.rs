@@ -27,6 +27,8 @@ pub struct BackendSelectionInput<'a> {
     pub local_node: NodeNameHash,
     /// The nodes that could announce the address, as far as they are this node or its peers.
     pub eligible: &'a BTreeSet<NodeNameHash>,
+    /// The nodes that are about to go down. With the policy Cluster, their Pods serve only if no other Pod is ready.
+    pub draining: &'a BTreeSet<NodeNameHash>,
     /// The setting of the Service's groups.
     pub mode: ForwardingMode,
     /// Whether nothing shows that forwarding fails on this node.
@@ -123,12 +125,14 @@ fn find_pods<'a>(
     };
 
     let mut local_pods = Vec::new();
+    let mut uses_excluded_nodes = false;
     let weights = if !forwards {
         BTreeMap::new()
     } else if service.is_traffic_local {
         prefer_eligible(pod_counts, ctx.eligible)
-    } else if uses_local_pods(service, &slices, ctx) {
+    } else if let Some(pod_counts) = weights_for_local_pods(service, &slices, pod_counts, ctx) {
         local_pods = find_local_pods(&slices, ctx);
+        uses_excluded_nodes = true;
         pod_counts
     } else {
         ctx.eligible.iter().map(|node| (*node, 1)).collect()
@@ -138,6 +142,7 @@ fn find_pods<'a>(
         is_sticky: forwards && service.is_sticky,
         is_forced: forwards && ctx.mode == ForwardingMode::Always,
         is_remote_only,
+        uses_excluded_nodes,
         weights,
     };
     PortPods {
@@ -177,18 +182,28 @@ fn prefer_eligible(mut pod_counts: PodCounts, eligible: &BTreeSet<NodeNameHash>)
     pod_counts
 }
 
-/// Whether each node serves the policy Cluster by its own Pods. Otherwise all nodes serve, and kube-proxy chooses among
-/// all Pods: only it knows which client belongs to which Pod and which clients are allowed, and only it reaches Pods of
-/// other nodes.
-fn uses_local_pods(service: &ManagedService, slices: &[&SliceEndpoints], ctx: &BackendSelectionInput<'_>) -> bool {
+/// The nodes' weights if each node serves the policy Cluster with its own Pods. Otherwise all nodes serve, and
+/// kube-proxy chooses among all Pods: only it knows which client belongs to which Pod and which clients are allowed, and
+/// only it reaches Pods of other nodes.
+fn weights_for_local_pods(
+    service: &ManagedService,
+    slices: &[&SliceEndpoints],
+    mut pod_counts: PodCounts,
+    ctx: &BackendSelectionInput<'_>,
+) -> Option<PodCounts> {
+    let has_other_pods = pod_counts.keys().any(|node| !ctx.draining.contains(node));
+    let is_skipped = |node: &NodeNameHash| has_other_pods && ctx.draining.contains(node);
+    pod_counts.retain(|node, _| !is_skipped(node));
+
     let family = Family::of(ctx.vip);
     let all_endpoints = || slices.iter().flat_map(|slice| endpoints_in_family(slice, family));
-
-    !service.is_sticky
+    let is_covered = |node: NodeNameHash| ctx.eligible.contains(&node) || is_skipped(&node);
+    let uses_local_pods = !service.is_sticky
         && !service.is_restricted
         && slices.iter().all(|slice| slice.is_complete)
-        && all_endpoints().all(|endpoint| endpoint.node.is_some_and(|node| ctx.eligible.contains(&node)))
-        && all_endpoints().any(|endpoint| endpoint.is_ready)
+        && all_endpoints().all(|endpoint| endpoint.node.is_some_and(is_covered))
+        && all_endpoints().any(|endpoint| endpoint.is_ready);
+    uses_local_pods.then_some(pod_counts)
 }
 
 fn find_local_pods(slices: &[&SliceEndpoints], ctx: &BackendSelectionInput<'_>) -> Vec<(usize, IpAddr)> {
@@ -236,6 +251,7 @@ mod tests {
         service: ManagedService,
         slices: Vec<SliceEndpoints>,
         eligible: &'static [&'static str],
+        draining: &'static [&'static str],
         mode: ForwardingMode,
         is_auto_mode_active: bool,
     }
@@ -250,6 +266,7 @@ mod tests {
                 },
                 slices: vec![http_slice(&[("a", true), ("a", true), ("b", true), ("c", false)])],
                 eligible: &NODES,
+                draining: &[],
                 mode: ForwardingMode::Auto,
                 is_auto_mode_active: true,
             }
@@ -260,6 +277,7 @@ mod tests {
                 vip: [10, 0, 0, 9].into(),
                 local_node: NodeNameHash::from_name("a"),
                 eligible: &self.eligible.iter().map(|name| NodeNameHash::from_name(name)).collect(),
+                draining: &self.draining.iter().map(|name| NodeNameHash::from_name(name)).collect(),
                 mode: self.mode,
                 is_auto_mode_active: self.is_auto_mode_active,
             };
@@ -352,6 +370,36 @@ mod tests {
                 change(&mut fixture);
             }
             assert_eq!(fixture.outcome(), expected, "row {row}");
+        }
+    }
+
+    #[test]
+    fn pods_on_draining_nodes_are_last_resort() {
+        let rows: [(&[&str], &[&str], &str); 4] = [
+            (&["b"], &NODES, "aa++"),
+            // The node has rebooted, and its agent is not back yet.
+            (&["b"], &["a", "c", "d"], "aa++"),
+            (&["a", "b"], &NODES, "aab++"),
+            (&["a", "b"], &["a", "c", "d"], "acd"),
+        ];
+        for (draining, eligible, expected) in rows {
+            let fixture = ServiceFixture {
+                eligible,
+                draining,
+                ..ServiceFixture::new()
+            };
+            assert_eq!(fixture.outcome(), expected, "{draining:?} of {eligible:?}");
+        }
+    }
+
+    #[test]
+    fn excluded_nodes_serve_only_their_own_pods_with_policy_cluster() {
+        let rows: [(FixtureChange, bool); 3] = [(MODE_ALWAYS, true), (POLICY_LOCAL, false), (EDGE_NODES, false)];
+        for (change, expected) in rows {
+            let mut fixture = ServiceFixture::new();
+            change(&mut fixture);
+            let backends = fixture.served_ports().remove(0).backends.unwrap();
+            assert_eq!(backends.uses_excluded_nodes, expected);
         }
     }
 

@@ -18,6 +18,7 @@ const MAX_HASHES_PER_NODE: u32 = 16;
 
 /// The nodes that serve new connections to a port, and how packets get there.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[allow(clippy::struct_excessive_bools)] // Independent flags.
 pub struct BackendNodes {
     /// The nodes, each with its number of Pods. Empty if the node that receives a connection serves it.
     pub weights: BTreeMap<NodeNameHash, u32>,
@@ -27,6 +28,8 @@ pub struct BackendNodes {
     pub is_forced: bool,
     /// The policy is Local and only other nodes have Pods, so this node cannot serve a connection.
     pub is_remote_only: bool,
+    /// The policy is Cluster and each node uses only its own Pods, so excluded nodes need slots for theirs.
+    pub uses_excluded_nodes: bool,
 }
 
 impl BackendNodes {
@@ -123,7 +126,8 @@ fn slot_candidates<'a>(nodes: &'a ForwardingNodes, backends: &BackendNodes, fami
     let is_serving = |candidate: &SlotCandidate| {
         let has_link = |peer: &ForwardingPeer| peer.answering_links(family).next().is_some();
         let answers = candidate.peer.is_none_or(has_link);
-        answers && candidate.node.is_serving && (backends.is_sticky || !candidate.node.is_leaving)
+        let is_admitted = backends.uses_excluded_nodes || !candidate.node.is_excluded;
+        answers && is_admitted && candidate.node.is_serving && (backends.is_sticky || !candidate.node.is_leaving)
     };
     let is_available = |candidate: &SlotCandidate| candidate.accepts_connections && is_serving(candidate);
     if candidates.iter().any(is_available) {
@@ -215,7 +219,8 @@ mod tests {
     fn unavailable_node_changes_only_its_slots() {
         let backends = backends_with_pods(&[1, 2, 1, 1, 3]);
         let before = slot_tables(&nodes_seen_by(0, 5), 0, &backends);
-        let changes: [fn(&mut ForwardingPeer); 3] = [
+        let changes: [fn(&mut ForwardingPeer); 4] = [
+            |peer| peer.node.is_excluded = true,
             |peer| peer.seems_dead = true,
             |peer| peer.node.is_serving = false,
             |peer| peer.node.is_leaving = true,
@@ -231,6 +236,21 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn excluded_nodes_keep_slots_for_their_own_pods() {
+        let backends = BackendNodes {
+            uses_excluded_nodes: true,
+            ..backends_with_pods(&[1, 1, 1])
+        };
+        let mut nodes = nodes_seen_by(0, 3);
+        let before = slot_tables(&nodes, 0, &backends);
+        nodes.peers[0].node.is_excluded = true;
+        assert_eq!(slot_tables(&nodes, 0, &backends), before);
+
+        nodes.peers[0].node.is_serving = false;
+        assert!(!slot_tables(&nodes, 0, &backends).concat().contains(&1));
     }
 
     #[test]
@@ -256,7 +276,7 @@ mod tests {
         assert!(owners.iter().all(|node| *node == 0));
 
         let mut nodes = nodes_seen_by(0, 3);
-        nodes.peers[0].node.is_serving = false;
+        nodes.peers[0].node.is_excluded = true;
         let owners = slot_tables(&nodes, 0, &backends_with_pods(&[0, 1, 0])).concat();
         assert!(owners.iter().all(|node| *node == 1));
     }
