@@ -33,6 +33,33 @@ fn owner_without_gateway_hands_over() -> Result<()> {
     })
 }
 
+/// `firewall_that_passes_only_translated_connections_moves_nothing` tests the other side.
+#[test]
+fn outbound_connections_do_not_end_firewall_demotion() -> Result<()> {
+    const OUTBOUND_ONLY: Fault = Fault {
+        action: FaultAction::OnNode(
+            "nft 'table ip closed { chain forward { type filter hook forward priority 0; policy drop; \
+             ct state established accept; ip saddr 10.244.11.0/24 accept; }; }'",
+            "nft delete table ip closed",
+        ),
+        ..FIREWALL
+    };
+
+    Lab::run(LabOptions::default(), async |lab| {
+        let site = Site::start(&lab).await?;
+        site.fail(OUTBOUND_ONLY, "w11", VIP).await?;
+
+        for server in ["10.244.12.2", OTHER_VIP] {
+            let url = format!("http://{server}/");
+            wait_until(&url, LONG_TIMEOUT, async || lab.http_get("w11-pod2", &url).await).await?;
+        }
+        site.check_stays_elsewhere(VIP, "w11", 12).await?;
+
+        OUTBOUND_ONLY.set(&lab, "w11", false).await?;
+        site.wait_for_sole_owner().await
+    })
+}
+
 #[test]
 fn owner_that_forwards_nothing_hands_over() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {

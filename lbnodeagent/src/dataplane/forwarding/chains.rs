@@ -29,7 +29,7 @@ pub(super) enum Chain {
     BeforeIpvs,
     /// Restores the copy.
     AfterIpvs,
-    /// Counts new connections and probes that reach the node's firewall.
+    /// Counts new connections to VIPs and probes that reach the node's firewall.
     BeforeFirewall,
     /// Counts those that have passed it.
     AfterFirewall,

@@ -45,7 +45,7 @@ pub enum FlowCounter {
     Searched,
     /// Such searches that have come to an end.
     Resolved,
-    /// First packets of any routed connection that have reached the node's firewall, and that have passed it.
+    /// First packets from external clients to VIPs that have reached the node's firewall, and that have passed it.
     BeforeFirewall,
     AfterFirewall,
     /// The same for the agent's probes of the firewall.

@@ -241,7 +241,7 @@ fn write_elements(table: NftTable, update: &TableUpdate, mark: Option<u32>, is_f
 }
 
 /// The elements of VIPs, by set.
-fn vip_elements(vips: &BTreeMap<IpAddr, ForwardedVip>, family: Family) -> [(&'static str, LazyElements<'_>); 6] {
+fn vip_elements(vips: &BTreeMap<IpAddr, ForwardedVip>, family: Family) -> [(&'static str, LazyElements<'_>); 7] {
     let vips = vips.iter().filter(move |(ip, _)| Family::of(**ip) == family);
     let ports = vips
         .clone()
@@ -257,12 +257,13 @@ fn vip_elements(vips: &BTreeMap<IpAddr, ForwardedVip>, family: Family) -> [(&'st
 
     let owners = vips.clone().filter_map(|(ip, vip)| Some((*ip, vip.previous_owner?)));
     let owners = owners.map(|(ip, peer)| map_element(&address_bytes(ip), &peer.to_ne_bytes()));
-    let moved = vips.filter(|(_, vip)| vip.has_moved);
+    let moved = vips.clone().filter(|(_, vip)| vip.has_moved);
     let moved_local = moved.clone().filter(|(_, vip)| vip.is_owned);
     let vip_element = |(ip, _): (&IpAddr, &ForwardedVip)| set_element(&address_bytes(*ip));
 
     [
         (SERVICES_MAP, Box::new(services)),
+        (VIPS_SET, Box::new(vips.map(vip_element))),
         (QUIC_PORTS_SET, Box::new(quic)),
         (LOCAL_PODS_MAP, Box::new(pods)),
         (PREVIOUS_OWNERS_MAP, Box::new(owners)),

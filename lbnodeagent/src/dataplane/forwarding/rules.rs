@@ -683,13 +683,21 @@ impl<'a> ChainWriter<'a> {
         let is_probe = sequence([is_from_link(LOOPBACK_IFINDEX), self.has_probe_source(), has_no_peer]);
         rules! { self, SendProbe; is_probe.clone(), accept_packet(); }
 
+        // A firewall that drops all clients may still pass whatever Pods and containers send, even to a VIP.
+        let is_new_client = sequence([
+            has_ct_state(CT_NEW),
+            load_meta(KEY_REG, MetaKey::InputInterface),
+            is_in_set(EXTERNAL_LINKS_SET),
+            load_original_destination(KEY_REG, self.table.family),
+            is_in_set(VIPS_SET),
+        ]);
         rules! { self, BeforeFirewall;
             is_probe.clone(), increment(FlowCounter::ProbeBeforeFirewall), accept_packet();
-            has_ct_state(CT_NEW), increment(FlowCounter::BeforeFirewall);
+            is_new_client.clone(), increment(FlowCounter::BeforeFirewall);
         }
         rules! { self, AfterFirewall;
             is_probe, increment(FlowCounter::ProbeAfterFirewall), drop_packet();
-            has_ct_state(CT_NEW), increment(FlowCounter::AfterFirewall);
+            is_new_client, increment(FlowCounter::AfterFirewall);
         }
     }
 

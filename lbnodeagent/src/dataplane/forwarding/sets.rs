@@ -8,6 +8,8 @@ use crate::dataplane::netfilter::table::{NftDataType, NftTable, SetSpec};
 
 /// Maps a port of a VIP to the ID of its backends.
 pub(super) const SERVICES_MAP: &str = "services";
+/// The VIPs in that map.
+pub(super) const VIPS_SET: &str = "addresses";
 /// The UDP ports of VIPs that are QUIC's.
 pub(super) const QUIC_PORTS_SET: &str = "quic";
 /// Maps a port of a VIP and an index to a Pod of this node.
@@ -109,7 +111,7 @@ pub const LEASE_TIMEOUT: Duration = Duration::from_secs(8);
 const MAX_LEASE_ELEMENTS: u32 = 16;
 
 /// The elements of VIPs last for `vip_timeout`.
-pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 35] {
+pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 36] {
     use NftDataType as Type;
 
     // Numbers of peers and of backends have the type of the packet's priority, in which rules keep them.
@@ -124,6 +126,7 @@ pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 35]
 
     [
         SetSpec::new(SERVICES_MAP, table.vip_port_type(), Some(number)).with_timeout(vip_timeout),
+        SetSpec::new(VIPS_SET, address, None).with_timeout(vip_timeout),
         SetSpec::new(QUIC_PORTS_SET, Type::concat(&[address, Type::PORT]), None).with_timeout(vip_timeout),
         table.pod_map(LOCAL_PODS_MAP).with_timeout(vip_timeout),
         SetSpec::new(PREVIOUS_OWNERS_MAP, address, Some(number)).with_timeout(vip_timeout),
