@@ -3,6 +3,7 @@
 mod benchmarks;
 mod changes;
 mod clients;
+mod dead_owner;
 mod networks;
 pub(crate) mod site;
 

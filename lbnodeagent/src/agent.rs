@@ -263,6 +263,8 @@ impl Agent {
         self.ctx.now = host.now();
         let uptime = self.ctx.now.uptime;
         self.check_health(host);
+        self.ctx
+            .set_reaches_gateway(self.health.reaches_gateway(), &mut self.effects);
         let changed_vips = self.ctx.cluster.take_dirty_scope();
         let scope = self.effects.take_due_scope(uptime, changed_vips, force_full_sync);
         let is_full_sync = scope == ReconcileScope::All;

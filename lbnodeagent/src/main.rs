@@ -9,6 +9,7 @@ use lbnodeagent::agent::AgentSettings;
 use lbnodeagent::api_address;
 use lbnodeagent::bgp::config::sidecar;
 use lbnodeagent::bgp::status::DaemonSocket;
+use lbnodeagent::dataplane::forwarding::peers::DEFAULT_RESET_AFTER_SECONDS;
 use lbnodeagent::dataplane::kube_proxy;
 use lbnodeagent::dataplane::reply_routing::{MarkMask, RoutingSettings};
 use lbnodeagent::liveness::members::{GossipKeys, MEMBERLIST_LOG_FILTER};
@@ -65,8 +66,9 @@ struct AgentFlags {
     /// Forward packets to the node that serves their connection, so that connections survive when an address moves.
     #[arg(long, env = "PURELB_SEND_FLOWS_ON", default_value = "true", action = clap::ArgAction::Set)]
     send_flows_on: bool,
-    /// Reset open connections to Pods of a node that has been dead for so many seconds. 0 never resets them.
-    #[arg(long, env = "PURELB_RESET_AFTER_SECONDS", default_value = "30")]
+    /// Seconds after which open connections through a dead node or to its Pods are reset. With the default, connections
+    /// that a dead owner did not forward wait only 10 s. 0 sets no limit, except five minutes for those through the node.
+    #[arg(long, env = "PURELB_RESET_AFTER_SECONDS", default_value_t = DEFAULT_RESET_AFTER_SECONDS)]
     reset_after_seconds: u16,
     /// Health port of kube-proxy or its replacement, on loopback. 0 turns the check off.
     #[arg(long, env = "PURELB_KUBE_PROXY_HEALTH_PORT", default_value_t = kube_proxy::DEFAULT_HEALTH_PORT)]

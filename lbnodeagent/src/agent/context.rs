@@ -108,6 +108,8 @@ pub(super) struct Context {
     pub(super) job_results: JobResults,
     /// The state of the agent's tables in the kernel.
     pub(super) tables: TableWriter,
+    /// Whether the gateway of the nodes' network responds.
+    reaches_gateway: bool,
 }
 
 impl Context {
@@ -121,6 +123,7 @@ impl Context {
             peers: PeerAddresses::new(),
             peer_view: PeerView::default(),
             tables: TableWriter::default(),
+            reaches_gateway: false,
             job_results: JobResults {
                 is_api_reachable: true,
                 ..JobResults::default()
@@ -250,10 +253,18 @@ impl Context {
         members.filter_map(|(name, member)| (name != self.node_name()).then_some(member))
     }
 
-    /// Whether this node reaches another one or the API server. If not, it is isolated itself, and its connections
-    /// resume later.
+    pub(super) fn set_reaches_gateway(&mut self, reaches_gateway: bool, effects: &mut EffectQueue) {
+        let was_connected = self.is_connected();
+        self.reaches_gateway = reaches_gateway;
+        if self.is_connected() != was_connected {
+            effects.requeue_all(self.now.uptime);
+        }
+    }
+
+    /// Whether this node reaches another one, the API server or the gateway. If not, it is isolated itself, and its
+    /// connections resume later.
     pub(super) fn is_connected(&self) -> bool {
-        self.peer_view.live_members.len() > 1 || self.job_results.is_api_reachable
+        self.peer_view.live_members.len() > 1 || self.job_results.is_api_reachable || self.reaches_gateway
     }
 }
 

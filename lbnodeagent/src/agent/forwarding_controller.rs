@@ -19,7 +19,7 @@ use super::effect_queue::EffectQueue;
 use super::vip_planner::PlacementDecision;
 use crate::dataplane::forwarding::counters::FlowCounter;
 use crate::dataplane::forwarding::health::{ForwardingFailure, HopProbe, ProbeFault};
-use crate::dataplane::forwarding::peers::{ABSENCE_TIMEOUT, BackendNode, ForwardingPeer, LocalNode, PeerList};
+use crate::dataplane::forwarding::peers::{BackendNode, DeadPeerTimeouts, ForwardingPeer, LocalNode, PeerList};
 use crate::dataplane::forwarding::port_backends::{self, BackendSelectionInput, MAX_PORTS_PER_VIP, PortWithBackends};
 use crate::dataplane::forwarding::{ForwardingCheckResult, ForwardingPlanner, TableUpdate};
 use crate::dataplane::kube_proxy;
@@ -154,10 +154,10 @@ impl ForwardingController {
         }
 
         if ctx.is_connected() {
-            let timeout = dead_timeout(ctx);
+            let timeouts = DeadPeerTimeouts::from_setting(ctx.settings.reset_after);
             let is_dead = |node: &str| is_dead(node) || self.presumed_dead.contains_key(node);
-            self.forwarder.peers.mark_dead(ctx.now.uptime, timeout, is_dead);
-            if let Some(deadline) = self.forwarder.peers.next_confirmation(ctx.now.uptime) {
+            self.forwarder.peers.mark_dead(ctx.now.uptime, timeouts, is_dead);
+            if let Some(deadline) = self.forwarder.peers.next_dead_timeout(ctx.now.uptime, timeouts) {
                 effects.requeue_all(deadline);
             }
         }
@@ -239,7 +239,7 @@ impl ForwardingController {
         if !ctx.settings.forward_connections && ctx.now.uptime < REMOVAL_DELAY {
             effects.requeue_all(REMOVAL_DELAY);
         }
-        let peer_removal = self.forwarder.peers.next_removal(dead_timeout(ctx));
+        let peer_removal = self.forwarder.peers.next_removal();
         if let Some(deadline) = peer_removal.filter(|_| ctx.tables.has_table(OwnedTable::Flows)) {
             effects.requeue_all(deadline);
         }
@@ -374,12 +374,6 @@ fn draining_nodes(ctx: &Context) -> BTreeSet<NodeNameHash> {
     let draining =
         nodes.filter(|(name, node)| node.is_to_be_deleted || (node.is_cordoned && ctx.cluster.is_excluded(name)));
     draining.map(|(name, _)| NodeNameHash::from_name(name)).collect()
-}
-
-/// How long a node that seems dead may still be alive.
-fn dead_timeout(ctx: &Context) -> Duration {
-    let reset_after = ctx.settings.reset_after;
-    reset_after.map_or(ABSENCE_TIMEOUT, |after| after.min(ABSENCE_TIMEOUT))
 }
 
 /// Finds the ports of VIPs. The nodes that could announce an address are found once for all VIPs of a group and subnet.

@@ -214,6 +214,12 @@ impl HealthController {
         self.checked().map(|(net, monitor)| (*net, monitor.health())).collect()
     }
 
+    /// Whether the gateway of the nodes' network responds.
+    pub(super) fn reaches_gateway(&self) -> bool {
+        self.checked()
+            .any(|(_, monitor)| monitor.setup.is_node_network && monitor.is_gateway_steady())
+    }
+
     pub(super) fn has_link(&self, link: u32) -> bool {
         self.subnets.values().any(|monitor| monitor.setup.link == link)
     }

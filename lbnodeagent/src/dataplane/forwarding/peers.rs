@@ -19,6 +19,33 @@ pub(crate) const ABSENCE_TIMEOUT: Duration = Duration::from_mins(5);
 pub const MAX_PEERS: usize = 128;
 /// How long a full queue can explain the silence of a peer whose agent has stopped. After that it has shut down.
 const MAX_QUEUE_DELAY: Duration = Duration::from_secs(1);
+/// The default of `--reset-after-seconds`. The chart always passes a value, so only the number identifies the default.
+pub const DEFAULT_RESET_AFTER_SECONDS: u16 = 30;
+/// Outlasts a live migration, and ends before TCP's retransmission at about 13 s. The next one comes at 26 s.
+const DEFAULT_PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long open connections wait for a peer that seems dead.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DeadPeerTimeouts {
+    /// For ports that are not forwarded. A dead owner takes all their connections with it, so all clients are waiting.
+    pause: Duration,
+    /// For forwarded ports. After this time the node is no longer a peer.
+    removal: Duration,
+}
+
+impl DeadPeerTimeouts {
+    pub(crate) fn from_setting(reset_after: Option<Duration>) -> Self {
+        let removal = reset_after.map_or(ABSENCE_TIMEOUT, |after| after.min(ABSENCE_TIMEOUT));
+        let is_default = removal == Duration::from_secs(DEFAULT_RESET_AFTER_SECONDS.into());
+        let pause = if is_default { DEFAULT_PAUSE_TIMEOUT } else { removal };
+        Self { pause, removal }
+    }
+
+    /// How long a silent node is [`ForwardingPeer::may_be_late`].
+    const fn max_delay(self, node: &BackendNode) -> Duration {
+        if node.is_leaving { MAX_QUEUE_DELAY } else { self.pause }
+    }
+}
 
 /// A node that serves connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -262,20 +289,24 @@ impl PeerList {
     }
 
     /// Updates which peers seem dead. New connections go to others at once. Packets of open ones are still sent there
-    /// until `timeout`, since the peer may be alive; then clients get a reset.
-    pub(crate) fn mark_dead(&mut self, now: Duration, timeout: Duration, is_dead: impl Fn(&str) -> bool) {
+    /// until their timeout, since the peer may be alive; then clients get a reset.
+    pub(crate) fn mark_dead(&mut self, now: Duration, timeouts: DeadPeerTimeouts, is_dead: impl Fn(&str) -> bool) {
         self.dead_since.retain(|name, _| is_dead(name));
         for (name, PeerEntry { peer, .. }) in &mut self.entries {
             let seems_dead = is_dead(name);
             let since = seems_dead.then(|| *self.dead_since.entry(name.clone()).or_insert(now));
-            let may_be_late = since.is_some_and(|since| !peer.node.is_leaving || now < since + MAX_QUEUE_DELAY);
+            let may_be_late = since.is_some_and(|since| now < since + timeouts.max_delay(&peer.node));
 
             self.has_changed |= (peer.seems_dead, peer.may_be_late) != (seems_dead, may_be_late);
             (peer.seems_dead, peer.may_be_late) = (seems_dead, may_be_late);
         }
 
         let dead_since = self.dead_since.clone();
-        self.remove_where(|name, _| dead_since.get(name).is_some_and(|since| now >= *since + timeout));
+        self.remove_where(|name, _| {
+            dead_since
+                .get(name)
+                .is_some_and(|since| now >= *since + timeouts.removal)
+        });
     }
 
     fn remove_where(&mut self, is_expired: impl Fn(&str, &PeerEntry) -> bool) {
@@ -321,17 +352,18 @@ impl PeerList {
         }
     }
 
-    /// When the next peer can stop being [`ForwardingPeer::may_be_late`].
-    pub(crate) fn next_confirmation(&self, now: Duration) -> Option<Duration> {
-        let confirmations = self.dead_since.values().map(|since| *since + MAX_QUEUE_DELAY);
-        confirmations.filter(|at| now < *at).min()
+    /// When [`Self::mark_dead`] has to run again.
+    pub(crate) fn next_dead_timeout(&self, now: Duration, timeouts: DeadPeerTimeouts) -> Option<Duration> {
+        let deadlines = self.dead_since.iter().filter_map(|(name, since)| {
+            let node = &self.get(name)?.node;
+            Some([*since + timeouts.max_delay(node), *since + timeouts.removal])
+        });
+        deadlines.flatten().filter(|at| now < *at).min()
     }
 
-    /// When the next peer is removed. `timeout` is that of [`Self::mark_dead`].
-    pub(crate) fn next_removal(&self, timeout: Duration) -> Option<Duration> {
+    /// When the next peer without an agent is removed.
+    pub(crate) fn next_removal(&self) -> Option<Duration> {
         let missing = self.entries.values().filter_map(|entry| entry.missing_since);
-        let dead = self.entries.keys().filter_map(|name| self.dead_since.get(name));
-        let missing = missing.map(|since| since + ABSENCE_TIMEOUT);
-        missing.chain(dead.map(|since| *since + timeout)).min()
+        missing.map(|since| since + ABSENCE_TIMEOUT).min()
     }
 }

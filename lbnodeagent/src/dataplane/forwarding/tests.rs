@@ -4,7 +4,7 @@ use decisions::placement::endpoint_slice::{self, NodeNameHash, TCP, UDP};
 use decisions::placement::plan::{InterfaceVip, ReservedBy, UnannouncedReason};
 
 use super::backend_ids::{MAX_FULL_SLOT_TABLES, MAX_SLOTS};
-use super::peers::{ABSENCE_TIMEOUT, BackendNode, LocalNode};
+use super::peers::{ABSENCE_TIMEOUT, BackendNode, DeadPeerTimeouts, LocalNode};
 use super::port_backends::{MAX_LOCAL_PODS, MAX_PORTS_PER_VIP};
 use super::slots::FULL_TABLE_SLOTS;
 use super::vip_table::{MAX_LOCAL_TARGETS, MAX_LOCAL_TARGETS_PER_VIP, MAX_PORTS, MOVE_TIMEOUT, SHORT_MOVE_TIMEOUT};
@@ -20,6 +20,10 @@ const LOCAL_VIP: &str = "10.0.0.9";
 
 static HTTP_PORT: LazyLock<endpoint_slice::NamedPort> = LazyLock::new(|| port("http", TCP, 80));
 static DNS_PORT: LazyLock<endpoint_slice::NamedPort> = LazyLock::new(|| port("dns", UDP, 53));
+
+fn timeouts(reset_after: Duration) -> DeadPeerTimeouts {
+    DeadPeerTimeouts::from_setting(Some(reset_after))
+}
 
 fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
@@ -260,7 +264,10 @@ fn large_segment_has_limited_peers() {
 #[test]
 fn failover_marks_the_dead_peer_before_it_rewrites_the_slots() {
     let mut fixture = PlannerFixture::new();
-    fixture.forwarder.peers.mark_dead(fixture.now, DEAD_TIMEOUT, |_| true);
+    fixture
+        .forwarder
+        .peers
+        .mark_dead(fixture.now, timeouts(DEAD_TIMEOUT), |_| true);
     fixture.forwarder.defer_slot_rewrite();
 
     let first = fixture.apply_next_update().unwrap();
@@ -282,7 +289,7 @@ fn dead_peer_is_queried_last_and_then_removed() {
         fixture
             .forwarder
             .peers
-            .mark_dead(fixture.now, DEAD_TIMEOUT, |name| name == dead);
+            .mark_dead(fixture.now, timeouts(DEAD_TIMEOUT), |name| name == dead);
         // Gossip is slower: the peer is still a member.
         fixture.set_members(members.clone());
         fixture.apply_next_update().map(|update| update.paths.search_order)
@@ -300,19 +307,43 @@ fn dead_peer_is_queried_last_and_then_removed() {
     assert_eq!(search_order_after(SECOND, ""), Some(vec![beside, other]));
 }
 
-#[test]
-fn silent_peer_may_be_paused_unless_its_agent_has_stopped() {
-    for is_leaving in [false, true] {
-        let mut fixture = PlannerFixture::new();
-        fixture.set_members([with_meta(on_link_member(), |meta| meta.is_leaving = is_leaving)]);
-        fixture.set_members([]);
+/// How many seconds unforwarded and forwarded connections wait for a silent peer, if the agent runs only when it is due.
+fn waits_for_silent_peer(reset_after: Option<u64>, is_leaving: bool) -> (u64, u64) {
+    let mut fixture = PlannerFixture::new();
+    fixture.set_members([with_meta(on_link_member(), |meta| meta.is_leaving = is_leaving)]);
+    fixture.set_members([]);
+    let peers = &mut fixture.forwarder.peers;
+    let timeouts = DeadPeerTimeouts::from_setting(reset_after.map(Duration::from_secs));
 
-        let peers = &mut fixture.forwarder.peers;
-        let may_be_late = [0, 1, 29].map(|seconds| {
-            peers.mark_dead(SECOND * seconds, DEAD_TIMEOUT, |_| true);
-            peers.get("beside").unwrap().may_be_late
-        });
-        assert_eq!(may_be_late, [true, !is_leaving, !is_leaving]);
+    let (mut now, mut late_until) = (Duration::ZERO, Duration::ZERO);
+    loop {
+        peers.mark_dead(now, timeouts, |_| true);
+        let Some(peer) = peers.get("beside") else {
+            return (late_until.as_secs(), now.as_secs());
+        };
+        now = peers.next_dead_timeout(now, timeouts).unwrap();
+        if peer.may_be_late {
+            late_until = now;
+        }
+    }
+}
+
+#[test]
+fn silent_peer_may_pause_for_ten_seconds_unless_its_agent_has_stopped() {
+    assert_eq!(waits_for_silent_peer(Some(30), false), (10, 30));
+    assert_eq!(waits_for_silent_peer(Some(30), true), (1, 30));
+}
+
+#[test]
+fn custom_reset_time_applies_to_all_connections() {
+    for (setting, seconds) in [
+        (Some(5), 5),
+        (Some(20), 20),
+        (Some(31), 31),
+        (Some(999), 300),
+        (None, 300),
+    ] {
+        assert_eq!(waits_for_silent_peer(setting, false), (seconds, seconds));
     }
 }
 
@@ -465,7 +496,12 @@ fn unused_backends_are_pruned() {
 fn previous_owner_is_tried_while_reachable() {
     let changes: [fn(&mut PlannerFixture); 3] = [
         |fixture| fixture.update_vip(LOCAL_VIP, Placement::OtherNode("another".into()), &http_ports()),
-        |fixture| fixture.forwarder.peers.mark_dead(fixture.now, Duration::ZERO, |_| true),
+        |fixture| {
+            fixture
+                .forwarder
+                .peers
+                .mark_dead(fixture.now, timeouts(Duration::ZERO), |_| true);
+        },
         |fixture| (0..3).for_each(|_| _ = fixture.run_check(Err(ProbeFault::Dropped), &[])),
     ];
     for change in changes {
@@ -583,7 +619,10 @@ fn failed_probes_of_live_peer_stop_forwarding() {
     ));
     assert_eq!(fixture.written_peers(), [("beside".into(), false)]);
 
-    fixture.forwarder.peers.mark_dead(fixture.now, DEAD_TIMEOUT, |_| true);
+    fixture
+        .forwarder
+        .peers
+        .mark_dead(fixture.now, timeouts(DEAD_TIMEOUT), |_| true);
     assert_eq!(fixture.forwarder.failure(), None);
 }
 

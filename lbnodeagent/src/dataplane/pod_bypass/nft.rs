@@ -18,6 +18,7 @@
 //!     chain forward {
 //!         type filter hook forward priority -5; policy accept;
 //!         tcp flags ! syn TO @gone counter reject with tcp reset
+//!         tcp flags ! syn ct state new TO @dead counter reject with tcp reset
 //!         ct state new TO @dead counter drop
 //!     }
 //! }
@@ -116,6 +117,9 @@ fn add_chains(table: NftTable, ports: &BypassedPorts, mark: u32, batch: &mut Nft
 
     rules! { table, batch, FORWARD_CHAIN;
         is_tcp_without_syn(), load_pod_key(table), is_in_set(RESET_PODS_SET), rule_counter(), reject_with_tcp_reset();
+        // The connection was opened through another node, so any Pod would reset it.
+        is_tcp_without_syn(), has_ct_state(CT_NEW), load_pod_key(table), is_in_set(DEAD_PODS_SET), rule_counter(),
+            reject_with_tcp_reset();
         has_ct_state(CT_NEW), load_pod_key(table), is_in_set(DEAD_PODS_SET), rule_counter(), drop_packet();
     }
 }

@@ -15,6 +15,9 @@ pub(crate) const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_GATEWAY_MISSES: u32 = 7;
 /// The same for a report without a witness. Each earlier gap adds four.
 const REPORTED_GATEWAY_MISSES: u32 = 12;
+/// Answers to the last 32 requests that make a gateway steady. After a long outage they take at least 12 s, in which
+/// every suspect node is probed again.
+const STEADY_GATEWAY_ANSWERS: u32 = 24;
 /// Bytes a second with which a link may be full: most of 10 Mbit/s.
 const BUSY_RATE: u128 = 1_000_000;
 /// How long losses of a busy link can stay in the window.
@@ -125,6 +128,12 @@ impl SubnetMonitor {
     pub(crate) fn gateway(&self) -> Option<NeighborRequest> {
         let gateways = &self.setup.gateways;
         gateways.get(self.gateway_index.checked_rem(gateways.len())?).copied()
+    }
+
+    /// Whether the gateway responds, and has done so for a while.
+    pub(crate) fn is_gateway_steady(&self) -> bool {
+        let samples = self.check(HealthCheck::Gateway).samples;
+        samples.answers(4) > 0 && samples.answers(32) >= STEADY_GATEWAY_ANSWERS
     }
 
     fn is_gateway_silent(&self) -> bool {

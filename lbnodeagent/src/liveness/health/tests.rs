@@ -6,7 +6,7 @@ use decisions::placement::health::HealthCheck;
 use super::check::Check;
 use super::host_monitor::HostMonitor;
 use super::loss_monitor::EchoPeer;
-use super::round::{EchoCount, HealthReadings, HostReading};
+use super::round::{EchoCount, HealthReadings, HostReading, NeighborRequest};
 use super::subnet_monitor::{SubnetFacts, SubnetMonitor};
 
 const ROUND: Duration = Duration::from_millis(600);
@@ -75,6 +75,43 @@ fn loss_of_long_frames_is_only_reported() {
     let monitor = run_rounds(0, |_, sent| EchoCount { long: 0, ..sent });
     assert!(monitor.loses_long_frames());
     assert_eq!((monitor.failed_check(), monitor.health().penalty()), (None, 0));
+}
+
+/// Whether the gateway is steady after these runs of answered or missed requests.
+fn is_steady_after(runs: &[(bool, usize)]) -> bool {
+    let gateway = NeighborRequest {
+        link: 2,
+        own_mac: [2, 0, 0, 0, 0, 1],
+        own_ip: [10, 0, 0, 1].into(),
+        ip: [10, 0, 0, 254].into(),
+    };
+    let mut monitor = SubnetMonitor::default();
+    monitor.setup.gateways.push(gateway);
+
+    let results = runs
+        .iter()
+        .flat_map(|&(is_answered, count)| std::iter::repeat_n(is_answered, count));
+    for (is_answered, round) in results.zip(0..) {
+        monitor.record_request(ROUND * round, gateway);
+        let mut readings = HealthReadings::default();
+        readings
+            .answers
+            .extend(is_answered.then_some((gateway.link, gateway.ip)));
+        monitor.record_round(ROUND * (round + 1), SubnetFacts::default(), &readings);
+    }
+    monitor.is_gateway_steady()
+}
+
+#[test]
+fn gateway_is_steady_despite_single_losses() {
+    assert!(is_steady_after(&[(true, 7), (false, 1)].repeat(5)));
+    assert!(is_steady_after(&[(false, 60), (true, 24)]));
+}
+
+#[test]
+fn gateway_is_not_steady_during_or_just_after_isolation() {
+    assert!(!is_steady_after(&[(true, 60), (false, 4)]));
+    assert!(!is_steady_after(&[(true, 60), (false, 60), (true, 20)]));
 }
 
 /// Runs rounds until one has a query, and records this reading.
