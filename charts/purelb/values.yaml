@@ -170,9 +170,9 @@ lbnodeagent:
   # survive VIP moves and ECMP changes. The agents verify that the network allows it (docs/forwarding.md).
   sendFlowsOn: true
 
-  # Seconds before open connections to Pods on a dead node are reset, so that clients don't hang. Set this above your typical network
-  # interruptions, so that connections survive them. 0 disables the reset, but a dead VIP owner's connections still wait at most five
-  # minutes.
+  # Seconds before open connections through a dead node or to its Pods are reset, so that clients don't hang. Connections survive shorter
+  # interruptions. With the default of 30, a dead VIP owner's connections without direct server return wait only 10 s; any other value
+  # applies to them too. 0 disables the reset, but connections through a dead node still wait at most five minutes.
   resetAfterSeconds: 30
 
   # Policy routing for ServiceGroups with an interface or gateway (docs/vlan.md). Change these if they conflict with other software on the
