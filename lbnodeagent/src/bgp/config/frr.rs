@@ -374,7 +374,9 @@ impl FrrNeighbor {
 fn community_lines<'a>(to_add: impl Iterator<Item = &'a Community>) -> Vec<String> {
     let mut standard = String::new();
     let mut large = String::new();
-    for community in to_add {
+    // A group can repeat the global communities, and FRR limits a command to 4096 bytes.
+    let mut seen = BTreeSet::new();
+    for community in to_add.filter(|community| seen.insert(**community)) {
         let _ = match community {
             Community::Standard(a, b) => write!(standard, "{a}:{b} "),
             Community::Large(a, b, c) => write!(large, "{a}:{b}:{c} "),
