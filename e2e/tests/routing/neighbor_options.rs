@@ -126,7 +126,7 @@ fn api_server_rejects_invalid_families_and_source_address() -> Result<()> {
         lab.install().await?;
         for (fields, expected) in [
             ("address: gateway, families: []", "at least 1"),
-            ("address: gateway, families: [IPv4, IPv4]", "Duplicate value"),
+            ("address: gateway, families: [IPv4, IPv4]", "duplicate entries"),
             ("address: gateway, families: [ipv4]", "Unsupported value"),
             ("address: gateway, sourceAddress: eth0", "an IP address or a CIDR"),
             ("address: 10.0.0.1, sourceAddress: 'fd00::/64'", "same IP family"),
