@@ -13,16 +13,16 @@ use clap::Parser;
 use crds::Classes;
 use k8s_openapi::jiff::Timestamp;
 
-/// Gives addresses from ServiceGroups to Services of type LoadBalancer.
+/// Assigns IP addresses from ServiceGroups to LoadBalancer Services.
 #[derive(Parser)]
 #[command(version)]
 struct AllocatorFlags {
     #[command(flatten)]
     common: daemon::CommonFlags,
-    /// Set to `PureLB` to handle Services without a load-balancer class, too.
+    /// Set to `PureLB` to also handle Services that have no load balancer class.
     #[arg(long, env = "DEFAULT_ANNOUNCER", default_value = "")]
     default_announcer: String,
-    /// Load-balancer classes to serve, with commas between them. Default: purelb.io/purelb,purelb.io/purelbv2.
+    /// Comma-separated load balancer classes to serve. Default: purelb.io/purelb,purelb.io/purelbv2.
     #[arg(
         long,
         env = "PURELB_LOAD_BALANCER_CLASSES",
@@ -33,29 +33,28 @@ struct AllocatorFlags {
     /// Name of the Pod. It identifies this allocator in the Lease and in events.
     #[arg(long, env = "PURELB_POD_NAME")]
     pod_name: Option<String>,
-    /// Seconds without a renewal of the Lease after which another allocator takes over; at least 3.
+    /// Seconds without a Lease renewal before another allocator takes over. The minimum is 3.
     #[arg(long, env = "PURELB_ALLOCATOR_LEASE_DURATION", default_value_t = 10)]
     lease_duration: u64,
-    /// API token for ServiceGroups with addresses from Netbox.
+    /// API token for ServiceGroups that get their addresses from Netbox.
     #[arg(long, env = "NETBOX_USER_TOKEN", default_value = "", hide_env_values = true)]
     netbox_user_token: String,
-    /// URL of the only Netbox that gets the token. If it is empty, the token is sent to any URL that a ServiceGroup
-    /// names.
+    /// Send the token only to this Netbox URL. If empty, the token is sent to any URL that a ServiceGroup specifies.
     #[arg(long, env = "NETBOX_URL", default_value = "")]
     netbox_url: String,
-    /// Certificates, in PEM, of authorities to trust for Netbox, in addition to those of this machine.
+    /// PEM-encoded CA certificates to trust for Netbox, in addition to the system's.
     #[arg(long, env = "NETBOX_CA", default_value = "", hide_env_values = true)]
     netbox_ca: String,
     /// Create the LBNodeAgent `default` if the install namespace has none. The Helm chart creates its own.
     #[arg(long, env = "PURELB_CREATE_LBNODEAGENT", default_value_t = true, action = clap::ArgAction::Set)]
     create_lbnodeagent: bool,
-    /// Report in Services which node announces their addresses, as the agents' LBNodes say. Set it to `false` if
-    /// another program announces the addresses.
+    /// Record on each Service which node announces its VIPs, based on the LBNodes. Set to `false` if other software
+    /// announces the VIPs.
     #[arg(long, env = "PURELB_AGENTS", default_value_t = true, action = clap::ArgAction::Set)]
     agents: bool,
-    /// Mark the Pods of a node not ready when more than half of the agents report that it is dead. All Services,
-    /// including cluster IPs, then stop sending traffic to them within a second or two. This needs the rights that the
-    /// chart grants with `allocator.markPodsOfDeadNodes`.
+    /// Mark a node's Pods as not ready when more than half of the agents report that it is dead. All Services,
+    /// including cluster IPs, then stop sending traffic to them within a second or two. This requires the permissions
+    /// that the chart grants with `allocator.markPodsOfDeadNodes`.
     #[arg(long, env = "PURELB_MARK_PODS_OF_DEAD_NODES", default_value_t = false, action = clap::ArgAction::Set)]
     mark_pods_of_dead_nodes: bool,
     #[command(subcommand)]

@@ -106,7 +106,7 @@ impl AllocatorMetrics {
     fn register_faults(&self, allocator: &mut Registry) {
         let help = "Addresses of Services that no node announces, by reason";
         allocator.register("addresses_unannounced", help, self.unannounced.0.clone());
-        let help = "Services with another problem than a missing or unannounced address, by reason";
+        let help = "Services with a problem other than a missing or unannounced address, by reason";
         allocator.register("service_problems", help, self.service_problems.0.clone());
 
         let help = "1 for each ServiceGroup whose condition Ready is False";

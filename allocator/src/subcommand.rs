@@ -28,19 +28,19 @@ const UNHANDLED_SERVICE_MESSAGE: &str =
 pub enum AllocatorCommand {
     /// Update the CustomResourceDefinitions to this version. Helm creates them, but never updates them.
     UpgradeCrds,
-    /// Wait until a Service has an address and answers there by HTTP.
+    /// Wait until a Service has an external IP and responds to HTTP requests on it.
     ReachService {
-        /// Its name, in the install namespace.
+        /// Name of the Service, in the install namespace.
         #[arg(long)]
         service: String,
         /// Seconds to wait.
         #[arg(long, default_value_t = 60)]
         patience: u64,
     },
-    /// Connect to addresses and print those that do not answer. `kubectl purelb check --traffic` runs this in Pods. It
-    /// needs no API server.
+    /// Connect to addresses and print those that do not respond. `kubectl purelb check --traffic` runs this in Pods. It
+    /// does not need the API server.
     Connect {
-        /// Each with its port.
+        /// Addresses to connect to, each with a port.
         to: Vec<SocketAddr>,
     },
 }

@@ -39,7 +39,7 @@ tests:
           - exp_labels: {severity: critical, namespace: purelb}
             exp_annotations:
               summary: 'No allocator is active: new Services get no address'
-              description: 'Check the Pods of the Deployment allocator and the Lease purelb-allocator: one Pod must be running and hold the Lease.'
+              description: 'Check the Pods of the allocator Deployment and the purelb-allocator Lease: one Pod must be running and hold the Lease.'
       - {eval_time: 10m, alertname: PureLBTwoLeaders, exp_alerts: []}
 
   - name: two leaders
@@ -68,7 +68,7 @@ tests:
           - exp_labels: {severity: warning, namespace: purelb}
             exp_annotations:
               summary: '3 Services have been waiting for an address for 15 minutes'
-              description: 'Run kubectl describe service NAME: the condition purelb.io/Allocated and the events give the reason.'
+              description: 'Run kubectl describe service NAME: the purelb.io/Allocated condition and the events give the reason.'
 
   - name: an address that nobody announces, and one that moved
     interval: 1m
@@ -82,8 +82,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, namespace: purelb, reason: NoSubnet}
             exp_annotations:
-              summary: 'No node announces 1 addresses of Services (NoSubnet)'
-              description: 'Run kubectl describe service NAME: the condition purelb.io/Announced gives the reason. A Service with externalTrafficPolicy Local and no ready Pod is not announced.'
+              summary: 'No node announces 1 VIPs (NoSubnet)'
+              description: 'Run kubectl describe service NAME: the purelb.io/Announced condition gives the reason. A Service with externalTrafficPolicy Local and no ready Pod is not announced.'
 
   - name: a node whose sessions are down, one whose filters are wrong for a moment, and one that is well
     interval: 1m
@@ -100,7 +100,7 @@ tests:
           - exp_labels: {severity: warning, namespace: purelb, instance: w1, cause: no-session}
             exp_annotations:
               summary: 'The routing daemon of w1 does not advertise 3 addresses (no-session)'
-              description: 'Run kubectl describe service NAME: the event NotAdvertised gives the reason.'
+              description: 'Run kubectl describe service NAME: the NotAdvertised event gives the reason.'
 
   - name: a node with one session of two, and one whose session was down for two minutes
     interval: 1m
@@ -132,7 +132,7 @@ tests:
           - exp_labels: {severity: warning, namespace: purelb}
             exp_annotations:
               summary: '2 nodes have no valid LBNodeAgent'
-              description: 'Run kubectl get lbnodes -A: the column PROBLEM says what to correct. Until then the nodes use their last valid configuration.'
+              description: 'Run kubectl get lbnodes -A: the PROBLEM column says what to fix. Until then the nodes use their last valid configuration.'
 
   - name: a node without a kube-proxy, and one with a configuration of which another alert tells
     interval: 1m
@@ -150,7 +150,7 @@ tests:
           - exp_labels: {severity: warning, namespace: purelb, instance: w1, reason: KubeProxy}
             exp_annotations:
               summary: 'w1 has a problem (KubeProxy)'
-              description: 'Run kubectl get lbnodes -A: the column PROBLEM has the effect and the correction.'
+              description: 'Run kubectl get lbnodes -A: the PROBLEM column gives the impact and the fix.'
 
   - name: a node that flaps, one that lost an election once, members that differ
     interval: 1m
@@ -174,7 +174,7 @@ tests:
           - exp_labels: {severity: critical, namespace: purelb}
             exp_annotations:
               summary: 'The node agents disagree about which nodes are members'
-              description: 'Open the ports 7934 (TCP and UDP) and 7935 (UDP) between all nodes. Until then one address can be on two nodes.'
+              description: 'Open ports 7934 (TCP and UDP) and 7935 (UDP) between all nodes. Until then two nodes can announce the same VIP (split brain).'
 
   - name: an upgrade and a drain of three nodes with 200 addresses
     interval: 1m
@@ -244,8 +244,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, namespace: purelb, instance: w1}
             exp_annotations:
-              summary: 'Requests of w1 to the API server fail'
-              description: 'Check the log of this program for the failed requests. If they are forbidden, compare its roles with those of the chart.'
+              summary: 'Requests from w1 to the API server are failing'
+              description: 'Check the component logs for the failed requests. If they are forbidden, compare its roles with those in the chart.'
 
   - name: two healthy clusters in one Prometheus
     interval: 1m
@@ -278,14 +278,14 @@ tests:
           - exp_labels: {severity: critical, namespace: purelb, cluster: b}
             exp_annotations:
               summary: 'No allocator is active: new Services get no address'
-              description: 'Check the Pods of the Deployment allocator and the Lease purelb-allocator: one Pod must be running and hold the Lease.'
+              description: 'Check the Pods of the allocator Deployment and the purelb-allocator Lease: one Pod must be running and hold the Lease.'
       - eval_time: 20m
         alertname: PureLBAddressNotAnnounced
         exp_alerts:
           - exp_labels: {severity: warning, namespace: purelb, cluster: b, reason: NoAgent}
             exp_annotations:
-              summary: 'No node announces 2 addresses of Services (NoAgent)'
-              description: 'Run kubectl describe service NAME: the condition purelb.io/Announced gives the reason. A Service with externalTrafficPolicy Local and no ready Pod is not announced.'
+              summary: 'No node announces 2 VIPs (NoAgent)'
+              description: 'Run kubectl describe service NAME: the purelb.io/Announced condition gives the reason. A Service with externalTrafficPolicy Local and no ready Pod is not announced.'
 
   - name: an upgrade in which an agent and the allocator are away for over a minute
     interval: 1m

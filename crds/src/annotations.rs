@@ -9,42 +9,43 @@ use crate::selector;
 pub const ALLOCATED_BY: &str = "purelb.io/allocated-by";
 /// ServiceGroups that the addresses came from, separated by `, `. Written by the allocator.
 pub const ALLOCATED_FROM: &str = "purelb.io/allocated-from";
-/// `local` or `remote`, for groups of `purelb.io/v2` only. Written by the allocator.
+/// `local` or `remote`, for `purelb.io/v2` groups only. Written by the allocator.
 pub const POOL_TYPE: &str = "purelb.io/pool-type";
 /// Node and interface that announce the IPv4 addresses. Written by the allocator. See [`announcing`].
 pub const ANNOUNCING_IPV4: &str = "purelb.io/announcing-IPv4";
 /// Node and interface that announce the IPv6 addresses. Written by the allocator. See [`announcing`].
 pub const ANNOUNCING_IPV6: &str = "purelb.io/announcing-IPv6";
-/// Requested ServiceGroups, separated by commas: the Service gets an address of each.
+/// Comma-separated ServiceGroups to allocate from. The Service gets one address from each.
 pub const SERVICE_GROUP: &str = "purelb.io/service-group";
-/// Requested addresses, separated by commas.
+/// Comma-separated static IPs to assign to the Service.
 pub const ADDRESSES: &str = "purelb.io/addresses";
 /// Sharing key: Services with the same key can share one address on different ports.
 pub const ALLOW_SHARED_IP: &str = "purelb.io/allow-shared-ip";
-/// Other namespaces, separated by commas, or `*` for all. Services there can share the address if they name this
-/// Service's namespace too.
+/// Comma-separated namespaces, or `*` for all, whose Services may share the address. Those Services must also list this
+/// Service's namespace.
 pub const ALLOW_SHARED_IP_NAMESPACES: &str = "purelb.io/allow-shared-ip-namespaces";
-/// Accepted, and without effect: `externalTrafficPolicy: Local` works on local addresses, too.
+/// Accepted but ignored: `externalTrafficPolicy: Local` works on local (layer 2) VIPs without it.
 pub const ALLOW_LOCAL: &str = "purelb.io/allow-local";
-/// `true` requests one address of every range of the group, any other value a single one. Takes precedence over
-/// `multiPool` of the group.
+/// `true` requests one address from each of the group's ranges. Any other value requests a single address. Overrides
+/// the group's `multiPool`.
 pub const MULTI_POOL: &str = "purelb.io/multi-pool";
-/// `true` requests a new decision, for example after a change of the group. The allocator removes the annotation when
-/// it is done.
+/// `true` makes the allocator re-evaluate the Service's addresses, for example after its group has changed. The
+/// allocator removes the annotation when it is done.
 pub const RE_EVALUATE: &str = "purelb.io/re-evaluate";
 /// `true` if the ServiceGroup has `skipIPv6DAD`. For information only. Written by the allocator.
 pub const SKIP_IPV6_DAD: &str = "purelb.io/skip-ipv6-dad";
 
-/// Preferred nodes for local addresses: `service-endpoints` for those with a ready endpoint, or `LABEL=VALUE` for those
-/// with this label. Several labels are separated by commas: the nodes have all of them. Ignored for a shared address.
+/// Preferred nodes for local (layer 2) VIPs: `service-endpoints` for nodes with a ready endpoint, or `LABEL=VALUE` for
+/// nodes with that label. If you list several labels, separated by commas, a node must have all of them. Ignored for
+/// shared addresses.
 pub const NODE_AFFINITY: &str = "purelb.io/node-affinity";
 /// `false` announces the addresses only while the Service has an endpoint.
 pub const ANNOUNCE_WITHOUT_ENDPOINTS: &str = "purelb.io/announce-without-endpoints";
-/// Addresses that a host outside the cluster has, as `<ip>,<mac>,<node>`, separated by spaces and sorted by address.
+/// Addresses in use by a host outside the cluster, as `<ip>,<mac>,<node>`, separated by spaces and sorted by address.
 /// They are not announced. Written by the allocator.
 pub const ADDRESS_CONFLICT: &str = "purelb.io/address-conflict";
-/// Addresses that the Service has or last had, separated by commas. A Service that is restored from a backup gets them
-/// again if they are free. Written by the allocator.
+/// The Service's current or most recent addresses, separated by commas. A Service that is restored from a backup gets
+/// them again if they are free. Written by the allocator.
 pub const LAST_ADDRESSES: &str = "purelb.io/last-addresses";
 
 /// Value of [`ALLOCATED_BY`]. As the environment variable `DEFAULT_ANNOUNCER`, it selects Services without a

@@ -55,12 +55,12 @@ pub const FIELD_MANAGER: &str = "purelb-lbnodeagent";
     namespaced,
     status = "LBNodeStatus",
     derive = "PartialEq",
-    doc = "Report of a node agent: its interfaces, the addresses that it announces, and problems.",
+    doc = "A node agent's status: its interfaces, the VIPs that it announces, and any problems.",
     printcolumn(
         name = "Local",
         type_ = "integer",
         json_path = ".status.local",
-        description = "Addresses it announces on its own interfaces"
+        description = "Number of local (layer 2) VIPs that the node announces"
     ),
     printcolumn(
         name = "Routed",
@@ -72,19 +72,19 @@ pub const FIELD_MANAGER: &str = "purelb-lbnodeagent";
         name = "Members",
         type_ = "integer",
         json_path = ".status.members",
-        description = "Agents in the gossip, including this one"
+        description = "Number of gossip members, including this agent"
     ),
     printcolumn(
         name = "BGP",
         type_ = "string",
         json_path = ".status.routingDaemon.established",
-        description = "BGP sessions of its routing daemon that are established, of how many"
+        description = "Established BGP sessions out of the total"
     ),
     printcolumn(
         name = "Forwarding",
         type_ = "string",
         json_path = ".status.forwarding.reason",
-        description = "On, or why the node does not forward connections",
+        description = "On, or why direct server return (DSR) is off",
         priority = 1
     ),
     printcolumn(
@@ -109,7 +109,7 @@ pub const FIELD_MANAGER: &str = "purelb-lbnodeagent";
 )]
 pub struct LBNodeSpec {}
 
-/// Report of the node's agent.
+/// Status reported by the node's agent.
 #[skip_serializing_none]
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -119,22 +119,22 @@ pub struct LBNodeStatus {
     /// Time of the last report. The agent reports at least once a minute.
     #[schemars(schema_with = "crate::schema::time")]
     pub renewed: Option<Time>,
-    /// Number of agents in the gossip, including this one.
+    /// Number of gossip members, including this agent.
     pub members: u32,
-    /// Nodes that this agent considers dead: neither their agents nor their kernels answer.
+    /// Nodes that this agent considers dead: neither their agents nor their kernels respond.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub dead_nodes: Vec<String>,
     /// LBNodeAgent in use. Absent if none applies.
     pub configuration: Option<String>,
-    /// Problems of the node, each with its effect and a correction.
+    /// The node's problems, each with its impact and a fix.
     pub problem: Option<String>,
-    /// The same problems, each with a reason for programs.
+    /// The node's problems, each with a machine-readable reason.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<NodeProblem>,
-    /// The node carries no addresses: it is stopping, or excluded by a label or taint.
+    /// True if the node announces no VIPs because its agent is stopping, or a label or taint excludes it.
     #[serde(skip_serializing_if = "is_false")]
     pub withdrawn: bool,
-    /// A label or taint excludes the node, as after `kubectl purelb drain`.
+    /// True if a label or taint excludes the node, for example after `kubectl purelb drain`.
     #[serde(skip_serializing_if = "is_false")]
     pub drained: bool,
     /// Interfaces on which the node can announce addresses.
@@ -147,17 +147,18 @@ pub struct LBNodeStatus {
     /// IPv6 prefixes of these interfaces that the router has deprecated. Pools do not follow them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub deprecated_prefixes: Vec<String>,
-    /// Subnets in which healthier nodes get the addresses first.
+    /// Subnets in which this node is demoted, so that healthier nodes are preferred for VIPs.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub demoted_subnets: Vec<String>,
-    /// Addresses on the node that the agent did not add, such as the node's own and keepalived's. No Service gets them.
+    /// Addresses on the node that the agent did not add, such as the node's own and keepalived's. They are not assigned
+    /// to Services.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<String>,
-    /// The API server's address, while `lbnodeagent api-address` holds it on this node. No Service is given it.
+    /// The control-plane VIP, while `lbnodeagent api-address` holds it on this node. It is not assigned to Services.
     pub api_address: Option<Announcing>,
-    /// Number of local addresses that the node announces.
+    /// Number of local (layer 2) VIPs that the node announces.
     pub local: u32,
-    /// Number of routed addresses on the dummy interface.
+    /// Number of routed (BGP) VIPs on the dummy interface.
     pub routed: u32,
     /// Local addresses that the node announces, by interface.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -173,9 +174,9 @@ pub struct LBNodeStatus {
     pub unadvertised: Vec<Unannounced>,
     /// Routing daemon of the node, if the agent can query it.
     pub routing_daemon: Option<RoutingDaemon>,
-    /// Whether the node forwards new connections to other nodes, and why not.
+    /// State of direct server return (DSR) on this node.
     pub forwarding: Option<ForwardingStatus>,
-    /// The last moves to this node, the latest first.
+    /// Recent VIP moves to this node, newest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub moves: Vec<Move>,
 }
@@ -217,18 +218,19 @@ pub fn split_problems(problem: &str) -> impl Iterator<Item = &str> {
     problem.split(PROBLEM_SEPARATOR)
 }
 
-/// Whether a node forwards new connections to other nodes.
+/// State of direct server return (DSR) on a node.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ForwardingStatus {
-    /// The node forwards new connections.
+    /// True if the node uses DSR for new connections.
     pub active: bool,
     /// `On`, `Disabled`, `Idle`, `NoKubeProxy`, `KernelRefused`, `TableFull`, `PacketsDropped`, `StatefulFirewall`, `DscpRewritten` or
     /// `ConnectionsFail`.
     pub reason: String,
-    /// The cause, and what to change.
+    /// The cause and how to fix it.
     pub message: String,
-    /// The node does not even query other nodes for the connections of an address that has moved.
+    /// True if flow queries are also off: after a VIP moves, the node does not ask other nodes about its existing
+    /// connections.
     #[serde(skip_serializing_if = "is_false")]
     pub queries_disabled: bool,
 }
@@ -306,9 +308,9 @@ impl ForwardingStatus {
 pub struct Interface {
     /// Name of the interface.
     pub name: String,
-    /// The node's own addresses on it, with the length of their prefix.
+    /// The node's own addresses on the interface, with their prefix lengths.
     pub subnets: Vec<String>,
-    /// Subnets that a ServiceGroup puts on it, and in which the node has no address.
+    /// Subnets that a ServiceGroup assigns to the interface, and in which the node has no address.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unnumbered_subnets: Vec<String>,
 }
@@ -329,19 +331,19 @@ pub struct Announcing {
 pub struct Held {
     /// The address.
     pub ip: String,
-    /// Time since which this node announces the address.
+    /// When this node started announcing the address.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "crate::schema::time")]
     pub since: Option<Time>,
 }
 
-/// An address that a host outside the cluster has.
+/// An address in use by a host outside the cluster.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Found {
     /// The address.
     pub ip: String,
-    /// Ethernet address of the host that has it, such as 02:00:00:00:00:01.
+    /// MAC address of the conflicting host, such as 02:00:00:00:00:01.
     pub mac: String,
     /// The interface it was found on.
     pub interface: String,
@@ -353,9 +355,9 @@ pub struct Found {
 pub struct Unannounced {
     /// The address.
     pub ip: String,
-    /// Reason as one word, for programs.
+    /// Machine-readable reason.
     pub reason: String,
-    /// Reason and correction.
+    /// The cause and how to fix it.
     pub message: String,
 }
 
@@ -422,9 +424,9 @@ pub struct RoutingDaemon {
     pub name: String,
     /// Reason why the agent cannot query the daemon. Absent if it can.
     pub problem: Option<String>,
-    /// Problem of `spec.bgp` of the LBNodeAgent. The daemon keeps its last valid configuration.
+    /// Error in the LBNodeAgent's `spec.bgp`. The daemon keeps its last valid configuration.
     pub configuration_problem: Option<String>,
-    /// Established and all BGP sessions, such as `1/2`.
+    /// Number of established BGP sessions out of the total, such as `1/2`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub established: String,
     /// Its BGP sessions.
@@ -442,14 +444,14 @@ pub const ESTABLISHED: &str = "Established";
 pub struct Session {
     /// The neighbour's address or name.
     pub neighbor: String,
-    /// State in the daemon's words, such as Established.
+    /// Session state as reported by the daemon, such as Established.
     pub state: String,
-    /// Time since which the session is established.
+    /// When the session was established.
     #[schemars(schema_with = "crate::schema::time")]
     pub since: Option<Time>,
     /// Number of prefixes that the daemon sends to this neighbour.
     pub prefixes: Option<u32>,
-    /// Last error of the session, also of one that is established again.
+    /// The session's last error, even if it has since been re-established.
     pub last_error: Option<String>,
 }
 
@@ -463,7 +465,7 @@ pub struct Move {
     pub time: Option<Time>,
     /// The address.
     pub ip: String,
-    /// The node that had it before.
+    /// The previous owner.
     pub from: Option<String>,
     /// Cause, such as silent, departed or handed-over.
     pub cause: String,

@@ -15,7 +15,7 @@ use serde_with::skip_serializing_none;
 use crate::bgp::BgpConfig;
 use crate::duration::parse_duration;
 
-/// How node agents announce addresses, on all nodes or on those a selector names.
+/// Configures how agents announce VIPs, on all nodes or on selected nodes.
 #[skip_serializing_none]
 #[derive(CustomResource, KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -31,12 +31,12 @@ use crate::duration::parse_duration;
     namespaced,
     status = "LBNodeAgentStatus",
     derive = "PartialEq",
-    doc = "How node agents announce addresses, on all nodes or on those a selector names.",
+    doc = "Configures how agents announce VIPs, on all nodes or on selected nodes.",
     printcolumn(
         name = "Interfaces",
         type_ = "string",
         json_path = ".status.interfaces",
-        description = "On which these nodes announce local addresses"
+        description = "Interfaces on which these nodes announce local VIPs"
     ),
     printcolumn(
         name = "Nodes",
@@ -53,50 +53,52 @@ use crate::duration::parse_duration;
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
 )]
 pub struct LBNodeAgentSpec {
-    /// The nodes this object applies to. Absent or empty: all that no other object selects.
+    /// Selects the nodes that this object applies to. If unset or empty, it applies to all nodes that no other
+    /// LBNodeAgent selects.
     #[serde(default)]
     #[schemars(schema_with = "crate::schema::label_selector")]
     pub node_selector: Option<LabelSelector>,
-    /// The interfaces and how addresses are put on them.
+    /// Which interfaces to use, and how VIPs are added to them.
     pub local: Option<LocalConfig>,
-    /// BGP sessions for routed addresses. A node uses the object that would apply to it if there were only those with `bgp`.
+    /// BGP sessions for routed VIPs. A node chooses its BGP settings by the usual precedence, but only among
+    /// LBNodeAgents that set `bgp`.
     pub bgp: Option<BgpConfig>,
-    /// Let nodes with the label node.kubernetes.io/exclude-from-external-load-balancers announce addresses. kubeadm and others set it on
-    /// control-plane nodes. Absent: false.
+    /// Let nodes with the label node.kubernetes.io/exclude-from-external-load-balancers announce addresses. kubeadm and
+    /// others set it on control-plane nodes. Default: false.
     pub ignore_exclude_label: Option<bool>,
 }
 
-/// The interfaces and how addresses are put on them. Fields of purelb.io/v1 stand beside those of v2,
-/// since one stored object must serve both; where both are set, v2's counts.
+/// Which interfaces to use, and how VIPs are added to them. Both purelb.io/v1 and v2 fields are accepted, because one
+/// stored object serves both versions. If both are set, the v2 field takes precedence.
 #[skip_serializing_none]
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LocalConfig {
-    /// default (the interfaces with a default route or an address of the Node, for each family) or a regular
-    /// expression for interface names, unanchored. Absent: default.
+    /// Interfaces for local (layer 2) VIPs: an unanchored regular expression for interface names, or `default` for the
+    /// interfaces with a default route or a node IP in each IP family. Default: `default`.
     #[schemars(length(max = 256))]
     pub local_interface: Option<String>,
-    /// Name of the dummy interface for routed addresses. Absent: kube-lb0.
+    /// Name of the dummy interface for routed addresses. Default: kube-lb0.
     #[schemars(length(max = 15))]
     pub dummy_interface: Option<String>,
-    /// Further interfaces by exact name, tried in order; missing ones are skipped.
+    /// Additional interfaces by exact name, tried in order; missing ones are skipped.
     #[schemars(length(max = 64))]
     pub interfaces: Option<Vec<String>>,
     /// Gratuitous ARP and unsolicited neighbour advertisements. They are sent by default.
     pub garp_config: Option<GarpConfig>,
-    /// Before an address is announced for the first time, ask its segment whether another host has it
-    /// (RFC 5227, RFC 4862), and do not announce it then. Absent: true.
+    /// Probe for address conflicts (RFC 5227, RFC 4862) before announcing a VIP for the first time, and do not announce
+    /// it if another host uses it. Default: true.
     pub detect_conflicts: Option<bool>,
-    /// Lifetimes and routes of the addresses.
+    /// Address lifetimes and prefix routes for VIPs.
     pub address_config: Option<AddressConfig>,
-    /// As localInterface (purelb.io/v1).
+    /// The purelb.io/v1 name for `localInterface`.
     #[schemars(length(max = 256))]
     pub localint: Option<String>,
-    /// As dummyInterface (purelb.io/v1).
+    /// The purelb.io/v1 name for `dummyInterface`.
     #[schemars(length(max = 15))]
     pub extlbint: Option<String>,
-    /// Kept for objects of purelb.io/v1, in which old releases of PureLB always stored false: it is
-    /// not read. Write garpConfig.enabled.
+    /// Ignored, because old PureLB releases always stored false in this purelb.io/v1 field. Use `garpConfig.enabled`
+    /// instead.
     pub sendgarp: Option<bool>,
 }
 
@@ -105,18 +107,18 @@ pub struct LocalConfig {
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct GarpConfig {
-    /// Whether any are sent. Absent: true.
+    /// Whether to send these announcements. Default: true.
     pub enabled: Option<bool>,
-    /// Wait before the first, such as 100ms. Absent: none, since every millisecond of it is an outage.
+    /// Delay before the first announcement, such as 100ms. Default: none, because any delay lengthens a failover.
     #[schemars(length(max = 32), regex(pattern = DURATION_PATTERN))]
     pub initial_delay: Option<String>,
-    /// Time between rounds, such as 500ms. Absent: 500ms.
+    /// Time between rounds of announcements. Default: 500ms.
     #[schemars(length(max = 32), regex(pattern = DURATION_PATTERN))]
     pub interval: Option<String>,
-    /// Rounds. Absent: 3.
+    /// Number of rounds. Default: 3.
     #[schemars(range(min = 1, max = 10))]
     pub count: Option<u8>,
-    /// Look again before each round whether this node still owns the address. Absent: true.
+    /// Check that this node still owns the VIP before each round. Default: true.
     pub verify_before_send: Option<bool>,
 }
 
@@ -125,9 +127,9 @@ pub struct GarpConfig {
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AddressConfig {
-    /// Addresses on nodes' own interfaces.
+    /// Settings for VIPs on the nodes' own interfaces.
     pub local_interface: Option<AddressOptions>,
-    /// Addresses on the dummy interface.
+    /// Settings for VIPs on the dummy interface.
     pub dummy_interface: Option<AddressOptions>,
 }
 
@@ -136,30 +138,31 @@ pub struct AddressConfig {
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AddressOptions {
-    /// Seconds until the kernel drops the address unless it is refreshed, which happens when half of them
-    /// are over. Absent or 0: never. Other values below 60 count as 60.
+    /// Seconds until the kernel removes the address. The agent refreshes it after half that time. If unset or 0, the
+    /// address never expires. Other values below 60 are treated as 60.
     pub valid_lifetime: Option<u32>,
-    /// Seconds until the kernel calls it deprecated; at most validLifetime. Absent or 0: at once, so that other
-    /// programs do not take it for the node's own, but as validLifetime for IPv4 on the dummy interface.
-    /// IPv6 addresses on nodes' own interfaces always are deprecated, so that nothing is sent from them.
+    /// Seconds until the kernel marks the address as deprecated, at most `validLifetime`. If unset or 0, it is
+    /// deprecated immediately, so that other software does not mistake it for the node IP; IPv4 addresses on the dummy
+    /// interface use `validLifetime` instead. IPv6 addresses on the nodes' own interfaces are always deprecated, so
+    /// that they are not used as source addresses.
     pub preferred_lifetime: Option<u32>,
-    /// Do not let the kernel add the prefix route of the address. Absent: true for IPv6 addresses on nodes'
-    /// own interfaces, else false.
+    /// Do not let the kernel add a prefix route for the address. Default: true for IPv6 addresses on nodes' own
+    /// interfaces, otherwise false.
     pub no_prefix_route: Option<bool>,
 }
 
-/// Use and problems of the object. The allocator writes this.
+/// Where this object is used, and any problems with it. Written by the allocator.
 #[skip_serializing_none]
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LBNodeAgentStatus {
-    /// Number of nodes that use it.
+    /// Number of nodes that use this LBNodeAgent.
     #[serde(default)]
     #[schemars(range(min = 0))]
     pub nodes: i64,
     /// The interfaces on which these nodes announce local addresses.
     pub interfaces: Option<Vec<String>>,
-    /// Problem of the object. Absent if there is none.
+    /// What is wrong with this LBNodeAgent, if anything.
     pub problem: Option<String>,
     /// The `metadata.generation` that this status refers to.
     pub observed_generation: Option<i64>,

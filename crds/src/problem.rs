@@ -4,14 +4,14 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use strum::{Display, EnumIter, EnumString};
 
-/// A problem of a node.
+/// A problem on a node.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeProblem {
     /// `Configuration`, `Bgp`, `Ipvs`, `KubeProxy`, `PodNetwork`, `CannotServe`, `Calico`, `NodeAddress`, `ClosedPort`,
     /// `OpenPorts` or `ReplyRouting`.
     pub reason: String,
-    /// The problem, its effect and a correction.
+    /// The problem, its impact and a fix.
     pub message: String,
 }
 

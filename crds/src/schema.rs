@@ -11,11 +11,11 @@ pub(crate) fn conditions(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "array",
         "items": {
-            "description": "A condition, and whether it holds.",
+            "description": "One aspect of the object's current state.",
             "type": "object",
             "properties": {
                 "type": {"description": "Name of the condition.", "type": "string"},
-                "status": {"description": "Whether it holds: `True`, `False` or `Unknown`.", "type": "string"},
+                "status": {"description": "Status of the condition: `True`, `False` or `Unknown`.", "type": "string"},
                 "reason": {"description": "Reason as one word.", "type": "string"},
                 "message": {"description": "Reason as a sentence.", "type": "string"},
                 "lastTransitionTime": {
@@ -44,7 +44,7 @@ pub(crate) fn label_selector(_: &mut SchemaGenerator) -> Schema {
                 "additionalProperties": {"type": "string"},
             },
             "matchExpressions": {
-                "description": "Requirements that its labels must meet besides, all of them.",
+                "description": "Additional requirements that the labels must all meet.",
                 "type": "array",
                 "items": {
                     "type": "object",
@@ -52,7 +52,8 @@ pub(crate) fn label_selector(_: &mut SchemaGenerator) -> Schema {
                         "key": {"description": "Name of the label.", "type": "string"},
                         "operator": {"description": "`In`, `NotIn`, `Exists` or `DoesNotExist`.", "type": "string"},
                         "values": {
-                            "description": "For `In` and `NotIn`: the values, one at least. Else none.",
+                            "description": "At least one value for `In` and `NotIn`. Must be empty for other \
+                                operators.",
                             "type": "array",
                             "items": {"type": "string"},
                         },

@@ -128,7 +128,7 @@ fn selector_schema(object: &str, rules: &Value) -> Schema {
                 "additionalProperties": {"type": "string", "maxLength": MAX_LABEL_PART_BYTES, "pattern": value_pattern},
             },
             "matchExpressions": {
-                "description": "Requirements that its labels must meet besides, all of them.",
+                "description": "Additional requirements that the labels must all meet.",
                 "type": "array",
                 "maxItems": 16,
                 "items": {
@@ -146,7 +146,8 @@ fn selector_schema(object: &str, rules: &Value) -> Schema {
                             "enum": ["In", "NotIn", "Exists", "DoesNotExist"],
                         },
                         "values": {
-                            "description": "For `In` and `NotIn`: the values, one at least. Else none.",
+                            "description": "At least one value for `In` and `NotIn`. Must be empty for other \
+                                operators.",
                             "type": "array",
                             "maxItems": 64,
                             "items": {"type": "string", "maxLength": MAX_LABEL_PART_BYTES, "pattern": value_pattern},

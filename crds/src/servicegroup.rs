@@ -53,17 +53,17 @@ use crate::selector::{self, SelectorError};
     printcolumn = r#"{"name":"Age","type":"date","jsonPath":".metadata.creationTimestamp"}"#
 )]
 pub struct ServiceGroupSpec {
-    /// `Auto` announces an address on one node of its subnet if any node has that subnet, and on all nodes
-    /// otherwise. Default of groups in purelb.io/v1; write `local` or `remote` in v2.
+    /// `Auto` announces an address on one node of its subnet if any node has that subnet, and on all nodes otherwise.
+    /// This is the default in purelb.io/v1; use `local` or `remote` in v2.
     pub announce: Option<GroupAnnounce>,
-    /// Addresses of the nodes' own subnets: one node announces each on its interface.
+    /// Local (layer 2) VIPs in the nodes' own subnets. One node announces each VIP with ARP or NDP.
     pub local: Option<LocalPools>,
-    /// Addresses of other subnets: every node holds them on the dummy interface, where a routing daemon
-    /// picks them up.
+    /// Routed (BGP) VIPs in other subnets. Every node adds them to its dummy interface, and a routing daemon advertises
+    /// them.
     pub remote: Option<RemotePools>,
-    /// Addresses given out by another program behind a Unix socket.
+    /// Addresses assigned by an external IPAM provider over a Unix socket.
     pub external: Option<ExternalPool>,
-    /// Addresses given out by Netbox (purelb.io/v1).
+    /// Addresses assigned by Netbox (purelb.io/v1).
     pub netbox: Option<NetboxPool>,
     /// Namespaces whose Services use this group by default.
     #[schemars(
@@ -71,37 +71,40 @@ pub struct ServiceGroupSpec {
         inner(length(max = 63), regex(pattern = r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$"))
     )]
     pub namespaces: Option<Vec<String>>,
-    /// Confine the listed namespaces to the groups that list them, and close all these groups to unlisted namespaces.
+    /// Restrict the listed namespaces to the groups that list them, and prevent other namespaces from using any of
+    /// those groups.
     pub enforce_namespaces: Option<bool>,
-    /// Make this group the default of its namespaces where several groups list the same one.
+    /// Make this group the default for its namespaces if several groups list the same namespace.
     pub namespace_default: Option<bool>,
-    /// Labels of the Services that use this group by default, such as those of a Gateway. It takes precedence over namespaces. If
-    /// namespaces lists some, only their Services are selected.
+    /// Selects the Services that use this group by default, such as a Gateway's Services. Takes precedence over
+    /// `namespaces`. If `namespaces` is also set, only Services in those namespaces are selected.
     #[serde(default)]
     #[schemars(schema_with = "crate::selector::service_selector_schema")]
     pub service_selector: Option<LabelSelector>,
-    /// Open this group to Services that name none: the group with the lowest number first, and the next one if it cannot serve a
-    /// Service. The group `default` comes last. With serviceSelector or namespaces it is the order among groups for the same Services.
+    /// Makes this group available to Services that do not specify one. Groups are tried in ascending order until one
+    /// can serve the Service, and the `default` group is tried last. With `serviceSelector` or `namespaces`, this
+    /// orders the groups that match the same Service.
     #[schemars(range(min = 0, max = 1_000_000))]
     pub order: Option<u32>,
-    /// Assign no more addresses of this group. Services keep those that they have.
+    /// Stop assigning addresses from this group. Services keep their current addresses.
     pub disabled: Option<bool>,
-    /// Let the node's own ports, such as SSH, and node ports answer on this group's addresses. Default: false, so that an address opens
-    /// only the ports of its Services.
+    /// Expose the node's own ports, such as SSH, and node ports on this group's VIPs. Default: false, so a VIP exposes
+    /// only its Services' ports.
     pub open_node_ports: Option<bool>,
-    /// BGP attributes of this group's routes. Of several entries for a neighbor, the first counts; neighbors without an entry learn none of
-    /// these routes. Absent: all neighbors learn them, without attributes. For `remote` groups.
+    /// BGP attributes for a `remote` group's routes. Each neighbor uses the first matching entry, and neighbors without
+    /// an entry do not receive the routes. If unset, all neighbors receive them, without attributes.
     #[schemars(length(max = 64))]
     pub routes: Option<Vec<RouteAttributes>>,
-    /// Forward connections to the nodes with Pods, which answer clients directly. Absent: while probes and real connections show that this
-    /// works. `true`: always. `false`: never, so the node that receives a connection serves it.
+    /// Direct server return (DSR): pass connections to the nodes with Pods, which reply directly to clients. If unset,
+    /// DSR is used while probes and real connections show that it works. `true` always uses it. With `false`, the node
+    /// that receives a connection serves it.
     pub direct_server_return: Option<bool>,
-    /// Labels of the nodes that may announce its addresses. Absent or empty: all nodes.
+    /// Selects the nodes that may announce this group's VIPs. If unset or empty, all nodes may.
     #[serde(default)]
     #[schemars(schema_with = "crate::selector::node_selector_schema")]
     pub node_selector: Option<LabelSelector>,
-    /// Nodes that announce its local addresses if they can. The weights of all entries that select a node are added, and the nodes with the
-    /// highest sum come first.
+    /// Preferred nodes for this group's local (layer 2) VIPs. The weights of all entries that match a node are added
+    /// up, and the nodes with the highest total rank first.
     #[schemars(length(max = MOST_PREFERENCES))]
     pub preferred_nodes: Option<Vec<PreferredNodes>>,
     /// Whether a local (layer 2) VIP moves to a higher-ranked node as soon as one is available. With false, a VIP stays
@@ -116,16 +119,16 @@ pub const MOST_PREFERENCES: usize = 16;
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PreferredNodes {
-    /// From 1 to 100.
+    /// Weight of this preference, from 1 to 100.
     #[schemars(range(min = 1, max = 100))]
     pub weight: u32,
-    /// Labels of these nodes.
+    /// Selects the preferred nodes by label.
     #[schemars(schema_with = "crate::selector::node_preference_schema")]
     pub preference: LabelSelector,
 }
 
-/// `Auto` announces an address on one node of its subnet if any node has that subnet, and on all nodes
-/// otherwise. Default of groups in purelb.io/v1; write `local` or `remote` in v2.
+/// `Auto` announces an address on one node of its subnet if any node has that subnet, and on all nodes otherwise. This
+/// is the default in purelb.io/v1; use `local` or `remote` in v2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub enum GroupAnnounce {
     /// Decided for each address when it is announced.
@@ -140,27 +143,28 @@ pub struct LocalPools {
     /// The pools.
     #[serde(flatten)]
     pub pools: Pools,
-    /// Interface on which nodes announce these addresses, even if they have no address of their own there: a name, a regular expression,
-    /// or `default` for that of the default route. Absent: the interface of the LBNodeAgent that has an address in the subnet.
+    /// Interface on which nodes announce these addresses, even if they have no address of their own there: a name, a
+    /// regular expression, or `default` for the default route's interface. Default: the LBNodeAgent's interface that
+    /// has an address in the subnet.
     #[schemars(length(min = 1, max = 256))]
     pub interface: Option<String>,
-    /// Subnet of the single pool of the flat purelb.io/v1 form, as a CIDR.
+    /// The pool's subnet as a CIDR, in the single-pool purelb.io/v1 format.
     #[schemars(length(max = 49))]
     pub subnet: Option<String>,
-    /// Range of the single pool of the flat purelb.io/v1 form.
+    /// The pool's address range, in the single-pool purelb.io/v1 format.
     #[schemars(length(max = 96))]
     pub pool: Option<String>,
-    /// Aggregation of the single pool of the flat purelb.io/v1 form.
+    /// The pool's aggregation, in the single-pool purelb.io/v1 format.
     #[schemars(
         length(max = 7),
         regex(pattern = r"^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$")
     )]
     pub aggregation: Option<String>,
-    /// Skip duplicate address detection of IPv6 addresses.
+    /// Skip IPv6 duplicate address detection (DAD).
     #[serde(rename = "skipIPv6DAD")]
     pub skip_ipv6_dad: Option<bool>,
-    /// Seconds for which Services keep their old address after the nodes' IPv6 prefix has changed. For pools of host parts, such as
-    /// `::1:0/112`. Default: 600.
+    /// Seconds for which Services keep their old address after the nodes' IPv6 prefix has changed. Applies to pools
+    /// that specify only the host part, such as `::1:0/112`. Default: 600.
     #[schemars(range(min = 0, max = 2_592_000))]
     pub old_prefix_seconds: Option<u32>,
 }
@@ -179,9 +183,9 @@ pub struct RemotePools {
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Pools {
-    /// One IPv4 pool, used after those of v4pools.
+    /// One IPv4 pool, used after the pools in v4pools.
     pub v4pool: Option<AddressPool>,
-    /// One IPv6 pool, used after those of v6pools.
+    /// One IPv6 pool, used after the pools in v6pools.
     pub v6pool: Option<AddressPool>,
     /// IPv4 pools in the order they are used.
     #[schemars(length(max = 64))]
@@ -189,13 +193,13 @@ pub struct Pools {
     /// IPv6 pools in the order they are used.
     #[schemars(length(max = 64))]
     pub v6pools: Option<Vec<AddressPool>>,
-    /// Give each Service one address of every pool instead of one in all.
+    /// Give each Service one address from every pool instead of a single address.
     pub multi_pool: Option<bool>,
-    /// Take the address from the pool with the fewest in use, not from the first with one free.
+    /// Allocate from the pool with the fewest addresses in use, instead of the first pool with a free address.
     pub balance_pools: Option<bool>,
 }
 
-/// A range of addresses and the subnet it lies in.
+/// An address range and its subnet.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
@@ -239,24 +243,27 @@ pub struct Pools {
     )
 )]
 pub struct AddressPool {
-    /// First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-    /// it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+    /// An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+    /// assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+    /// nodes' IPv6 prefix.
     #[schemars(length(max = 96))]
     pub pool: String,
-    /// The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface.
+    /// The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+    /// detect it from the nodes' interface.
     #[serde(default = "auto")]
     #[schemars(length(max = 49))]
     pub subnet: String,
-    /// Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-    /// `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+    /// Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+    /// absent or `auto`, `default` is the single address. Default: `default`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(max = 7),
         regex(pattern = r"^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$")
     )]
     pub aggregation: Option<String>,
-    /// Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-    /// they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+    /// Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+    /// default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+    /// can be any host on the link.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 45))]
     pub gateway: Option<String>,
@@ -274,10 +281,10 @@ fn auto() -> String {
     "socket must be an absolute path such as /var/run/purelb/ipam.sock"
 ))]
 pub struct ExternalPool {
-    /// Name of the provider, for display.
+    /// Display name of the provider.
     #[schemars(length(min = 1, max = 63))]
     pub provider: String,
-    /// Path of its socket in the allocator's container. Default /var/run/purelb/ipam.sock.
+    /// Path to the provider's socket in the allocator's container. Default: /var/run/purelb/ipam.sock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 107))]
     pub socket: Option<String>,
@@ -303,10 +310,10 @@ pub enum ExternalAnnounce {
     "url must start with http:// or https:// and end with /, such as https://netbox.example.com/"
 ))]
 pub struct NetboxPool {
-    /// Base URL, ending with a slash: what comes before api/.
+    /// Base URL, up to and including the slash before `api/`.
     #[schemars(length(max = 256))]
     pub url: String,
-    /// Slug of the tenant whose reserved addresses are given out.
+    /// Slug of the tenant whose reserved addresses are assigned.
     #[schemars(length(min = 1, max = 100))]
     pub tenant: String,
     /// Prefix of an IPv4 address on the dummy interface when it is routed: default (the address alone) or a
@@ -318,12 +325,12 @@ pub struct NetboxPool {
     pub aggregation: String,
 }
 
-/// How full a group is. When the group was rejected, why, and nothing else.
+/// The group's address usage. If the group was rejected, only the reason is reported.
 #[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ServiceGroupStatus {
-    /// The namespaces that this group is for, as read from spec.namespaces, whether or not their Services use it unnamed.
+    /// The namespaces from spec.namespaces, whether or not this group is their default.
     pub bound_namespaces: Option<Vec<String>>,
     /// Local, Remote or Auto.
     pub announce: Option<String>,
@@ -331,7 +338,7 @@ pub struct ServiceGroupStatus {
     pub ipam: Option<String>,
     /// The ranges as written, IPv4 before IPv6.
     pub addresses: Option<Vec<String>>,
-    /// Subnets of the nodes, for pools that name none.
+    /// Detected node subnets, for pools that do not specify a subnet.
     pub detected: Option<Detected>,
     /// IPv4 addresses in use.
     #[serde(default, rename = "allocatedIPv4")]
@@ -353,28 +360,27 @@ pub struct ServiceGroupStatus {
     pub problem: Option<String>,
     /// The `metadata.generation` that this status refers to.
     pub observed_generation: Option<i64>,
-    /// `Ready`: it assigns addresses, and nodes can announce them.
-    /// `AddressesLeftOut`: some addresses of its ranges are given to no Service, and why. `ForeignHosts`: hosts outside the
-    /// cluster have more of them than Services are moved away from. `AddressesOutside`: Services keep addresses that are in none of
-    /// its ranges any more: how many, and which. `RemoteInSubnet`: it is remote, and nodes have an interface in its subnet.
-    /// `NoRoutingDaemon`: its addresses are routed, and no node's agent knows of a routing daemon. `NoNodeSelected`: its `nodeSelector`
-    /// selects no node.
+    /// `Ready`: it assigns addresses, and nodes can announce them. `AddressesLeftOut`: some addresses in its ranges are
+    /// never assigned, and why. `ForeignHosts`: hosts outside the cluster use so many of its addresses that not all
+    /// affected Services are reassigned. `AddressesOutside`: Services keep addresses that are no longer in its ranges.
+    /// `RemoteInSubnet`: it is remote, and nodes have an interface in its subnet. `NoRoutingDaemon`: its addresses are
+    /// routed, and no node's agent knows of a routing daemon. `NoNodeSelected`: its `nodeSelector` selects no node.
     #[serde(default)]
     #[schemars(schema_with = "crate::schema::conditions")]
     pub conditions: Option<Vec<Condition>>,
 }
 
-/// Subnets of the nodes, for pools that name none.
+/// Detected node subnets, for pools that do not specify a subnet.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Detected {
     /// The subnets that contain these pools.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub subnets: Vec<String>,
-    /// The IPv6 prefix of pools of host parts.
+    /// The IPv6 prefix for pools that specify only the host part.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prefix: Option<String>,
-    /// The last eight prefixes before it, the latest first.
+    /// The previous eight prefixes, newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub old_prefixes: Vec<OldPrefix>,
 }
@@ -384,7 +390,7 @@ pub struct Detected {
 pub struct OldPrefix {
     /// The prefix.
     pub prefix: String,
-    /// Services keep their addresses in it until this time. Absent: the time is over.
+    /// Services keep their addresses in this prefix until this time. Absent once it has passed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "crate::schema::time")]
     pub until: Option<Time>,
@@ -548,7 +554,7 @@ pub enum GroupError {
     NoNetboxToken,
     /// A Netbox whose authority cannot be read.
     #[error(
-        "the certificates for Netbox cannot be read: put those of its authority, in PEM, into the Secret \
+        "the certificates for Netbox cannot be read: put its PEM-encoded CA certificates into the Secret \
          netbox-client, key ca.crt"
     )]
     NetboxAuthority,

@@ -50,22 +50,22 @@ const DEFAULT_ROUTE_PROBES: [IpAddr; 2] = [
 /// Ports and addresses of metrics and health.
 #[derive(Args, Clone, Debug)]
 pub struct ListenFlags {
-    /// Port of /metrics. 0 turns it off.
+    /// Port for /metrics. 0 disables the endpoint.
     #[arg(long, env = "PURELB_PORT", default_value_t = 7472)]
     pub port: u16,
-    /// Address of /metrics. Default: the node's own address (--host) for the agent, and all addresses for the
+    /// Listen address for /metrics. Default: the node's own address (--host) for the agent, and all addresses for the
     /// allocator.
     #[arg(long, env = "PURELB_METRICS_ADDRESS")]
     pub metrics_address: Option<IpAddr>,
-    /// Serve /metrics over TLS, with a certificate made at start, and only to users who may get /metrics. The API
-    /// server checks the bearer token of each request (`TokenReview`, `SubjectAccessReview`).
+    /// Serve /metrics over TLS, with a certificate generated at startup, and only to users who are authorised to get
+    /// /metrics. The API server checks the bearer token of each request (`TokenReview`, `SubjectAccessReview`).
     #[arg(long, env = "PURELB_METRICS_AUTH")]
     pub metrics_auth: bool,
-    /// Port of /healthz and /readyz. 0 turns them off.
+    /// Port for /healthz and /readyz. 0 disables both endpoints.
     #[arg(long, env = "PURELB_HEALTH_PORT", default_value_t = 7936)]
     pub health_port: u16,
-    /// Address of /healthz and /readyz. Default: 127.0.0.1 for the agent, which shares the host's network with the
-    /// kubelet, and all addresses for the allocator.
+    /// Listen address for /healthz and /readyz. Default: 127.0.0.1 for the agent, which shares the host's network with
+    /// the kubelet, and all addresses for the allocator.
     #[arg(long, env = "PURELB_HEALTH_ADDRESS")]
     pub health_address: Option<IpAddr>,
 }

@@ -69,7 +69,7 @@ pub struct LogFlags {
 /// Format of log lines.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum LogFormat {
-    /// Readable text.
+    /// Human-readable text.
     Text,
     /// One JSON object per line.
     Json,

@@ -10,7 +10,7 @@ use crate::commands::{pools, vips};
 use crate::import::SourceBalancer;
 use crate::render::OutputFormat;
 
-/// Show load-balancer addresses, find problems, and explain how to solve them.
+/// Inspect load balancer VIPs, find problems, and explain how to fix them.
 ///
 /// Exit codes: 0 no problem, 1 a problem was found, 2 the cluster could not be read.
 #[derive(Debug, Parser)]
@@ -30,13 +30,13 @@ pub struct GlobalOptions {
     /// Namespace of the Services. Default: the context's namespace for a single Service, otherwise all namespaces
     #[arg(short, long, global = true, value_name = "NAMESPACE")]
     pub namespace: Option<String>,
-    /// Context of the kubeconfig
+    /// The kubeconfig context to use
     #[arg(long, global = true, value_name = "CONTEXT")]
     pub context: Option<String>,
-    /// Path of the kubeconfig. Default: KUBECONFIG or ~/.kube/config
+    /// Path to the kubeconfig file. Default: KUBECONFIG or ~/.kube/config
     #[arg(long, global = true, value_name = "FILE")]
     pub kubeconfig: Option<PathBuf>,
-    /// Namespace of the load balancer. Default: detected
+    /// Namespace where the load balancer is installed. Default: detected automatically
     #[arg(long, global = true, value_name = "NAMESPACE")]
     pub install_namespace: Option<String>,
     /// Output format
@@ -56,9 +56,9 @@ pub enum Command {
     /// Verbs that show one reading of the cluster.
     #[command(flatten)]
     Show(ShowCommand),
-    /// Move all addresses off a node: sets the label node.kubernetes.io/exclude-from-external-load-balancers and waits
+    /// Move all VIPs off a node: sets the label node.kubernetes.io/exclude-from-external-load-balancers and waits
     Drain {
-        /// Name of the node, or a prefix of the name
+        /// Node name or name prefix
         node: String,
         /// Drain even if some Services would stop responding
         #[arg(long)]
@@ -67,43 +67,43 @@ pub enum Command {
         #[arg(long, default_value = "1m", value_parser = parse_duration)]
         timeout: Duration,
     },
-    /// Let a drained node announce addresses again
+    /// Allow a drained node to announce VIPs again
     Undrain {
-        /// Name of the node, or a prefix of the name
+        /// Node name or name prefix
         node: String,
     },
-    /// Convert the configuration of MetalLB, kube-vip, Cilium, K3s' servicelb or PureLB's BGP to YAML for this load
-    /// balancer. Changes nothing
+    /// Convert a MetalLB, kube-vip, Cilium, K3s servicelb or PureLB BGP configuration to Bellwether manifests. Does not
+    /// modify the cluster
     Import(ImportArgs),
     /// Move Services from another load balancer to this one, one by one, and measure how long each address is
     /// unreachable
     Move(MoveArgs),
-    /// Full-screen dashboard: problems, addresses, pool usage, recent moves
+    /// Show a full-screen dashboard of problems, VIPs, pool usage and recent failovers
     #[command(visible_alias = "dashboard")]
     Top {
         /// Time between refreshes
         #[arg(long, default_value = "1s", value_parser = parse_duration)]
         interval: Duration,
     },
-    /// Serve a dashboard for the browser on 127.0.0.1. Only people with its URL can open it. Changes nothing
+    /// Serve a read-only web dashboard on 127.0.0.1. Access requires the printed URL
     Ui {
-        /// The port; 0 selects a free one
+        /// Port to listen on; 0 picks a free port
         #[arg(long, default_value_t = 8479)]
         port: u16,
         /// Open the page in this machine's browser
         #[arg(long)]
         open: bool,
     },
-    /// Show the logs of all programs, sorted by time
+    /// Show the logs of all components, sorted by time
     Logs(LogsArgs),
-    /// Write objects, events, program state and logs to an archive for a problem report. Secrets are left out
+    /// Collect objects, events, component state and logs in an archive for a bug report. Secrets are omitted
     Report {
-        /// The file. Default: purelb-report-TIME.tar.gz in this directory; - for the standard output
+        /// Output file. Default: purelb-report-TIME.tar.gz in the current directory; - for standard output
         file: Option<PathBuf>,
     },
     /// Print a completion script: `source <(kubectl-purelb completion bash)`
     Completion {
-        /// The shell
+        /// Shell to generate the script for
         shell: clap_complete::Shell,
     },
 }
@@ -113,18 +113,18 @@ pub enum Command {
 pub enum ShowCommand {
     /// Summarise the cluster in a few lines
     Status {
-        /// Wait until there is no problem: for two minutes, or for the given time (--wait=30s)
+        /// Wait until there are no problems, for up to two minutes or the given time (--wait=30s)
         #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "2m")]
         #[arg(value_parser = parse_duration)]
         wait: Option<Duration>,
-        /// Show one line for each cluster of the kubeconfig
+        /// Show one line for each cluster in the kubeconfig
         #[arg(long, conflicts_with_all = ["wait", "context"])]
         all_contexts: bool,
         /// How long to wait for each cluster
         #[arg(long, default_value = "10s", value_parser = parse_duration, requires = "all_contexts")]
         timeout: Duration,
     },
-    /// List addresses with their Services and nodes, and Services without an address
+    /// List VIPs with their Services and nodes, and Services that have no VIP
     #[command(visible_alias = "services")]
     Vips(vips::VipFilter),
     /// Show the usage of each ServiceGroup, and how many nodes can announce its addresses
@@ -135,14 +135,14 @@ pub enum ShowCommand {
         /// Only nodes whose name begins with this prefix
         #[arg(long)]
         node: Option<String>,
-        /// Exit with 1 if a listed node has a problem
+        /// Exit with status 1 if a listed node has a problem
         #[arg(long)]
         check: bool,
-        /// Show which nodes would take over if this node failed. Changes nothing
+        /// Show which nodes would take over if this node failed. Does not modify the cluster
         #[arg(long, value_name = "NODE")]
         simulate_drain: Option<String>,
     },
-    /// List the addresses on the nodes' interfaces: the nodes' own and those of Services
+    /// List the node IPs and VIPs on each node's interfaces
     Ip {
         /// Only this node or this address
         what: Option<String>,
@@ -153,17 +153,17 @@ pub enum ShowCommand {
         /// SERVICE, NAMESPACE/SERVICE or an address
         what: String,
     },
-    /// Find problems and say how to solve them
+    /// Find problems and suggest fixes
     #[command(visible_alias = "validate")]
     Check {
-        /// Exit with 1 for warnings, too
+        /// Also exit with status 1 for warnings
         #[arg(long)]
         strict: bool,
-        /// Check what would be wrong if the objects of this file or directory were applied; - reads the standard input.
-        /// Changes nothing
+        /// Check the manifests in this file or directory as if they were applied; - reads standard input. Does not
+        /// modify the cluster
         #[arg(short, long = "filename", value_name = "FILE")]
         files: Vec<PathBuf>,
-        /// Check the cluster before an installation
+        /// Run pre-installation checks
         #[arg(long, conflicts_with = "files")]
         pre: bool,
         /// Also connect to every address, from a Pod and from a node. Creates two Jobs and deletes them
@@ -175,7 +175,7 @@ pub enum ShowCommand {
     },
     /// List events and address moves, sorted by time
     Events {
-        /// Only events of this SERVICE, NAMESPACE/SERVICE or address
+        /// Only events for this SERVICE, NAMESPACE/SERVICE or address
         what: Option<String>,
         /// Only events newer than this duration, such as 10m
         #[arg(long, value_parser = parse_duration)]
@@ -183,13 +183,13 @@ pub enum ShowCommand {
     },
     /// Show which Service had which address, and which node announced it, even after the events have expired
     History {
-        /// Only entries of this address, SERVICE or NAMESPACE/SERVICE
+        /// Only entries for this address, SERVICE or NAMESPACE/SERVICE
         what: Option<String>,
         /// Only entries newer than this duration, such as 30d
         #[arg(long, value_parser = parse_duration)]
         since: Option<Duration>,
     },
-    /// Print commands that write the Services' addresses into annotations, so that a rebuilt cluster assigns the same
+    /// Print commands that pin each Service's current VIPs as static IPs, so that a rebuilt cluster assigns them again
     Pin {
         /// Include all namespaces
         #[arg(short = 'A', long)]
@@ -200,7 +200,7 @@ pub enum ShowCommand {
         /// Only nodes whose name begins with this prefix
         #[arg(long, global = true)]
         node: Option<String>,
-        /// Exit with 1 if a session is down or a route is not advertised
+        /// Exit with status 1 if a session is down or a route is not advertised
         #[arg(long, global = true)]
         check: bool,
         /// Sessions or routes
@@ -218,13 +218,13 @@ pub struct ImportArgs {
     /// Only these load balancers
     #[arg(value_enum)]
     pub from: Vec<SourceBalancer>,
-    /// Read objects from a file or directory instead of the cluster; - reads the standard input
+    /// Read objects from a file or directory instead of the cluster; - reads standard input
     #[arg(short, long = "filename", value_name = "FILE")]
     pub files: Vec<PathBuf>,
-    /// Subnet of the nodes, which the settings of other load balancers lack. Can be repeated
+    /// Node subnet, which other load balancers' configurations do not include. Can be repeated
     #[arg(long = "subnet", value_name = "CIDR")]
     pub subnets: Vec<IpNet>,
-    /// Do not write the Services' current addresses into annotations
+    /// Do not pin the Services' current addresses with annotations
     #[arg(long)]
     pub no_pin: bool,
     /// Leave the Services out of the comments: `kubectl purelb move` moves them one by one
@@ -233,10 +233,10 @@ pub struct ImportArgs {
     /// Print only the commands that annotate the Services, as a shell script
     #[arg(long, conflicts_with_all = ["dry_run", "values", "without_services"])]
     pub commands: bool,
-    /// Show the difference from the cluster
+    /// Show a diff against the cluster
     #[arg(long, value_enum, require_equals = true)]
     pub dry_run: Option<DryRunMode>,
-    /// Print only the BGP sessions, as values for the chart (helm --values)
+    /// Print only the BGP sessions, as chart values (helm --values)
     #[arg(long, conflicts_with = "dry_run")]
     pub values: bool,
 }
@@ -244,12 +244,13 @@ pub struct ImportArgs {
 /// Options of `move`.
 #[derive(Args, Clone, Debug)]
 pub struct MoveArgs {
-    /// Only these Services, each as SERVICE or NAMESPACE/SERVICE. Default: all that have an address of a ServiceGroup
+    /// Only these Services, each as SERVICE or NAMESPACE/SERVICE. Default: all Services whose address is in a
+    /// ServiceGroup
     pub services: Vec<String>,
     /// Only print what would be done
     #[arg(long)]
     pub dry_run: bool,
-    /// Start without asking
+    /// Do not ask for confirmation
     #[arg(short, long)]
     pub yes: bool,
     /// How long to wait for each Service
@@ -262,7 +263,7 @@ pub struct MoveArgs {
 pub struct LogsArgs {
     /// Only lines about this SERVICE, NAMESPACE/SERVICE or address
     pub what: Option<String>,
-    /// Wait for new lines
+    /// Stream new log lines
     #[arg(short, long)]
     pub follow: bool,
     /// Only lines newer than this duration, such as 10m
@@ -280,9 +281,9 @@ pub enum DryRunMode {
 /// Reports of `bgp`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Subcommand)]
 pub enum BgpCommand {
-    /// The sessions of each node's routing daemon
+    /// Show each node's BGP sessions
     Sessions,
-    /// The routed addresses that a node's daemon does not advertise
+    /// Show routed VIPs that a node's routing daemon does not advertise
     #[command(visible_alias = "dataplane")]
     Routes,
 }

@@ -192,7 +192,7 @@ impl RequestRejection {
             Self::WrongMethod => (StatusCode::METHOD_NOT_ALLOWED, "only GET\n"),
             Self::WrongHost => (
                 StatusCode::FORBIDDEN,
-                "this server answers to 127.0.0.1, localhost and [::1] with its own port alone\n",
+                "this server accepts only requests for 127.0.0.1, localhost and [::1] on its own port\n",
             ),
             Self::WrongToken => (
                 StatusCode::FORBIDDEN,

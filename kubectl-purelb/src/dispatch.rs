@@ -372,8 +372,8 @@ async fn run_import(global: &GlobalOptions, options: &cli::ImportArgs) -> Result
 
     if options.values && conversion.groups.iter().any(|group| group.spec.routes.is_some()) {
         print_stderr(
-            "The values have only the sessions. For the attributes of routes, apply the ServiceGroups that import \
-             prints without --values",
+            "The values contain only the sessions. For route attributes, apply the ServiceGroups that import prints \
+             without --values",
         );
     }
     if let Some(hint) = report.services_hint().filter(|_| !options.commands) {
@@ -428,7 +428,7 @@ async fn run_move(session: &ClusterConnection<'_>, options: &cli::MoveArgs) -> R
 
 fn confirm_move() -> Result<bool> {
     if !std::io::stdin().is_terminal() {
-        bail!("standard input is no terminal: pass --yes to confirm");
+        bail!("standard input is not a terminal: pass --yes to confirm");
     }
     print_stderr("Start? Ctrl-C stops after the current Service; the same command continues. [y/N]");
     let mut answer = String::new();
@@ -537,7 +537,7 @@ async fn run_ui(client: Client, options: ui::DashboardOptions, opens_browser: bo
     let mut redirect_file = None;
     let print_url = |url: &str| {
         print_stdout(&format!("{url}\n"))?;
-        print_stderr("Everybody with this URL can see what you can read. Ctrl-C stops the server.");
+        print_stderr("Anyone with this URL can see what you can read. Ctrl-C stops the server.");
         if opens_browser {
             match ui::open_browser(url) {
                 Ok(redirect) => redirect_file = Some(redirect),

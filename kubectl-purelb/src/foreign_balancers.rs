@@ -36,9 +36,8 @@ const KNOWN_BALANCERS: [(&str, &str, &str); 10] = [
 ];
 
 /// Advice that applies to any other load balancer.
-const GENERIC_ADVICE: &str = "Remove it, or set defaultAnnouncer of the chart to another name than PureLB: \
-                              then only Services that were created with \
-                              the class purelb.io/purelb are handled here";
+const GENERIC_ADVICE: &str = "Remove it, or set the chart's defaultAnnouncer to something other than PureLB: then \
+    only Services that were created with the class purelb.io/purelb are handled here";
 
 const PURELB_ADVICE: &str =
     "Install into its namespace, where its allocator and agents are replaced, or remove them. Its resources can stay";

@@ -28,8 +28,8 @@ pub(crate) fn guess_install_namespace(namespaces: BTreeSet<String>) -> Result<St
     match candidates.as_slice() {
         [namespace] => Ok(namespace.clone()),
         several => bail!(
-            "the programs may run in namespace {}: choose one with --install-namespace, or ask for the right to get \
-             the ClusterRoleBinding {ALLOCATOR_BINDING}",
+            "the load balancer may run in namespace {}: choose one with --install-namespace, or ask for permission to \
+             get the ClusterRoleBinding {ALLOCATOR_BINDING}",
             several.join(" or ")
         ),
     }

@@ -23,7 +23,7 @@ pub enum OutputFormat {
     Json,
     /// YAML
     Yaml,
-    /// Only names, one on each line
+    /// Names only, one per line
     Name,
 }
 

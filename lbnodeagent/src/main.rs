@@ -17,7 +17,7 @@ use lbnodeagent::report::metrics::AgentMetrics;
 use lbnodeagent::runtime;
 use lbnodeagent::vips::host_vip;
 
-/// Announces addresses of Services from this node.
+/// Announces Service VIPs from this node.
 #[derive(Parser)]
 #[command(
     version,
@@ -26,61 +26,63 @@ use lbnodeagent::vips::host_vip;
 struct AgentFlags {
     #[command(flatten)]
     common: daemon::CommonFlags,
-    /// Name of this node, as the API server knows it.
+    /// Kubernetes name of this node.
     #[arg(long, env = "PURELB_NODE_NAME")]
     node_name: String,
-    /// This node's address, for gossip: TCP and UDP port 7934.
+    /// This node's IP address, used for gossip on TCP and UDP port 7934.
     #[arg(long, env = "PURELB_HOST")]
     host: IpAddr,
-    /// Key of the gossip: 16, 24 or 32 bytes, the same on all nodes.
+    /// Gossip encryption key: 16, 24 or 32 bytes, identical on all nodes.
     #[arg(long, env = "ML_GROUP", hide_env_values = true)]
     gossip_key: String,
-    /// A second key that is accepted too, while keys are changed.
+    /// An additional key to accept during key rotation.
     #[arg(long, env = "ML_GROUP_SECONDARY", hide_env_values = true)]
     second_gossip_key: Option<String>,
-    /// Seconds to wait before the agent exits, after it has withdrawn routed addresses, so that routers can follow.
+    /// Seconds to wait between withdrawing routed VIPs and exiting, so that routers can converge.
     #[arg(long, env = "PURELB_ROUTERS_FOLLOW_SECONDS", default_value = "5")]
     #[arg(value_parser = clap::value_parser!(u16).range(0..=600))]
     routers_follow_seconds: u16,
-    /// Routing daemon to check for advertised routes: `bird=SOCKET` or `frr=SOCKET`.
-    /// Without a daemon there, the agent reports nothing.
+    /// Routing daemon to check for advertised routes: `bird=SOCKET` or `frr=SOCKET`. If no daemon is listening, the
+    /// agent reports nothing.
     #[arg(
         long,
         env = "PURELB_ROUTING_DAEMON",
         default_value = "bird=/run/purelb/bird/bird.ctl"
     )]
     routing_daemon: DaemonSocket,
-    /// Direct new connections away from Pods of dead nodes, until Kubernetes removes these Pods from their Services.
+    /// Steer new connections away from Pods on dead nodes until Kubernetes removes those Pods from their Services.
     #[arg(long, env = "PURELB_BYPASS_DEAD_NODES", default_value = "true", action = clap::ArgAction::Set)]
     bypass_dead_nodes: bool,
-    /// Move addresses away from a node that fails a health check which other nodes pass.
+    /// Move VIPs away from a node that fails a health check that other nodes pass.
     #[arg(long, env = "PURELB_RANK_BY_HEALTH", default_value = "true", action = clap::ArgAction::Set)]
     rank_by_health: bool,
-    /// Seconds for which a node must be silent before its addresses move. 0 moves them after about 0.1 s.
+    /// Seconds that a node must be unresponsive before its VIPs fail over. With 0, they fail over after about 0.1 s.
     #[arg(long, env = "PURELB_TAKEOVER_DELAY_SECONDS", default_value = "0")]
     #[arg(value_parser = clap::value_parser!(u16).range(0..=60))]
     takeover_delay_seconds: u16,
-    /// Most frames a second that announce or probe addresses that move, for switches that limit ARP. 0 sets no limit.
+    /// Maximum ARP/NDP packets per second during a failover, for switches that rate-limit ARP. 0 means no limit.
     #[arg(long, env = "PURELB_ARP_BURST_RATE", default_value = "0")]
     arp_burst_rate: u32,
-    /// Forward packets to the node that serves their connection, so that connections survive when an address moves.
+    /// Use direct server return (DSR): pass packets to the node that serves their connection, so that connections
+    /// survive when a VIP moves.
     #[arg(long, env = "PURELB_SEND_FLOWS_ON", default_value = "true", action = clap::ArgAction::Set)]
     send_flows_on: bool,
     /// Seconds after which open connections through a dead node or to its Pods are reset. With the default, connections
     /// that a dead owner did not forward wait only 10 s. 0 sets no limit, except five minutes for those through the node.
     #[arg(long, env = "PURELB_RESET_AFTER_SECONDS", default_value_t = DEFAULT_RESET_AFTER_SECONDS)]
     reset_after_seconds: u16,
-    /// Health port of kube-proxy or its replacement, on loopback. 0 turns the check off.
+    /// Health port of kube-proxy or its replacement, on loopback. 0 disables the check.
     #[arg(long, env = "PURELB_KUBE_PROXY_HEALTH_PORT", default_value_t = kube_proxy::DEFAULT_HEALTH_PORT)]
     kube_proxy_health_port: u16,
-    /// The eight bits of a packet's mark that select the routes for answers, if a ServiceGroup has an interface or a gateway.
+    /// The eight packet mark bits that select routes for return traffic, if a ServiceGroup sets an interface or a
+    /// gateway.
     #[arg(long, env = "PURELB_REPLY_MARK_MASK", default_value_t = RoutingSettings::DEFAULT.mark_mask)]
     reply_mark_mask: MarkMask,
-    /// The first of five priorities of the routing rules for these answers.
+    /// The first of five routing rule priorities used for return traffic.
     #[arg(long, env = "PURELB_REPLY_RULE_PRIORITY", default_value_t = RoutingSettings::DEFAULT.rule_priority)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=32761))]
     reply_rule_priority: u32,
-    /// The first of 32 routing tables for these answers.
+    /// The first of 32 routing tables used for return traffic.
     #[arg(long, env = "PURELB_REPLY_FIRST_TABLE", default_value_t = RoutingSettings::DEFAULT.first_table)]
     #[arg(value_parser = clap::value_parser!(u32).range(256..=999_999))]
     reply_first_table: u32,

@@ -74,17 +74,17 @@ const SERVICE_EVENTS: EventSection = EventSection {
         normal_entry(
             Reason::AddressAssigned,
             EventSource::Allocator,
-            "The Service got an address. The message names it and its group.",
+            "The Service was assigned an address. The message gives the address and its group.",
         ),
         warning_entry(
             Reason::AllocationFailed,
             EventSource::Allocator,
-            "The Service waits for an address. [All reasons](allocation-reference.md#why-a-service-waits)",
+            "The Service is waiting for an address. [All reasons](allocation-reference.md#why-a-service-waits)",
         ),
         warning_entry(
             Reason::AllocationIncomplete,
             EventSource::Allocator,
-            "The Service got only a part of its addresses.",
+            "The Service was assigned only some of the addresses it requested.",
         ),
         warning_entry(
             Reason::AddressConflict,
@@ -100,75 +100,75 @@ const SERVICE_EVENTS: EventSection = EventSection {
         normal_entry(
             Reason::AddressReleased,
             EventSource::Allocator,
-            "The Service returned an address: it changed its type or IP families, requested a new decision, or is \
+            "The Service released an address: it changed its type or IP families, requested re-evaluation, or is \
              being deleted.",
         ),
         normal_entry(
             Reason::AddressKept,
             EventSource::Allocator,
-            "`purelb.io/re-evaluate` did not move an address, or a new Service would get another one. The message \
-             says why, and how to move it.",
+            "`purelb.io/re-evaluate` did not move an address, or a new Service would get a different address. The \
+             message says why, and how to move it.",
         ),
         warning_entry(
             Reason::AddressKept,
             EventSource::Allocator,
-            "The addresses [do not follow a setting](allocation-reference.md#changed-services) of the Service, such \
-             as another group. The message has the next step.",
+            "The addresses [do not match a setting](allocation-reference.md#changed-services) of the Service, such as \
+             a changed group. The message gives the next step.",
         ),
         warning_entry(
             Reason::ReleaseFailed,
             EventSource::Allocator,
-            "An [external IPAM](ipam.md) does not take an address back.",
+            "An [external IPAM](ipam.md) failed to release an address.",
         ),
         normal_entry(
             Reason::DeprecationWarning,
             EventSource::Allocator,
-            "The Service uses `spec.loadBalancerIP`. The annotation `purelb.io/addresses` replaces it.",
+            "The Service uses `spec.loadBalancerIP`. Use the `purelb.io/addresses` annotation instead.",
         ),
         normal_entry(
             Reason::ConfigurationWarning,
             EventSource::Allocator,
-            "The Service names addresses and a group. The group is ignored, unless it is an [external \
+            "The Service specifies both static IPs and a group. The group is ignored, unless it is an [external \
              IPAM](ipam.md).",
         ),
         warning_entry(
             Reason::ConfigurationWarning,
             EventSource::Allocator,
-            "Several groups list the namespace, and none is its default. The address came from the group `default`.",
+            "Several groups list the namespace, and none is its default. The address came from the `default` group.",
         ),
         warning_entry(
             Reason::AnnotationIgnored,
             EventSource::Allocator,
-            "An annotation or class is misspelt, has an invalid value, is longer than 1,024 bytes, or belongs to \
-             another load balancer. Or another setting of the Service overrides it. The message has the correction. \
-             Or a restored Service did not get its [former address](allocation-reference.md#former-addresses).",
+            "An annotation or class is misspelt, has an invalid value, is longer than 1,024 bytes, belongs to another \
+             load balancer, or is overridden by another setting. The message gives the fix. Also reported if a \
+             restored Service did not get its [former address](allocation-reference.md#former-addresses).",
         ),
         normal_entry(
             Reason::AnnouncingLocal,
             EventSource::NodeAgent,
-            "A node announces the local address. The message names the interface.",
+            "A node is announcing the local (layer 2) VIP. The message names the interface.",
         ),
         normal_entry(
             Reason::AnnouncingNonLocal,
             EventSource::NodeAgent,
-            "A node has the routed address on `kube-lb0`.",
+            "A node has the routed (BGP) VIP on `kube-lb0`.",
         ),
         normal_entry(
             Reason::AnnounceSlotSteal,
             EventSource::NodeAgent,
-            "A node took the address over from another one. The message gives the cause.",
+            "The VIP moved to another node. The message gives the cause.",
         ),
         warning_entry(
             Reason::NotWritten,
             EventSource::Allocator,
-            "The API server rejects changes of the Service's status, for example by an admission policy. \
-             The allocator tries again at least once a minute.",
+            "The API server rejects updates to the Service's status, for example because of an admission policy. The \
+             allocator retries at least once a minute.",
         ),
         warning_entry(
             Reason::WriteUndone,
             EventSource::Allocator,
-            "[Another client](allocation-reference.md#other-writers) keeps changing back what the allocator writes. \
-             The message names the Service's owner and its other writers.",
+            "[Another client](allocation-reference.md#other-writers) keeps reverting the allocator's updates. The \
+             message names the Service's owner and its other writers.",
         ),
         warning_entry(
             Reason::NotAnnounced,
@@ -179,38 +179,39 @@ const SERVICE_EVENTS: EventSection = EventSection {
         warning_entry(
             Reason::AddressInUse,
             EventSource::NodeAgent,
-            "The address belongs to a node, the API server, a cluster IP or a broadcast, so no node announces it.",
+            "The address is a node IP, an API server address, a cluster IP or a broadcast address, so it is not \
+             announced.",
         ),
         warning_entry(
             Reason::AnnouncementFailed,
             EventSource::NodeAgent,
-            "The kernel of a node rejected the address.",
+            "A node's kernel rejected the address.",
         ),
         warning_entry(
             Reason::PodsOutOfReach,
             EventSource::Both,
-            "With `externalTrafficPolicy: Local`, the node that announces the address [reaches no \
-             Pod](announcing-reference.md#endpoints) of the Service. Or routers send packets to such a node, \
-             because the pool's [`aggregation`](concepts.md#routed-addresses) is wider than one address.",
+            "With `externalTrafficPolicy: Local`, the node that announces the address [cannot reach any \
+             Pod](announcing-reference.md#endpoints) of the Service. Also reported if routers send traffic to a node \
+             that cannot reach one, because the pool's [`aggregation`](concepts.md#routed-addresses) is wider than \
+             one address.",
         ),
         warning_entry(
             Reason::NotAdvertised,
             EventSource::NodeAgent,
-            "The routing daemon of a node sends [no route](routing.md#is-it-advertised) to the address.",
+            "A node's routing daemon [does not advertise a route](routing.md#is-it-advertised) to the address.",
         ),
         normal_entry(
             Reason::Advertised,
             EventSource::NodeAgent,
-            "The daemon sends a route again.",
+            "The routing daemon is advertising the route again.",
         ),
     ],
 };
 
 const SERVICE_GROUP_EVENTS: EventSection = EventSection {
     title: "ServiceGroup",
-    introduction: "While a problem lasts, the group has a condition of the same name; \
-        that of `AddressConflict` is `ForeignHosts`.\n\
-                   `Parsed`, `ParseFailed` and `ServiceGroupOutOfScope` have no condition.",
+    introduction: "While a problem lasts, the group has a condition of the same name; for `AddressConflict`, the \
+        condition is `ForeignHosts`.\n`Parsed`, `ParseFailed` and `ServiceGroupOutOfScope` have no condition.",
     events: &[
         normal_entry(Reason::Parsed, EventSource::Allocator, "The group is valid."),
         warning_entry(
@@ -253,7 +254,7 @@ const SERVICE_GROUP_EVENTS: EventSection = EventSection {
         warning_entry(
             Reason::ServiceGroupOutOfScope,
             EventSource::Allocator,
-            "The group is not in the namespace of the installation, and is ignored.",
+            "The group is ignored because it is outside the install namespace.",
         ),
     ],
 };
@@ -281,12 +282,13 @@ const LBNODEAGENT_EVENTS: EventSection = EventSection {
         warning_entry(
             Reason::ConfigError,
             EventSource::NodeAgent,
-            "A field is invalid, or names no interface of a node. The node keeps its last valid configuration.",
+            "A field is invalid, or does not match any interface on a node. The node keeps its last valid \
+             configuration.",
         ),
         warning_entry(
             Reason::LBNodeAgentOutOfScope,
             EventSource::Allocator,
-            "The object is not in the namespace of the installation, and is ignored.",
+            "The object is ignored because it is outside the install namespace.",
         ),
         warning_entry(
             Reason::NoNodeSelected,
@@ -304,12 +306,12 @@ const LBNODE_EVENTS: EventSection = EventSection {
         warning_entry(
             Reason::HearsNobody,
             EventSource::Allocator,
-            "The agent reaches no other agent: [a port](firewall.md) is closed, or the gossip key differs.",
+            "The agent cannot reach any other agent: [a port](firewall.md) is closed, or the gossip key differs.",
         ),
         normal_entry(
             Reason::HearsOthers,
             EventSource::Allocator,
-            "It has reached others again for twenty seconds.",
+            "The agent has been back in contact with other agents for twenty seconds.",
         ),
         warning_entry(
             Reason::AgentSilent,
@@ -326,16 +328,16 @@ const LBNODE_EVENTS: EventSection = EventSection {
         warning_entry(
             Reason::NodeProblem,
             EventSource::Allocator,
-            "The node has the problem in its column PROBLEM, such as no usable interface, no valid LBNodeAgent, \
-             kube-proxy, IPVS without `strictARP`, node ports open on addresses of Services, or [UDP port \
+            "The node has a problem, shown in its `PROBLEM` column, such as no usable interface, no valid \
+             LBNodeAgent, a failing kube-proxy, IPVS without `strictARP`, node ports open on VIPs, or [UDP port \
              7935](failover-reference.md#detection).",
         ),
         normal_entry(Reason::NodeRight, EventSource::Allocator, "All problems are resolved."),
         warning_entry(
             Reason::ForwardingOff,
             EventSource::Allocator,
-            "The host or the network prevents [forwarding](forwarding-reference.md#reasons). \
-             The message has the cause.",
+            "The host or the network prevents [direct server return (DSR)](forwarding-reference.md#reasons). The \
+             message gives the cause.",
         ),
         normal_entry(Reason::ForwardingOn, EventSource::Allocator, "The node forwards again."),
         warning_entry(
@@ -351,7 +353,7 @@ const LBNODE_EVENTS: EventSection = EventSection {
         warning_entry(
             Reason::RoutingDaemonSilent,
             EventSource::Allocator,
-            "The routing daemon does not answer.",
+            "The routing daemon is not responding.",
         ),
         normal_entry(
             Reason::RoutingDaemonAnswers,
@@ -367,16 +369,15 @@ const ANY_KIND_EVENTS: EventSection = EventSection {
     events: &[warning_entry(
         Reason::FieldUnreadable,
         EventSource::Both,
-        "The object has a value that the programs [cannot read](allocation-reference.md#a-field-cannot-be-read). \
-         The message names the field.",
+        "The object has a value that Bellwether [cannot read](allocation-reference.md#a-field-cannot-be-read). The \
+         message names the field.",
     )],
 };
 
 pub(crate) fn render_page() -> String {
     let mut page = String::from(
-        "# Events\n\n<!-- made by `make crds` -->\n\n\
-         `kubectl describe` shows the events of an object. The API server keeps them for an hour. \
-         Events of a Service name no Service of another namespace.\n",
+        "# Events\n\n<!-- made by `make crds` -->\n\n`kubectl describe` shows an object's events. The API server \
+         keeps them for an hour. A Service's events never name Services in other namespaces.\n",
     );
 
     for section in EVENT_SECTIONS {

@@ -31,12 +31,10 @@ struct ReferenceWriter {
 pub(crate) fn render_page() -> String {
     let mut writer = ReferenceWriter {
         text: String::from(
-            "# Fields and annotations\n\n\
-             <!-- Generated from the Rust types by `make crds`: edit those. -->\n\n\
-             `kubectl explain servicegroup.spec` prints the same texts. \
-             For the fields that the programs write, run `kubectl explain` with\n\
-             `servicegroup.status`, `lbnodeagent.status` or `lbnode.status`. \
-             The [definitions](../crds) also contain the validation rules.\n",
+            "# Fields and annotations\n\n<!-- Generated from the Rust types by `make crds`: edit those. \
+             -->\n\n`kubectl explain servicegroup.spec` prints the same descriptions. For status fields, run `kubectl \
+             explain` with\n`servicegroup.status`, `lbnodeagent.status` or `lbnode.status`. The \
+             [definitions](../crds) also contain the validation rules.\n",
         ),
         shared_types: BTreeMap::new(),
     };

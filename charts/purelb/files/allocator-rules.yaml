@@ -20,7 +20,7 @@ groups:
         labels: {severity: warning, namespace: purelb}
         annotations:
           summary: '{{ $value }} Services have been waiting for an address for 15 minutes'
-          description: 'Run kubectl describe service NAME: the condition purelb.io/Allocated and the events give the reason.'
+          description: 'Run kubectl describe service NAME: the purelb.io/Allocated condition and the events give the reason.'
       - alert: PureLBServiceProblem
         expr: max by (cluster, reason) (purelb_allocator_service_problems) > 0
         for: 15m
@@ -34,7 +34,7 @@ groups:
         labels: {severity: warning, namespace: purelb}
         annotations:
           summary: 'ServiceGroup {{ $labels.pool }} does not work ({{ $labels.reason }})'
-          description: 'Run kubectl describe servicegroup NAME -n purelb: the condition Ready says what to correct.'
+          description: 'Run kubectl describe servicegroup NAME -n purelb: the Ready condition says what to fix.'
       - alert: PureLBServiceGroupIgnored
         expr: count by (cluster) (purelb_servicegroups_out_of_scope) > 0
         for: 15m
@@ -48,7 +48,7 @@ groups:
         labels: {severity: critical, namespace: purelb}
         annotations:
           summary: 'No allocator is active: new Services get no address'
-          description: 'Check the Pods of the Deployment allocator and the Lease purelb-allocator: one Pod must be running and hold the Lease.'
+          description: 'Check the Pods of the allocator Deployment and the purelb-allocator Lease: one Pod must be running and hold the Lease.'
       - alert: PureLBTwoLeaders
         expr: sum by (cluster) (purelb_allocator_leading) > 1
         for: 2m

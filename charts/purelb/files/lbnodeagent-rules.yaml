@@ -9,28 +9,28 @@ groups:
         for: 5m
         labels: {severity: warning, namespace: purelb}
         annotations:
-          summary: 'No node announces {{ $value }} addresses of Services ({{ $labels.reason }})'
-          description: 'Run kubectl describe service NAME: the condition purelb.io/Announced gives the reason. A Service with externalTrafficPolicy Local and no ready Pod is not announced.'
+          summary: 'No node announces {{ $value }} VIPs ({{ $labels.reason }})'
+          description: 'Run kubectl describe service NAME: the purelb.io/Announced condition gives the reason. A Service with externalTrafficPolicy Local and no ready Pod is not announced.'
       - alert: PureLBAddressConflict
         expr: sum by (cluster) (purelb_lbnodeagent_address_conflicts) > 0
         for: 2m
         labels: {severity: critical, namespace: purelb}
         annotations:
-          summary: 'Other hosts use {{ $value }} addresses of Services'
+          summary: 'Other hosts use {{ $value }} VIPs'
           description: 'Run kubectl get events -A --field-selector reason=AddressConflict: it shows their MAC addresses. Give these hosts other addresses.'
       - alert: PureLBAgentDown
         expr: max by (cluster, node) (purelb_allocator_agent_down) > 0
         for: 5m
         labels: {severity: warning, namespace: purelb}
         annotations:
-          summary: 'The agent of node {{ $labels.node }} is down or cannot reach the API server'
-          description: 'Check the node and its Pod lbnodeagent. If the node should have no agent, delete its LBNode.'
+          summary: 'The agent on node {{ $labels.node }} is down or cannot reach the API server'
+          description: 'Check the node and its lbnodeagent Pod. If the node should have no agent, delete its LBNode.'
       - alert: PureLBApiAddressOnSeveralNodes
         expr: max by (cluster) (purelb_allocator_api_address_holders) > 1
         for: 2m
         labels: {severity: critical, namespace: purelb}
         annotations:
-          summary: '{{ $value }} nodes hold the address of the API server'
+          summary: '{{ $value }} nodes hold the control-plane VIP'
           description: 'Open UDP ports 7937 and 7938 between the control-plane nodes, and give all of them the same key.'
       - alert: PureLBNotAdvertised
         expr: sum by (cluster, instance, cause) (purelb_lbnodeagent_not_advertised) > 0
@@ -38,7 +38,7 @@ groups:
         labels: {severity: warning, namespace: purelb}
         annotations:
           summary: 'The routing daemon of {{ $labels.instance }} does not advertise {{ $value }} addresses ({{ $labels.cause }})'
-          description: 'Run kubectl describe service NAME: the event NotAdvertised gives the reason.'
+          description: 'Run kubectl describe service NAME: the NotAdvertised event gives the reason.'
       - alert: PureLBBGPSessionDown
         expr: min by (cluster, instance, neighbor) (purelb_lbnodeagent_bgp_session_up) == 0
         for: 5m
@@ -52,14 +52,14 @@ groups:
         labels: {severity: warning, namespace: purelb}
         annotations:
           summary: '{{ $value }} nodes have no valid LBNodeAgent'
-          description: 'Run kubectl get lbnodes -A: the column PROBLEM says what to correct. Until then the nodes use their last valid configuration.'
+          description: 'Run kubectl get lbnodes -A: the PROBLEM column says what to fix. Until then the nodes use their last valid configuration.'
       - alert: PureLBLBNodeAgentInvalid
         expr: max by (cluster, name) (purelb_allocator_lbnodeagent_not_ready{reason="Invalid"}) > 0
         for: 5m
         labels: {severity: warning, namespace: purelb}
         annotations:
           summary: 'LBNodeAgent {{ $labels.name }} is invalid'
-          description: 'Run kubectl get lbnodeagents -A: the column PROBLEM says what to correct.'
+          description: 'Run kubectl get lbnodeagents -A: the PROBLEM column says what to fix.'
       - alert: PureLBNodeProblem
         expr: >-
           max by (cluster, instance, reason) (purelb_lbnodeagent_node_problem > 0
@@ -68,7 +68,7 @@ groups:
         labels: {severity: warning, namespace: purelb}
         annotations:
           summary: '{{ $labels.instance }} has a problem ({{ $labels.reason }})'
-          description: 'Run kubectl get lbnodes -A: the column PROBLEM has the effect and the correction.'
+          description: 'Run kubectl get lbnodes -A: the PROBLEM column gives the impact and the fix.'
       - alert: PureLBFlapping
         # A node loses many addresses at once, so changes() counts the waves of moves. A rolling upgrade or drain causes up to one wave for
         # each member, and takes about twice its share of addresses from a node. Twice these figures are normal.
@@ -96,11 +96,11 @@ groups:
         labels: {severity: critical, namespace: purelb}
         annotations:
           summary: 'The node agents disagree about which nodes are members'
-          description: 'Open the ports 7934 (TCP and UDP) and 7935 (UDP) between all nodes. Until then one address can be on two nodes.'
+          description: 'Open ports 7934 (TCP and UDP) and 7935 (UDP) between all nodes. Until then two nodes can announce the same VIP (split brain).'
       - alert: PureLBApiErrors
         expr: sum by (cluster, instance) (rate(purelb_k8s_client_update_errors_total[10m])) > 0.01
         for: 10m
         labels: {severity: warning, namespace: purelb}
         annotations:
-          summary: 'Requests of {{ $labels.instance }} to the API server fail'
-          description: 'Check the log of this program for the failed requests. If they are forbidden, compare its roles with those of the chart.'
+          summary: 'Requests from {{ $labels.instance }} to the API server are failing'
+          description: 'Check the component logs for the failed requests. If they are forbidden, compare its roles with those in the chart.'

@@ -187,7 +187,7 @@ pub fn agent_down_problem() -> NodeProblem {
         reason: AGENT_DOWN.to_owned(),
         message:
             "the agent is down or cannot reach the API server, so this report is outdated. Check the node and its \
-                  Pod lbnodeagent. If the node should have no agent, delete this LBNode"
+             lbnodeagent Pod. If the node should have no agent, delete this LBNode"
                 .to_owned(),
     }
 }

@@ -110,7 +110,7 @@ pub fn addresses_kept(
              spec.loadBalancerIP"
         ),
         _ if ledger.has_sharing_partners(*ip, &request.service, &request.claim) => format!(
-            "{ip} stays, because other Services share it. To move them, give all a new key in \
+            "{ip} stays, because other Services share it. To move them, give them all a new key in \
              purelb.io/allow-shared-ip, together with purelb.io/re-evaluate"
         ),
         Some(group) => format!(

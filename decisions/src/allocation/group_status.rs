@@ -123,7 +123,7 @@ pub fn excluded_addresses_message(name: &str, ledger: &Ledger) -> Option<String>
     let held_note = match (held.len(), message_parts::join_limited(&held, ", ")) {
         (0, _) => String::new(),
         (1, held) => format!(". The Service that has {held} already keeps it"),
-        (_, held) => format!(". Services that have one of these already keep it: {held}"),
+        (_, held) => format!(". Services that already have one of these keep it: {held}"),
     };
     let listed = message_parts::join_limited(&reasons, "; ");
     Some(format!(

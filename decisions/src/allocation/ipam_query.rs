@@ -99,8 +99,8 @@ pub enum IpamError {
     },
     /// The certificate is not trusted.
     #[error(
-        "has a certificate at {endpoint} that is not trusted ({cause}); put the certificate of its authority into the \
-         Secret netbox-client, key ca.crt, and restart the allocator"
+        "has a certificate at {endpoint} that is not trusted ({cause}); put its CA certificate into the Secret \
+         netbox-client, key ca.crt, and restart the allocator"
     )]
     Untrusted {
         /// The URL.

@@ -64,7 +64,7 @@ fn overridden_settings(service: &Service) -> Vec<String> {
 
     if annotation(service, keys::MULTI_POOL) == Some("true") && requested_addresses(service).is_some() {
         remarks.push(format!(
-            "{} has no effect while the Service requests addresses: list one of each range in {}",
+            "{} has no effect while the Service requests addresses: list one from each range in {}",
             keys::MULTI_POOL,
             keys::ADDRESSES
         ));
@@ -75,7 +75,7 @@ fn overridden_settings(service: &Service) -> Vec<String> {
         && Announced::owners(service).is_empty()
     {
         remarks.push(format!(
-            "{} has no effect on a routed address: set nodeSelector of the ServiceGroup",
+            "{} has no effect on a routed address: set nodeSelector in the ServiceGroup",
             keys::NODE_AFFINITY
         ));
     }

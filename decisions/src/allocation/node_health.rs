@@ -340,7 +340,7 @@ fn check_forwarding(name: &str, node: &MonitoredNode) -> CheckResult {
     match &node.health.forwarding {
         Some(status) if status.active => CheckResult::Healthy,
         Some(status) if status.is_fault() => CheckResult::Failed(format!(
-            "On node {name}, {}. Services still answer, but open connections break if the node with their address dies",
+            "On node {name}, {}. Services still work, but open connections break if the node that owns their VIP dies",
             status.message
         )),
         _ => CheckResult::Unknown,
@@ -403,7 +403,7 @@ fn resolved_message(check: HealthCheckKind, node: &str, health: &HealthReport) -
         HealthCheckKind::AgentSilent => format!("The agent of node {node} writes its LBNode again"),
         HealthCheckKind::NodeProblem => format!("All problems of node {node} are resolved"),
         HealthCheckKind::RoutingDaemon => format!("{daemon} on node {node} answers again"),
-        HealthCheckKind::Forwarding => format!("Forwarding is on again on node {node}"),
+        HealthCheckKind::Forwarding => format!("Direct server return (DSR) is on again on node {node}"),
         HealthCheckKind::BgpSession => format!("All BGP sessions of {daemon} on node {node} are established"),
     }
 }

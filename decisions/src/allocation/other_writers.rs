@@ -72,9 +72,9 @@ impl OtherWriters {
             ),
         };
         let message = format!(
-            "Another client keeps changing back the {part} of this Service, so the allocator restores them at most \
-             once a minute. {effect}. {}Configure that client to leave the {part} alone. If it is none of these, look \
-             for a mutating webhook, or in the audit log",
+            "Another client keeps reverting the {part} of this Service, so the allocator restores them at most once a \
+             minute. {effect}. {}Configure that client to leave the {part} alone. If it is none of these, look for a \
+             mutating webhook, or in the audit log",
             self.describe()
         );
         Notice::warning(Reason::WriteUndone, message)

@@ -20,8 +20,8 @@ pub enum ObjectReadiness {
 impl ObjectReadiness {
     /// No node could use the object.
     pub fn without_agents() -> Self {
-        let message = "no node can announce addresses for it. Check that the Pods of the DaemonSet lbnodeagent run, \
-                       and the columns PROBLEM and DRAINED of kubectl get lbnodes -A";
+        let message = "no node can announce addresses for it. Check that the lbnodeagent Pods are running, and see \
+            the PROBLEM and DRAINED columns of kubectl get lbnodes -A";
         Self::NotReady("NoAgent", message.to_owned())
     }
 

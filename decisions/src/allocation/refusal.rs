@@ -65,7 +65,10 @@ pub enum Refusal {
         service: ServiceKey,
     },
     /// The group has pools of host parts, and no prefix for them.
-    #[error("pool \"{0}\" waits for an IPv6 prefix of the nodes: see the column PROBLEM of kubectl get servicegroups")]
+    #[error(
+        "ServiceGroup \"{0}\" waits for an IPv6 prefix of the nodes: see the PROBLEM column of kubectl get \
+        servicegroups"
+    )]
     NoPrefix(String),
     /// The group assigns no more addresses.
     #[error("pool \"{0}\" is disabled: use another ServiceGroup, or remove spec.disabled from this one")]

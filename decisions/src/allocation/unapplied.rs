@@ -220,7 +220,7 @@ impl ComparedService<'_> {
             .iter()
             .find(|ip| self.ledger.holder_count(**ip) > 1)?;
         Some(format!(
-            "{} has no effect while other Services share {ip}: set preferredNodes of the ServiceGroup",
+            "{} has no effect while other Services share {ip}: set preferredNodes in the ServiceGroup",
             annotations::NODE_AFFINITY
         ))
     }

@@ -47,7 +47,7 @@ impl KubeProxyFault {
         };
         let port_advice = match self {
             Self::NeverAnswered => {
-                ". If it has another health port, set kubeProxyHealthPort of the chart to that port; if it has none, \
+                ". If it has another health port, set kubeProxyHealthPort in the chart to that port; if it has none, \
                  to 0"
             }
             Self::StoppedAnswering | Self::Unhealthy => "",

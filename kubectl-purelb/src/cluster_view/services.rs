@@ -357,8 +357,8 @@ fn apply_owner_report(
             *announcement = AnnouncementState::Nobody {
                 reason: "Unannounced".to_owned(),
                 message: format!(
-                    "no node reports that it announces it, and {node} did last. kubectl purelb check shows problems \
-                     of the nodes"
+                    "no node reports that it announces it, and {node} did last. kubectl purelb check shows node \
+                     problems"
                 ),
             };
         }

@@ -497,7 +497,7 @@ fn add_traffic_facts(facts: &mut FactList, view: &ClusterView<'_>, key: &Service
         let cause = match port.protocol {
             _ if port.needs_conntrack_helper() => "it needs a helper of connection tracking",
             UDP => "UDP needs directServerReturn: true in its group",
-            _ => "only TCP and UDP are forwarded",
+            _ => "DSR supports only TCP and UDP",
         };
         facts.add("forwarding", format!("off for port {}: {cause}", port.port));
     }

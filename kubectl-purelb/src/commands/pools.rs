@@ -20,7 +20,7 @@ use crate::render::{
 pub struct PoolsArgs {
     /// Only this group
     pub group: Option<String>,
-    /// Only this group (the flag of PureLB's plugin)
+    /// Only this group (for compatibility with PureLB's plugin)
     #[arg(long = "service-group", value_name = "GROUP", hide = true, conflicts_with = "group")]
     pub group_option: Option<String>,
     /// Draw a map of all addresses
@@ -29,7 +29,7 @@ pub struct PoolsArgs {
     /// List the next free addresses
     #[arg(long)]
     pub free: bool,
-    /// List the Services of each address
+    /// List the Services that use each address
     #[arg(long, alias = "show-services")]
     pub services: bool,
 }

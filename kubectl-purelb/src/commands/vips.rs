@@ -20,7 +20,7 @@ pub struct VipFilter {
     /// Only addresses that this node announces
     #[arg(long)]
     pub node: Option<String>,
-    /// Only addresses of this ServiceGroup
+    /// Only addresses from this ServiceGroup
     #[arg(long, alias = "pool")]
     pub group: Option<String>,
     /// Only this address

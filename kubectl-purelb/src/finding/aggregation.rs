@@ -37,7 +37,10 @@ pub(super) fn check_aggregation(
 
     let (code, effect) = match forwarding_obstacle(view, managed, group) {
         Some(cause) if !has_pods_on_all_nodes(view, key) => (&PLB437, format!("They are lost there, because {cause}")),
-        _ => (&PLB438, "They are lost there unless the node forwards them".to_owned()),
+        _ => (
+            &PLB438,
+            "They are lost there unless the node forwards them with DSR".to_owned(),
+        ),
     };
     let message = format!(
         "it has externalTrafficPolicy: Local, and routers learn {route}. With a second Service in that prefix, \
@@ -72,10 +75,10 @@ fn forwarding_obstacle<'a>(view: &'a ClusterView<'_>, managed: &ServiceView<'_>,
         return Some("the group has directServerReturn: false");
     }
     if ports.any(|port| port.protocol.as_deref() == Some("SCTP")) {
-        return Some("nodes do not forward SCTP");
+        return Some("DSR does not support SCTP");
     }
     if view.cluster.network_plugins.cilium_mode.is_some() {
-        return Some("nodes do not forward beside Cilium's replacement of kube-proxy");
+        return Some("DSR does not work with Cilium's kube-proxy replacement");
     }
 
     let mut states = view.active_agents().filter_map(|(_, agent)| agent.forwarding());

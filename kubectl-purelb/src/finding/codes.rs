@@ -27,19 +27,19 @@ macro_rules! codes {
 
 codes! {
     PLB101 Error "the API server has no ServiceGroups"
-        "The custom resource definitions of purelb.io are missing. Either nothing is installed, or somebody deleted \
-         the definitions, and with them all ServiceGroups and LBNodeAgents."
+        "The purelb.io CRDs are missing. Either nothing is installed, or the CRDs were deleted, which also deletes \
+         all ServiceGroups and LBNodeAgents."
         "`kubectl get crd servicegroups.purelb.io`"
-        "[Install](install.md) the load balancer. If it was installed before, apply the definitions and your \
-         ServiceGroups again.";
+        "[Install](install.md) the load balancer. If it was installed before, apply the CRDs and your ServiceGroups \
+         again.";
     PLB102 Error "no allocator is active"
-        "The allocators elect one of them with the Lease `purelb-allocator`. Nobody holds the Lease, or its holder no \
-         longer renews it. Services keep their addresses. New Services get none, and deleted Services give none back."
+        "The allocators elect a leader with the `purelb-allocator` Lease. The Lease has no holder, or is no longer \
+         being renewed. Existing Services keep their addresses, but no addresses are assigned or released."
         "`kubectl get pods -n purelb -l component=allocator` and `kubectl get lease -n purelb purelb-allocator -o yaml`"
-        "Read the log and the events of the allocator's Pods. If there is no Pod, look at the Deployment `allocator`.";
-    PLB103 Error "a Pod of the load balancer does not start"
-        "The message has the reason: no node can run the Pod, the image cannot be pulled, or the program ends right \
-         after its start."
+        "Check the allocator Pods' logs and events. If there are no Pods, check the `allocator` Deployment.";
+    PLB103 Error "a load balancer Pod does not start"
+        "The message gives the reason: the Pod cannot be scheduled, the image cannot be pulled, or the container \
+         exits at startup."
         "`kubectl describe pod -n purelb POD` and `kubectl logs -n purelb POD --previous`"
         "For `ErrImagePull` and `ImagePullBackOff`, import the image on the node or correct `image.repository`. For \
          `CrashLoopBackOff`, the last lines of the log name the cause. For a taint, remove it or set \
@@ -50,38 +50,38 @@ codes! {
         "`kubectl get lbnodes -n purelb` and `kubectl get pods -n purelb -l component=lbnodeagent -o wide`"
         "Check whether the node is up and reaches the API server, then look at the agent's Pod there.";
     PLB105 Warning "agents of different versions are running"
-        "This is normal for some minutes during an upgrade."
+        "This is normal for a few minutes during an upgrade."
         "`kubectl purelb version` and `kubectl rollout status daemonset/lbnodeagent -n purelb`"
-        "If the upgrade does not continue, look at the Pod that is not ready.";
+        "If the rollout is stuck, check the Pod that is not ready.";
     PLB106 Warning "another load balancer is in the cluster"
         "Two controllers that handle the same Service overwrite each other's address."
         "The message names the workload by which the other load balancer was recognised."
         "Limit the other load balancer to Services of its own class, or remove it. [Migrate](coming-from.md) says how \
          to take its Services over.";
-    PLB107 Error "this Kubernetes is too old"
-        "The definitions use features of Kubernetes 1.31."
+    PLB107 Error "the Kubernetes version is too old"
+        "The CRDs require Kubernetes 1.31 or later."
         "`kubectl version`"
         "Upgrade Kubernetes.";
-    PLB108 Warning "PureLB's BGP speaker ends with its DaemonSet"
+    PLB108 Warning "installing removes PureLB's BGP speaker"
         "PureLB runs k8gobgp in the DaemonSet `lbnodeagent`, and an installation replaces that DaemonSet. Then all \
          routers lose the routes to routed addresses, unless another routing daemon announces them."
         "`kubectl get configs.bgp.purelb.io -A`"
-        "Run `kubectl purelb import purelb --values > bgp.yaml` and install with these values, or have a [routing \
-         daemon](routing-reference.md) of your own announce `kube-lb0` before.";
+        "Run `kubectl purelb import purelb --values > bgp.yaml` and install with these values, or first set up your \
+         own [routing daemon](routing-reference.md) to advertise the addresses on `kube-lb0`.";
     PLB109 Warning "the allocator does not take over an address that PureLB gave out"
-        "The address is in no ServiceGroup that the allocator reads, for example since its group was deleted. \
-         The agents remove such an address from the nodes."
+        "The address is not in any ServiceGroup that the allocator reads, for example because its group was deleted. \
+         The agents remove it from the nodes."
         "`kubectl purelb explain SERVICE`"
         "Create a ServiceGroup that contains the address before you install, or give the Service a new address.";
     PLB110 Warning "a field of an object cannot be read"
-        "The API server has stored a value that the programs cannot represent, such as a number above 4294967295. \
-         They use the rest of the object. Other objects are not affected."
+        "The API server has stored a value that Bellwether cannot represent, such as a number above 4294967295. The \
+         rest of the object is still used. Other objects are not affected."
         "`kubectl get events -A --field-selector reason=FieldUnreadable`"
         "Correct or remove the field that the message names.";
     PLB111 Note "another program announces the addresses"
         "The chart has `lbnodeagent.enabled=false`. The allocator assigns addresses, and the plugin cannot see whether \
          routers learn them."
-        "The routes of your router"
+        "Your router's routing table"
         "None, if [Calico](recipes.md#calico-without-agents) or [Cilium](recipes.md#cilium) announces the pools. \
          Otherwise install the agents.";
     PLB112 Error "PureLB's egress is in use"
@@ -90,23 +90,23 @@ codes! {
         "`kubectl get egresses.purelb.io,clusteregresses.purelb.io -A`"
         "Keep PureLB if you need egress. Otherwise delete these objects, and turn egress off in PureLB before you \
          install, so that no node keeps its CNI plugin.";
-    PLB113 Warning "an object has a field of PureLB that Bellwether lacks"
+    PLB113 Warning "an object uses a PureLB field that Bellwether does not support"
         "The field has no effect after an installation, and the API server rejects manifests that have it."
         "The message names the field. The reference lists [the missing ones](migration-reference.md#the-version-of-purelb)."
         "Remove the field from the object and from your manifests while PureLB still runs.";
     PLB201 Error "agents do not receive gossip from each other"
-        "An agent that reaches no other agent announces all addresses that it can, also those that another node \
-         announces. The check reports an agent that has just died, too, until its LBNode is out of date."
-        "The column MEMBERS of `kubectl purelb nodes`"
+        "An agent that cannot reach any other agent announces every VIP it can, even if another node already does \
+         (split brain). An agent that has just died is also reported, until its LBNode becomes stale."
+        "The `MEMBERS` column of `kubectl purelb nodes`"
         "Open TCP and UDP port 7934 between all nodes. All agents need the same key, which is in the Secret \
          `purelb-memberlist`. The [ports](firewall.md) are listed in the docs.";
     PLB202 Warning "there is no LBNodeAgent"
-        "Somebody deleted it, or a tool pruned it. The nodes announce on the interface of their default route."
+        "The LBNodeAgent was deleted or pruned. Each node announces on its default route's interface."
         "`kubectl get lbnodeagents -A`"
         "Create the LBNodeAgent again. One without settings is enough: `spec: {local: {}}`.";
     PLB203 Error "no LBNodeAgent applies to a node"
-        "Each LBNodeAgent has a `nodeSelector`, and none selects this node. So the node announces nothing. If the \
-         LBNodeAgent that applied was deleted, the node goes on with it until its agent restarts."
+        "Each LBNodeAgent has a `nodeSelector`, and none selects this node, so the node announces nothing. If the \
+         LBNodeAgent that applied was deleted, the node keeps its settings until its agent restarts."
         "`kubectl get lbnodeagents -n purelb` and `kubectl get node NODE --show-labels`"
         "Add the node's label to a `nodeSelector`, or create an LBNodeAgent without one.";
     PLB204 Warning "an LBNodeAgent applies to no node"
@@ -118,16 +118,16 @@ codes! {
         "`kubectl describe lbnodeagent -n purelb NAME`"
         "Correct the field that the message names.";
     PLB206 Error "an agent reports a problem with its node"
-        "Mostly `localInterface` matches no interface of the node, or the node has no default route."
-        "`kubectl get lbnodes -n purelb`, column PROBLEM"
+        "Usually `localInterface` matches no interface on the node, or the node has no default route."
+        "The `PROBLEM` column of `kubectl get lbnodes -n purelb`"
         "The message says what to change.";
     PLB207 Warning "an LBNodeAgent is in the wrong namespace"
         "Only LBNodeAgents in the namespace of the load balancer are read."
         "`kubectl get lbnodeagents -A`"
         "Create it in that namespace, and delete this one.";
     PLB208 Error "all nodes are excluded"
-        "Every node has the label `node.kubernetes.io/exclude-from-external-load-balancers` or a taint of a node that \
-         is about to be deleted. So no node announces addresses. kubeadm sets the label on control-plane nodes."
+        "Every node has the label `node.kubernetes.io/exclude-from-external-load-balancers` or a taint that marks it \
+         for deletion, so no node announces addresses. kubeadm sets the label on control-plane nodes."
         "`kubectl get nodes -L node.kubernetes.io/exclude-from-external-load-balancers`"
         "Remove the label from some nodes: `kubectl label node NODE \
          node.kubernetes.io/exclude-from-external-load-balancers-`. Or set `ignoreExcludeLabel` in their LBNodeAgent.";
@@ -150,53 +150,52 @@ codes! {
         "`kubectl get lbnodeagents -n purelb`"
         "Change the `nodeSelector` of one of them.";
     PLB213 Warning "agents do not answer on UDP port 7935"
-        "A firewall or a network policy drops the packets by which nodes monitor each other. Failover still works, \
-         but can take longer."
-        "`kubectl get lbnodes -n purelb`, column PROBLEM"
+        "A firewall or a network policy drops the heartbeats between nodes. Failover still works, but can take longer."
+        "The `PROBLEM` column of `kubectl get lbnodes -n purelb`"
         "Open UDP port 7935 between all nodes. See [the firewall](firewall.md).";
     PLB214 Error "kube-proxy or its replacement does not work on a node"
-        "The program answered at its health port before, or its rules are in the kernel. For half a minute it has not \
-         answered, or has reported an error. Connections to addresses of this node can fail."
+        "The proxy was running: it responded on its health port, or its rules are in the kernel. It has now been \
+         unresponsive or unhealthy for 30 seconds. Connections to this node's VIPs can fail."
         "`kubectl get pods -n kube-system -o wide --field-selector spec.nodeName=NODE`"
         "Read the log of kube-proxy or Cilium on that node and restart it.";
-    PLB215 Warning "the host or the network prevents forwarding"
-        "The node serves the connections that it receives, as with plain layer 2. Services answer, but their open \
-         connections break if the node with their address dies."
+    PLB215 Warning "the host or the network prevents direct server return (DSR)"
+        "The node serves the connections that it receives, as with plain layer 2. Services still work, but their open \
+         connections break if the node that owns their VIP dies."
         "`kubectl get lbnodes -n purelb -o wide`"
-        "Change what the message names; [this table](forwarding-reference.md#reasons) has all causes. To accept \
-         it, set `directServerReturn: false` in the ServiceGroups.";
-    PLB219 Warning "addresses of Services open the ports of a node"
-        "The node's agent cannot close other ports than those of the Services. So daemons of the node, such as SSH, \
-         and NodePorts answer on these addresses. The Services work."
+        "Fix the cause given in the message; [this table](forwarding-reference.md#reasons) lists all causes. To run \
+         without DSR, set `directServerReturn: false` in the ServiceGroups.";
+    PLB219 Warning "a node's own ports are exposed on VIPs"
+        "The agent cannot restrict VIPs to their Services' ports, so NodePorts and host daemons such as SSH are \
+         reachable on them. The Services still work."
         "`nft list table ip purelb-ports` on the node"
         "The message says what to change. `openNodePorts: true` in a ServiceGroup accepts open ports on its addresses.";
-    PLB220 Error "several nodes hold the API server's address"
-        "`lbnodeagent api-address` on these nodes does not receive the messages of the others, so each holds the \
-         address. Connections to the API server can break."
+    PLB220 Error "several nodes hold the control-plane VIP"
+        "The `lbnodeagent api-address` instances on these nodes do not receive each other's messages, so each holds \
+         the VIP (split brain). Connections to the API server can break."
         "`kubectl purelb ip ADDRESS`, and `curl http://NODE:7939/readyz` for each node"
         "Open UDP ports 7937 and 7938 between the nodes. Give all of them the same addresses and the same key.";
-    PLB221 Warning "the network plugin can take a Service's address for the node's"
-        "Calico and Cilium choose among the addresses of a node, and these include the addresses of Services. Without \
-         a ServiceGroup, the check assumes that Services will get addresses of all kinds."
+    PLB221 Warning "the CNI plugin can mistake a VIP for the node IP"
+        "Calico and Cilium autodetect the node IP from the node's addresses, which include VIPs. Without a \
+         ServiceGroup, the check assumes that Services will get addresses of all kinds."
         "The message names the object with the setting."
         "Change the setting before a Service gets such an address: see [Calico](recipes.md#calico) and \
          [Cilium](recipes.md#cilium).";
-    PLB222 Error "a program uses a Service's address as the node's own"
-        "Calico, Flannel or the kubelet has chosen the address of a Service. Other nodes send the traffic for this \
-         node or its Pods there, where it is lost. The agent can then \
-         [withhold such addresses](platforms.md#programs-that-choose-a-nodes-address) from its node."
+    PLB222 Error "a component uses a VIP as the node IP"
+        "Calico, Flannel or the kubelet has chosen a VIP as the node IP. Other nodes send the traffic for this node \
+         or its Pods there, where it is lost. The agent can then [withhold such \
+         addresses](platforms.md#programs-that-choose-a-nodes-address) from its node."
         "`kubectl describe node NODE`: the InternalIP, and the annotations of Calico and Flannel"
         "The message names the setting. See [Calico](recipes.md#calico), [Talos](recipes.md#talos) and \
          [k3s](recipes.md#k3s).";
-    PLB223 Error "answers cannot leave by the link of their range"
-        "The range's gateway does not answer, the kernel refuses the routes or ignores ARP (`arp_ignore`), or Cilium \
-         routes the answers in kube-proxy's place. Clients behind the gateway get no answers."
-        "`kubectl get lbnodes -n purelb`, column PROBLEM, and `ip neighbour show GATEWAY` on the node"
+    PLB223 Error "return traffic cannot leave through the pool's interface"
+        "The range's gateway does not respond, the kernel refuses the routes or ignores ARP (`arp_ignore`), or \
+         Cilium's kube-proxy replacement routes the return traffic. Clients behind the gateway get no replies."
+        "The `PROBLEM` column of `kubectl get lbnodes -n purelb`, and `ip neighbour show GATEWAY` on the node"
         "The message says what to change. See [a pool on a VLAN](vlan.md).";
     PLB224 Error "a node cannot serve"
-        "The node's link leads nowhere or loses packets, it cannot reach its gateway, or it does not forward packets. \
-         Healthier nodes take its addresses, if there are any."
-        "`kubectl get lbnodes -n purelb`, column PROBLEM"
+        "The node's link has no connectivity or is losing packets, its gateway is unreachable, or IP forwarding is \
+         disabled or blocked. Its VIPs move to healthier nodes, if there are any."
+        "The `PROBLEM` column of `kubectl get lbnodes -n purelb`"
         "The message says what to change. See [health checks](failover-reference.md#health-checks).";
     PLB226 Warning "the distribution needs a setting first"
         "The Nodes belong to a distribution whose defaults conflict with the installation or with a pool. The API does \
@@ -205,28 +204,29 @@ codes! {
         "Follow the recipe for [Talos](recipes.md#talos), [MicroK8s](recipes.md#microk8s) or \
          [OpenShift](recipes.md#openshift).";
     PLB227 Note "settings of the distribution were not checked"
-        "Some clusters of this distribution need a setting that the API does not show, such as a rule of the firewall."
+        "Some clusters of this distribution need a setting that the API does not show, such as a firewall rule."
         "The message names the setting."
         "Follow [the recipe](recipes.md) of the distribution.";
     PLB301 Error "no node has the subnet of a local group"
         "Addresses of a `local` group are announced on an interface in their subnet. No node has one, so the group's \
-         addresses are not announced. Or a range of host parts waits for an IPv6 prefix of the nodes."
+         addresses are not announced. Also reported while a pool that specifies only host parts is waiting for the \
+         nodes' IPv6 prefix."
         "`kubectl purelb nodes` lists the subnets of all nodes. Only interfaces that the LBNodeAgent selects \
          count: see its `localInterface` and `interfaces`."
         "Correct the `subnet` of the range. Or set `local.interface` of the group to the nodes' interface in that \
          network: see [a pool on a VLAN](vlan.md). Or make the group `remote`.";
     PLB302 Error "a ServiceGroup assigns no addresses"
-        "It cannot be parsed, an older group has some of its addresses, or its provider has a problem. Services keep \
-         the addresses that they have."
+        "It cannot be parsed, it overlaps an older group, or its provider has a problem. Services keep their current \
+         addresses."
         "`kubectl describe servicegroup -n purelb NAME`"
-        "Correct the field that the message names, or remove the common addresses from one of the groups.";
+        "Correct the field that the message names, or remove the overlapping addresses from one of the groups.";
     PLB303 Warning "a range contains reserved addresses"
-        "No Service gets addresses of nodes, of the API server, or of the networks of Pods and cluster IPs. The group \
-         works with its other addresses, if it has any."
+        "Node IPs, API server addresses and addresses in the Pod or Service CIDRs are never assigned. The group's \
+         other addresses remain usable."
         "`kubectl purelb pools GROUP --map`"
-        "Remove them from the range, so that people see what is available.";
+        "Remove them from the range, so that it shows what is really available.";
     PLB304 Note "a ServiceGroup is full"
-        "No Service waits yet. The next one will."
+        "No Service is pending yet, but the next one will be."
         "`kubectl purelb pools`"
         "Add a range to the group.";
     PLB305 Error "a ServiceGroup is in the wrong namespace"
@@ -236,16 +236,15 @@ codes! {
         "The message has the command that copies it. Then delete this one.";
     PLB306 Warning "no agent finds a routing daemon for routed addresses"
         "Clients reach a routed address only if a router learns it from a routing daemon. Often the reason is a \
-         mistyped subnet: a group of `purelb.io/v1` is routed if no node has its subnet. The warning remains if a \
-         daemon runs that agents cannot ask, such as Calico's."
+         mistyped subnet: a `purelb.io/v1` group is routed if no node has its subnet. The warning remains if a daemon \
+         runs that agents cannot query, such as Calico's."
         "`kubectl purelb bgp sessions` and `kubectl purelb nodes`"
         "Correct the subnet, or run a [routing daemon](routing.md).";
     PLB307 Warning "Services keep addresses outside of their group"
-        "The group was edited. That takes no address away from a Service."
+        "The group's ranges were changed. Existing Services keep their addresses."
         "`kubectl purelb pools` lists them as left over."
-        "To give a Service an address of the new ranges: `kubectl annotate service -n NAMESPACE NAME \
-         purelb.io/re-evaluate=true`. A fixed or shared address stays, and the event `AddressKept` says how to move \
-         it.";
+        "To give a Service an address from the new ranges: `kubectl annotate service -n NAMESPACE NAME \
+         purelb.io/re-evaluate=true`. A static or shared IP stays, and the `AddressKept` event says how to move it.";
     PLB308 Warning "there is no ServiceGroup"
         "Services wait until a ServiceGroup exists."
         "`kubectl get servicegroups -A`"
@@ -257,16 +256,16 @@ codes! {
         "Give those hosts other addresses, or exclude the addresses from the group's ranges. See \
          [allocation](allocation-reference.md).";
     PLB310 Warning "a namespace has several ServiceGroups and no default"
-        "Services of this namespace that name no group use the group `default`."
+        "Services in this namespace that do not specify a group use the `default` group."
         "`kubectl get servicegroups -n purelb -o yaml`"
         "Set `namespaceDefault: true` in one of the groups.";
-    PLB311 Note "answers leave by another interface than the address's own"
-        "The node's default route is on another interface, and the range has no `gateway`. Clients of the subnet get \
-         their answers. Those to other clients take the default route, where a firewall may drop them. Or the node has \
-         an address in a VLAN, and answers its hosts directly although they send through a firewall. Routing rules \
-         of your own are not checked."
+    PLB311 Note "return traffic leaves through a different interface"
+        "The node's default route uses a different interface from the VIP, and the range has no `gateway`. Replies to \
+         clients outside the subnet take the default route, where a firewall may drop them (asymmetric routing). Also \
+         reported if the node has an address in a VLAN and replies directly to hosts whose requests came through a \
+         firewall. Custom routing rules are not checked."
         "`ip route get CLIENT` on the node"
-        "Set `gateway` of the range: see [a pool on a VLAN](vlan.md).";
+        "Set the range's `gateway`: see [a pool on a VLAN](vlan.md).";
     PLB312 Warning "a pool's aggregation is wider than its subnet"
         "Routers learn a prefix that includes addresses outside the pool's subnet. Unless they have a more specific \
          route, they send the traffic for those addresses to the nodes too."
@@ -274,16 +273,15 @@ codes! {
         "Set `aggregation` to `default` or to a longer prefix. If the whole prefix belongs to the cluster, widen \
          `subnet` instead.";
     PLB401 Error "an annotation is misspelt"
-        "No program reads it. So the Service can have another address than its author expects."
+        "The annotation is ignored, so the Service may get an unexpected address."
         "`kubectl purelb explain SERVICE` suggests the right name."
         "Correct the annotation in the Service's manifest.";
     PLB402 Warning "an annotation belongs to another load balancer"
-        "It is not read here."
+        "Bellwether ignores the annotation."
         "`kubectl purelb explain SERVICE`"
-        "The message names the annotation that does the same. Keep the other one only while the other load balancer \
-         runs.";
+        "The message names the equivalent annotation. Keep the old one only while the other load balancer runs.";
     PLB403 Warning "the value of an annotation has no effect"
-        "The value is not one of those that are allowed, or it does something other than it seems to say."
+        "The value is not allowed, or does not do what it appears to."
         "`kubectl purelb explain SERVICE`"
         "The message lists the allowed values.";
     PLB404 Error "the load-balancer class is misspelt"
@@ -292,7 +290,7 @@ codes! {
         "Delete the Service and create it again with the right class. Kubernetes does not allow changing the class of \
          a load balancer.";
     PLB410 Error "the ServiceGroup does not exist"
-        "The Service names a group that does not exist, or names none and there is no group `default`."
+        "The Service names a group that does not exist, or names none and there is no `default` group."
         "`kubectl purelb pools`"
         "The message lists the groups that exist. Correct the annotation `purelb.io/service-group`, or create the \
          group.";
@@ -301,20 +299,20 @@ codes! {
         "The message has the cause. `kubectl purelb check` reports an invalid group with PLB302."
         "Correct the group, or name another one in `purelb.io/service-group`.";
     PLB412 Error "the ServiceGroup is full"
-        "The Service waits for a free address."
+        "The Service is waiting for a free address."
         "`kubectl purelb pools`"
-        "Add a range to the group, or delete a Service. The allocator then serves the Services that wait.";
+        "Add a range to the group, or delete a Service. The allocator then assigns addresses to pending Services.";
     PLB413 Error "the ServiceGroup has no addresses of the IP family"
         "The Service asks for IPv4 or IPv6, and its group has no range of that family."
         "`kubectl purelb pools`"
         "Add a range of that family, or set `ipFamilyPolicy` of the Service to `SingleStack` or `PreferDualStack`.";
-    PLB414 Error "the Service cannot have the address that it asks for"
+    PLB414 Error "the requested static IP cannot be assigned"
         "The address is in no ServiceGroup, is not a valid address, or belongs to something else in the cluster."
         "`kubectl purelb explain ADDRESS`"
         "Correct `purelb.io/addresses`, or add a range that contains the address.";
     PLB415 Error "the Service cannot share the address that it asks for"
-        "Another Service has the address and uses the same port, another sharing key, or is in a namespace that is \
-         not allowed."
+        "Another Service has the address, and it uses the same port, has a different sharing key, or is in a \
+         namespace that is not allowed."
         "`kubectl purelb explain ADDRESS`"
         "The rules for shared addresses are in [allocation](allocation-reference.md#shared-addresses).";
     PLB416 Error "the namespace cannot use the ServiceGroup"
@@ -322,11 +320,11 @@ codes! {
          Or it is bound to several groups, and not exactly one has `namespaceDefault`."
         "`kubectl get servicegroups -n purelb -o yaml`"
         "Add the namespace to `spec.namespaces` of the group, or name another group.";
-    PLB417 Error "the provider gives the Service no address"
-        "Netbox or the program that provides the group's addresses does not answer, refuses, or has no free address."
+    PLB417 Error "the IPAM provider does not assign an address"
+        "NetBox or the group's external IPAM provider is not responding, refused the request, or has no free addresses."
         "`kubectl describe servicegroup -n purelb NAME`"
-        "The message has the provider's answer. See [external IPAM](ipam.md).";
-    PLB418 Error "the Service cannot have addresses of several ranges"
+        "The message includes the provider's response. See [external IPAM](ipam.md).";
+    PLB418 Error "the Service cannot have addresses from several ranges"
         "`purelb.io/multi-pool` does not work together with a shared address or with `balancePools`."
         "`kubectl purelb explain SERVICE`"
         "Remove one of the two settings.";
@@ -334,14 +332,14 @@ codes! {
         "The Service's own address remains reserved for it. It is not announced until the other entry is removed. \
          K3s' servicelb and Cilium's LB-IPAM do this."
         "`kubectl get service -n NAMESPACE NAME -o yaml`, field `status.loadBalancer`"
-        "Stop the other controller. The message names it, if it has left its mark on the Service.";
+        "Stop the other controller. The message names it if it can be identified from the Service.";
     PLB420 Error "the allocator has not handled a Service"
         "There is a free address for the Service, and the allocator has not assigned it. The allocator is not \
          running, is cut off from the API server, or an admission policy rejects its update."
         "`kubectl purelb status` and `kubectl purelb logs SERVICE`"
         "Follow PLB102 if no allocator is active. Otherwise the log names the error.";
     PLB421 Warning "another controller gave the Service its address"
-        "The Service keeps that address. The allocator gives it no other, and the agents do not announce it."
+        "The Service keeps that address. The allocator does not assign another, and the agents do not announce it."
         "`kubectl purelb explain SERVICE`"
         "To have the Service handled here with the same address, run `kubectl purelb move NAMESPACE/NAME`; a \
          ServiceGroup must contain the address. To leave it to the other controller, create it again with that \
@@ -351,24 +349,24 @@ codes! {
          some ranges are full."
         "`kubectl purelb explain SERVICE`"
         "Add a range, if the Service needs the missing address.";
-    PLB423 Error "a Service has the API server's address in `externalIPs`"
-        "kube-proxy sends connections to the Service's ports on that address to the Service's Pods. In IPVS mode every \
-         node takes the whole address for its own, and nodes lose the API server. Bellwether cannot prevent this."
+    PLB423 Error "a Service has the control-plane VIP in `externalIPs`"
+        "kube-proxy sends connections to the Service's ports on that address to the Service's Pods. In IPVS mode \
+         every node treats the address as local and loses access to the API server. Bellwether cannot prevent this."
         "`kubectl get service -n NAMESPACE NAME -o yaml`, field `spec.externalIPs`"
         "Remove the address from the field. The admission plugin `DenyServiceExternalIPs` rejects such Services.";
-    PLB424 Warning "the addresses of a Service do not follow its settings"
-        "A Service keeps its addresses if you change its group or its sharing key. Other settings add no address, such \
-         as `spec.externalIPs`."
+    PLB424 Warning "a Service's addresses do not match its settings"
+        "A Service keeps its addresses if you change its group or its sharing key. Settings such as \
+         `spec.externalIPs` do not add an address."
         "`kubectl purelb explain SERVICE`"
         "The message has the next step. See [changed Services](allocation-reference.md#changed-services).";
-    PLB425 Note "a new Service would get other addresses"
+    PLB425 Note "a new Service would get different addresses"
         "The Service keeps its addresses, although its labels, its annotations or the groups have changed."
         "`kubectl purelb explain SERVICE`"
         "To move it: `kubectl annotate service -n NAMESPACE NAME purelb.io/re-evaluate=true`.";
-    PLB426 Error "the status of a Service lacks its address"
-        "Another client has removed the address from `status.loadBalancer`, or changed its `ipMode`. So kube-proxy \
-         does not serve it. If that client does so again and again, the allocator restores it once a minute."
-        "`kubectl describe service -n NAMESPACE NAME`: the event `WriteUndone`"
+    PLB426 Error "the address is missing from a Service's status"
+        "Another client has removed the address from `status.loadBalancer`, or changed its `ipMode`, so kube-proxy \
+         does not serve it. If that client keeps doing this, the allocator restores it once a minute."
+        "`kubectl describe service -n NAMESPACE NAME`: the `WriteUndone` event"
         "Keep [the other client](allocation-reference.md#other-writers) from writing the status.";
     PLB430 Error "no node announces an address"
         "No node has the subnet of the address, an interface is down, or no endpoint is ready."
@@ -386,7 +384,7 @@ codes! {
         "Clients reach the address through the other nodes."
         "`kubectl purelb bgp routes`"
         "Check the routing daemon of the nodes in the message.";
-    PLB434 Error "the node that announced an address is silent"
+    PLB434 Error "the node that announced an address is unresponsive"
         "No other node reported that it took over. Either no other node can announce the address, or all agents are \
          cut off from the API server."
         "`kubectl purelb nodes`"
@@ -395,34 +393,35 @@ codes! {
         "Connections are refused, because no Pod of the Service is ready."
         "`kubectl get endpointslices -n NAMESPACE -l kubernetes.io/service-name=NAME`"
         "Check the Service's selector and its Pods.";
-    PLB436 Error "an address does not answer inside the cluster"
+    PLB436 Error "an address is unreachable from inside the cluster"
         "`check --traffic` could not connect from a Pod or from a node, although a Pod of the Service is ready."
         "`kubectl purelb check --traffic`"
-        "Check that the program in the Pod listens on `targetPort`, that kube-proxy works on the node in the message, \
-         and that no NetworkPolicy blocks the connection.";
+        "Check that the application in the Pod listens on `targetPort`, that kube-proxy works on the node in the \
+         message, and that no NetworkPolicy blocks the connection.";
     PLB437 Warning "routers send connections to nodes without a Pod"
         "The Service has `externalTrafficPolicy: Local`, and routers learn a prefix for several addresses of its pool. \
          A node that announces the prefix for another Service gets its connections too, and cannot forward them."
         "`kubectl purelb explain SERVICE`"
-        "Set `aggregation` of the range to `/32` or `/128`, or use `externalTrafficPolicy: Cluster`.";
-    PLB438 Note "a Service depends on forwarding"
-        "As PLB437, but nodes forward these connections, or all have a Pod. Connections are lost if that ends."
+        "Set the range's `aggregation` to `/32` or `/128`, or use `externalTrafficPolicy: Cluster`.";
+    PLB438 Note "a Service depends on direct server return (DSR)"
+        "The setup is the same as in PLB437, but it currently works because nodes use DSR or every node has a Pod. \
+         Connections are lost if that changes."
         "`kubectl purelb explain SERVICE`"
-        "Set `aggregation` of the range to `/32` or `/128`, if your routers accept such routes.";
+        "Set the range's `aggregation` to `/32` or `/128`, if your routers accept such routes.";
     PLB439 Error "the node that announces an address reaches no Pod"
         "The Service has `externalTrafficPolicy: Local`, and the announcing node has none of its Pods and can't \
          forward traffic to them. Usually the Pods' nodes are drained, or excluded by a label or `nodeSelector`."
         "`kubectl purelb explain SERVICE` and `kubectl get pods -o wide`"
         "Move a Pod to a node that can announce the address, undrain its node, or use `externalTrafficPolicy: \
          Cluster`.";
-    PLB447 Warning "the ServiceGroup of an address is gone"
+    PLB447 Warning "an address's ServiceGroup was deleted"
         "The group was deleted. The Service keeps its address, but would not get it again. Settings of the group, such \
          as `routes` or `interface`, may stop applying."
         "`kubectl get servicegroups -n purelb`"
         "Create the group again, or [move the Service](allocation.md#move-services-to-another-pool) to another one.";
     PLB501 Error "the API server would reject an object"
-        "An object in the files of `check -f` has an unknown field, a wrong type or an invalid value, or breaks a \
-         rule of its definition. The other checks leave it out."
+        "An object in the files of `check -f` has an unknown field, a wrong type or an invalid value, or breaks a CRD \
+         validation rule. The other checks skip it."
         "`kubectl apply --dry-run=server -f FILE`"
         "Correct the field that the message names. The [reference](reference.md) lists all fields.";
     PLB502 Warning "files were not checked"

@@ -13,8 +13,8 @@ use super::codes::{PLB226, PLB227};
 use super::model::Finding;
 use crate::cluster_view::ClusterView;
 
-const TALOS_ADDRESS_ADVICE: &str = "Talos gives the kubelet and etcd the lowest address of a node, also that of a \
-    Service. Before you create one, exclude each pool (!CIDR) in nodeIP.validSubnets and etcd.advertisedSubnets";
+const TALOS_ADDRESS_ADVICE: &str = "Talos gives the kubelet and etcd the lowest address of a node, even if it is a \
+    VIP. Before you create a Service, exclude each pool (!CIDR) in nodeIP.validSubnets and etcd.advertisedSubnets";
 const TALOS_FIREWALL_ADVICE: &str = "if the ingress firewall blocks by default, it also blocks Services. Add a \
     NetworkRuleConfig for their ports, and for TCP 7934 and UDP 7934-7935 between the nodes";
 const MICROK8S_ADVICE: &str = "a single node restarts all containers whenever an address comes or goes. Prevent that \
@@ -25,8 +25,8 @@ const SELINUX_ADVICE: &str = "with SELinux, the chart's BIRD or FRR needs securi
     its values, and in those of lbnodeagent";
 const SERVICELB_ADVICE: &str = "start all servers with --disable=servicelb. Existing Services, such as Traefik's, keep \
     the nodes' addresses until you run kubectl purelb move NAMESPACE/NAME";
-const OPENSHIFT_ADVICE: &str = "the default SCC admits none of the Pods. Give the ServiceAccount lbnodeagent the SCC \
-    privileged, and set runAsUser and runAsGroup of allocator.securityContext to null";
+const OPENSHIFT_ADVICE: &str = "the default SCC admits none of the Pods. Give the lbnodeagent ServiceAccount the SCC \
+    privileged, and set runAsUser and runAsGroup in allocator.securityContext to null";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Distribution {
@@ -123,7 +123,7 @@ fn check_ovn_gateways(view: &ClusterView<'_>) -> Vec<Finding> {
     let mut nodes = view.cluster.nodes.iter();
     let has_ovn = nodes.any(|node| node.annotations().contains_key("k8s.ovn.org/node-subnets"));
     let message =
-        "gateway needs kube-proxy, and OVN serves in its place. Remove it, and route the answers on the nodes";
+        "gateway needs kube-proxy, which OVN replaces. Remove the field, and route return traffic on the nodes";
 
     let with_gateway = pools(view).filter(|(_, pool)| has_ovn && pool.gateway.is_some());
     with_gateway

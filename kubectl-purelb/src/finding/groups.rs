@@ -26,7 +26,7 @@ pub(super) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
     if view.group_validity.is_empty() {
         let message = format!(
-            "there is no ServiceGroup, so no Service gets an address. Create one with the name default in namespace {}",
+            "there is no ServiceGroup, so no Service gets an address. Create one named default in namespace {}",
             view.cluster.namespace
         );
         findings.push(PLB308.finding("purelb.io", message));
@@ -156,8 +156,8 @@ fn check_reply_path(view: &ClusterView<'_>, pool: &Pool, object: &str) -> Option
         let entry = others.find(|entry| entry.addresses.iter().any(is_in_pool))?;
 
         let message = format!(
-            "{node} announces addresses of {} on {}, and answers to clients outside that subnet leave by {default}. If a \
-             firewall drops them, set gateway of the range to the router of the subnet",
+            "{node} announces addresses of {} on {}, and replies to clients outside that subnet leave by {default}. \
+             If a firewall drops them, set gateway in the range to the subnet's router",
             pool.text, entry.interface
         );
         Some(PLB311.finding(object, message))
@@ -187,8 +187,9 @@ fn check_vlan_clients(view: &ClusterView<'_>, pool: &Pool, object: &str) -> Opti
         let subnet = subnets.find(|subnet| vlans.iter().any(|vlan| vlan.range.is_inside(*subnet)))?;
 
         let message = format!(
-            "{node} announces addresses of {} on {}, and answers hosts of {} past their router, because it has an \
-             address there. If these hosts need the Services, set gateway of the range to the router of its subnet",
+            "{node} announces addresses of {} on {}, and replies directly to hosts in {}, bypassing their router, \
+             because it has an address there. If these hosts need the Services, set gateway in the range to its \
+             subnet's router",
             pool.text,
             entry.interface,
             subnet.trunc()
@@ -248,7 +249,7 @@ fn check_ranges(view: &ClusterView<'_>, name: &str, object: &str) -> Vec<Finding
     let reserved = join_first(reserved, MAX_LISTED_ITEMS, ", ");
     if !reserved.is_empty() {
         let message =
-            format!("its ranges contain addresses that no Service gets: {reserved}. Remove them from the ranges");
+            format!("its ranges contain addresses that are never assigned: {reserved}. Remove them from the ranges");
         findings.push(PLB303.finding(object, message));
     }
 

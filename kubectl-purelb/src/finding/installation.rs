@@ -18,7 +18,7 @@ pub(super) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
     let mut findings = check_prerequisites(view);
     if !cluster.has_crds {
         let message = "the API server has no ServiceGroups, so nothing is installed. Install with helm install or \
-                       kubectl apply -f install.yaml; kubectl purelb check --pre checks the cluster before";
+            kubectl apply -f install.yaml; kubectl purelb check --pre checks the cluster first";
         findings.push(PLB101.finding("purelb.io", message));
         return findings;
     }
@@ -46,14 +46,17 @@ pub(super) fn check_prerequisites(view: &ClusterView<'_>) -> Vec<Finding> {
         && parsed < MIN_KUBERNETES_VERSION
     {
         let (major, minor) = MIN_KUBERNETES_VERSION;
-        let message = format!("Kubernetes {version} is too old: {major}.{minor} is the oldest that works. Upgrade it");
+        let message = format!(
+            "Kubernetes {version} is too old: {major}.{minor} is the minimum supported version. \
+            Upgrade it"
+        );
         findings.push(PLB107.finding("Kubernetes", message));
     }
 
     if let Some(workload) = &view.cluster.purelb_speaker {
-        let message = "PureLB's BGP speaker runs in it, and ends when an installation replaces it. Then routers lose \
-                       all routed addresses, unless another routing daemon announces them. Its settings as values of \
-                       the chart: kubectl purelb import purelb --values";
+        let message = "PureLB's BGP speaker runs in it, and stops when an installation replaces it. Then routers lose \
+            all routed addresses, unless another routing daemon announces them. To convert its settings to chart \
+            values: kubectl purelb import purelb --values";
         findings.push(PLB108.finding(workload, message));
     }
 
@@ -119,8 +122,8 @@ fn check_lease(cluster: &ClusterSnapshot) -> Option<Finding> {
     let message = match cluster.leader_lease() {
         Some(lease) if lease.is_valid => return None,
         Some(lease) => format!(
-            "no allocator is active: {} renewed the Lease {} ago and not since. No Service gets an address or gives \
-             one back; Services keep theirs. Check the allocator's Pods: {list_pods} -n {namespace}",
+            "no allocator is active: {} last renewed the Lease {} ago. No addresses are assigned or released; \
+             Services keep theirs. Check the allocator's Pods: {list_pods} -n {namespace}",
             lease.holder,
             format_age(lease.age_seconds)
         ),
@@ -162,7 +165,7 @@ fn check_pod(pod: &Pod) -> Option<Finding> {
     let name = pod.name_any();
     let message = match container_problem(pod) {
         Some(problem) if problem.split([':', ',']).next()?.contains("Image") => {
-            format!("{problem}. Correct image.repository and image.tag of the chart, or import the image on the node")
+            format!("{problem}. Correct image.repository and image.tag in the chart, or import the image on the node")
         }
         Some(problem) => format!("{problem}. Read its log: kubectl logs -n {namespace} {name} --previous"),
         None => format!("no node can run it: {}", scheduling_problem(pod)?),

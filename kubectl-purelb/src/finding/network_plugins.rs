@@ -33,8 +33,8 @@ fn check_taken_addresses(view: &ClusterView<'_>) -> Vec<Finding> {
                 continue;
             };
             let message = format!(
-                "{} uses {ip}, the address of Service {service}, as this node's own. Pods of other nodes lose \
-                 their way to this one. {}",
+                "{} uses {ip}, the address of Service {service}, as this node's own. Pods on other nodes cannot reach \
+                 this node. {}",
                 program.name(),
                 program.advice(Family::of(ip))
             );

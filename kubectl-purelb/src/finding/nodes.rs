@@ -41,7 +41,7 @@ fn check_gossip(view: &ClusterView<'_>) -> Vec<Finding> {
         }
     }
     let suspect = match connected.as_slice() {
-        [node] => format!(" The agent of {node} receives all, or has just died."),
+        [node] => format!(" The agent on {node} receives gossip from all agents, or has just died."),
         _ => String::new(),
     };
 
@@ -203,14 +203,16 @@ fn check_forwarding(view: &ClusterView<'_>) -> impl Iterator<Item = Finding> {
 
 fn check_api_address_holders(view: &ClusterView<'_>) -> impl Iterator<Item = Finding> {
     let by_address = view.api_address_holders().into_iter();
-    by_address.filter(|(_, holders)| holders.len() > 1).map(|(ip, holders)| {
-        let nodes = join_first(holders.iter().map(|holder| holder.node), MAX_LISTED_NODES, ", ");
-        let message = format!(
-            "each of these nodes holds the API server's address {ip}. Open UDP ports 7937 and 7938 between them, and \
-             give lbnodeagent api-address the same addresses and the same key on all"
-        );
-        PLB220.finding(format!("Node {nodes}"), message)
-    })
+    by_address
+        .filter(|(_, holders)| holders.len() > 1)
+        .map(|(ip, holders)| {
+            let nodes = join_first(holders.iter().map(|holder| holder.node), MAX_LISTED_NODES, ", ");
+            let message = format!(
+                "each of these nodes holds the control-plane VIP {ip}. Open UDP ports 7937 and 7938 between them, and \
+             give lbnodeagent api-address the same addresses and the same key on every node"
+            );
+            PLB220.finding(format!("Node {nodes}"), message)
+        })
 }
 
 fn check_bgp_sessions(view: &ClusterView<'_>) -> Vec<Finding> {

@@ -43,7 +43,7 @@ fn check_external_ips(view: &ClusterView<'_>) -> Vec<Finding> {
         let external_ips = cluster_addresses::from_service(service).external_ips;
         for ip in external_ips.iter().filter(|ip| api_addresses.contains_key(ip)) {
             let message = format!(
-                "spec.externalIPs has {ip}, which is the API server's address. kube-proxy may send the API server's \
+                "spec.externalIPs has {ip}, which is the control-plane VIP. kube-proxy may send the API server's \
                  traffic to this Service. Remove the address from the field"
             );
             findings.push(PLB423.finding(service_title(&ServiceKey::of(service)), message));
@@ -70,8 +70,8 @@ pub(super) fn check_purelb_takeover(view: &ClusterView<'_>) -> impl Iterator<Ite
 
         let origin = origin.map(|group| format!(" from group {group}"));
         let message = format!(
-            "PureLB gave it {}{}, which is in no range of a ServiceGroup here. So the allocator does not take it \
-             over, and the agents remove it from the nodes. Create a ServiceGroup that contains it before you install",
+            "PureLB gave it {}{}, which is not in any ServiceGroup's range, so the allocator does not take it over, \
+             and the agents remove it from the nodes. Create a ServiceGroup that contains it before you install",
             foreign_ips.join(", "),
             origin.unwrap_or_default()
         );
@@ -107,7 +107,7 @@ pub(crate) fn check_service(view: &ClusterView<'_>, key: &ServiceKey, managed: &
         }
         IngressOwnership::Overwritten { foreign, managed: ips } if managed.pending.is_none() => {
             let message = format!(
-                "another controller wrote {} into its status, where {} was. Stop that controller, or keep it from \
+                "another controller wrote {} into its status, where {} was. Stop that controller, or make it ignore \
                  this Service",
                 foreign.join(", "),
                 join_all(ips, " and ")
@@ -164,7 +164,7 @@ fn check_status(key: &ServiceKey, service: &Service, recorded: &[IpAddr]) -> Opt
         .iter()
         .find(|ip| !shown.contains(ip) || unserved.contains(ip))?;
     let message = format!(
-        "another client has removed {ip} from its status, or changed its ipMode. Look for the event WriteUndone: \
+        "another client has removed {ip} from its status, or changed its ipMode. Look for the WriteUndone event: \
          kubectl describe service -n {} {}",
         key.namespace, key.name
     );
@@ -183,7 +183,7 @@ fn check_group_exists(view: &ClusterView<'_>, key: &ServiceKey, vip: &AssignedVi
     }
 
     let message = format!(
-        "it keeps {} of ServiceGroup \"{group}\", which is gone. Create the group again, or request an address of \
+        "it keeps {} of ServiceGroup \"{group}\", which is gone. Create the group again, or request an address from \
          another one: kubectl annotate service -n {} {} purelb.io/re-evaluate=true",
         vip.ip, key.namespace, key.name
     );

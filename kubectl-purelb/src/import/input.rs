@@ -24,7 +24,7 @@ pub enum SourceBalancer {
     Cilium,
     /// K3s' servicelb (Klipper)
     Servicelb,
-    /// `PureLB`: its BGP configuration. All else of it is read as it is
+    /// PureLB's BGP configuration. Its other objects need no conversion
     Purelb,
 }
 

@@ -55,18 +55,18 @@ impl NotReadyReason {
     fn message(self, node: &str) -> String {
         match self {
             Self::Rules => format!(
-                "kube-proxy of this node has no rules in the kernel, unlike that of other nodes: the node announces \
+                "kube-proxy of this node has no rules in the kernel, unlike on other nodes: the node announces \
                  nothing until they are there. Check its Pod and its log: kubectl get pods -n kube-system -o wide \
                  --field-selector spec.nodeName={node}"
             ),
             Self::Proxy => format!(
                 "kube-proxy of this node, or its replacement, has not reported on its health port that it works, \
-                 unlike that of other nodes: the node announces nothing until it does. Check its Pod and its log: \
-                 kubectl get pods -n kube-system -o wide --field-selector spec.nodeName={node}"
+                 unlike on other nodes: the node announces nothing until it does. Check its Pod and its log: kubectl \
+                 get pods -n kube-system -o wide --field-selector spec.nodeName={node}"
             ),
             Self::Network => format!(
                 "Pods of this node have no network (condition NetworkUnavailable, or Cilium's taint): the node \
-                 announces nothing until they have one. Check the Pod of the CNI plugin: kubectl get pods -A -o wide \
+                 announces nothing until they have one. Check the CNI plugin's Pod: kubectl get pods -A -o wide \
                  --field-selector spec.nodeName={node}"
             ),
         }

@@ -335,9 +335,9 @@ impl ForwardingController {
         let (reason, outcome) = match fault {
             ProbeFault::Dropped if self.has_cilium => (
                 ForwardingReason::PacketsDropped,
-                "do not come back. Cilium takes them if it has kubeProxyReplacement=true: then remove kube-proxy. \
-                 Otherwise let the switch accept any source address from nodes, and their firewalls send untracked \
-                 packets",
+                "do not come back. Cilium intercepts them if it has kubeProxyReplacement=true: then remove \
+                 kube-proxy. Otherwise let the switch accept any source address from nodes, and their firewalls send \
+                 untracked packets",
             ),
             ProbeFault::Dropped => (
                 ForwardingReason::PacketsDropped,
@@ -351,7 +351,7 @@ impl ForwardingController {
             ),
             ProbeFault::DscpRewritten => (
                 ForwardingReason::DscpRewritten,
-                "come back with another DSCP. Let the switch trust the DSCP of the nodes",
+                "come back with another DSCP. Configure the switch to trust the nodes' DSCP",
             ),
         };
         let message = format!("packets for {target} that are forwarded to node {peer} over {link} {outcome}");
@@ -360,12 +360,13 @@ impl ForwardingController {
 }
 
 const ALL_GROUPS_OFF_MESSAGE: &str = "all addresses are of ServiceGroups with directServerReturn: false";
-const NO_KUBE_PROXY_MESSAGE: &str = "kube-proxy does not serve on this node, as with eBPF in its place";
-const CILIUM_MESSAGE: &str = "Cilium serves in kube-proxy's place, and handles packets before the agent's rules";
-const TABLE_FULL_MESSAGE: &str = "the kernel's table has no room for all nodes and ports, so only some ports are \
-    forwarded. See the limits in the manual's page Failover";
-const CONNECTIONS_FAIL_MESSAGE: &str = "forwarded connections completed clearly less often than those that this node \
-    served. Check that every node can answer the clients directly: its routes, rp_filter, and rules that mark or \
+const NO_KUBE_PROXY_MESSAGE: &str = "kube-proxy is not active on this node, for example because an eBPF replacement \
+    is in use";
+const CILIUM_MESSAGE: &str = "Cilium's kube-proxy replacement handles packets before the agent's rules";
+const TABLE_FULL_MESSAGE: &str = "the kernel's table has no room for all nodes and ports, so only some ports use DSR. \
+    See docs/forwarding-reference.md#limits";
+const CONNECTIONS_FAIL_MESSAGE: &str = "forwarded connections completed significantly less often than those that this \
+    node served. Check that every node can reply to clients directly: its routes, rp_filter, and rules that mark or \
     filter outgoing packets";
 
 /// The exclusion label alone does not announce maintenance: control plane nodes have it all the time.

@@ -305,13 +305,13 @@ fn describe_failure(check: HealthCheck, subnet: IpNet, setup: &SubnetSetup) -> S
             format!("The kernel forwards no IPv6 packets from {interface}: set net.ipv6.conf.all.forwarding=1")
         }
         (HealthCheck::Firewall, _) => {
-            format!("The firewall drops forwarded {family} packets: let its chain forward pass those of Pods")
+            format!("The firewall drops forwarded {family} packets: allow Pod traffic in its forward chain")
         }
         (HealthCheck::Gateway, None) => {
             format!("It has no default route for {family}, unlike other nodes: restore the route")
         }
         (HealthCheck::Gateway, Some(NeighborRequest { ip, .. })) => {
-            format!("Gateway {ip} does not answer on {interface}: check the router and the way to it")
+            format!("Gateway {ip} does not answer on {interface}: check the router and the path to it")
         }
         (HealthCheck::PacketLoss, _) => {
             format!("Interface {interface} loses packets: check its cable, its switch port and its load")

@@ -83,16 +83,16 @@ impl ReplyRoutingController {
         let first = self.routes().next()?;
         if let Some(error) = ctx.tables.error(OwnedTable::Replies) {
             return Some(format!(
-                "the kernel refuses routes or rules for answers, as over {}: {error}. Links without node addresses may \
-                 be open. Check that the gateways are no addresses of this node, and that IPv6 is on for interfaces \
-                 with IPv6 pools",
+                "the kernel refuses routes or rules for return traffic, for example on {}: {error}. Links without \
+                 node addresses may be open. Check that the gateways are not addresses of this node, and that IPv6 is \
+                 on for interfaces with IPv6 pools",
                 first.interface
             ));
         }
         if let Some(subnet) = self.routing.as_ref()?.omitted {
             return Some(format!(
-                "answers for {subnet} follow the node's own routes: a node has routes for at most {MAX_TABLES} subnets \
-                 of a family. Use fewer subnets with an interface or a gateway"
+                "replies for {subnet} follow the node's own routes: a node has routes for at most {MAX_TABLES} \
+                 subnets of a family. Use fewer subnets with an interface or a gateway"
             ));
         }
 
@@ -100,9 +100,9 @@ impl ReplyRoutingController {
             let ReplyRoute { subnet, interface, .. } = route;
             if proxy == ServiceProxy::Cilium && !(route.is_default_link && route.gateway.is_none()) {
                 return Some(format!(
-                    "Cilium serves in kube-proxy's place and routes answers itself, so those for {subnet} follow the \
-                     node's own routes, and {interface} is not limited to its Services. Run kube-proxy, or remove \
-                     interface and gateway from the ServiceGroup"
+                    "Cilium's kube-proxy replacement routes answers itself, so those for {subnet} follow the node's \
+                     own routes, and {interface} is not limited to its Services. Run kube-proxy, or remove interface \
+                     and gateway from the ServiceGroup"
                 ));
             }
             if is_unnumbered_ipv4(route) && ctx.job_results.links_ignoring_arp.contains(&route.link) {
@@ -114,8 +114,8 @@ impl ReplyRoutingController {
             let is_silent = |gateway: &IpAddr| ctx.job_results.silent_gateways.contains(&(route.link, *gateway));
             let gateway = route.gateway.filter(is_silent)?;
             Some(format!(
-                "gateway {gateway} does not answer on {interface}, so clients outside {subnet} get no answers. Correct \
-                 gateway in the ServiceGroup, or check the router and the VLAN"
+                "gateway {gateway} does not answer on {interface}, so clients outside {subnet} get no replies. \
+                 Correct gateway in the ServiceGroup, or check the router and the VLAN"
             ))
         })
     }

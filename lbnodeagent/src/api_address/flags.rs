@@ -14,44 +14,46 @@ const MIN_KEY_BYTES: usize = 16;
 const MAX_KEY_FILE_BYTES: usize = 4096;
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
-/// Holds one address for the API servers, on a control-plane node whose API server is ready.
+/// Runs a control-plane VIP, which is held by one node whose API server is ready.
 ///
 /// Run it with the same arguments on every control-plane node. The nodes must share a subnet, and reach each other on
 /// UDP ports 7937 and 7938.
 #[derive(Debug, Parser)]
 #[command(version, name = "lbnodeagent api-address")]
 pub(super) struct ApiAddressFlags {
-    /// An unused address of the nodes' subnet, or one for IPv4 and one for IPv6.
+    /// An unused IP address in the node subnet. For dual stack, give one IPv4 and one IPv6 address.
     #[arg(value_name = "ADDRESS[,ADDRESS]", value_parser = parse_addresses)]
     pub(super) addresses: AddressList,
     /// Port of the API server.
     #[arg(long, default_value_t = 6443, value_parser = clap::value_parser!(u16).range(1..))]
     pub(super) port: u16,
-    /// Further TCP ports that must accept connections on the holder, such as a proxy's, or 9345 of RKE2.
+    /// Additional TCP ports that must accept connections on the node with the VIP, such as a proxy's port or RKE2's
+    /// 9345.
     #[arg(long = "check-port", value_name = "PORT[,PORT]", value_delimiter = ',')]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     pub(super) check_ports: Vec<u16>,
-    /// Accept only messages that are signed with a key of this file: one a line, of at least 16 bytes. The first signs.
+    /// Accept only messages signed with a key from this file (one key per line, at least 16 bytes each). The first key
+    /// signs outgoing messages.
     #[arg(long)]
     key_file: Option<PathBuf>,
-    /// Certificate for /readyz, if the API server refuses anonymous requests.
+    /// Client certificate for /readyz, if the API server refuses anonymous requests.
     #[arg(long, requires = "client_key")]
     pub(super) client_cert: Option<PathBuf>,
-    /// Key of --client-cert.
+    /// Private key for --client-cert.
     #[arg(long, requires = "client_cert")]
     pub(super) client_key: Option<PathBuf>,
-    /// Port of /metrics, /healthz and /readyz. 0 turns them off.
+    /// Port for /metrics, /healthz and /readyz. 0 disables these endpoints.
     #[arg(long, default_value_t = 7939)]
     pub(super) metrics_port: u16,
-    /// Address of that port. Default: all addresses.
+    /// Listen address for the metrics port. Default: all addresses.
     #[arg(long)]
     pub(super) metrics_address: Option<IpAddr>,
     #[command(flatten)]
     pub(super) log: daemon::LogFlags,
-    /// Print the manifest of a static Pod with these arguments, and exit.
+    /// Print a static Pod manifest with these arguments and exit.
     #[arg(long)]
     pub(super) print_pod: bool,
-    /// Image of that Pod.
+    /// Container image for the static Pod.
     #[arg(long, default_value = DEFAULT_IMAGE)]
     image: String,
 }

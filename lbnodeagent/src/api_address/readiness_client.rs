@@ -23,7 +23,7 @@ pub(super) type Answer = (StatusCode, Vec<u8>);
 pub(super) enum CertificateFault {
     #[error("or its key cannot be read: {0}")]
     Unreadable(String),
-    #[error("is refused by the API server: it may have expired, or be of another CA")]
+    #[error("is refused by the API server: it may have expired, or be signed by a different CA")]
     Refused,
     #[error("may not get /readyz: give its user the ClusterRole system:public-info-viewer")]
     Forbidden,

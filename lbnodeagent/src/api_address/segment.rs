@@ -115,7 +115,7 @@ fn no_subnet_message(snapshot: &KernelSnapshot, addresses: &[IpAddr]) -> String 
         .take(MAX_NAMED_SUBNETS)
         .reduce(|list, next| format!("{list}, {next}"));
     format!(
-        "{} is in no subnet of this node: choose an unused host address of the control-plane nodes' subnet, not a \
+        "{} is in no subnet of this node: choose an unused host address in the control-plane nodes' subnet, not a \
          node's own (this node has {})",
         addresses.first().map(ToString::to_string).unwrap_or_default(),
         subnets.as_deref().unwrap_or("no other address"),

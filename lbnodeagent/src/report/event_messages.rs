@@ -23,7 +23,7 @@ impl fmt::Display for TakeoverDetails {
         match (self.cause, self.silence) {
             (TakeoverCause::Silent, Some(silence)) => write!(f, "silent for {} ms", silence.as_millis()),
             (TakeoverCause::Silent, None) => f.write_str("silent"),
-            (TakeoverCause::Departed, _) => f.write_str("node left the cluster"),
+            (TakeoverCause::Departed, _) => f.write_str("agent left the gossip"),
             (TakeoverCause::HandedOver, _) => f.write_str("handed over"),
             (TakeoverCause::Elected, _) => f.write_str("elected: this node is first in the election again"),
         }
@@ -87,7 +87,7 @@ pub fn address_in_use(ip: IpAddr, user: ReservedBy) -> Notice {
     };
     let message = format!(
         "{ip} is announced by no node: {user}. Remove it from the ServiceGroup's pool, or request another one with \
-         the annotation purelb.io/addresses"
+         the purelb.io/addresses annotation"
     );
     Notice::warning(Reason::AddressInUse, message)
 }
@@ -145,7 +145,7 @@ mod tests {
                 " (silent for 112 ms)",
             ),
             (takeover(TakeoverCause::Silent, None), " (silent)"),
-            (takeover(TakeoverCause::Departed, None), " (node left the cluster)"),
+            (takeover(TakeoverCause::Departed, None), " (agent left the gossip)"),
             (takeover(TakeoverCause::HandedOver, None), " (handed over)"),
             (
                 takeover(TakeoverCause::Elected, None),

@@ -282,9 +282,9 @@ fn explain_unannounced(input: &StatusInput<'_>, ip: IpAddr, reason: UnannouncedR
         UnannouncedReason::NoSubnet => (
             Silence::NoSubnet,
             format!(
-                "no node has an interface for local addresses in the subnet of {ip}, and ServiceGroup {} is \
-                 local. Set spec.local.interface of the group to the nodes' interface in that network, or make the \
-                 group remote",
+                "no node has an interface for local addresses in the subnet of {ip}, and ServiceGroup {} is local. \
+                 Set spec.local.interface in the group to the nodes' interface in that network, or make the group \
+                 remote",
                 service.groups.join(", ")
             ),
         ),

@@ -189,8 +189,8 @@ impl AgentMetrics {
 
         self.announcements.register(agent);
         register_metrics! { agent;
-            "forwarding", self.forwarding, "1 if it forwards to other nodes";
-            "dead_nodes", self.dead_nodes, "Other nodes of which neither agent nor kernel answers";
+            "forwarding", self.forwarding, "1 if the node uses direct server return (DSR)";
+            "dead_nodes", self.dead_nodes, "Other nodes whose agent and kernel are both unresponsive";
             "address_additions", self.additions, "Addresses added";
             "address_withdrawals", self.withdrawals, "Addresses taken off";
             "looks", self.reconciles, "Evaluations of all addresses (all), or of those that a change concerns (some)";
@@ -212,7 +212,7 @@ impl AgentMetrics {
                 "Time from the owner's last answer, or from the decision, until this node had the address";
             "kernel_corrections", self.corrections,
                 "Addresses that were missing in the kernel (restored) or unwanted there (leftover)";
-            "flow_segments", self.flow_segments, "Packets that forwarding has handled, by action of the kernel";
+            "flow_segments", self.flow_segments, "Packets handled by direct server return (DSR), by kernel action";
             "port_filter_dropped_packets", self.port_filter_drops,
                 "Packets to an address of a Service that were dropped because no Service has their port";
 

@@ -241,7 +241,7 @@ fn unused_reason(kernel: &KernelSnapshot, config: &NodeConfig, link: &Link, is_c
         _ if !link.is_up => "it is down".to_owned(),
         _ if !link.has_carrier => "it has no carrier".to_owned(),
         _ if kernel.misrouted_subnets.iter().any(|(index, _)| *index == link.index) => {
-            "the kernel sends to its subnet by another interface, which has no carrier".to_owned()
+            "the kernel sends to its subnet through another interface, which has no carrier".to_owned()
         }
         _ if kernel.damped_subnets.iter().any(|(index, _)| *index == link.index) => {
             "its link has just come up, or is flapping".to_owned()

@@ -30,7 +30,7 @@ impl UnreachableReason {
                 "the Services that share the address have no node in common, and nodes do not forward its packets. \
                  Run their Pods on the same nodes"
             }
-            Self::OtherSubnet => "all are on nodes of other subnets. Run one in the subnet of the address",
+            Self::OtherSubnet => "all are on nodes in other subnets. Run one in the VIP's subnet",
             Self::IneligibleNodes => {
                 "all are on nodes that are drained, excluded by a label or nodeSelector, or without an agent, and \
                  traffic is not forwarded to them. Move a Pod to a node that can announce the address"

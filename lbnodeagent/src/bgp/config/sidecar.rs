@@ -29,25 +29,25 @@ use crate::dataplane::netfilter::ignore_not_found;
 use crate::liveness::expected_restart::is_namespace_terminating;
 use crate::vips::kernel::{KernelClient, KernelSnapshot};
 
-/// Writes the configuration of BIRD or FRR from spec.bgp of the LBNodeAgents, and has the daemon load it.
+/// Generates the BIRD or FRR configuration from the LBNodeAgent's spec.bgp and reloads the daemon.
 #[derive(Parser)]
 #[command(name = "lbnodeagent bgp", version)]
 struct SidecarFlags {
     #[command(flatten)]
     common: daemon::CommonFlags,
-    /// Name of this node, as the API server knows it.
+    /// Kubernetes name of this node.
     #[arg(long, env = "PURELB_NODE_NAME")]
     node_name: String,
-    /// The routing daemon, `bird=SOCKET` or `frr=SOCKET`. FRR's is that of bgpd.
+    /// The routing daemon, `bird=SOCKET` or `frr=SOCKET`. For FRR, use the bgpd socket.
     #[arg(long, env = "PURELB_ROUTING_DAEMON")]
     routing_daemon: DaemonSocket,
-    /// Directory of the configuration. BIRD reads bird.conf in it.
+    /// Configuration directory. BIRD reads bird.conf from it.
     #[arg(long, env = "PURELB_BGP_DIRECTORY", default_value = "/run/bgp")]
     directory: PathBuf,
-    /// Directory of the passwords: a directory for each Secret, with a file for each key.
+    /// Password directory, with one subdirectory per Secret and one file per key.
     #[arg(long, env = "PURELB_BGP_PASSWORDS", default_value = "/etc/bgp/passwords")]
     passwords: PathBuf,
-    /// The DaemonSet of this Pod. While it is being updated, the daemon leaves its routes to the next Pod.
+    /// This Pod's DaemonSet. During a rolling update, the daemon leaves its routes in place for the next Pod.
     #[arg(long, env = "PURELB_DAEMON_SET")]
     daemon_set: Option<String>,
 }

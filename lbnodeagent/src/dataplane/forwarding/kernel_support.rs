@@ -42,7 +42,7 @@ fn detect_copy_method(family: Family) -> Option<CopyMethod> {
     }
 
     try_rule(family, tee_to(&address)).ok()?;
-    tracing::info!(%family, "the kernel lacks dup of nf_tables: forwarding uses the target TEE");
+    tracing::info!(%family, "the kernel lacks the nf_tables dup expression: DSR uses the TEE target");
     Some(CopyMethod::Tee)
 }
 

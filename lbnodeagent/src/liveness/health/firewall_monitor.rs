@@ -89,11 +89,11 @@ impl FirewallMonitor {
     pub(super) fn problem(&self) -> Option<&'static str> {
         match self.last.filter(|_| self.drops >= MIN_DROPS)?.verdict {
             FirewallVerdict::DropsForLocalPods => Some(
-                "The firewall drops forwarded packets for the Pods of this node, as with Docker's policy DROP: let its \
-                 chain forward pass them",
+                "The firewall drops forwarded packets for the Pods of this node, as with Docker's policy DROP: allow \
+                 them in its forward chain",
             ),
             FirewallVerdict::Closed if self.is_selective => Some(
-                "The firewall drops forwarded connections, and has passed none since: check its chain forward and the \
+                "The firewall drops forwarded connections, and has passed none since: check its forward chain and the \
                  network policies",
             ),
             FirewallVerdict::Open | FirewallVerdict::Closed => None,
