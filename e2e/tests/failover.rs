@@ -58,6 +58,8 @@ fn takeover_delay_keeps_connections_of_paused_owner() -> Result<()> {
         let wins_after = (count_wins("w11").await?, count_wins("w12").await?);
         ensure!(wins_after == wins, "{wins_after:?} elections won, before {wins:?}");
 
+        // A third outage within one delay of the second would count as flapping.
+        check_owner_stays(&fixture, "w11", 8).await?;
         let cut_at = Instant::now();
         lab.unplug("w11").await?;
         wait_for_takeover(&fixture, TAKEOVER_DELAY + SHORT_TIMEOUT).await?;

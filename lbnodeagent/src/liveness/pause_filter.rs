@@ -3,6 +3,8 @@
 //! A node that pauses, as a virtual machine does in a live migration, looks like a dead one. This filter withholds the
 //! three signs of that: a silent peer, a member that vanishes without notice, and the lost carrier of an own link. The
 //! election reads the filtered state, so it needs no rule for pauses. Pure: time is a parameter.
+//!
+//! Outages in quick succession share one delay, or a flapping link would never fail over: see [`OutageSeries`].
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,6 +13,13 @@ use std::time::Duration;
 use crate::liveness::detector::{PeerState, PeerStates, ProbeTarget};
 use crate::liveness::members::LiveMembers;
 use crate::vips::kernel::Link;
+
+/// Outages of a series that each get the whole delay. Taking a snapshot and deleting it pause a virtual machine twice.
+const MAX_PAUSES_IN_SERIES: u32 = 2;
+/// An outage is remembered for this many times its length, up to one delay. Rare, brief stalls thus form no series.
+const OUTAGE_MEMORY_FACTOR: u32 = 10;
+/// The failure detector adapts to rapid flaps, and then reports only the ends of some of them.
+const MIN_OUTAGE_MEMORY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(crate) struct PauseFilter {
@@ -24,10 +33,10 @@ pub(crate) struct PauseFilter {
     usable_links: BTreeSet<u32>,
 }
 
-/// Present failures of one kind.
+/// Present and recent failures of one kind.
 #[derive(Debug)]
 struct Failures<K> {
-    started_at: BTreeMap<K, Duration>,
+    series: BTreeMap<K, OutageSeries>,
     /// The failures whose delay is still running, each with the time at which its delay ends.
     withheld: BTreeMap<K, Duration>,
 }
@@ -35,23 +44,86 @@ struct Failures<K> {
 impl<K> Default for Failures<K> {
     fn default() -> Self {
         Self {
-            started_at: BTreeMap::new(),
+            series: BTreeMap::new(),
             withheld: BTreeMap::new(),
         }
     }
 }
 
 impl<K: Ord + Clone> Failures<K> {
-    /// Replaces the failures. One that ends and begins again gets the whole delay anew.
+    /// Replaces the present failures.
     fn update(&mut self, now: Duration, delay: Duration, present: impl Iterator<Item = K>) {
-        let with_start = |key| {
-            let started_at = self.started_at.get(&key).copied().unwrap_or(now);
-            (key, started_at)
-        };
-        self.started_at = present.map(with_start).collect();
+        let present: BTreeSet<K> = present.collect();
+        self.series.retain(|key, series| {
+            if !present.contains(key) {
+                series.record_up(now, delay);
+            }
+            series.down_since.is_some() || now < series.remembered_until
+        });
 
-        let young = self.started_at.iter().filter(|(_, at)| now < **at + delay);
-        self.withheld = young.map(|(key, at)| (key.clone(), *at + delay)).collect();
+        self.withheld.clear();
+        for key in present {
+            let series = self.series.entry(key.clone()).or_insert_with(|| OutageSeries::new(now));
+            let delay_end = series.record_down(now, delay);
+            if now < delay_end {
+                self.withheld.insert(key, delay_end);
+            }
+        }
+    }
+
+    fn is_present(&self, key: &K) -> bool {
+        self.series.get(key).is_some_and(|series| series.down_since.is_some())
+    }
+}
+
+/// Outages of one peer or link, each of which began while an earlier one was still remembered.
+#[derive(Debug)]
+struct OutageSeries {
+    started_at: Duration,
+    /// The start of the current outage.
+    down_since: Option<Duration>,
+    /// How many more outages get the whole delay, including the current one. Later ones count from `started_at`.
+    pauses_left: u32,
+    remembered_until: Duration,
+}
+
+impl OutageSeries {
+    const fn new(now: Duration) -> Self {
+        Self {
+            started_at: now,
+            down_since: None,
+            pauses_left: MAX_PAUSES_IN_SERIES,
+            remembered_until: now,
+        }
+    }
+
+    /// Returns when the delay of the current outage ends.
+    fn record_down(&mut self, now: Duration, delay: Duration) -> Duration {
+        let down_since = *self.down_since.get_or_insert(now);
+        self.delay_end(down_since, delay)
+    }
+
+    fn delay_end(&self, down_since: Duration, delay: Duration) -> Duration {
+        let is_flapping = self.pauses_left == 0;
+        delay + if is_flapping { self.started_at } else { down_since }
+    }
+
+    fn record_up(&mut self, now: Duration, delay: Duration) {
+        let Some(down_since) = self.down_since.take() else {
+            return;
+        };
+
+        // After a failover, only a whole delay without an outage ends the series.
+        if now >= self.delay_end(down_since, delay) {
+            self.pauses_left = 0;
+            self.remembered_until = now + delay;
+            return;
+        }
+
+        self.pauses_left = self.pauses_left.saturating_sub(1);
+        let length = now.saturating_sub(down_since);
+        let memory = (length * OUTAGE_MEMORY_FACTOR).max(MIN_OUTAGE_MEMORY).min(delay);
+        self.remembered_until = self.remembered_until.max(now + memory);
     }
 }
 
@@ -91,8 +163,9 @@ impl PauseFilter {
     /// Marks links that have just lost their carrier as having one. A link that was set down is down at once.
     pub(crate) fn filter_links(&mut self, now: Duration, links: &mut [Link]) {
         let lost = links.iter().filter(|link| link.is_up && !link.has_carrier);
-        let lost = lost.map(|link| link.index).filter(|it| self.usable_links.contains(it));
-        self.without_carrier.update(now, self.delay, lost);
+        let was_usable = |index: &u32| self.usable_links.contains(index) || self.without_carrier.is_present(index);
+        let lost: Vec<u32> = lost.map(|link| link.index).filter(was_usable).collect();
+        self.without_carrier.update(now, self.delay, lost.into_iter());
 
         for link in links.iter_mut() {
             link.has_carrier |= self.without_carrier.withheld.contains_key(&link.index);
@@ -137,5 +210,41 @@ impl PauseFilter {
             members.to_mut().remove(name);
         }
         members
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The seconds at which a filter with a delay of 10 s reports a link as down. `outages` are ranges of seconds.
+    fn reported_down(outages: &[(u64, u64)]) -> Vec<u64> {
+        let mut filter = PauseFilter::new(Duration::from_secs(10));
+        let is_down = |second: &u64| {
+            let mut links = [Link {
+                is_up: true,
+                has_carrier: !outages.iter().any(|(from, until)| (from..until).contains(&second)),
+                ..Link::default()
+            }];
+            filter.filter_links(Duration::from_secs(*second), &mut links);
+            !links[0].has_carrier
+        };
+        (0..60).filter(is_down).collect()
+    }
+
+    #[test]
+    fn flaps_share_one_delay_until_the_link_is_stable() {
+        assert_eq!(
+            reported_down(&[(1, 3), (5, 7), (9, 13), (20, 21), (31, 40)]),
+            [11, 12, 20]
+        );
+    }
+
+    #[test]
+    fn outage_soon_after_a_failover_gets_no_delay() {
+        assert_eq!(
+            reported_down(&[(1, 30), (33, 35)]),
+            (11..30).chain(33..35).collect::<Vec<_>>()
+        );
     }
 }

@@ -32,6 +32,14 @@ fn options(seed: u64, script: &[(Duration, SimEvent)]) -> SimOptions {
     }
 }
 
+/// For long scripts: two or three nodes, and no wait for a delay at the end.
+fn small_options(seed: u64, script: &[(Duration, SimEvent)]) -> SimOptions {
+    let mut options = options(seed, script);
+    options.nodes = 2 + usize::from(seed % 2 == 1);
+    options.duration -= DELAY;
+    options
+}
+
 fn cut(node: usize, at: Duration) -> Vec<(Duration, SimEvent)> {
     vec![
         (at, SimEvent::Disconnect(node)),
@@ -69,6 +77,49 @@ fn node_without_carrier_keeps_its_vips() {
     script.push((Duration::ZERO, SimEvent::SetCarrier(0, false)));
     script.push((PAUSE, SimEvent::SetCarrier(0, true)));
     simulate(6, |seed| options(seed, &script), assert_nothing_happened);
+}
+
+/// Takes the link of node 0 down and up for 15 s, and then down for a whole [`PAUSE`].
+fn flaps_then_pause(down: Duration, up: Duration, loses_carrier: bool) -> Vec<(Duration, SimEvent)> {
+    let mut script = Vec::new();
+    let mut add_outage = |from: Duration, until: Duration| {
+        script.extend([(from, SimEvent::Disconnect(0)), (until, SimEvent::Reconnect(0))]);
+        if loses_carrier {
+            script.push((from, SimEvent::SetCarrier(0, false)));
+            script.push((until, SimEvent::SetCarrier(0, true)));
+        }
+    };
+
+    let mut at = Duration::ZERO;
+    while at < 15 * SECOND {
+        add_outage(at, at + down);
+        at += down + up;
+    }
+    add_outage(at, at + PAUSE);
+    script
+}
+
+/// Clients notice the first flaps. The long outage at the end must no longer reach them.
+#[test]
+fn flapping_link_fails_over() {
+    let flaps = |seed: u64| {
+        let patterns = [(4000, 1000), (1000, 4000), (5000, 7000), (500, 500)];
+        let (down, up) = patterns[usize::try_from(seed % 4).unwrap()];
+        let script = flaps_then_pause(down * MS, up * MS, seed.is_multiple_of(2) == (seed % 8 < 4));
+        small_options(seed, &script)
+    };
+
+    simulate(4, flaps, |sim| {
+        let outage = sim.longest_outage;
+        assert!(outage < 6 * SECOND, "seed {}: {outage:?}", sim.seed);
+    });
+}
+
+/// A virtual machine stutters like this while its memory is copied.
+#[test]
+fn node_that_stutters_before_a_pause_keeps_its_vips() {
+    let script = flaps_then_pause(300 * MS, 6 * SECOND, false);
+    simulate(1, |seed| small_options(seed, &script), assert_nothing_happened);
 }
 
 /// Nodes that die with their watchers cost one delay too.
