@@ -6,6 +6,7 @@
 //! All agents decide alike, since each publishes its subnets in its gossip metadata.
 
 mod candidate;
+mod decision;
 mod forwarding_mode;
 mod group_index;
 mod group_links;
@@ -13,6 +14,7 @@ mod interfaces;
 mod label_digests;
 mod owner;
 mod pod_reachability;
+mod ranking;
 mod routed_vips;
 mod service_index;
 mod shared_vip;
@@ -67,6 +69,10 @@ pub struct PlanInput<'a> {
     pub isolated_families: &'a BTreeSet<Family>,
     /// VIPs of these families for which no other host answers.
     pub uncontested: &'a BTreeSet<IpAddr>,
+    /// Links on which no host responds to this node. It keeps its VIPs there, but takes no others.
+    pub blocked_links: &'a BTreeSet<u32>,
+    /// The result of the last election.
+    pub previous_placements: &'a BTreeMap<IpAddr, Placement>,
     pub kernel: &'a KernelSnapshot,
     /// How this node announces.
     pub config: &'a NodeConfig,
@@ -200,6 +206,8 @@ pub enum UnannouncedReason {
     Withheld,
     /// This node is cut off from everybody, and another host may have the address.
     Isolated,
+    /// This node has won the VIP, but its own link may be why the owner seems dead.
+    TakeoverBlocked,
     /// The VIP is local, and this node's interface there is down.
     LinkDown,
     /// The address is in use in the cluster.
@@ -219,6 +227,7 @@ impl UnannouncedReason {
             Self::NoDummy => "there is no interface for routed addresses",
             Self::Withheld => "another program would take it for the node's own address",
             Self::Isolated => "the node is cut off",
+            Self::TakeoverBlocked => "the takeover is blocked, because no other host responds on the link",
             Self::LinkDown => "the interface in its subnet is down",
             Self::InUse(_) => "it is in use in the cluster",
         }
@@ -254,6 +263,8 @@ pub struct VipPlan {
     pub probe_targets: ProbeTargets,
     /// Aggregated VIPs of other nodes whose packets this node would drop, each with the length of its route.
     pub dropped_vips: BTreeMap<IpAddr, u8>,
+    /// VIPs of failed owners that this node announces first, and probes for conflicts afterwards.
+    pub postponed_probes: Vec<LinkAddress>,
 }
 
 impl VipPlan {
@@ -300,8 +311,7 @@ pub fn plan_vips(input: &PlanInput<'_>, vips: impl IntoIterator<Item = IpAddr>) 
     let forwarding = input.forwarding();
 
     let mut placements = Vec::new();
-    let mut dropped_vips = BTreeMap::new();
-    let mut probe_targets = ProbeTargets::new();
+    let mut plan = VipPlan::default();
     for ip in vips {
         let vip = SharedVip {
             ip,
@@ -319,10 +329,10 @@ pub fn plan_vips(input: &PlanInput<'_>, vips: impl IntoIterator<Item = IpAddr>) 
         let user = user.or_else(|| is_cluster_ip.then_some(&ReservedBy::ClusterIp));
         let placement = match user {
             Some(user) => Placement::Unannounced(UnannouncedReason::InUse(*user)),
-            None => place_vip(input, &subnets, &vip, &mut probe_targets),
+            None => place_vip(input, &subnets, &vip, &mut plan),
         };
         if placement == Placement::Unannounced(UnannouncedReason::EndpointElsewhere) {
-            dropped_vips.extend(routed_vips::dropped_route(input, &vip));
+            plan.dropped_vips.extend(routed_vips::dropped_route(input, &vip));
         }
         placements.push((ip, placement));
     }
@@ -330,14 +340,18 @@ pub fn plan_vips(input: &PlanInput<'_>, vips: impl IntoIterator<Item = IpAddr>) 
     VipPlan {
         // Collecting fills the nodes of the map. Inserting in order would leave them half empty.
         placements: placements.into_iter().collect(),
-        probe_targets,
-        dropped_vips,
+        ..plan
     }
 }
 
 /// The addresses that Services will get next and this node would announce on its own links: the lowest free ones of
 /// each range, as the allocator assigns them.
 pub fn addresses_to_preprobe(input: &PlanInput<'_>) -> BTreeSet<LinkAddress> {
+    // A probe takes nothing over.
+    let input = &PlanInput {
+        blocked_links: &BTreeSet::new(),
+        ..*input
+    };
     let subnets = LocalSubnets::new(input.kernel, input.config);
     let in_use = input.reserved_by_candidates();
     let uses_selectors = input.all_support_selectors();
@@ -362,7 +376,7 @@ pub fn addresses_to_preprobe(input: &PlanInput<'_>) -> BTreeSet<LinkAddress> {
                 uses_selectors,
                 forwarding: forwarding.for_vip(ip),
             };
-            let placement = place_vip(input, &subnets, &vip, &mut ProbeTargets::new());
+            let placement = place_vip(input, &subnets, &vip, &mut VipPlan::default());
             upcoming.extend(placement.owned_address());
         }
     }
@@ -375,8 +389,11 @@ pub fn isolated_vips(input: &PlanInput<'_>, plan: &VipPlan) -> Vec<LinkAddress> 
     let subnets = LocalSubnets::new(input.kernel, input.config);
     let mut vips = Vec::new();
     for (ip, placement) in &plan.placements {
-        let is_owned =
-            placement.owned_address().is_some() || *placement == Placement::Unannounced(UnannouncedReason::Isolated);
+        let is_owned = placement.owned_address().is_some()
+            || matches!(
+                placement,
+                Placement::Unannounced(UnannouncedReason::Isolated | UnannouncedReason::TakeoverBlocked)
+            );
         if is_owned && input.isolated_families.contains(&Family::of(*ip)) {
             let placed = subnets.address_for(input.config, *ip);
             vips.extend(placed.map(|placed| (placed.address.link, *ip)));
@@ -423,12 +440,7 @@ pub fn is_routed_by_peer(input: &PlanInput<'_>, ip: IpAddr, accepts: impl Fn(&Ca
     })
 }
 
-fn place_vip(
-    input: &PlanInput<'_>,
-    subnets: &LocalSubnets,
-    shared: &SharedVip<'_>,
-    probe_targets: &mut ProbeTargets,
-) -> Placement {
+fn place_vip(input: &PlanInput<'_>, subnets: &LocalSubnets, shared: &SharedVip<'_>, plan: &mut VipPlan) -> Placement {
     let vip = shared.ip;
     if shared.lacks_required_endpoints() {
         return Placement::Unannounced(UnannouncedReason::NoEndpoint);
@@ -440,7 +452,7 @@ fn place_vip(
 
     let mut candidates = input.candidates.iter();
     if candidates.any(|(name, candidate)| input.can_announce_locally(name, candidate, vip)) {
-        return place_local(input, subnets, shared, probe_targets);
+        return place_local(input, subnets, shared, plan);
     }
 
     if announce == Some(Announce::Local) {

@@ -84,6 +84,8 @@ impl ClusterView<'_> {
             peer_states: &PeerStates::default(),
             isolated_families: &BTreeSet::new(),
             uncontested: &BTreeSet::new(),
+            blocked_links: &BTreeSet::new(),
+            previous_placements: &BTreeMap::new(),
             kernel: &KernelSnapshot::default(),
             config: &config,
             conflicts: &ConflictDetector::default(),

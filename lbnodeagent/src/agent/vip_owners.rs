@@ -1,7 +1,7 @@
 //! Which node announces each VIP, and how VIPs move to this one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use decisions::placement::plan::{CandidateNode, MemberState, Placement, VipPlan};
@@ -10,7 +10,7 @@ use k8s_openapi::jiff::SignedDuration;
 
 use super::context::Context;
 use super::effect_queue::EffectQueue;
-use crate::liveness::detector::{PeerState, ProbeTarget};
+use crate::liveness::detector::ProbeTarget;
 use crate::liveness::members::NodeMeta;
 use crate::report::lbnode_status::AnnouncementHistory;
 use crate::report::metrics::TakeoverCause;
@@ -31,7 +31,8 @@ pub(super) struct Takeover {
 impl Takeover {
     /// `candidate` is the previous owner, if it still is one.
     fn new(ctx: &Context, previous_owner: &str, candidate: Option<&CandidateNode>, address: LinkAddress) -> Self {
-        let target = candidate.and_then(|candidate| silent_target(ctx, previous_owner, candidate, address));
+        let states = &ctx.peer_view.peer_states;
+        let target = candidate.and_then(|candidate| candidate.silent_target(previous_owner, states, address));
 
         let cause = match candidate {
             Some(candidate) if candidate.is_withdrawn => TakeoverCause::HandedOver,
@@ -53,36 +54,14 @@ impl Takeover {
     }
 }
 
-/// The address at which the owner of a VIP is silent, if it is. Where it is probed in the VIP's subnet, only that counts.
-fn silent_target(ctx: &Context, owner: &str, candidate: &CandidateNode, vip: LinkAddress) -> Option<ProbeTarget> {
-    let first = ProbeTarget {
-        node: owner.to_owned(),
-        link: 0,
-        address: Ipv4Addr::UNSPECIFIED.into(),
-    };
-    let states = ctx.peer_view.peer_states.range(first..);
-    let states = states.take_while(|(target, _)| target.node == owner);
-
-    let (link, ip) = vip;
-    let address = candidate.address_in_subnet_of(ip);
-    let is_in_subnet = |target: &ProbeTarget| target.link == link && Some(target.address) == address;
-    let is_probed_in_subnet = states.clone().any(|(target, _)| is_in_subnet(target));
-    let mut decisive = states.filter(|(target, _)| is_in_subnet(target) || !is_probed_in_subnet);
-    decisive.find_map(|(target, state)| (*state == PeerState::Silent).then(|| target.clone()))
-}
-
-/// Whether the owner of a VIP has stopped answering, without a notice.
-pub(super) fn has_failed(ctx: &Context, owner: &str, candidate: &CandidateNode, address: LinkAddress) -> bool {
-    silent_target(ctx, owner, candidate, address).is_some() || candidate.state != MemberState::Member
-}
-
 /// Whether a node is silent, or has left the gossip and answers no probe. A node that failed before this agent started
 /// has never answered it, and so never counts as silent.
 pub(super) fn is_unreachable(ctx: &Context, name: &str, candidate: &CandidateNode, address: LinkAddress) -> bool {
     let mut states = ctx.peer_view.peer_states.iter();
     let is_answering = states.any(|(target, state)| target.node == name && state.is_answering());
     let is_member = ctx.peer_view.live_members.contains_key(name);
-    silent_target(ctx, name, candidate, address).is_some() || !(is_member || is_answering)
+    let silent_target = candidate.silent_target(name, &ctx.peer_view.peer_states, address);
+    silent_target.is_some() || !(is_member || is_answering)
 }
 
 /// The owners of VIPs, as far as this node knows.

@@ -10,7 +10,7 @@ use crds::{Family, ServiceKey};
 use decisions::placement::config::NodeConfig;
 use decisions::placement::election::ElectionCache;
 use decisions::placement::plan::{
-    self, CandidateNode, InterfaceVip, Placement, PlanInput, ReservedBy, UnannouncedReason, UnreachableReason, VipPlan,
+    self, CandidateNode, InterfaceVip, Placement, PlanInput, ReservedBy, UnreachableReason, VipPlan,
 };
 use decisions::placement::reconcile_scope::{LinkAddress, ReconcileScope};
 use smol_str::SmolStr;
@@ -202,6 +202,8 @@ impl VipPlanner {
             peer_states: &ctx.peer_view.peer_states,
             isolated_families: &BTreeSet::new(),
             uncontested: &BTreeSet::new(),
+            blocked_links: &BTreeSet::new(),
+            previous_placements: &BTreeMap::new(),
             kernel,
             config,
             conflicts: &self.conflicts.detector,
@@ -273,6 +275,10 @@ impl VipPlanner {
     }
 
     /// Whether the members are the smaller part of the participants. Of equal halves, that with the first name is larger.
+    ///
+    /// This differs from [`is_detached`](super::peer_tracker::PeerTracker::is_detached), which counts the peers that
+    /// respond on other links. There, equal halves still hear each other and elect one owner, so neither is demoted.
+    /// Here, no heartbeats cross the split: the other side is known only from memory, and one half has to yield.
     fn is_minority(&self, ctx: &Context) -> bool {
         let is_member = |name: &&String| ctx.peer_view.live_members.contains_key(*name);
         let members = self.participants.iter().filter(is_member).count();
@@ -292,6 +298,8 @@ impl VipPlanner {
             peer_states: &ctx.peer_view.peer_states,
             isolated_families: &last_sync.nodes.isolated_families,
             uncontested: &self.isolated.uncontested,
+            blocked_links: &last_sync.blocked_links,
+            previous_placements: &self.plan.placements,
             kernel: &last_sync.kernel,
             config: &last_sync.config,
             conflicts: &self.conflicts.detector,
@@ -311,12 +319,13 @@ impl VipPlanner {
         let now = ctx.now.uptime;
         self.conflicts.expire_results(now);
         let input = self.plan_input(ctx, last_sync);
-        let mut plan = match &scope {
+        let plan = match &scope {
             ReconcileScope::All => plan::plan_all(&input),
             ReconcileScope::Vips(vips) => plan::plan_vips(&input, vips.iter().copied()),
         };
-        self.skip_probes_after_failure(ctx, &last_sync.nodes, &mut plan);
-        defer_takeovers(last_sync, &mut plan);
+        for address in &plan.postponed_probes {
+            self.conflicts.detector.assume_free(*address);
+        }
 
         let input = self.plan_input(ctx, last_sync);
         let unreachable_pods = plan::unreachable_services(&input, &plan);
@@ -363,27 +372,6 @@ impl VipPlanner {
             lingered,
         };
         (decision, changes)
-    }
-
-    /// Announces the VIPs of a failed owner before their conflict probe. Their Services may not report them as
-    /// announced: the owner got them only a moment ago, or the allocator is down.
-    fn skip_probes_after_failure(&mut self, ctx: &Context, nodes: &CandidateSnapshot, plan: &mut VipPlan) {
-        for (ip, placement) in &mut plan.placements {
-            let Placement::PendingProbe(placed) = placement else {
-                continue;
-            };
-            let Some(Placement::OtherNode(owner)) = self.plan.placements.get(ip) else {
-                continue;
-            };
-
-            let address = (placed.address.link, *ip);
-            let candidate = nodes.candidates.get(owner);
-            let has_failed = candidate.is_some_and(|candidate| vip_owners::has_failed(ctx, owner, candidate, address));
-            if has_failed && !ctx.cluster.has_conflict(*ip) {
-                self.conflicts.detector.assume_free(address);
-                *placement = Placement::Local(placed.clone());
-            }
-        }
     }
 
     /// Keeps addresses that another node has won for [`HANDOVER_DELAY`], until that node has announced them.
@@ -668,21 +656,6 @@ impl VipPlanner {
         self.refused.clear();
         self.announcements.stop_local(effects);
         self.announcements.update_routed(&ReconcileScope::All, []);
-    }
-}
-
-/// Keeps this node from taking further VIPs on links on which no host answers it.
-fn defer_takeovers(last_sync: &FullSyncResult, plan: &mut VipPlan) {
-    for link in &last_sync.blocked_links {
-        let held: BTreeSet<IpAddr> = last_sync.kernel.addresses_on(*link).map(|address| address.ip).collect();
-        for (ip, placement) in &mut plan.placements {
-            if let Placement::Local(placed) | Placement::PendingProbe(placed) = placement
-                && placed.address.link == *link
-                && !held.contains(ip)
-            {
-                *placement = Placement::Unannounced(UnannouncedReason::Isolated);
-            }
-        }
     }
 }
 

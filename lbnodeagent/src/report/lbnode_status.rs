@@ -317,6 +317,7 @@ fn explain_unannounced(input: &StatusInput<'_>, ip: IpAddr, reason: UnannouncedR
         UnannouncedReason::EndpointElsewhere
         | UnannouncedReason::Withdrawn
         | UnannouncedReason::NotAdvertised
+        | UnannouncedReason::TakeoverBlocked
         | UnannouncedReason::Isolated => {
             return None;
         }

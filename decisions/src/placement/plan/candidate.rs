@@ -8,7 +8,8 @@ use ipnet::IpNet;
 use crate::placement::health::{HealthCheck, SubnetHealth};
 use crate::placement::kernel::KernelSnapshot;
 use crate::placement::neighbor::{AnnounceTarget, Mac};
-use crate::placement::peer_state::{NeighborProbeParams, PeerState, PeerStates};
+use crate::placement::peer_state::{NeighborProbeParams, PeerState, PeerStates, ProbeTarget};
+use crate::placement::reconcile_scope::LinkAddress;
 
 /// Metadata of a node: the subnets it can announce, and whether it wants to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -154,6 +155,24 @@ impl CandidateNode {
             })
     }
 
+    /// The address at which it is silent, if it is. Where it is probed in the VIP's subnet, only that counts.
+    pub fn silent_target(&self, name: &str, states: &PeerStates, vip: LinkAddress) -> Option<ProbeTarget> {
+        let first = ProbeTarget {
+            node: name.to_owned(),
+            link: 0,
+            address: Ipv4Addr::UNSPECIFIED.into(),
+        };
+        let states = states.range(first..);
+        let states = states.take_while(|(target, _)| target.node == name);
+
+        let (link, ip) = vip;
+        let address = self.address_in_subnet_of(ip);
+        let is_in_subnet = |target: &ProbeTarget| target.link == link && Some(target.address) == address;
+        let is_probed_in_subnet = states.clone().any(|(target, _)| is_in_subnet(target));
+        let mut decisive = states.filter(|(target, _)| is_in_subnet(target) || !is_probed_in_subnet);
+        decisive.find_map(|(target, state)| (*state == PeerState::Silent).then(|| target.clone()))
+    }
+
     /// Whether it may have VIPs. All rules that need the agreement of the nodes count these.
     pub(super) fn takes_part(&self) -> bool {
         !self.is_withdrawn && self.has_subnets() && self.state != MemberState::Departed(DepartureAge::LongAgo)
@@ -203,5 +222,47 @@ impl CandidateNode {
                 own.ip
             },
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::DepartureAge::{JustNow, LongAgo, Recently};
+    use super::MemberState::{Departed, Member};
+    use super::PeerState::{Agent, Node, Silent, Unheard, Unknown};
+    use super::Verdict::{Alive, Gone, KeepsOwn};
+    use super::*;
+
+    #[test]
+    fn verdict_follows_membership_and_probes() {
+        let probes = [
+            Some(Agent),
+            Some(Node),
+            Some(Unknown),
+            None,
+            Some(Unheard),
+            Some(Silent),
+        ];
+        // Membership, whether a new agent is starting, and whether the peer has the better link.
+        #[rustfmt::skip]
+        let rows = [
+            (Member,             false, false, [Alive,    Alive,    Alive,    Alive,    Alive, Gone]),
+            (Member,             false, true,  [Alive,    Alive,    Alive,    Alive,    Alive, Alive]),
+            (Departed(JustNow),  false, false, [Alive,    KeepsOwn, KeepsOwn, KeepsOwn, Gone,  Gone]),
+            (Departed(Recently), false, true,  [Alive,    KeepsOwn, KeepsOwn, KeepsOwn, Gone,  Gone]),
+            (Departed(Recently), true,  false, [KeepsOwn, KeepsOwn, KeepsOwn, KeepsOwn, Gone,  Gone]),
+            (Departed(LongAgo),  false, false, [Alive,    Gone,     KeepsOwn, KeepsOwn, Gone,  Gone]),
+            (Departed(LongAgo),  true,  false, [KeepsOwn, Gone,     KeepsOwn, KeepsOwn, Gone,  Gone]),
+        ];
+
+        for (state, is_restarting, has_better_link, expected) in rows {
+            let node = CandidateNode {
+                is_restarting,
+                state,
+                ..CandidateNode::default()
+            };
+            let verdicts = probes.map(|probe| node.verdict(probe, has_better_link));
+            assert_eq!(verdicts, expected, "{state:?}, {is_restarting}, {has_better_link}");
+        }
     }
 }

@@ -7,7 +7,7 @@ use crds::Family;
 use ipnet::IpNet;
 use smol_str::SmolStr;
 
-use super::{CandidateNode, InterfaceVip};
+use super::{CandidateNode, InterfaceVip, LinkAddress};
 use crate::placement::config::{InterfaceSelector, NodeConfig};
 use crate::placement::kernel::{KernelSnapshot, Link, VipAddress};
 use crate::placement::neighbor::AnnounceTarget;
@@ -22,6 +22,7 @@ pub(super) struct LocalSubnets {
     configured: Vec<InterfaceSubnets>,
     /// Subnets of interfaces that are down, without carrier, damped or misrouted.
     down_subnets: BTreeSet<IpNet>,
+    addresses: BTreeSet<LinkAddress>,
 }
 
 struct InterfaceSubnets {
@@ -70,7 +71,16 @@ impl LocalSubnets {
             named: named.collect(),
             configured: configured.collect(),
             down_subnets: down.chain(withheld.map(|(_, net)| *net)).collect(),
+            addresses: kernel
+                .addresses
+                .iter()
+                .map(|address| (address.link, address.ip))
+                .collect(),
         }
+    }
+
+    pub(super) fn has_address(&self, address: LinkAddress) -> bool {
+        self.addresses.contains(&address)
     }
 
     /// Whether a VIP's subnet is on an interface of this node that is down, without carrier, damped or misrouted.

@@ -66,6 +66,8 @@ struct PlannedCluster {
     peer_states: PeerStates,
     isolated_families: BTreeSet<Family>,
     uncontested: BTreeSet<IpAddr>,
+    blocked_links: BTreeSet<u32>,
+    previous_placements: BTreeMap<IpAddr, Placement>,
     conflicts: ConflictDetector,
     reserved: BTreeMap<IpAddr, ReservedBy>,
 }
@@ -96,6 +98,8 @@ impl PlannedCluster {
             peer_states: PeerStates::new(),
             isolated_families: BTreeSet::new(),
             uncontested: BTreeSet::new(),
+            blocked_links: BTreeSet::new(),
+            previous_placements: BTreeMap::new(),
             conflicts: ConflictDetector::default(),
             reserved: BTreeMap::new(),
             kernel: kernel_snapshot(),
@@ -142,6 +146,8 @@ impl PlannedCluster {
             peer_states: &self.peer_states,
             isolated_families: &self.isolated_families,
             uncontested: &self.uncontested,
+            blocked_links: &self.blocked_links,
+            previous_placements: &self.previous_placements,
             kernel: &self.kernel,
             config: &self.config,
             conflicts: &self.conflicts,
@@ -1703,4 +1709,20 @@ fn unnumbered_vip_has_a_host_prefix_and_its_owner_is_probed_on_another_link() {
         .iter_mut()
         .for_each(|link| link.has_carrier = link.name != "eth2");
     assert!(unnumbered_subnets(&cluster.kernel).is_empty());
+}
+
+#[test]
+fn blocked_takeover_and_isolation_have_different_reasons() {
+    let mut cluster = PlannedCluster::new();
+    cluster.blocked_links.insert(2);
+    assert_eq!(cluster.describe("v1", "10.31.188.64"), "nobody TakeoverBlocked");
+
+    cluster.kernel.addresses.push(KernelAddress {
+        is_managed: true,
+        ..KernelAddress::new(2, [10, 31, 188, 64].into(), 16)
+    });
+    assert!(matches!(cluster.place("v1", "10.31.188.64"), Placement::Local(_)));
+
+    cluster.isolated_families.insert(Family::V4);
+    assert_eq!(cluster.describe("v1", "10.31.188.64"), "nobody Isolated");
 }

@@ -1,0 +1,98 @@
+//! The last step of an election: whether this node holds a local VIP, and if not, why.
+//!
+//! [`decide_placement`] is the only function that turns an election result into a [`Placement`]. No caller changes its
+//! result.
+
+use super::{InterfaceVip, Placement, UnannouncedReason};
+use crate::placement::neighbor::Mac;
+
+/// The node that has won the election for a VIP.
+#[derive(Clone, Debug)]
+pub(super) enum Winner<'a> {
+    ThisNode(InterfaceVip, ConflictCheck),
+    Peer(&'a str),
+    Nobody(UnannouncedReason),
+}
+
+/// What this node knows about other hosts that use a VIP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ConflictCheck {
+    /// No host uses it, or it needs no probe.
+    Free,
+    /// The probe has no result yet.
+    Pending,
+    /// The probe has no result yet, but the previous owner has failed and its clients are waiting.
+    Postponed,
+    Taken(Mac),
+}
+
+/// What this node may do with a VIP on its link, whichever node wins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LinkAccess {
+    Open,
+    /// The node may keep the VIP, but not take it.
+    KeepOnly(UnannouncedReason),
+    /// The node may not hold the VIP, and its view of the other nodes is unreliable.
+    Closed(UnannouncedReason),
+}
+
+/// `is_held` says whether the VIP is on this node's link already.
+pub(super) fn decide_placement(winner: Winner<'_>, access: LinkAccess, is_held: bool) -> Placement {
+    use ConflictCheck::{Free, Pending, Postponed, Taken};
+
+    match (access, winner) {
+        (LinkAccess::Closed(reason), _) | (_, Winner::Nobody(reason)) => Placement::Unannounced(reason),
+        (_, Winner::Peer(name)) => Placement::OtherNode(name.to_owned()),
+        (_, Winner::ThisNode(placed, Taken(mac))) => Placement::Conflict(placed, mac),
+        (LinkAccess::KeepOnly(reason), Winner::ThisNode(..)) if !is_held => Placement::Unannounced(reason),
+        (_, Winner::ThisNode(placed, Pending)) => Placement::PendingProbe(placed),
+        (_, Winner::ThisNode(placed, Free | Postponed)) => Placement::Local(placed),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ConflictCheck::{Free, Pending, Postponed, Taken};
+    use super::UnannouncedReason::{Isolated, NotSelected, TakeoverBlocked};
+    use super::*;
+    use crate::placement::kernel::VipAddress;
+
+    #[test]
+    fn every_combination_has_its_placement_and_reason() {
+        let placed = InterfaceVip {
+            address: VipAddress::local(2, [192, 0, 2, 9].into(), 24),
+            interface: "eth0".into(),
+        };
+        let this_node = |check| Winner::ThisNode(placed.clone(), check);
+        let local = &Placement::Local(placed.clone());
+        let pending = &Placement::PendingProbe(placed.clone());
+        let conflict = &Placement::Conflict(placed.clone(), [2; 6]);
+        let peer = &Placement::OtherNode("b".into());
+        let [nobody, blocked, isolated] = &[NotSelected, TakeoverBlocked, Isolated].map(Placement::Unannounced);
+
+        let columns = [
+            (LinkAccess::Open, true),
+            (LinkAccess::Open, false),
+            (LinkAccess::KeepOnly(TakeoverBlocked), true),
+            (LinkAccess::KeepOnly(TakeoverBlocked), false),
+            (LinkAccess::Closed(Isolated), true),
+            (LinkAccess::Closed(Isolated), false),
+        ];
+        #[rustfmt::skip]
+        let rows = [
+            (this_node(Free),             [local,    local,    local,    blocked,  isolated, isolated]),
+            (this_node(Postponed),        [local,    local,    local,    blocked,  isolated, isolated]),
+            (this_node(Pending),          [pending,  pending,  pending,  blocked,  isolated, isolated]),
+            (this_node(Taken([2; 6])),    [conflict, conflict, conflict, conflict, isolated, isolated]),
+            (Winner::Peer("b"),           [peer,     peer,     peer,     peer,     isolated, isolated]),
+            (Winner::Nobody(NotSelected), [nobody,   nobody,   nobody,   nobody,   isolated, isolated]),
+        ];
+
+        for (winner, placements) in rows {
+            for ((access, is_held), expected) in columns.into_iter().zip(placements) {
+                let placement = decide_placement(winner.clone(), access, is_held);
+                assert_eq!(placement, *expected, "{winner:?}, {access:?}, held: {is_held}");
+            }
+        }
+    }
+}
