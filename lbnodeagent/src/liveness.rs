@@ -14,3 +14,4 @@ pub mod members;
 pub(crate) mod pause_filter;
 pub mod probe_assignment;
 pub mod source_selector;
+pub mod timers;

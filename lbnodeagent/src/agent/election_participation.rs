@@ -18,15 +18,9 @@ use super::effect::Effect;
 use super::effect_queue::{EffectQueue, RETRY_DELAY};
 use crate::dataplane::kube_proxy::{self, FAULT_REPORT_DELAY, ProxyProbeResult};
 use crate::liveness::members::{JoinRefusal, NodeMeta};
+use crate::liveness::timers::{JOIN_DELAY, MEMBER_WAIT_TIMEOUT, NEWCOMER_PERIOD};
 use crate::vips::kernel::KernelSnapshot;
 
-/// Time that a node waits for others that start with it, after it has announced that it takes part in elections.
-const JOIN_DELAY: Duration = Duration::from_millis(300);
-/// Time in which a node counts other starting nodes as candidates. It is longer than all nodes need to get the same
-/// configuration.
-const NEWCOMER_PERIOD: Duration = Duration::from_secs(5);
-/// Time that a starting agent waits for other members, before it assumes that it is alone.
-const MEMBER_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time that the first agent waits for the allocator to adopt addresses of an earlier release.
 const ADOPTION_TIMEOUT: Duration = Duration::from_mins(1);
 /// Time between checks for the adoption, once the agent takes part without it.

@@ -12,7 +12,7 @@ use decisions::placement::plan::{CandidateNode, Placement, VipPlan};
 
 use super::effect::Effect;
 use super::effect_queue::EffectQueue;
-use crate::liveness::isolation::ISOLATION_PROBE_INTERVAL;
+use crate::liveness::timers::ISOLATION_PROBE_INTERVAL;
 use crate::vips::conflict_probe::ConflictProbeParams;
 use crate::vips::neighbor::AnnounceTarget;
 use crate::vips::neighbor::frame::Mac;

@@ -15,7 +15,7 @@ use crate::dataplane::reply_routing::arp_check::UnnumberedSubnet;
 use crate::job_timer::JobTimer;
 use crate::liveness::dead_nodes::SuspectNodes;
 use crate::liveness::dead_nodes::prober::SuspectProber;
-use crate::liveness::isolation::ISOLATION_PROBE_INTERVAL;
+use crate::liveness::timers::ISOLATION_PROBE_INTERVAL;
 use crate::report::bgp_monitor::DaemonMonitor;
 use crate::report::lbnode_status::StatusWriteScheduler;
 

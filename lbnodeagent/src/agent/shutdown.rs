@@ -13,11 +13,11 @@ use super::Agent;
 use super::effect::Effect;
 use super::host_operations::HostOperations;
 use super::job_scheduler::lbnode_write_job;
-use super::vip_planner::HANDOVER_DELAY;
 use crate::dataplane::owned_table::OwnedTable;
 use crate::dataplane::reply_routing::ReplyRouting;
 use crate::dataplane::table_change::TableChange;
 use crate::dataplane::table_writer::WriteOutcome;
+use crate::liveness::timers::HANDOVER_DELAY;
 use crate::vips::kernel::{AddressChange, AddressLifetime, KernelAddress, KernelSnapshot, VipAddress};
 use crate::vips::neighbor::AnnounceTarget;
 

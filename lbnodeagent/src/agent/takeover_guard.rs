@@ -11,14 +11,8 @@ use super::health_setup::MAX_PROBED_HOSTS;
 use super::host_operations::HostOperations;
 use crate::liveness::detector::{PeerState, ProbeTarget};
 use crate::liveness::health::round::{EchoCount, EchoRequest, HealthReadings, HealthRound};
+use crate::liveness::timers::{ANSWER_TIMEOUTS, DOUBLE_FAILURE_DELAY, MAX_RECOVERY_DELAY};
 use crate::vips::kernel::KernelSnapshot;
-
-/// The wait after each attempt to ask the hosts.
-const ANSWER_TIMEOUTS: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(60)];
-/// Two hosts can fail together, such as a node and a router on one hypervisor. A takeover then waits only this long.
-const DOUBLE_FAILURE_DELAY: Duration = Duration::from_secs(1);
-/// After a link has returned, the failure detector needs up to this long to find the peers again.
-const MAX_RECOVERY_DELAY: Duration = Duration::from_millis(1500);
 
 #[derive(Debug, Default)]
 pub(super) struct TakeoverGuard {

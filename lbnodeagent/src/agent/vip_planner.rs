@@ -24,6 +24,7 @@ use super::isolated_vips::IsolatedVipProber;
 use super::peer_tracker::CandidateSnapshot;
 use super::vip_owners::{self, Takeover, VipOwnerTracker};
 use crate::liveness::detector::{PeerState, has_peer_state};
+use crate::liveness::timers::HANDOVER_DELAY;
 use crate::report::lbnode_status::AnnouncementHistory;
 use crate::vips::kernel::{
     AddAddressOutcome, AddressChange, AddressChangeResult, KernelAddress, KernelSnapshot, VipAddress, diff_addresses,
@@ -31,9 +32,6 @@ use crate::vips::kernel::{
 };
 use crate::vips::neighbor::frame::Mac;
 
-/// Time that an address stays after another node has won it, or after this one has notified the members that it stops.
-/// The successor adds and announces it first, so that a planned move loses no packets.
-pub(super) const HANDOVER_DELAY: Duration = Duration::from_millis(500);
 /// Limit of the backoff for changes that the kernel refuses.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 

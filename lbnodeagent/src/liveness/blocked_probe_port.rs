@@ -12,10 +12,8 @@ use decisions::placement::node_problem::join_or_none;
 
 use crate::liveness::detector::{DETECTOR_PORT, PeerState, PeerStates, ProbeTarget};
 use crate::liveness::members::LiveMembers;
+use crate::liveness::timers::OVERRULE_DELAY;
 
-/// If a node has been silent and a member for this long, the failure detector is wrong. A node that receives nothing also
-/// rejoins the gossip, but only for a moment.
-const OVERRULE_DELAY: Duration = Duration::from_secs(5);
 /// How long a member must be silent before that is reported, and must answer again before the report ends.
 const REPORT_DELAY: Duration = Duration::from_secs(10);
 

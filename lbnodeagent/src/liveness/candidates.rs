@@ -9,22 +9,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use decisions::placement::conflict::RETAINED_ADDRESS_SECONDS;
 use decisions::placement::plan::{CandidateNode, DepartureAge, MemberState};
 
 use crate::liveness::detector::{PeerState, PeerStates, has_peer_state};
 use crate::liveness::members::{LiveMembers, NodeMeta};
-
-/// How long a node that has left the gossip is retained, unless its agent answers the failure detector. Gossip uses one
-/// address of each node, so a node may be reachable by the other family only.
-const DEPARTED_RETENTION: Duration = Duration::from_mins(10);
-/// How long a node whose agent is gone keeps its VIPs while its kernel answers: an agent that was killed is back in
-/// seconds.
-const AGENT_RESTART_GRACE: Duration = Duration::from_secs(30);
-/// The same if the agent has left its VIPs for the next one. They expire a little earlier, and probes notice that.
-const AGENT_REPLACEMENT_GRACE: Duration = Duration::from_secs(RETAINED_ADDRESS_SECONDS as u64 + 10);
-/// How long a departed node remains a candidate without an answer: longer than the failure detector needs for a result.
-const FIRST_PROBE_GRACE: Duration = Duration::from_secs(1);
+use crate::liveness::timers::{AGENT_REPLACEMENT_GRACE, AGENT_RESTART_GRACE, DEPARTED_RETENTION, FIRST_PROBE_GRACE};
 
 /// The last metadata of current and departed members.
 #[derive(Debug, Default)]

@@ -11,12 +11,8 @@ use crds::Family;
 use kube::Client;
 use tokio::time::timeout;
 
-/// How long a node must be isolated before it yields. Its successors need less than a second. Half a minute outlasts
-/// the restart of an API server or a switch, which must not cost the VIPs of all nodes at once.
-pub const ISOLATION_TIMEOUT: Duration = Duration::from_secs(30);
+pub use crate::liveness::timers::ISOLATION_TIMEOUT;
 
-/// Time between the probes of an isolated node: those of the API server, and those for its VIPs.
-pub(crate) const ISOLATION_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const API_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Evidence of contact to other nodes, for one family.

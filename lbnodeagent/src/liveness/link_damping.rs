@@ -10,19 +10,11 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
+use crate::liveness::timers::{LOSS_PROPAGATION_TIME, MAX_HOLD_DOWN, MEMBER_DISCOVERY_DELAY, MIN_HOLD_DOWN};
 use crate::vips::kernel::KernelSnapshot;
 
-/// How long a link must have been usable: a round of ARP and some of gossip.
-const MIN_HOLD_DOWN: Duration = Duration::from_millis(1500);
-/// Longest wait for other members.
-const MAX_HOLD_DOWN: Duration = Duration::from_secs(4);
-/// Wait after the first member for further ones. A node that comes back learns of all members from one, in several
-/// messages. Without this wait it would take VIPs of members that it does not know yet.
-const MEMBER_DISCOVERY_DELAY: Duration = Duration::from_millis(300);
 /// A subnet that is back within this time counts as unchanged: one address has replaced another.
 const ADDRESS_SWAP_WINDOW: Duration = Duration::from_millis(500);
-/// Longest time until the other members know that this node has lost a subnet, if they receive it at all.
-const LOSS_PROPAGATION_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub struct LinkDamper {

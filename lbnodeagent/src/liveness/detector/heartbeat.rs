@@ -7,9 +7,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::packet;
+pub use crate::liveness::timers::HEARTBEAT_INTERVAL;
 
-/// Applies while a node has few targets, and enough CPU time.
-pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 /// How long one probe is answered for.
 const HEARTBEAT_LEASE: Duration = Duration::from_secs(1);
 /// A probe that would get fewer answers than this asks for one only.

@@ -8,10 +8,10 @@ use decisions::placement::peer_state::{NeighborProbeParams, PeerState, ProbeTarg
 
 use super::adaptive_timeout::{AnswerGapStats, MAX_EXTRA_TIMEOUT, min_timeout};
 use super::heartbeat::{answer_count, requested_interval};
+use crate::liveness::timers::SILENT_PROBE_INTERVAL;
+pub(super) use crate::liveness::timers::{KERNEL_ANSWER_TTL, TAKEOVER_NOTICE_PERIOD};
 
 pub(super) const SUSPECT_PROBE_INTERVAL: Duration = Duration::from_millis(10);
-/// Interval of probes to a silent node, to notice its return.
-const SILENT_PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// Time from the first alert until the target counts as silent.
 const ALERT_LEAD_TIME: Duration = Duration::from_millis(25);
 /// Delay between neighbours in the ring when they check a node after an alert, unless they take over VIPs of it. A
@@ -21,17 +21,12 @@ pub const ALERT_STAGGER: Duration = Duration::from_millis(5);
 const ALERT_COOLDOWN: Duration = Duration::from_millis(100);
 /// Interval at which a recovered node is notified that its VIPs were taken over.
 const TAKEOVER_NOTICE_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a recovered owner is notified that its VIPs were taken over. It is longer than the VIPs linger here, so
-/// that the owner announces them while both nodes have them.
-pub(super) const TAKEOVER_NOTICE_PERIOD: Duration = Duration::from_millis(1500);
 /// Answers in a row that end a silence.
 const RECOVERY_ANSWERS: u32 = 3;
 /// A silence that ends within this time was a false alarm: no real failure ends that fast.
 pub(super) const FALSE_ALARM_WINDOW: Duration = Duration::from_secs(1);
 /// Answers to older probes are ignored.
 pub(super) const MAX_ANSWER_AGE: Duration = Duration::from_secs(1);
-/// How long an answer of the kernel counts for a node that probes continuously.
-pub(super) const KERNEL_ANSWER_TTL: Duration = Duration::from_secs(1);
 /// The other nodes probe a kernel one after the other, at this distance. It has to answer all of them.
 pub(super) const KERNEL_PROBE_STAGGER: Duration = Duration::from_millis(400);
 
