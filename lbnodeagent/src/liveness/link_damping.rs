@@ -78,7 +78,7 @@ impl LinkDamper {
             let state = match state {
                 LinkDampingState::UpSince(since) if hold_down_end(since) > now => {
                     waits.push(hold_down_end(since).saturating_sub(now));
-                    link.has_carrier = false;
+                    link.delayed_carrier = Some(false);
                     state
                 }
                 LinkDampingState::UpSince(_) => LinkDampingState::Stable,

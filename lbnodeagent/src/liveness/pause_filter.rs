@@ -168,7 +168,7 @@ impl PauseFilter {
         self.without_carrier.update(now, self.delay, lost.into_iter());
 
         for link in links.iter_mut() {
-            link.has_carrier |= self.without_carrier.withheld.contains_key(&link.index);
+            link.delayed_carrier = self.is_waiting_for_carrier(link.index).then_some(true);
         }
         let usable = links.iter().filter(|link| link.is_usable());
         self.usable_links = usable.map(|link| link.index).collect();

@@ -40,6 +40,8 @@ pub struct Link {
     pub is_up: bool,
     /// `IFF_LOWER_UP`: it has a carrier. A dummy link always has.
     pub has_carrier: bool,
+    /// The carrier state that still counts while the takeover delay or link damping holds a change back.
+    pub delayed_carrier: Option<bool>,
     /// `IFF_LOOPBACK`.
     pub is_loopback: bool,
     /// `IFF_NOARP`: the link has no address resolution, so announcements are useless.
@@ -53,9 +55,12 @@ pub struct Link {
 }
 
 impl Link {
-    /// Whether it is up and has a carrier.
+    /// Whether it is up and counts as having a carrier.
     pub const fn is_usable(&self) -> bool {
-        self.is_up && self.has_carrier
+        match self.delayed_carrier {
+            Some(had_carrier) => self.is_up && had_carrier,
+            None => self.is_up && self.has_carrier,
+        }
     }
 }
 
@@ -293,7 +298,7 @@ impl KernelSnapshot {
             let links = self
                 .links
                 .iter()
-                .filter(move |link| link.is_up && link.has_carrier == has_carrier);
+                .filter(move |link| link.is_up && link.is_usable() == has_carrier);
             links.flat_map(|link| self.usable_subnets(link.index).into_iter().map(|net| (link.index, net)))
         };
         let is_local = |ip: &IpAddr| self.addresses.iter().any(|address| address.ip == *ip);

@@ -249,7 +249,7 @@ fn unused_reason(kernel: &KernelSnapshot, config: &NodeConfig, link: &Link, is_c
     match link.master.and_then(|index| kernel.link(index)) {
         Some(master) if kernel.is_enslaved(link) => format!("it is a part of {}", master.name),
         _ if !link.is_up => "it is down".to_owned(),
-        _ if !link.has_carrier => "it has no carrier".to_owned(),
+        _ if !link.is_usable() => "it has no carrier".to_owned(),
         _ if kernel.misrouted_subnets.iter().any(|(index, _)| *index == link.index) => {
             "the kernel sends to its subnet through another interface, which has no carrier".to_owned()
         }
