@@ -11,7 +11,7 @@ use decisions::allocation::decide::decide_addresses;
 use decisions::allocation::ingress_ownership::IngressOwnership;
 use decisions::allocation::request::ParsedService;
 use decisions::placement::endpoint_slice::UDP;
-use decisions::placement::plan::{ForwardingMode, ManagedService};
+use decisions::placement::plan::{ForwardingMode, ManagedService, UnannouncedReason};
 use ipnet::IpNet;
 use serde::Serialize;
 
@@ -130,6 +130,7 @@ fn explain_service(view: &ClusterView<'_>, key: &ServiceKey) -> Explanation {
         facts.add("announced", describe_announcement(view, vip));
         if vip.announcement != AnnouncementState::External {
             add_election_facts(facts, view, vip.ip);
+            add_held_back_nodes(facts, view, vip.ip);
         }
     }
     add_traffic_facts(facts, view, key, managed);
@@ -384,6 +385,21 @@ fn add_election_facts(facts: &mut FactList, view: &ClusterView<'_>, ip: IpAddr) 
     let ineligible = join_first(ineligible, 4, ", ");
     if !ineligible.is_empty() {
         facts.add("no part", ineligible);
+    }
+}
+
+/// The nodes whose agents would announce a VIP, but hold back because of their own connectivity.
+fn add_held_back_nodes(facts: &mut FactList, view: &ClusterView<'_>, ip: IpAddr) {
+    let states = &view.cluster.program_states;
+    for reason in [UnannouncedReason::Isolated, UnannouncedReason::TakeoverBlocked] {
+        let reason = reason.description();
+        let why_not = |node: &str| states.vip_state(node, ip)?.why_not.as_deref();
+        let nodes = states.agents.keys().filter(|node| why_not(node) == Some(reason));
+
+        let nodes = join_first(nodes, 4, ", ");
+        if !nodes.is_empty() {
+            facts.add("held back", format!("{ip} on {nodes}: {reason}"));
+        }
     }
 }
 

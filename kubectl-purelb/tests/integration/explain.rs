@@ -300,3 +300,24 @@ fn explain_names_why_service_is_not_forwarded() {
         assert_eq!(text.contains("off for port"), expected.len() == 2, "{change}: {text}");
     }
 }
+
+#[test]
+fn blocked_takeover_is_told_apart_from_isolation() {
+    let mut cluster = healthy_cluster();
+    let reasons = [
+        (
+            "b",
+            "the takeover is blocked, because no other host responds on the link",
+        ),
+        ("c", "the node is cut off"),
+    ];
+    for (node, reason) in reasons {
+        let state = serde_saphyr::from_str(&format!("vips: [{{ip: 10.0.0.1, whyNot: '{reason}'}}]")).unwrap();
+        cluster.program_states.agents.insert(node.to_owned(), state);
+    }
+
+    let text = render_table(&explain::explain_target(&ClusterView::new(&cluster), "web", "default").unwrap());
+    for (node, reason) in reasons {
+        assert!(text.contains(&format!("10.0.0.1 on {node}: {reason}")), "{text}");
+    }
+}
