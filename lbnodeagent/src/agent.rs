@@ -271,7 +271,10 @@ impl Agent {
 
         self.last_sync = match (scope, self.last_sync.take()) {
             (ReconcileScope::All, last_sync) => {
-                let dead_nodes = self.ctx.update_peer_view(host.peer_view(), &mut self.effects);
+                let view = self
+                    .peers
+                    .derive_view(&mut self.ctx, host.peer_view(), &mut self.effects);
+                let dead_nodes = self.ctx.update_peer_view(view, &mut self.effects);
                 self.takeovers.check_links(&self.ctx, &self.health, host).await;
                 let may_fail_over = !dead_nodes.is_empty() && !self.takeovers.has_cut_off_link();
                 if let Some(last_sync) = last_sync.filter(|_| may_fail_over) {

@@ -102,7 +102,7 @@ pub(super) struct Context {
     pub(super) cluster: ApiCache,
     /// The other Nodes of the cluster.
     pub(super) peers: PeerAddresses,
-    /// Lacks the failures that `pauses` withholds.
+    /// Derived once in each full sync: see [`PeerTracker::derive_view`](super::peer_tracker::PeerTracker::derive_view).
     pub(super) peer_view: PeerView,
     pub(super) pauses: PauseFilter,
     pub(super) job_results: JobResults,
@@ -155,9 +155,7 @@ impl Context {
 
     /// Returns the nodes that have become silent. Returns none if the members have changed too, since the last election
     /// is then outdated.
-    pub(super) fn update_peer_view(&mut self, mut view: PeerView, effects: &mut EffectQueue) -> BTreeSet<String> {
-        self.withhold_peer_failures(&mut view, effects);
-
+    pub(super) fn update_peer_view(&mut self, view: PeerView, effects: &mut EffectQueue) -> BTreeSet<String> {
         for (name, member) in view.live_members.iter().filter(|(name, _)| *name != self.node_name()) {
             // A member that returns, or reports a handback, may have considered this node dead and announced its VIPs.
             // An agent that starts has not, unless it reports that later.
@@ -188,7 +186,9 @@ impl Context {
         newly_silent
     }
 
-    fn withhold_peer_failures(&mut self, view: &mut PeerView, effects: &mut EffectQueue) {
+    /// The observed peers, without the failures whose takeover delay is still running.
+    pub(super) fn withhold_peer_failures(&mut self, observed: &PeerView, effects: &mut EffectQueue) -> PeerView {
+        let mut view = observed.clone();
         let (now, previous, pauses) = (self.now.uptime, &self.peer_view, &mut self.pauses);
         let was_waiting = pauses.is_waiting_for_peer();
         pauses.filter_states(now, &previous.peer_states, &mut view.peer_states);
@@ -201,6 +201,7 @@ impl Context {
         if let Some(deadline) = pauses.next_deadline(now) {
             effects.requeue_all(deadline);
         }
+        view
     }
 
     /// Hides in `kernel` that links have lost their carrier, until the takeover delay has passed.

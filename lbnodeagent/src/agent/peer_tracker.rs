@@ -10,13 +10,13 @@ use decisions::placement::plan::{self, CandidateNode, MemberState, VipPlan};
 use decisions::placement::reconcile_scope::ReconcileScope;
 use ipnet::IpNet;
 
-use super::context::Context;
+use super::context::{Context, PeerView};
 use super::effect::Effect;
 use super::effect_queue::EffectQueue;
 use super::election_participation::LocalMember;
 use crate::liveness::blocked_probe_port::BlockedPortDetector;
 use crate::liveness::candidates::MemberHistory;
-use crate::liveness::detector::{PeerState, ProbeAssignment, ProbeMode, ProbeTarget, ProbeTargets};
+use crate::liveness::detector::{PeerState, PeerStates, ProbeAssignment, ProbeMode, ProbeTarget, ProbeTargets};
 use crate::liveness::isolation::{ContactEvidence, GossipSilenceDetector, IsolationAction, IsolationTracker};
 use crate::liveness::link_damping::{LinkDamper, PeerPresence};
 use crate::liveness::members::AllowedNodeAddresses;
@@ -28,6 +28,8 @@ use crate::vips::kernel::KernelSnapshot;
 #[derive(Debug, Default)]
 pub(super) struct PeerTracker {
     node_addresses: AllowedNodeAddresses,
+    /// The failure detector's results, unfiltered.
+    observed_states: PeerStates,
     departed: MemberHistory,
     link_damper: LinkDamper,
     /// Members that answer gossip but not the failure detector.
@@ -145,7 +147,7 @@ impl PeerTracker {
     /// Determines the candidates and whom to probe. `families` are those of VIPs and of gossip.
     pub(super) fn evaluate_nodes(
         &mut self,
-        ctx: &mut Context,
+        ctx: &Context,
         kernel: &KernelSnapshot,
         config: &NodeConfig,
         local: &LocalMember,
@@ -169,7 +171,6 @@ impl PeerTracker {
             effects.requeue_all(ctx.now.uptime + wait);
         }
 
-        self.overrule_detector(ctx, effects);
         let isolated_families = self.find_isolated_families(ctx, &families, effects);
         self.update_metrics(ctx, &local.subnets, &candidates);
 
@@ -186,7 +187,7 @@ impl PeerTracker {
             candidates: &candidates,
             live_members: &ctx.peer_view.live_members,
             // The ring closes at once, or the failure of the next node would be detected only after the takeover delay.
-            peer_states: &ctx.pauses.unfiltered_states(&ctx.peer_view.peer_states),
+            peer_states: &self.observed_states,
             kernel,
         });
 
@@ -204,15 +205,18 @@ impl PeerTracker {
         }
     }
 
-    /// Overrules the failure detector if only it considers a member silent.
-    fn overrule_detector(&mut self, ctx: &mut Context, effects: &mut EffectQueue) {
+    /// The view of the peers on which all decisions of a step rest. It lacks failures that the takeover delay withholds,
+    /// and silences that the gossip disproves.
+    pub(super) fn derive_view(&mut self, ctx: &mut Context, observed: PeerView, effects: &mut EffectQueue) -> PeerView {
+        let mut view = ctx.withhold_peer_failures(&observed, effects);
+        self.observed_states = observed.peer_states;
+
         let is_continuous = |target: &ProbeTarget| {
             let config = self.assignment.get(target);
             config.is_some_and(|config| config.mode == ProbeMode::Continuous)
         };
         // Only a member that really gossips disproves a silence.
-        let members = &ctx.pauses.unfiltered_members(&ctx.peer_view.live_members);
-        let states = &mut ctx.peer_view.peer_states;
+        let (members, states) = (&observed.live_members, &mut view.peer_states);
         let review = self
             .blocked_peers
             .review_peer_states(ctx.now.uptime, members, states, is_continuous);
@@ -228,6 +232,7 @@ impl PeerTracker {
             );
             effects.push(Effect::ResetPeerState(target));
         }
+        view
     }
 
     fn find_isolated_families(

@@ -6,7 +6,6 @@
 //!
 //! Outages in quick succession share one delay, or a flapping link would never fail over: see [`OutageSeries`].
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -192,24 +191,6 @@ impl PauseFilter {
         let peers = self.silent.withheld.values().chain(self.vanished.withheld.values());
         let ends = peers.chain(self.without_carrier.withheld.values());
         ends.copied().filter(|at| *at > now).min()
-    }
-
-    /// Undoes [`Self::filter_states`].
-    pub(crate) fn unfiltered_states<'a>(&self, filtered: &'a PeerStates) -> Cow<'a, PeerStates> {
-        let mut states = Cow::Borrowed(filtered);
-        for target in self.silent.withheld.keys() {
-            states.to_mut().insert(target.clone(), PeerState::Silent);
-        }
-        states
-    }
-
-    /// Undoes [`Self::filter_members`].
-    pub(crate) fn unfiltered_members<'a>(&self, filtered: &'a LiveMembers) -> Cow<'a, LiveMembers> {
-        let mut members = Cow::Borrowed(filtered);
-        for name in self.vanished.withheld.keys() {
-            members.to_mut().remove(name);
-        }
-        members
     }
 }
 
