@@ -7,6 +7,7 @@ pub mod conflict;
 pub mod election;
 pub mod endpoint_slice;
 pub mod health;
+pub mod holders;
 pub mod kernel;
 pub mod neighbor;
 pub mod node_identity;

@@ -95,6 +95,21 @@ fn cilium_keeps_connections_of_paused_owner() -> Result<()> {
     })
 }
 
+#[test]
+#[ignore = "needs Cilium: make cilium"]
+fn cilium_keeps_connections_without_preemption() -> Result<()> {
+    let options = LabOptions {
+        pods: PodNetwork::Cni(CniPlugin::Cilium),
+        proxy: ProxyMode::None,
+        ..LabOptions::fresh_api_server()
+    };
+    Lab::run(options, async |lab| {
+        lab.install().await?;
+        let _product = lab.start_product().await?;
+        crate::preemption::check_planned_changes(&lab).await
+    })
+}
+
 fn check_platform(title: &str, plugin: CniPlugin, proxy: ProxyMode) -> Result<()> {
     let options = LabOptions {
         pods: PodNetwork::Cni(plugin),

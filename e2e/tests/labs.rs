@@ -49,6 +49,7 @@ mod monitoring;
 mod partitions;
 mod plugin;
 mod ports;
+mod preemption;
 mod problem_reports;
 mod readiness;
 mod restore;

@@ -6,7 +6,7 @@ use futures::FutureExt;
 use hmac::{Hmac, KeyInit, Mac};
 use lbnodeagent::liveness::detector::packet::{DetectorPacket, PACKET_LEN, PacketKeys};
 use lbnodeagent::liveness::members::stream_limits::{FRAME_HEADER_LEN, GossipReader, MAX_FRAME_LEN, frame_len};
-use lbnodeagent::liveness::members::{GossipKeys, MAX_META_LEN, NodeMeta};
+use lbnodeagent::liveness::members::{GossipKeys, HolderMessage, MAX_META_LEN, NodeMeta};
 use memberlist::bytes::BytesMut;
 use memberlist::proto::{Data, EncryptionAlgorithm, Message, MessagesDecoder, ProtoDecoder, ProtoReader, SecretKey};
 use memberlist::tokio::TokioRuntime;
@@ -173,5 +173,12 @@ pub(crate) fn fuzz_probe_packet(bytes: &[u8]) {
         // Bits that mean nothing are not written.
         assert_eq!(written[..2], signed[..2]);
         assert_eq!(written[4..36], signed[4..36]);
+    }
+}
+
+/// A decoded list of held VIPs survives encoding.
+pub(crate) fn fuzz_holder_message(bytes: &[u8]) {
+    if let Some(message) = HolderMessage::decode(bytes) {
+        assert_eq!(HolderMessage::decode(&message.encode()), Some(message));
     }
 }

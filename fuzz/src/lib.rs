@@ -53,7 +53,7 @@ impl FuzzTarget {
     }
 }
 
-pub const TARGETS: [FuzzTarget; 18] = [
+pub const TARGETS: [FuzzTarget; 19] = [
     FuzzTarget {
         name: "annotations",
         check: api_objects::fuzz_annotations,
@@ -77,6 +77,10 @@ pub const TARGETS: [FuzzTarget; 18] = [
     FuzzTarget {
         name: "frr",
         check: frames_and_bgp::fuzz_frr_reply,
+    },
+    FuzzTarget {
+        name: "gossip_holders",
+        check: gossip::fuzz_holder_message,
     },
     FuzzTarget {
         name: "gossip_meta",

@@ -150,6 +150,13 @@ pub(crate) struct LeaderLease<'a> {
     pub(crate) is_valid: bool,
 }
 
+pub(crate) fn parse_version(version: &str) -> Option<(u32, u32)> {
+    let mut parts = version.trim_start_matches('v').split('.');
+    let major = parts.next()?.parse().ok()?;
+    let minor: String = parts.next()?.chars().take_while(char::is_ascii_digit).collect();
+    Some((major, minor.parse().ok()?))
+}
+
 impl ClusterSnapshot {
     pub fn was_read(&self, resource: &str) -> bool {
         self.failed_reads.iter().all(|failed| failed.resource != resource)

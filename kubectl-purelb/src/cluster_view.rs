@@ -24,6 +24,7 @@ use decisions::allocation::group_validation::{GroupKey, GroupValidity, validate_
 use decisions::allocation::ledger::Ledger;
 use decisions::allocation::node_reports::parse_addresses;
 use decisions::placement::api_cache::{ApiCache, WatchEvent};
+use decisions::placement::holders::HolderTable;
 use decisions::placement::plan::{ManagedService, UnannouncedReason, routing_nodes};
 use ipnet::IpNet;
 use k8s_openapi::jiff::Timestamp;
@@ -47,6 +48,7 @@ pub struct ClusterView<'a> {
     /// By node name, including agents whose Node is gone.
     pub agents: BTreeMap<String, AgentView<'a>>,
     pub(crate) api_cache: ApiCache,
+    holders: OnceLock<HolderTable>,
     unreachable_services: OnceLock<pod_reachability::UnreachableServices>,
 }
 
@@ -93,6 +95,7 @@ impl<'a> ClusterView<'a> {
             services,
             agents,
             api_cache,
+            holders: OnceLock::new(),
             unreachable_services: OnceLock::new(),
         }
     }

@@ -24,6 +24,7 @@ mod forwarding_controller;
 mod full_sync_result;
 mod health_controller;
 mod health_setup;
+mod holder_controller;
 mod host_operations;
 mod identity_guard;
 mod isolated_vips;
@@ -81,7 +82,7 @@ use crate::dataplane::port_filter::external_ips::ExternalIpService;
 use crate::dataplane::reply_routing::ReplyRouting;
 use crate::dataplane::table_change::TableChange;
 use crate::dataplane::table_writer::WriteOutcome;
-use crate::liveness::members::{LiveMembers, NodeMeta};
+use crate::liveness::members::{HolderMessage, LiveMembers, NodeMeta};
 use crate::report::lbnode_status::{self, StatusInput};
 use crate::report::metrics::AgentMetrics;
 use crate::vips::conflict_probe::AnsweringHost;
@@ -109,6 +110,8 @@ pub enum AgentInput {
     PrefixesAdvertised(BTreeSet<LinkPrefix>),
     /// Another node considered this one dead, and has announced its VIPs meanwhile.
     TakenOver,
+    /// A peer reports the VIPs that it holds.
+    HolderMessage(HolderMessage),
     /// The peers in the forwarding table of the previous process.
     PreviousPeers(Vec<ForwardingPeer>),
     /// The result of [`Effect::StartJob`].
@@ -192,7 +195,11 @@ impl Agent {
                 }
             }
             AgentInput::OtherService(event) => self.port_filter.apply_non_lb_event(ctx, &event, effects),
-            AgentInput::TakenOver => self.vips.announcements.handle_takeover_notice(effects),
+            AgentInput::TakenOver => {
+                self.vips.holders.confirm_ownership(uptime);
+                self.vips.announcements.handle_takeover_notice(effects);
+            }
+            AgentInput::HolderMessage(message) => self.vips.holders.handle_message(ctx, message, effects),
             AgentInput::PreviousPeers(peers) => {
                 self.forwarding.previous_peers = peers;
                 effects.requeue_all(uptime);
@@ -251,6 +258,7 @@ impl Agent {
             self.vips.conflicts.upcoming_probe_at.filter(|_| is_participating),
             self.effects.next_deadline(),
             self.vips.announcements.next_deadline(),
+            self.vips.holders.next_deadline(),
             self.jobs.next_deadline(),
             self.health.next_deadline(self.takeovers.has_cut_off_link()),
             self.ctx.tables.next_deadline(),
@@ -265,6 +273,7 @@ impl Agent {
         self.check_health(host);
         self.ctx
             .set_reaches_gateway(self.health.reaches_gateway(), &mut self.effects);
+        self.vips.holders.begin_step(&self.ctx, &self.health, &mut self.effects);
         let changed_vips = self.ctx.cluster.take_dirty_scope();
         let scope = self.effects.take_due_scope(uptime, changed_vips, force_full_sync);
         let is_full_sync = scope == ReconcileScope::All;
@@ -307,6 +316,19 @@ impl Agent {
             self.reporter.request_status_update(self.ctx.now.uptime);
         }
         self.start_jobs();
+        let confirmed = self
+            .vips
+            .holders
+            .take_confirmed_announcements(self.vips.announcements.local_vips());
+        if !confirmed.is_empty() {
+            self.execute_effect(host, Effect::Reannounce(confirmed)).await;
+        }
+        self.flush_effects(host).await;
+
+        // Last, because an announcement that was just deferred waits for the replies.
+        self.vips
+            .holders
+            .send_due_requests(self.ctx.now.uptime, &mut self.effects);
         self.flush_effects(host).await;
     }
 
@@ -379,7 +401,9 @@ impl Agent {
     /// The full sync. Returns `None` while this node takes no part in elections.
     async fn reconcile_all(&mut self, host: &mut impl HostOperations) -> Result<Option<FullSyncResult>, KernelError> {
         if self.participation.is_first_step() {
-            let has_vips = self.read_kernel(host).await?.managed_addresses().next().is_some();
+            let kernel = self.read_kernel(host).await?;
+            self.vips.holders.start(&self.ctx, &kernel);
+            let has_vips = kernel.managed_addresses().next().is_some();
             self.participation.set_answering(has_vips, &mut self.effects);
         }
         self.peers.update_allowlist(&self.ctx, &mut self.effects);
@@ -428,6 +452,10 @@ impl Agent {
             nodes.isolated_families.extend([Family::V4, Family::V6]);
         }
 
+        let has_dead_link = self.takeovers.has_cut_off_link() || gossip_link.is_some_and(|(_, is_working)| !is_working);
+        self.vips
+            .holders
+            .update_peers(ctx, &nodes.candidates, &self.health, has_dead_link);
         self.forwarding.update_peers(ctx, &kernel, &config, &local.meta);
         self.bypass.watch_nodes(ctx, self.forwarding.adopt_previous_peers(ctx));
         self.forwarding.update_health(ctx, &nodes.candidates);
@@ -738,11 +766,18 @@ impl Agent {
 
     async fn flush_effects(&mut self, host: &mut impl HostOperations) {
         for mut effect in self.effects.take_effects() {
-            // A node that hears nothing on a link would draw the clients of its successor.
-            if let (Effect::Reannounce(targets), Some(last_sync)) = (&mut effect, &self.last_sync) {
-                targets.retain(|it| !last_sync.blocked_links.contains(&it.link) || self.ctx.hears_peer_on(it.link));
+            if let Effect::Reannounce(targets) = &mut effect {
+                self.vips.holders.defer_announcements(&self.ctx, targets);
             }
-            host.execute(effect).await;
+            self.execute_effect(host, effect).await;
         }
+    }
+
+    async fn execute_effect(&mut self, host: &mut impl HostOperations, mut effect: Effect) {
+        // A node that hears nothing on a link would draw the clients of its successor.
+        if let (Effect::Reannounce(targets), Some(last_sync)) = (&mut effect, &self.last_sync) {
+            targets.retain(|it| !last_sync.blocked_links.contains(&it.link) || self.ctx.hears_peer_on(it.link));
+        }
+        host.execute(effect).await;
     }
 }

@@ -7,6 +7,7 @@ pub mod dead_nodes;
 pub mod detector;
 pub(crate) mod expected_restart;
 pub mod health;
+pub(crate) mod holder_exchange;
 pub mod isolation;
 pub mod link_damping;
 pub(crate) mod listen_sockets;

@@ -17,6 +17,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::Client;
 use kube::api::Api;
 use nix::net::if_::if_nametoindex;
+use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, MissedTickBehavior, sleep_until};
@@ -35,7 +36,9 @@ use crate::liveness::dead_nodes::prober::probe_host;
 use crate::liveness::detector::packet::PacketKeys;
 use crate::liveness::detector::{DetectorConfig, DetectorHandle, PeerState, PeerStates, TargetTimings};
 use crate::liveness::health::round::{HealthReadings, HealthRound};
-use crate::liveness::members::{GossipConfig, GossipKeys, LiveMembers, Membership, NodeMeta, PeerAddresses};
+use crate::liveness::members::{
+    GOSSIP_PORT, GossipConfig, GossipKeys, LiveMembers, Membership, NodeMeta, PeerAddresses,
+};
 use crate::liveness::source_selector::SourceSelector;
 use crate::liveness::{expected_restart, isolation};
 use crate::report::bgp_monitor::DaemonSnapshot;
@@ -128,6 +131,7 @@ async fn run_event_loop(
 
     host.spawn_api_watches();
     host.spawn_claim_listener();
+    host.spawn_holder_listener();
     tokio::spawn(host_ports::keep_services_first());
     let mut join_loop = std::pin::pin!(members.keep_joined(host.peers.subscribe()));
 
@@ -371,6 +375,9 @@ impl HostOperations for LinuxHost<'_> {
             Effect::SetPeers(peers) => _ = self.peers.send_replace(peers),
             Effect::SetAllowlist(addresses) => self.allowlist.set(addresses),
             Effect::UpdateMeta(meta) => self.publish_meta(meta).await,
+            Effect::SendHolderMessage(to, message) => {
+                self.members.send_holder_message((to, GOSSIP_PORT).into(), &message)
+            }
             Effect::AnswerProbes => self.detector.unmute(),
             Effect::SetProbeTargets(assignment) => self.detector.set_targets(assignment),
             Effect::SetOwnPenalties(penalties) => self.detector.set_own_penalties(penalties),
@@ -455,6 +462,20 @@ impl LinuxHost<'_> {
         tokio::spawn(async move {
             let Err(error) = foreign_claims::watch_claims(announced, report).await;
             tracing::error!(%error, "cannot detect whether other hosts claim addresses of Services");
+        });
+    }
+
+    fn spawn_holder_listener(&self) {
+        let mut messages = self.members.holder_messages();
+        let inputs = self.inputs.clone();
+        tokio::spawn(async move {
+            loop {
+                match messages.recv().await {
+                    Ok(message) => _ = inputs.send(AgentInput::HolderMessage(message)),
+                    Err(RecvError::Lagged(_)) => {}
+                    Err(RecvError::Closed) => return,
+                }
+            }
         });
     }
 

@@ -12,11 +12,12 @@ use std::sync::mpsc::{Sender, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
 use common::{GOSSIP_KEY, in_namespace, ip};
+use decisions::placement::holders::HeldVips;
 use lbnodeagent::liveness::allowlist::PeerAllowlist;
 use lbnodeagent::liveness::members::stream_limits::{FRAME_HEADER_LEN, MAX_FRAME_LEN, MAX_STREAMS_PER_ADDRESS};
 use lbnodeagent::liveness::members::{
-    GOSSIP_PORT, GossipConfig, GossipError, GossipKeys, GossipMetrics, JoinFailure, JoinRefusal, LiveMembers,
-    Membership, NodeMeta,
+    GOSSIP_PORT, GossipConfig, GossipError, GossipKeys, GossipMetrics, HolderMessage, JoinFailure, JoinRefusal,
+    ListVersion, LiveMembers, Membership, NodeMeta,
 };
 use memberlist::proto::{Alive, Dead, EncryptionAlgorithm, Message, ProtoEncoder, SecretKey};
 use memberlist::transport::Node;
@@ -105,6 +106,7 @@ fn members_exchange_metadata() {
             advertises_nothing: true,
             advertises_all: true,
             accepts_long_probes: true,
+            reports_held_vips: true,
             health: std::collections::BTreeMap::new(),
             is_leaving: true,
             keeps_addresses: true,
@@ -938,5 +940,30 @@ fn ipv4_and_ipv6_members_join_each_other() {
         wait_for_members(&mut second_rx, &[2, 3]).await;
         let gone = timeout(Duration::from_secs(4), first_rx.wait_for(|members| members.len() < 2)).await;
         assert!(gone.is_err(), "probes are answered");
+    });
+}
+
+#[test]
+fn holder_lists_of_any_size_reach_a_node_that_is_no_member() {
+    in_namespace(async || {
+        let ((sender, _), (recipient, _)) = (start_member(2).await, start_member(3).await);
+        let mut messages = recipient.holder_messages();
+
+        // The first two fit into a datagram.
+        for count in [0, 61, 62, 20_000] {
+            let vips = (0..count)
+                .map(|host| IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, host]))
+                .collect();
+            let message = HolderMessage {
+                sender: node_name(2),
+                is_reply: false,
+                version: ListVersion::default(),
+                received: ListVersion::default(),
+                list: Some(HeldVips { epoch: 1, vips }),
+            };
+            sender.send_holder_message(node_address(3), &message);
+            let received = timeout(WAIT_TIMEOUT * 4, messages.recv()).await;
+            assert!(received == Ok(Ok(message)), "{count} VIPs");
+        }
     });
 }

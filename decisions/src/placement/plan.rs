@@ -14,6 +14,7 @@ mod interfaces;
 mod label_digests;
 mod owner;
 mod pod_reachability;
+mod preemption;
 mod ranking;
 mod routed_vips;
 mod service_index;
@@ -38,6 +39,7 @@ use kube::core::Selector;
 pub use label_digests::LabelDigests;
 use owner::place_local;
 pub use pod_reachability::{UnreachableReason, unreachable_from_owner, unreachable_services};
+pub use preemption::is_preemption_disabled;
 pub use routed_vips::{misrouted_vips, routing_nodes};
 pub use service_index::{ManagedService, ServiceIndex};
 use shared_vip::SharedVip;
@@ -46,6 +48,7 @@ use smol_str::SmolStr;
 use crate::placement::config::NodeConfig;
 use crate::placement::conflict::ConflictDetector;
 use crate::placement::election::ElectionCache;
+use crate::placement::holders::HolderTable;
 use crate::placement::kernel::{KernelAddress, KernelSnapshot, VipAddress};
 use crate::placement::neighbor::frame::Mac;
 use crate::placement::peer_state::{PeerStates, ProbeTargets};
@@ -71,6 +74,8 @@ pub struct PlanInput<'a> {
     pub uncontested: &'a BTreeSet<IpAddr>,
     /// Links on which no host responds to this node. It keeps its VIPs there, but takes no others.
     pub blocked_links: &'a BTreeSet<u32>,
+    /// The VIPs that nodes report holding, for groups with `preempt: false`.
+    pub holders: &'a HolderTable,
     /// The result of the last election.
     pub previous_placements: &'a BTreeMap<IpAddr, Placement>,
     pub kernel: &'a KernelSnapshot,
@@ -208,6 +213,8 @@ pub enum UnannouncedReason {
     Isolated,
     /// This node has won the VIP, but its own link may be why the owner seems dead.
     TakeoverBlocked,
+    /// Its group has `preempt: false`, and a peer has yet to report whether it holds the VIP.
+    HolderUnknown,
     /// The VIP is local, and this node's interface there is down.
     LinkDown,
     /// The address is in use in the cluster.
@@ -228,6 +235,7 @@ impl UnannouncedReason {
             Self::Withheld => "another program would take it for the node's own address",
             Self::Isolated => "the node is cut off",
             Self::TakeoverBlocked => "the takeover is blocked, because no other host responds on the link",
+            Self::HolderUnknown => "waiting for the other nodes to report which VIPs they hold",
             Self::LinkDown => "the interface in its subnet is down",
             Self::InUse(_) => "it is in use in the cluster",
         }
@@ -392,7 +400,9 @@ pub fn isolated_vips(input: &PlanInput<'_>, plan: &VipPlan) -> Vec<LinkAddress> 
         let is_owned = placement.owned_address().is_some()
             || matches!(
                 placement,
-                Placement::Unannounced(UnannouncedReason::Isolated | UnannouncedReason::TakeoverBlocked)
+                Placement::Unannounced(
+                    UnannouncedReason::Isolated | UnannouncedReason::TakeoverBlocked | UnannouncedReason::HolderUnknown
+                )
             );
         if is_owned && input.isolated_families.contains(&Family::of(*ip)) {
             let placed = subnets.address_for(input.config, *ip);

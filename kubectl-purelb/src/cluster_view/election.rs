@@ -9,13 +9,44 @@ use decisions::placement::config::NodeConfig;
 use decisions::placement::conflict::ConflictDetector;
 use decisions::placement::election::{self, ElectionCache};
 use decisions::placement::health::{HealthCheck, SubnetHealth};
+use decisions::placement::holders::{HolderEntry, HolderTable};
 use decisions::placement::kernel::{KernelAddress, KernelSnapshot, Link};
 use decisions::placement::peer_state::PeerStates;
 use decisions::placement::plan::{self, CandidateNode, Placement, PlanInput, UnannouncedReason};
 
 use super::{AgentView, ClusterView, ElectionResult};
+use crate::cluster_snapshot::parse_version;
+
+/// The first release whose agents honor `preempt: false`.
+const PREEMPT_FIELD_VERSION: (u32, u32) = (0, 6);
 
 impl ClusterView<'_> {
+    /// The VIPs that each LBNode lists. They stand in for the lists that the agents exchange.
+    pub(super) fn holder_table(&self) -> &HolderTable {
+        self.holders.get_or_init(|| {
+            let mut table = HolderTable::default();
+            for (name, status) in self.agent_reports() {
+                let held = status.announcing.iter().flat_map(|interface| &interface.addresses);
+                let mut entry = HolderEntry::default();
+                entry.held.vips = held.filter_map(|held| held.ip.parse().ok()).collect();
+                table.peers.insert(name.to_owned(), entry);
+            }
+            table
+        })
+    }
+
+    /// The nodes whose agents are too old for `preempt: false`. While there is one, all agents ignore the field.
+    pub(crate) fn always_preempting_nodes(&self) -> impl Iterator<Item = &str> {
+        let agents = self.active_agents();
+        agents.filter_map(|(name, agent)| always_preempts(agent).then_some(name))
+    }
+
+    /// Whether `preempt: false` is in effect for a VIP.
+    pub(crate) fn stays_with_holder(&self, ip: IpAddr) -> bool {
+        plan::is_preemption_disabled(self.api_cache.groups(), self.api_cache.managed_services(), ip)
+            && self.always_preempting_nodes().next().is_none()
+    }
+
     /// The nodes that could announce an address on an interface of their own, in the order of the election.
     pub(crate) fn ranked_candidates(&self, ip: IpAddr) -> Vec<&str> {
         let on_link = self.active_agents().filter(|(_, agent)| agent.has_subnet_for(ip));
@@ -74,6 +105,7 @@ impl ClusterView<'_> {
                 isolated_families: &BTreeSet::new(),
                 uncontested: &BTreeSet::new(),
                 blocked_links: &BTreeSet::new(),
+                holders: self.holder_table(),
                 previous_placements: &BTreeMap::new(),
                 kernel: &kernel,
                 config: &config,
@@ -125,6 +157,11 @@ impl ClusterView<'_> {
     }
 }
 
+fn always_preempts(agent: &AgentView<'_>) -> bool {
+    let version = agent.status.and_then(|status| parse_version(&status.version));
+    version.is_some_and(|version| version < PREEMPT_FIELD_VERSION)
+}
+
 fn has_bgp_session(agent: &AgentView<'_>) -> bool {
     let mut sessions = agent.routing_daemon().into_iter().flat_map(|daemon| &daemon.sessions);
     sessions.any(|session| session.state == ESTABLISHED)
@@ -158,6 +195,7 @@ pub(super) fn to_candidate(agent: &AgentView<'_>, needs_daemon: bool) -> Candida
         addresses: agent.numbered_subnets().iter().map(|(_, net)| *net).collect(),
         unnumbered_subnets: agent.unnumbered_subnets().iter().map(|(_, net)| *net).collect(),
         lacks_forwarding: agent.forwarding().is_some_and(cannot_forward),
+        always_preempts: always_preempts(agent),
         lacks_evidence: agent.forwarding().is_some_and(ForwardingStatus::is_fault),
         ..CandidateNode::default()
     }

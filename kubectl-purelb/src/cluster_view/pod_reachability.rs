@@ -85,6 +85,7 @@ impl ClusterView<'_> {
             isolated_families: &BTreeSet::new(),
             uncontested: &BTreeSet::new(),
             blocked_links: &BTreeSet::new(),
+            holders: self.holder_table(),
             previous_placements: &BTreeMap::new(),
             kernel: &KernelSnapshot::default(),
             config: &config,

@@ -376,7 +376,12 @@ fn add_election_facts(facts: &mut FactList, view: &ClusterView<'_>, ip: IpAddr) 
 
     let order = view.ranked_candidates(ip);
     let skips_first = order.first().is_some_and(|first| *first != owner);
-    let reason = text_if(skips_first, " (by endpoints or labels)");
+    let rule = if view.stays_with_holder(ip) {
+        " (preempt: false)"
+    } else {
+        " (by endpoints or labels)"
+    };
+    let reason = text_if(skips_first, rule);
     let order = join_first(order, 6, " < ");
     facts.add("election", format!("{order} → {owner}{reason}{standby}"));
 
@@ -391,7 +396,11 @@ fn add_election_facts(facts: &mut FactList, view: &ClusterView<'_>, ip: IpAddr) 
 /// The nodes whose agents would announce a VIP, but hold back because of their own connectivity.
 fn add_held_back_nodes(facts: &mut FactList, view: &ClusterView<'_>, ip: IpAddr) {
     let states = &view.cluster.program_states;
-    for reason in [UnannouncedReason::Isolated, UnannouncedReason::TakeoverBlocked] {
+    for reason in [
+        UnannouncedReason::Isolated,
+        UnannouncedReason::TakeoverBlocked,
+        UnannouncedReason::HolderUnknown,
+    ] {
         let reason = reason.description();
         let why_not = |node: &str| states.vip_state(node, ip)?.why_not.as_deref();
         let nodes = states.agents.keys().filter(|node| why_not(node) == Some(reason));

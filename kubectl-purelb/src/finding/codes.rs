@@ -272,6 +272,10 @@ codes! {
         "`kubectl get servicegroup -n purelb NAME -o yaml`"
         "Set `aggregation` to `default` or to a longer prefix. If the whole prefix belongs to the cluster, widen \
          `subnet` instead.";
+    PLB313 Warning "`preempt: false` has no effect yet"
+        "An agent is too old for the field, so all agents still move VIPs back to a node that returns."
+        "`kubectl purelb version`"
+        "Finish the upgrade of the agents.";
     PLB401 Error "an annotation is misspelt"
         "The annotation is ignored, so the Service may get an unexpected address."
         "`kubectl purelb explain SERVICE` suggests the right name."

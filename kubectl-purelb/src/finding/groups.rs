@@ -10,7 +10,9 @@ use decisions::allocation::group_validation::GroupValidity;
 use decisions::allocation::reserved::ReservedReason;
 use ipnet::IpNet;
 
-use super::codes::{PLB301, PLB302, PLB303, PLB304, PLB305, PLB306, PLB307, PLB308, PLB309, PLB310, PLB311, PLB312};
+use super::codes::{
+    PLB301, PLB302, PLB303, PLB304, PLB305, PLB306, PLB307, PLB308, PLB309, PLB310, PLB311, PLB312, PLB313,
+};
 use super::model::Finding;
 use crate::cluster_snapshot::has_name;
 use crate::cluster_view::ClusterView;
@@ -47,6 +49,7 @@ pub(super) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
                 findings.extend(pools.filter_map(|pool| check_vlan_clients(view, pool, &object)));
                 let pools = group.pools().iter();
                 findings.extend(pools.filter_map(|pool| check_wide_aggregation(view, group, pool, &object)));
+                findings.extend(check_preemption(view, group, &object));
                 findings.extend(check_ranges(view, name, &object));
                 findings.extend(check_exhaustion(view, name, group, &object));
                 findings.extend(check_group_status(view, namespace, name, &object));
@@ -268,6 +271,15 @@ fn check_ranges(view: &ClusterView<'_>, name: &str, object: &str) -> Vec<Finding
         findings.push(PLB307.finding(object, message));
     }
     findings
+}
+
+fn check_preemption(view: &ClusterView<'_>, group: &Group, object: &str) -> Option<Finding> {
+    let nodes = join_first(view.always_preempting_nodes(), MAX_LISTED_ITEMS, ", ");
+    if group.preempts || nodes.is_empty() {
+        return None;
+    }
+    let message = format!("preempt: false has no effect, because older agents are running on {nodes}. Upgrade them");
+    Some(PLB313.finding(object, message))
 }
 
 fn check_exhaustion(view: &ClusterView<'_>, name: &str, group: &Group, object: &str) -> Vec<Finding> {

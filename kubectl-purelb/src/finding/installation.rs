@@ -7,7 +7,7 @@ use kube::ResourceExt;
 
 use super::codes::{PLB101, PLB102, PLB103, PLB104, PLB105, PLB106, PLB107, PLB108, PLB110, PLB111, PLB112, PLB113};
 use super::model::Finding;
-use crate::cluster_snapshot::{ClusterSnapshot, ForeignBalancer};
+use crate::cluster_snapshot::{ClusterSnapshot, ForeignBalancer, parse_version};
 use crate::cluster_view::{AgentLiveness, AgentView, ClusterView};
 use crate::render::{format_age, join_all, join_first};
 
@@ -103,13 +103,6 @@ pub(super) fn check_purelb_additions(cluster: &ClusterSnapshot) -> impl Iterator
         PLB113.finding(object, message)
     });
     egresses.chain(fields)
-}
-
-fn parse_version(version: &str) -> Option<(u32, u32)> {
-    let mut parts = version.trim_start_matches('v').split('.');
-    let major = parts.next()?.parse().ok()?;
-    let minor: String = parts.next()?.chars().take_while(char::is_ascii_digit).collect();
-    Some((major, minor.parse().ok()?))
 }
 
 fn check_lease(cluster: &ClusterSnapshot) -> Option<Finding> {

@@ -14,6 +14,7 @@ mod import;
 mod local_policy;
 mod manifests;
 mod network_plugins;
+mod preemption;
 mod routed_addresses;
 mod top;
 mod untrusted_text;

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::ObjectReference;
 
 use super::job::Job;
 use crate::liveness::detector::{ProbeAssignment, ProbeTarget};
-use crate::liveness::members::{NodeMeta, PeerAddresses};
+use crate::liveness::members::{HolderMessage, NodeMeta, PeerAddresses};
 use crate::vips::conflict_probe::ConflictProbeParams;
 use crate::vips::neighbor::{AnnounceSchedule, AnnounceTarget};
 use crate::vips::reannounce::AnnouncedVips;
@@ -63,6 +63,9 @@ pub enum Effect {
     SetAllowlist(BTreeSet<IpAddr>),
     /// Send this node's metadata to the members.
     UpdateMeta(NodeMeta),
+    /// Send a message to the gossip port at this address. It arrives as an
+    /// [`AgentInput::HolderMessage`](super::AgentInput::HolderMessage).
+    SendHolderMessage(IpAddr, HolderMessage),
     /// Have the failure detector answer the probes of other nodes.
     AnswerProbes,
     /// Have the failure detector probe these nodes.

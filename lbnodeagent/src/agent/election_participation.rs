@@ -135,6 +135,7 @@ impl ElectionParticipation {
                 answers_probes: true,
                 reads_recorded_selectors: true,
                 accepts_long_probes: true,
+                reports_held_vips: true,
                 ranks_by_health,
                 ..NodeMeta::default()
             },

@@ -20,6 +20,7 @@ use super::announcements::VipAnnouncements;
 use super::context::Context;
 use super::effect_queue::{EffectQueue, RETRY_DELAY};
 use super::full_sync_result::FullSyncResult;
+use super::holder_controller::HolderController;
 use super::isolated_vips::IsolatedVipProber;
 use super::peer_tracker::CandidateSnapshot;
 use super::vip_owners::{self, Takeover, VipOwnerTracker};
@@ -45,6 +46,7 @@ pub(super) struct VipPlanner {
     /// The placement of every VIP.
     pub(super) plan: VipPlan,
     pub(super) owners: VipOwnerTracker,
+    pub(super) holders: HolderController,
     pub(super) conflicts: ConflictTracker,
     announced: BTreeMap<IpAddr, AnnouncedVip>,
     refused: BTreeMap<IpAddr, RefusedAddressChange>,
@@ -201,6 +203,7 @@ impl VipPlanner {
             isolated_families: &BTreeSet::new(),
             uncontested: &BTreeSet::new(),
             blocked_links: &BTreeSet::new(),
+            holders: self.holders.table(),
             previous_placements: &BTreeMap::new(),
             kernel,
             config,
@@ -297,6 +300,7 @@ impl VipPlanner {
             isolated_families: &last_sync.nodes.isolated_families,
             uncontested: &self.isolated.uncontested,
             blocked_links: &last_sync.blocked_links,
+            holders: self.holders.table(),
             previous_placements: &self.plan.placements,
             kernel: &last_sync.kernel,
             config: &last_sync.config,
@@ -578,6 +582,7 @@ impl VipPlanner {
     }
 
     pub(super) fn commit_decision(&mut self, ctx: &Context, decision: PlacementDecision) {
+        self.holders.record_plan(&decision.plan, &decision.scope);
         match decision.scope {
             ReconcileScope::All => self.plan = decision.plan,
             ReconcileScope::Vips(vips) => self.plan.merge(&vips, decision.plan),
@@ -651,6 +656,7 @@ impl VipPlanner {
         }
 
         self.plan = VipPlan::default();
+        self.holders.withdraw_all(ctx.now.uptime);
         self.refused.clear();
         self.announcements.stop_local(effects);
         self.announcements.update_routed(&ReconcileScope::All, []);

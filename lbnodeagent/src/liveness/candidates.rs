@@ -94,6 +94,7 @@ impl MemberHistory {
                 is_withdrawn: record.meta.is_leaving || record.meta.is_drained,
                 ignores_selectors: !record.meta.reads_selectors,
                 ignores_recorded_selectors: !record.meta.reads_recorded_selectors,
+                always_preempts: !record.meta.reports_held_vips,
                 lacks_forwarding: !(local_forwards && can_forward(&record.meta)),
                 ignores_evidence: !record.meta.answers_probes,
                 lacks_evidence: local_forwarding_failed || record.meta.has_forwarding_failed,

@@ -6,6 +6,7 @@
 mod allowed_addresses;
 mod compaction;
 mod counters;
+mod holder_message;
 mod joining;
 mod keys;
 mod member;
@@ -25,6 +26,7 @@ use compaction::CompactionSchedule;
 pub use counters::GossipMetrics;
 pub use decisions::placement::api_cache::PeerAddresses;
 use futures::future::BoxFuture;
+pub use holder_message::{HolderMessage, ListVersion};
 pub use keys::{GossipKeys, KeyLengthError};
 pub use member::{LiveMembers, Member};
 use memberlist::delegate::{CompositeDelegate, EventDelegate, NodeDelegate, VoidDelegate};
@@ -36,7 +38,7 @@ use prometheus_client::metrics::counter::Counter;
 use smol_str::SmolStr;
 use stream_limits::StreamLimiter;
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, broadcast, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
 pub use transport::GOSSIP_PORT;
@@ -56,6 +58,11 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// How long [`Membership::set_meta`] waits for the change to be sent out.
 const UPDATE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Longer holder messages go over TCP. With headers and encryption, this fits into IPv6's minimum MTU.
+const MAX_DATAGRAM_MESSAGE_LEN: usize = 1100;
+/// Beyond this, the oldest received holder messages are dropped. Their senders repeat them.
+const MAX_QUEUED_MESSAGES: usize = 128;
 
 type GossipMemberlist = Memberlist<GossipTransport, GossipDelegate>;
 /// For the delegates of memberlist that the agent does not implement.
@@ -252,6 +259,7 @@ impl Membership {
             limiter: StreamLimiter::new(config.allowlist.clone()),
             meta: Arc::default(),
             member_event: Arc::default(),
+            holder_messages: broadcast::Sender::new(MAX_QUEUED_MESSAGES),
         };
         local.update_meta(|state| state.meta.clone_from(&config.meta));
 
@@ -284,6 +292,28 @@ impl Membership {
     /// Why an agent did not let this node join in the last round of [`Membership::keep_joined`].
     pub fn join_refusal(&self) -> Option<JoinRefusal> {
         *self.join_refusal.borrow()
+    }
+
+    /// The holder messages that arrive from now on.
+    pub fn holder_messages(&self) -> broadcast::Receiver<HolderMessage> {
+        self.gossip.local.holder_messages.subscribe()
+    }
+
+    /// Sends a message in the background, also to a node that isn't a member. It may get lost.
+    pub fn send_holder_message(&self, to: SocketAddr, message: &HolderMessage) {
+        let gossip = self.gossip.clone();
+        let bytes = message.encode();
+        tokio::spawn(async move {
+            let list = gossip.list.read().await;
+            let result = if bytes.len() <= MAX_DATAGRAM_MESSAGE_LEN {
+                list.send(&to, bytes.into()).await
+            } else {
+                list.send_reliable(&to, bytes.into()).await
+            };
+            if let Err(error) = result {
+                tracing::debug!(%to, %error, "the list of held VIPs was not sent");
+            }
+        });
     }
 
     /// Exchanges the full state with a peer, so that all members of both learn of each other.
@@ -471,6 +501,7 @@ struct LocalNodeDelegate {
     /// Signals that memberlist had an event. Memberlist holds its locks during the call, so the delegate must not call
     /// it.
     member_event: Arc<Notify>,
+    holder_messages: broadcast::Sender<HolderMessage>,
 }
 
 #[derive(Default)]
@@ -521,11 +552,13 @@ impl NodeDelegate for LocalNodeDelegate {
         state.encoded.clone()
     }
 
-    /// Agents announce their streams in such messages.
+    /// Agents announce their streams and report their VIPs in such messages.
     async fn notify_message(&self, message: Cow<'_, [u8]>) {
         let stream = str::from_utf8(&message).ok().and_then(|text| text.parse().ok());
         if let Some(stream) = stream {
             self.limiter.reserve(stream);
+        } else if let Some(message) = HolderMessage::decode(&message) {
+            let _ = self.holder_messages.send(message);
         }
     }
 }

@@ -68,6 +68,17 @@ pub(crate) const MAX_HOLD_DOWN: Duration = Duration::from_secs(4);
 /// Longest time until the other members know that this node has lost a subnet, if they receive it at all.
 pub(crate) const LOSS_PROPAGATION_TIME: Duration = Duration::from_secs(10);
 
+// ---- Lists of held VIPs, for `preempt: false` ----------------------------------------------------
+
+/// Time until an unanswered request is repeated.
+pub(crate) const LIST_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// Shortest time between requests to a peer while nothing changes.
+pub(crate) const LIST_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a returning node waits for a peer that shows no sign of life. An ARP retry takes one second.
+pub(crate) const ABSENT_PEER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a running peer may fail to report its VIPs, beyond the takeover delay. Both nodes then elect by the hash.
+pub(crate) const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -95,6 +106,9 @@ mod tests {
             (MIN_HOLD_DOWN + MEMBER_DISCOVERY_DELAY, MAX_HOLD_DOWN, "a returning node doesn't wait for the members"),
             (MAX_HOLD_DOWN, LOSS_PROPAGATION_TIME, "a lost subnet is forgotten while it is still damped"),
             (MAX_HOLD_DOWN + ISOLATION_PROBE_INTERVAL, ISOLATION_TIMEOUT, "a short cut counts as isolation"),
+            (LIST_RETRY_INTERVAL * 2, HANDOVER_DELAY, "a lost list leaves a released VIP without a holder"),
+            (MAX_RECOVERY_DELAY, ABSENT_PEER_TIMEOUT, "a returning node gives up on peers before it has found them"),
+            (ABSENT_PEER_TIMEOUT, LIST_TIMEOUT, "a running peer gets less time than a dead one"),
         ];
         for (shorter, longer, consequence) in order {
             assert!(shorter < longer, "{shorter:?} is not below {longer:?}: {consequence}");

@@ -318,6 +318,7 @@ fn explain_unannounced(input: &StatusInput<'_>, ip: IpAddr, reason: UnannouncedR
         | UnannouncedReason::Withdrawn
         | UnannouncedReason::NotAdvertised
         | UnannouncedReason::TakeoverBlocked
+        | UnannouncedReason::HolderUnknown
         | UnannouncedReason::Isolated => {
             return None;
         }

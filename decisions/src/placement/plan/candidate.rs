@@ -31,6 +31,8 @@ pub struct CandidateNode {
     pub ignores_selectors: bool,
     /// Its agent is of a release that does not read the selectors that Services have recorded.
     pub ignores_recorded_selectors: bool,
+    /// Its agent is of a release that ignores `preempt: false`.
+    pub always_preempts: bool,
     /// This node or that one does not forward all packets to nodes with Pods.
     pub lacks_forwarding: bool,
     /// Its agent is of a release that forwards without evidence.

@@ -19,6 +19,7 @@ pub struct GroupIndex {
     rankings: BTreeMap<String, NodeRanking>,
     /// Labels of all nodes.
     labels: BTreeMap<String, LabelDigests>,
+    has_non_preempting_group: bool,
 }
 
 /// The nodes that a group selects, in the order of its preferences.
@@ -65,9 +66,15 @@ impl GroupIndex {
         let rankings = ranked.map(|(name, group)| (name.clone(), NodeRanking::new(&group.nodes, &labels)));
         Self {
             rankings: rankings.collect(),
+            has_non_preempting_group: by_name.values().any(|group| !group.preempts),
             by_name,
             labels,
         }
+    }
+
+    /// Whether no group has `preempt: false`.
+    pub const fn all_preempt(&self) -> bool {
+        !self.has_non_preempting_group
     }
 
     /// The nodes that a group selects; `None` if it treats all alike.

@@ -4,6 +4,7 @@ use crds::Family;
 
 use super::candidate::Verdict;
 use super::decision::{ConflictCheck, LinkAccess, Winner, decide_placement};
+use super::preemption::{eligible_holders, is_holder_unknown, prefers_holder};
 use super::ranking::rank_by_health;
 use super::{
     CandidateNode, LinkAddress, LocalSubnets, MemberState, Placement, PlanInput, SharedVip, UnannouncedReason, VipPlan,
@@ -23,7 +24,7 @@ pub(super) fn place_local(
     let vip = shared.ip;
     let placed = subnets.address_for(input.config, vip);
     let link = placed.as_ref().map(|placed| placed.address.link);
-    let election = VipElection {
+    let mut election = VipElection {
         input,
         subnets,
         shared,
@@ -32,7 +33,17 @@ pub(super) fn place_local(
         is_isolated: input.isolated_families.contains(&Family::of(vip)) && !input.uncontested.contains(&vip),
         last_owner: shared.recorded_owner(),
     };
-    let result = election.elect(rank_by_health(input, shared), &mut plan.probe_targets);
+
+    let prefers_holder = prefers_holder(input, shared);
+    let mut holders = Vec::new();
+    if prefers_holder {
+        holders = eligible_holders(input, shared, |name, node| {
+            election.judge_node(name, node).0 == Verdict::Alive
+        });
+        election.last_owner = holders.first().map(|(name, _)| *name).or(election.last_owner);
+    }
+    let others = rank_by_health(input, shared).filter(|(name, _)| holders.iter().all(|(holder, _)| holder != name));
+    let result = election.elect(holders.iter().copied().chain(others), &mut plan.probe_targets);
 
     let winner = match (result.owner, placed) {
         (Some(owner), _) if owner != input.local_node => Winner::Peer(owner),
@@ -53,6 +64,8 @@ pub(super) fn place_local(
         LinkAccess::Closed(UnannouncedReason::Isolated)
     } else if link.is_some_and(|link| input.blocked_links.contains(&link)) {
         LinkAccess::KeepOnly(UnannouncedReason::TakeoverBlocked)
+    } else if prefers_holder && is_holder_unknown(input, vip) {
+        LinkAccess::KeepOnly(UnannouncedReason::HolderUnknown)
     } else {
         LinkAccess::Open
     };

@@ -49,10 +49,7 @@ fn ranked_candidates<'a>(
 
     let ranking = shared.uses_selectors.then(|| group_ranking(input, shared)).flatten();
     let tier = move |name: &str| ranking.map_or(Some(0), |ranking| ranking.tier_of(name));
-    let labels = match shared.services.as_slice() {
-        [service] if shared.uses_selectors => service.preferred_labels.to_vec(),
-        _ => Vec::new(),
-    };
+    let labels = shared.preferred_labels().to_vec();
 
     if shared.services.iter().any(|service| wants_endpoint_node(service)) {
         let nodes = input.candidates.iter().map(|(name, node)| (name.as_str(), node));
@@ -82,6 +79,22 @@ fn ranked_candidates<'a>(
     let others = nodes.filter(move |name| !is_preferred(input, name, &labels));
     let nodes = preferred.into_iter().chain(others);
     Box::new(nodes.filter_map(with_candidate).filter(is_eligible))
+}
+
+/// The part of a node's rank that doesn't come from the hash: health, then the Service's labels, then the group's
+/// preferences. Lower is better.
+pub(super) fn explicit_rank(
+    input: &PlanInput<'_>,
+    shared: &SharedVip<'_>,
+    name: &str,
+    node: &CandidateNode,
+) -> (u32, bool, Option<usize>) {
+    let tier = group_ranking(input, shared).and_then(|ranking| ranking.tier_of(name));
+    (
+        node.penalty(shared.ip),
+        !is_preferred(input, name, shared.preferred_labels()),
+        tier,
+    )
 }
 
 /// Whether a node has the labels that a Service prefers. False if it prefers none.

@@ -47,6 +47,14 @@ impl<'a> SharedVip<'a> {
         services.all(|service| service.needs_endpoints && !service.has_endpoints)
     }
 
+    /// The node labels that its Service prefers. A shared VIP has none.
+    pub(super) fn preferred_labels(&self) -> &[(SmolStr, SmolStr)] {
+        match self.services.as_slice() {
+            [service] if self.uses_selectors => &service.preferred_labels,
+            _ => &[],
+        }
+    }
+
     /// Node that announces the VIP, according to its Services.
     pub(super) fn recorded_owner(&self) -> Option<&str> {
         self.services.iter().find_map(|service| service.recorded_owner(self.ip))

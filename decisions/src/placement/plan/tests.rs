@@ -1,3 +1,5 @@
+mod holders;
+
 use std::sync::Arc;
 
 use crds::ServiceKey;
@@ -67,6 +69,7 @@ struct PlannedCluster {
     isolated_families: BTreeSet<Family>,
     uncontested: BTreeSet<IpAddr>,
     blocked_links: BTreeSet<u32>,
+    holders: HolderTable,
     previous_placements: BTreeMap<IpAddr, Placement>,
     conflicts: ConflictDetector,
     reserved: BTreeMap<IpAddr, ReservedBy>,
@@ -99,6 +102,7 @@ impl PlannedCluster {
             isolated_families: BTreeSet::new(),
             uncontested: BTreeSet::new(),
             blocked_links: BTreeSet::new(),
+            holders: HolderTable::default(),
             previous_placements: BTreeMap::new(),
             conflicts: ConflictDetector::default(),
             reserved: BTreeMap::new(),
@@ -147,6 +151,7 @@ impl PlannedCluster {
             isolated_families: &self.isolated_families,
             uncontested: &self.uncontested,
             blocked_links: &self.blocked_links,
+            holders: &self.holders,
             previous_placements: &self.previous_placements,
             kernel: &self.kernel,
             config: &self.config,

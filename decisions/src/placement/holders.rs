@@ -1,0 +1,64 @@
+//! The local VIPs that each node reports holding. With `preempt: false`, the election starts from this table.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+/// The local VIPs of one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HeldVips {
+    /// A logical clock. If two nodes hold a VIP, the one with the higher epoch keeps it.
+    pub epoch: u64,
+    pub vips: BTreeSet<IpAddr>,
+}
+
+/// How far the copy of a node's list can be trusted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ListStatus {
+    /// The node's agent reports every change. It decides itself when to release a VIP.
+    Current,
+    /// The list may be outdated, and a new one has been requested.
+    Awaited,
+    /// The node's agent is not running or not reachable.
+    #[default]
+    LastKnown,
+    /// The node's agent is running, but its lists don't arrive.
+    Unavailable,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HolderEntry {
+    pub held: HeldVips,
+    pub status: ListStatus,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HolderTable {
+    pub local: HeldVips,
+    pub peers: BTreeMap<String, HolderEntry>,
+}
+
+impl HolderTable {
+    /// The nodes that report holding a VIP. The first one has precedence.
+    pub fn holders_of<'a>(&'a self, local_node: &'a str, vip: IpAddr) -> Vec<&'a str> {
+        let peers = self
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.status != ListStatus::Unavailable);
+        let lists = peers.map(|(name, peer)| (name.as_str(), &peer.held));
+        let lists = lists.chain([(local_node, &self.local)]);
+
+        let mut holders: Vec<_> = lists.filter(|(_, held)| held.vips.contains(&vip)).collect();
+        holders.sort_by_key(|(name, held)| (Reverse(held.epoch), *name));
+        holders.into_iter().map(|(name, _)| name).collect()
+    }
+
+    pub fn has_status(&self, peer: &str, status: ListStatus) -> bool {
+        self.peers.get(peer).is_some_and(|peer| peer.status == status)
+    }
+
+    pub fn awaited_peers(&self) -> impl Iterator<Item = &str> {
+        let awaited = self.peers.iter().filter(|(_, peer)| peer.status == ListStatus::Awaited);
+        awaited.map(|(name, _)| name.as_str())
+    }
+}

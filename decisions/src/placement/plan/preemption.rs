@@ -1,0 +1,84 @@
+//! `preempt: false`: a node that holds a local VIP ranks first for it, as long as it is healthy and eligible.
+
+use std::net::IpAddr;
+
+use super::ranking::{explicit_rank, rank_by_health};
+use super::{CandidateNode, GroupIndex, PlanInput, ServiceIndex, SharedVip};
+use crate::placement::holders::ListStatus;
+
+/// Whether the group of a VIP has `preempt: false`.
+pub fn is_preemption_disabled(groups: &GroupIndex, services: &ServiceIndex, vip: IpAddr) -> bool {
+    has_non_preempting_group(groups, &SharedVip::for_routing(services, vip))
+}
+
+fn has_non_preempting_group(groups: &GroupIndex, shared: &SharedVip<'_>) -> bool {
+    if groups.all_preempt() {
+        return false;
+    }
+    let pooled = shared.find_pool(groups).map(|(_, group, _)| group);
+    let group = pooled.or_else(|| Some(shared.external_group(groups)?.1));
+    group.is_some_and(|group| !group.preempts)
+}
+
+/// Whether the election for a VIP starts from its holder. While an older agent takes part, no agent's election does.
+pub(super) fn prefers_holder(input: &PlanInput<'_>, shared: &SharedVip<'_>) -> bool {
+    has_non_preempting_group(input.groups, shared) && input.active_peers().all(|peer| !peer.always_preempts)
+}
+
+/// The nodes that hold a VIP and may keep it, in order of precedence.
+pub(super) fn eligible_holders<'a>(
+    input: &'a PlanInput<'_>,
+    shared: &SharedVip<'_>,
+    is_alive: impl Fn(&str, &CandidateNode) -> bool,
+) -> Vec<(&'a str, &'a CandidateNode)> {
+    let names = input.holders.holders_of(input.local_node, shared.ip).into_iter();
+    let holders = names.filter_map(|name| Some((name, input.candidates.get(name)?)));
+    holders
+        .filter(|holder| may_keep_vip(input, shared, *holder, &is_alive))
+        .collect()
+}
+
+fn may_keep_vip(
+    input: &PlanInput<'_>,
+    shared: &SharedVip<'_>,
+    (holder_name, holder): (&str, &CandidateNode),
+    is_alive: impl Fn(&str, &CandidateNode) -> bool,
+) -> bool {
+    let vip = shared.ip;
+    if !input.can_announce_locally(holder_name, holder, vip) {
+        return false;
+    }
+
+    // A running holder applies selectors, preferences and endpoints itself, because this node's API cache may be stale.
+    if input.holders.has_status(holder_name, ListStatus::Current) {
+        let mut healthier =
+            rank_by_health(input, shared).take_while(|(_, node)| node.penalty(vip) < holder.penalty(vip));
+        return !healthier.any(|(name, node)| is_alive(name, node));
+    }
+
+    let holder_rank = explicit_rank(input, shared, holder_name, holder);
+    for (name, node) in rank_by_health(input, shared) {
+        if name == holder_name {
+            return true;
+        }
+
+        // A peer that can't learn of this node's VIPs elects by the hash, so this node has to do the same.
+        let is_uninformed = holder_name == input.local_node && input.holders.has_status(name, ListStatus::Unavailable);
+        if (is_uninformed || explicit_rank(input, shared, name, node) < holder_rank) && is_alive(name, node) {
+            return false;
+        }
+    }
+    false
+}
+
+/// Whether a peer that may be entitled to keep a VIP has yet to report which VIPs it holds.
+pub(super) fn is_holder_unknown(input: &PlanInput<'_>, vip: IpAddr) -> bool {
+    let own_penalty = input
+        .candidates
+        .get(input.local_node)
+        .map_or(0, |local| local.penalty(vip));
+    let could_keep =
+        |peer: &CandidateNode| !peer.is_withdrawn && peer.has_subnet_of(vip) && peer.penalty(vip) <= own_penalty;
+    let mut awaited = input.holders.awaited_peers();
+    awaited.any(|name| input.candidates.get(name).is_none_or(could_keep))
+}

@@ -1,0 +1,38 @@
+//! Predictions for groups with `preempt: false`.
+
+use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
+use kubectl_purelb::cluster_view::ClusterView;
+use kubectl_purelb::commands::explain;
+
+use crate::fixtures::{agent_status, cluster_with, codes_and_objects, finding_message, render_table};
+
+/// The VIP is on node b, although the hash prefers a.
+fn cluster_with_versions(versions: [&str; 3]) -> ClusterSnapshot {
+    let mut cluster = cluster_with(&["{kind: ServiceGroup, metadata: {name: default, namespace: purelb}, \
+        spec: {preempt: false, local: {v4pool: {pool: 10.0.0.1-10.0.0.9, subnet: 10.0.0.0/16}}}}"]);
+    agent_status(&mut cluster, 1).announcing = std::mem::take(&mut agent_status(&mut cluster, 0).announcing);
+    for (index, version) in versions.into_iter().enumerate() {
+        version.clone_into(&mut agent_status(&mut cluster, index).version);
+    }
+    cluster
+}
+
+fn explain_web(cluster: &ClusterSnapshot) -> String {
+    render_table(&explain::explain_target(&ClusterView::new(cluster), "web", "default").unwrap())
+}
+
+#[test]
+fn holder_is_the_predicted_owner() {
+    let cluster = cluster_with_versions(["0.6.0", "0.10.1", "1.0.0"]);
+    let text = explain_web(&cluster);
+    assert!(text.contains("→ b (preempt: false); standby a"), "{text}");
+    assert!(codes_and_objects(&cluster).iter().all(|(code, _)| *code != "PLB313"));
+}
+
+#[test]
+fn older_agent_restores_the_hash_and_is_reported() {
+    let cluster = cluster_with_versions(["0.6.0", "0.6.0", "0.5.0"]);
+    let text = explain_web(&cluster);
+    assert!(text.contains("→ a; standby"), "{text}");
+    assert!(finding_message(&cluster, "PLB313").contains("running on c."));
+}

@@ -1,0 +1,204 @@
+//! `preempt: false`: connects the exchange of held VIPs to the agent's view of its peers, elections and announcements.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use decisions::placement::health::{HealthCheck, SubnetHealth};
+use decisions::placement::holders::{HolderTable, ListStatus};
+use decisions::placement::plan::{self, CandidateNode, MemberState, Placement, VipPlan};
+use decisions::placement::reconcile_scope::ReconcileScope;
+use ipnet::IpNet;
+
+use super::context::Context;
+use super::effect::Effect;
+use super::effect_queue::EffectQueue;
+use super::health_controller::HealthController;
+use crate::liveness::detector::PeerState;
+use crate::liveness::holder_exchange::{HolderExchange, PeerContact};
+use crate::liveness::members::HolderMessage;
+use crate::vips::kernel::KernelSnapshot;
+use crate::vips::neighbor::AnnounceTarget;
+use crate::vips::reannounce::AnnouncedVips;
+
+/// If a step is this late, the node was paused, and peers may have taken its VIPs.
+const MAX_STEP_LAG: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Default)]
+pub(super) struct HolderController {
+    exchange: HolderExchange,
+    has_dead_link: bool,
+    /// Whether a peer that is unreachable now could reach its gateway before.
+    has_lost_peer_with_gateway: bool,
+    /// VIPs to announce again once the peers have confirmed that this node still owns them.
+    deferred_announcements: BTreeSet<IpAddr>,
+    deadline: Option<Duration>,
+}
+
+impl HolderController {
+    pub(super) fn start(&mut self, ctx: &Context, kernel: &KernelSnapshot) {
+        let session = ctx.now.wall_clock.as_microsecond().unsigned_abs();
+        let vips = kernel.managed_addresses().map(|address| address.ip).collect();
+        self.exchange = HolderExchange::new(ctx.node_name(), session, vips, ctx.settings.takeover_delay);
+    }
+
+    pub(super) const fn table(&self) -> &HolderTable {
+        self.exchange.table()
+    }
+
+    pub(super) const fn next_deadline(&self) -> Option<Duration> {
+        self.deadline
+    }
+
+    /// Handles timeouts and replies before the election of a step.
+    pub(super) fn begin_step(&mut self, ctx: &Context, health: &HealthController, effects: &mut EffectQueue) {
+        let now = ctx.now.uptime;
+        if self.deadline.is_some_and(|deadline| now > deadline + MAX_STEP_LAG) {
+            self.confirm_ownership(now);
+        }
+
+        self.update_cut_off(ctx, health);
+        if self.exchange.update_statuses(now) {
+            effects.requeue_all(now);
+        }
+    }
+
+    /// Asks the peers whether they have taken VIPs from this node.
+    pub(super) fn confirm_ownership(&mut self, now: Duration) {
+        self.exchange.catch_up(now, |status| status == ListStatus::Current);
+    }
+
+    /// Tracks the peers while any group has `preempt: false`.
+    pub(super) fn update_peers(
+        &mut self,
+        ctx: &Context,
+        candidates: &BTreeMap<String, CandidateNode>,
+        health: &HealthController,
+        has_dead_link: bool,
+    ) {
+        let mut peers = BTreeMap::new();
+        if !ctx.cluster.groups().all_preempt() {
+            let names: BTreeSet<&String> = candidates.keys().chain(ctx.peers.keys()).collect();
+            for name in names {
+                let contact = self.peer_contact(ctx, name, candidates.get(name));
+                peers.extend(contact.map(|contact| (name.clone(), contact)));
+            }
+        }
+
+        let lost = peers.iter().filter(|(_, contact)| !contact.is_reachable);
+        let mut lost = lost.filter_map(|(name, _)| candidates.get(name));
+        self.has_lost_peer_with_gateway = lost.any(|peer| reaches_gateway(&peer.health));
+        self.has_dead_link = has_dead_link;
+
+        self.exchange.set_peers(ctx.now.uptime, peers);
+        self.update_cut_off(ctx, health);
+    }
+
+    /// A peer stays tracked after the election has forgotten it, because this node may be the one that is away.
+    fn peer_contact(&self, ctx: &Context, name: &str, candidate: Option<&CandidateNode>) -> Option<PeerContact> {
+        let (address, is_reachable) = match candidate {
+            Some(peer) if peer.always_preempts => return None,
+            Some(peer) => (peer.gossip_address?, is_agent_reachable(ctx, name, peer)),
+            None => (self.exchange.address_of(name)?, false),
+        };
+        Some(PeerContact { address, is_reachable })
+    }
+
+    /// When nodes lose each other, the gateway tells which side still has the clients.
+    fn update_cut_off(&mut self, ctx: &Context, health: &HealthController) {
+        let is_enabled = !ctx.cluster.groups().all_preempt();
+        let may_be_split = self.has_lost_peer_with_gateway || !self.exchange.has_reachable_peer();
+        let is_cut_off = is_enabled && (self.has_dead_link || may_be_split && !reaches_gateway(&health.health()));
+        self.exchange.set_cut_off(ctx.now.uptime, is_cut_off);
+    }
+
+    pub(super) fn handle_message(&mut self, ctx: &Context, message: HolderMessage, effects: &mut EffectQueue) {
+        let member = ctx.peer_view.live_members.get(&message.sender);
+        let address = member.map(|member| member.addr.ip());
+        let address = address.or_else(|| self.exchange.address_of(&message.sender));
+
+        let (reply, changed) = self.exchange.handle_message(message);
+        if let Some((address, reply)) = address.zip(reply) {
+            effects.push(Effect::SendHolderMessage(address, reply));
+        }
+
+        // Both nodes have held these, so clients may have learned the peer's MAC address.
+        let contested = changed.intersection(&self.exchange.table().local.vips);
+        self.deferred_announcements
+            .extend(contested.filter(|vip| is_preemption_disabled(ctx, **vip)));
+        effects.mark_dirty(changed);
+    }
+
+    pub(super) fn record_plan(&mut self, plan: &VipPlan, scope: &ReconcileScope) {
+        let in_scope = match scope {
+            ReconcileScope::All => &self.table().local.vips,
+            ReconcileScope::Vips(vips) => vips,
+        };
+        let removed = in_scope.iter().filter(|vip| !plan.placements.contains_key(vip));
+        let removed: Vec<(IpAddr, bool)> = removed.map(|vip| (*vip, false)).collect();
+
+        let placed = plan
+            .placements
+            .iter()
+            .map(|(vip, placement)| (*vip, matches!(placement, Placement::Local(_))));
+        self.exchange.record_held(placed.chain(removed));
+    }
+
+    /// Holds announcements back while a peer may have taken their VIPs. They would draw that peer's clients here.
+    pub(super) fn defer_announcements(&mut self, ctx: &Context, targets: &mut Vec<AnnounceTarget>) {
+        let is_affected = |target: &AnnounceTarget| is_preemption_disabled(ctx, target.ip);
+        if self.exchange.is_cut_off() && !self.exchange.is_catching_up() && targets.iter().any(is_affected) {
+            self.exchange
+                .catch_up(ctx.now.uptime, |status| status != ListStatus::Unavailable);
+        }
+
+        if self.exchange.is_catching_up() {
+            let deferred = targets.extract_if(.., |target| is_affected(target));
+            self.deferred_announcements.extend(deferred.map(|target| target.ip));
+        }
+    }
+
+    /// The deferred announcements that may be sent now.
+    pub(super) fn take_confirmed_announcements(&mut self, announced: &AnnouncedVips) -> Vec<AnnounceTarget> {
+        if self.exchange.is_catching_up() {
+            return Vec::new();
+        }
+        let deferred = std::mem::take(&mut self.deferred_announcements);
+        deferred.iter().filter_map(|vip| announced.get(vip).copied()).collect()
+    }
+
+    pub(super) fn send_due_requests(&mut self, now: Duration, effects: &mut EffectQueue) {
+        for (address, request) in self.exchange.take_due_requests(now) {
+            effects.push(Effect::SendHolderMessage(address, request));
+        }
+        self.deadline = self.exchange.next_deadline();
+    }
+
+    /// Reports no VIPs and tracks no peers from now on.
+    pub(super) fn withdraw_all(&mut self, now: Duration) {
+        self.record_plan(&VipPlan::default(), &ReconcileScope::All);
+        self.exchange.set_peers(now, BTreeMap::new());
+    }
+}
+
+fn is_preemption_disabled(ctx: &Context, vip: IpAddr) -> bool {
+    plan::is_preemption_disabled(ctx.cluster.groups(), ctx.cluster.managed_services(), vip)
+}
+
+fn reaches_gateway(health: &BTreeMap<IpNet, SubnetHealth>) -> bool {
+    health.values().any(|health| health.passes(HealthCheck::Gateway))
+}
+
+/// Whether the election may count a peer as alive in any subnet.
+fn is_agent_reachable(ctx: &Context, name: &str, peer: &CandidateNode) -> bool {
+    let targets = ctx
+        .peer_view
+        .peer_states
+        .iter()
+        .filter(|(target, _)| target.node == name);
+    let mut states = targets.map(|(_, state)| *state).peekable();
+    match peer.state {
+        MemberState::Member => states.peek().is_none() || states.any(|state| state != PeerState::Silent),
+        MemberState::Departed(_) => !peer.is_restarting && states.any(|state| state == PeerState::Agent),
+    }
+}

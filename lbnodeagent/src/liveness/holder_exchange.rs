@@ -1,0 +1,381 @@
+//! The protocol by which agents learn which VIPs their peers hold, without the API server. Pure: time is a parameter.
+//!
+//! An agent sends its list to every reachable peer when the list changes, when the peer returns, and now and then
+//! otherwise. It repeats the request until the peer replies with its own list. An agent that tracks no peers only
+//! replies.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use decisions::placement::holders::{HeldVips, HolderTable, ListStatus};
+
+use crate::liveness::members::{HolderMessage, ListVersion};
+use crate::liveness::timers::{ABSENT_PEER_TIMEOUT, LIST_POLL_INTERVAL, LIST_RETRY_INTERVAL, LIST_TIMEOUT};
+
+/// Limits a node to ten polls a second in a large cluster.
+const POLL_INTERVAL_PER_PEER: Duration = Duration::from_millis(100);
+/// The epoch of a node that may be cut off. Its clients are probably served elsewhere, so it loses every conflict.
+const CUT_OFF_EPOCH: u64 = 0;
+/// The epoch of a connected node that hasn't taken a VIP yet.
+const FIRST_EPOCH: u64 = 1;
+
+/// A peer as the gossip and the failure detector see it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PeerContact {
+    pub(crate) address: IpAddr,
+    pub(crate) is_reachable: bool,
+}
+
+#[derive(Debug)]
+struct PeerSession {
+    contact: PeerContact,
+    /// The version of the peer's list in the table.
+    received: ListVersion,
+    /// The version of this node's list that the peer has.
+    acknowledged: ListVersion,
+    last_request_at: Duration,
+    unanswered_since: Option<Duration>,
+    wait: Option<ListWait>,
+    has_timed_out: bool,
+}
+
+/// The wait for a new list. It ends when the peer has replied and is reachable, since only then does the election
+/// count it as a holder.
+#[derive(Clone, Copy, Debug)]
+struct ListWait {
+    since: Duration,
+    has_reply: bool,
+}
+
+impl PeerSession {
+    fn new(address: IpAddr) -> Self {
+        Self {
+            contact: PeerContact {
+                address,
+                is_reachable: false,
+            },
+            received: ListVersion::default(),
+            acknowledged: ListVersion::default(),
+            last_request_at: Duration::ZERO,
+            unanswered_since: None,
+            wait: None,
+            has_timed_out: false,
+        }
+    }
+
+    const fn status(&self) -> ListStatus {
+        match (self.wait, self.contact.is_reachable, self.has_timed_out) {
+            (Some(_), ..) => ListStatus::Awaited,
+            (None, false, _) => ListStatus::LastKnown,
+            (None, true, true) => ListStatus::Unavailable,
+            (None, true, false) => ListStatus::Current,
+        }
+    }
+
+    const fn start_wait(&mut self, now: Duration) {
+        self.wait = Some(ListWait {
+            since: now,
+            has_reply: false,
+        });
+        self.unanswered_since = None;
+        self.has_timed_out = false;
+    }
+
+    fn timeout_at(&self, takeover_delay: Duration) -> Option<Duration> {
+        match self.wait {
+            Some(wait) if wait.has_reply || self.contact.is_reachable => {
+                Some(wait.since + LIST_TIMEOUT + takeover_delay)
+            }
+            Some(wait) => Some(wait.since + ABSENT_PEER_TIMEOUT),
+            None if self.status() == ListStatus::Current => {
+                Some(self.unanswered_since? + LIST_TIMEOUT + takeover_delay)
+            }
+            None => None,
+        }
+    }
+
+    fn request_at(&self, version: ListVersion, poll_interval: Duration) -> Option<Duration> {
+        let pause = match self.status() {
+            ListStatus::LastKnown => return None,
+            ListStatus::Unavailable => poll_interval,
+            _ if self.unanswered_since.is_some() => LIST_RETRY_INTERVAL,
+            _ if self.acknowledged != version || self.wait.is_some_and(|wait| !wait.has_reply) => Duration::ZERO,
+            _ => poll_interval,
+        };
+        Some(self.last_request_at + pause)
+    }
+}
+
+/// The default doesn't know this node's VIPs yet, and doesn't reply.
+#[derive(Debug, Default)]
+pub(crate) struct HolderExchange {
+    node: String,
+    takeover_delay: Duration,
+    table: HolderTable,
+    /// The version of this node's list.
+    version: ListVersion,
+    highest_epoch: u64,
+    sessions: BTreeMap<String, PeerSession>,
+    is_cut_off: bool,
+    /// Set while this node waits for lists because it may have missed a takeover itself.
+    is_catching_up: bool,
+}
+
+impl HolderExchange {
+    /// `vips` are the addresses that the previous process has left on this node.
+    pub(crate) fn new(node: &str, session: u64, vips: BTreeSet<IpAddr>, takeover_delay: Duration) -> Self {
+        let local = HeldVips {
+            epoch: CUT_OFF_EPOCH,
+            vips,
+        };
+        Self {
+            node: node.to_owned(),
+            takeover_delay,
+            table: HolderTable {
+                local,
+                peers: BTreeMap::new(),
+            },
+            version: ListVersion { session, sequence: 1 },
+            highest_epoch: FIRST_EPOCH,
+            ..Self::default()
+        }
+    }
+
+    pub(crate) const fn table(&self) -> &HolderTable {
+        &self.table
+    }
+
+    pub(crate) const fn is_cut_off(&self) -> bool {
+        self.is_cut_off
+    }
+
+    pub(crate) const fn is_catching_up(&self) -> bool {
+        self.is_catching_up
+    }
+
+    pub(crate) fn has_reachable_peer(&self) -> bool {
+        self.sessions.values().any(|session| session.contact.is_reachable)
+    }
+
+    pub(crate) fn address_of(&self, peer: &str) -> Option<IpAddr> {
+        Some(self.sessions.get(peer)?.contact.address)
+    }
+
+    /// Replaces the tracked peers, and waits for the lists of those that have become reachable.
+    pub(crate) fn set_peers(&mut self, now: Duration, peers: BTreeMap<String, PeerContact>) {
+        let was_alone = !self.has_reachable_peer();
+        self.sessions.retain(|name, _| peers.contains_key(name));
+        self.table.peers.retain(|name, _| peers.contains_key(name));
+
+        let mut has_returning_peer = false;
+        for (name, contact) in peers {
+            self.table.peers.entry(name.clone()).or_default();
+            let session = self
+                .sessions
+                .entry(name)
+                .or_insert_with(|| PeerSession::new(contact.address));
+            match (session.contact.is_reachable, contact.is_reachable) {
+                (false, true) => {
+                    has_returning_peer |= session.wait.is_none();
+                    session.start_wait(now);
+                }
+                (true, false) if !self.is_catching_up => session.wait = None,
+                _ => {}
+            }
+            session.contact = contact;
+        }
+
+        // If this node is the one that returns, the peers that still seem dead probably aren't.
+        if has_returning_peer && (was_alone || self.is_cut_off) {
+            self.catch_up(now, |status| status == ListStatus::LastKnown);
+        }
+        self.update_statuses(now);
+    }
+
+    /// Records whether this node may be cut off from its peers and clients.
+    pub(crate) fn set_cut_off(&mut self, now: Duration, is_cut_off: bool) {
+        let was_cut_off = std::mem::replace(&mut self.is_cut_off, is_cut_off);
+        if is_cut_off {
+            self.set_epoch(CUT_OFF_EPOCH);
+        } else if was_cut_off {
+            self.catch_up(now, |_| true);
+        }
+    }
+
+    /// Waits for new lists from the peers with a matching status, because this node may have missed a takeover.
+    pub(crate) fn catch_up(&mut self, now: Duration, matches: impl Fn(ListStatus) -> bool) {
+        for (name, session) in &mut self.sessions {
+            if matches(session.status())
+                && let Some(entry) = self.table.peers.get_mut(name)
+            {
+                session.start_wait(now);
+                entry.status = session.status();
+            }
+        }
+        self.is_catching_up = self.sessions.values().any(|session| session.wait.is_some());
+    }
+
+    /// Ends the waits that are over. Returns whether any status has changed.
+    pub(crate) fn update_statuses(&mut self, now: Duration) -> bool {
+        let mut is_changed = false;
+        for (name, session) in &mut self.sessions {
+            session
+                .wait
+                .take_if(|wait| wait.has_reply && session.contact.is_reachable);
+            if session.timeout_at(self.takeover_delay).is_some_and(|at| at <= now) {
+                session.wait = None;
+                session.has_timed_out = true;
+                if session.contact.is_reachable {
+                    tracing::warn!(
+                        node = name,
+                        "peer doesn't report its VIPs, so they may move despite preempt: false"
+                    );
+                }
+            }
+            if let Some(entry) = self.table.peers.get_mut(name) {
+                is_changed |= std::mem::replace(&mut entry.status, session.status()) != entry.status;
+            }
+        }
+
+        self.is_catching_up &= self.table.awaited_peers().next().is_some();
+        is_changed
+    }
+
+    /// Records the result of an election: for each VIP, whether this node holds it.
+    pub(crate) fn record_held(&mut self, results: impl IntoIterator<Item = (IpAddr, bool)>) {
+        let (mut has_taken, mut has_released) = (false, false);
+        for (vip, is_held) in results {
+            if is_held {
+                has_taken |= self.table.local.vips.insert(vip);
+            } else {
+                has_released |= self.table.local.vips.remove(&vip);
+            }
+        }
+        self.version.sequence += u64::from(has_taken || has_released);
+
+        if !self.is_cut_off && (has_taken || !self.is_catching_up) {
+            self.highest_epoch = self.highest_epoch.saturating_add(has_taken.into());
+            let lowest = if has_taken { self.highest_epoch } else { FIRST_EPOCH };
+            self.set_epoch(self.table.local.epoch.max(lowest));
+        }
+        self.forget_moved_vips();
+    }
+
+    fn set_epoch(&mut self, epoch: u64) {
+        self.version.sequence += u64::from(self.table.local.epoch != epoch);
+        self.table.local.epoch = epoch;
+    }
+
+    /// Removes VIPs that another node has taken from the lists of unreachable peers, which can't report that.
+    fn forget_moved_vips(&mut self) {
+        let (absent, others): (Vec<_>, Vec<_>) = self
+            .table
+            .peers
+            .iter_mut()
+            .partition(|(_, peer)| peer.status == ListStatus::LastKnown);
+        let current = others.iter().filter(|(_, peer)| peer.status == ListStatus::Current);
+        let lists: Vec<&HeldVips> = current.map(|(_, peer)| &peer.held).chain([&self.table.local]).collect();
+
+        for (name, peer) in absent {
+            let count = peer.held.vips.len();
+            peer.held
+                .vips
+                .retain(|vip| !lists.iter().any(|list| list.vips.contains(vip)));
+            if peer.held.vips.len() < count
+                && let Some(session) = self.sessions.get_mut(name)
+            {
+                session.received = ListVersion::default();
+            }
+        }
+    }
+
+    /// Returns the reply to a request, and the VIPs whose election may now have a different result.
+    pub(crate) fn handle_message(&mut self, message: HolderMessage) -> (Option<HolderMessage>, BTreeSet<IpAddr>) {
+        let HolderMessage {
+            sender,
+            is_reply,
+            version,
+            received: acknowledged,
+            list,
+        } = message;
+        self.highest_epoch = self.highest_epoch.max(list.as_ref().map_or(0, |list| list.epoch));
+
+        let mut changed = BTreeSet::new();
+        // An untracked peer must not keep repeating its list.
+        let mut received = version;
+        if let (Some(session), Some(entry)) = (self.sessions.get_mut(&sender), self.table.peers.get_mut(&sender)) {
+            if version.session == session.received.session && version.sequence < session.received.sequence {
+                return (None, changed);
+            }
+
+            if let Some(list) = list {
+                changed.extend(list.vips.symmetric_difference(&entry.held.vips));
+                changed.extend(list.vips.intersection(&self.table.local.vips));
+                entry.held = list;
+                session.received = version;
+            }
+            session.acknowledged = acknowledged;
+            received = session.received;
+
+            // Only a reply proves that messages pass in both directions.
+            if is_reply && received == version {
+                session.unanswered_since = None;
+                session.has_timed_out = false;
+                session.wait.iter_mut().for_each(|wait| wait.has_reply = true);
+            }
+        }
+
+        let is_reply_due = !is_reply && self.version != ListVersion::default();
+        (
+            is_reply_due.then(|| self.build_message(true, received, acknowledged)),
+            changed,
+        )
+    }
+
+    /// The requests to send now, each with its destination.
+    pub(crate) fn take_due_requests(&mut self, now: Duration) -> Vec<(IpAddr, HolderMessage)> {
+        let poll_interval = self.poll_interval();
+        let mut due = Vec::new();
+        for session in self.sessions.values_mut() {
+            if session
+                .request_at(self.version, poll_interval)
+                .is_some_and(|at| at <= now)
+            {
+                session.last_request_at = now;
+                session.unanswered_since.get_or_insert(now);
+                due.push((session.contact.address, session.received, session.acknowledged));
+            }
+        }
+
+        let to_request =
+            |(address, received, acknowledged)| (address, self.build_message(false, received, acknowledged));
+        due.into_iter().map(to_request).collect()
+    }
+
+    fn build_message(&self, is_reply: bool, received: ListVersion, acknowledged: ListVersion) -> HolderMessage {
+        HolderMessage {
+            sender: self.node.clone(),
+            is_reply,
+            version: self.version,
+            received,
+            list: (acknowledged != self.version).then(|| self.table.local.clone()),
+        }
+    }
+
+    fn poll_interval(&self) -> Duration {
+        let peer_count = u32::try_from(self.sessions.len()).unwrap_or(u32::MAX);
+        LIST_POLL_INTERVAL.max(POLL_INTERVAL_PER_PEER.saturating_mul(peer_count))
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Duration> {
+        let poll_interval = self.poll_interval();
+        let deadlines = self.sessions.values().flat_map(|session| {
+            [
+                session.request_at(self.version, poll_interval),
+                session.timeout_at(self.takeover_delay),
+            ]
+        });
+        deadlines.flatten().min()
+    }
+}
