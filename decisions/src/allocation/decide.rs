@@ -461,14 +461,14 @@ impl<'a> AllocationContext<'a> {
         }
 
         let has_former = |candidate: &CandidateGroup| self.former_in_group(candidate, family).is_some();
-        let had_former = |candidate: &CandidateGroup| {
+        let was_used = |candidate: &CandidateGroup| {
             let mut former = self.former_addresses();
             former.any(|ip| Family::of(ip) == family && is_in_ranges(candidate.group, ip))
         };
         let mut candidates: Vec<_> = self.candidates.iter().collect();
         candidates.sort_by_key(|candidate| {
             let candidate = candidate.as_ref();
-            (!candidate.is_ok_and(has_former), !candidate.is_ok_and(had_former))
+            (!candidate.is_ok_and(has_former), !candidate.is_ok_and(was_used))
         });
 
         let mut refusals: Vec<Refusal> = Vec::new();
