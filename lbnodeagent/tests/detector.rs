@@ -6,9 +6,10 @@ mod common;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
-use common::{FrameCapture, GOSSIP_KEY, addr, create_veth_pair, find_link, in_namespace, ip};
+use common::{FrameCapture, GOSSIP_KEY, NeighborHost, addr, create_veth_pair, find_link, in_namespace, ip};
 use lbnodeagent::liveness::allowlist::PeerAllowlist;
 use lbnodeagent::liveness::detector::packet::{DetectorPacket, PACKET_LEN, PacketKeys, PacketKind, node_id};
 use lbnodeagent::liveness::detector::{
@@ -221,5 +222,99 @@ fn kernel_is_probed_from_own_address_and_only_replies_count() {
         let mut pairs = requests.iter().zip(forms.iter().cycle());
         let forms_alternate = !requests.is_empty() && pairs.all(|(frame, form)| frame == form);
         assert_eq!((forms_alternate, states.borrow()[&target]), (true, PeerState::Unheard));
+    });
+}
+
+/// A detector that watches a peer. The peer's agent runs on loopback, and a neighbouring host plays its kernel.
+struct WatchedPeer {
+    prober: DetectorHandle,
+    agent: Option<DetectorHandle>,
+    target: ProbeTarget,
+    _host: NeighborHost,
+}
+
+impl WatchedPeer {
+    /// Returns when the peer has been healthy for a while, on a network that passes all ARP packets.
+    async fn start() -> Self {
+        create_veth_pair();
+        let (near, far) = (find_link("eth0").await, find_link("far0").await);
+        let host = NeighborHost::new();
+        ip("address add 10.31.0.2/32 dev lo");
+        let (own_ip, address) = (addr("10.31.0.1"), addr("10.31.0.2"));
+
+        let allowlist = PeerAllowlist::default();
+        allowlist.set([own_ip, address].into());
+        let [prober, agent] = [("prober", own_ip), ("peer", address)].map(|(name, ip)| {
+            let config = DetectorConfig {
+                allowlist: allowlist.clone(),
+                bind: vec![(ip, DETECTOR_PORT).into()],
+                ..DetectorConfig::new(name.to_owned(), GossipKeys::new(GOSSIP_KEY, []).unwrap())
+            };
+            DetectorHandle::start(&config).unwrap()
+        });
+
+        let probe = NeighborProbeParams {
+            ip: address,
+            mac: far.mac.unwrap(),
+            own_mac: near.mac.unwrap(),
+            own_ip,
+        };
+        let target = ProbeTarget {
+            node: "peer".into(),
+            link: near.index,
+            address,
+        };
+        prober.set_targets(add_owner_targets(
+            &ProbeAssignment::new(),
+            &[(target.clone(), Some(probe))].into(),
+        ));
+
+        let peer = Self {
+            prober,
+            agent: Some(agent),
+            target,
+            _host: host,
+        };
+        assert!(peer.reaches(PeerState::Agent, WAIT_TIMEOUT).await);
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        peer
+    }
+
+    async fn reaches(&self, state: PeerState, within: Duration) -> bool {
+        let mut states = self.prober.peer_states();
+        let reached = states.wait_for(|states| states.get(&self.target) == Some(&state));
+        timeout(within, reached).await.is_ok()
+    }
+}
+
+/// From now on, only ARP requests with a sender address get a reply.
+fn drop_replies_to_arp_probes() {
+    let rules = "table netdev switch { chain port { type filter hook ingress device eth0 priority 0; \
+                 arp daddr ip 0.0.0.0 drop; }; }";
+    assert!(Command::new("nft").arg(rules).status().unwrap().success());
+}
+
+/// A switch with ARP suppression keeps answering ordinary requests for a dead node.
+#[test]
+fn dead_peer_behind_arp_suppression_is_silent() {
+    in_namespace(async || {
+        let mut peer = WatchedPeer::start().await;
+        peer.agent = None;
+        drop_replies_to_arp_probes();
+        assert!(peer.reaches(PeerState::Silent, WAIT_TIMEOUT).await);
+    });
+}
+
+/// The inspection is turned on while the agents run.
+#[test]
+fn peer_without_agent_behind_arp_inspection_stays_alive() {
+    in_namespace(async || {
+        let mut peer = WatchedPeer::start().await;
+        drop_replies_to_arp_probes();
+        tokio::time::sleep(Duration::from_secs(9)).await;
+
+        peer.agent = None;
+        assert!(peer.reaches(PeerState::Node, WAIT_TIMEOUT).await);
+        assert!(!peer.reaches(PeerState::Silent, Duration::from_millis(1500)).await);
     });
 }

@@ -8,7 +8,7 @@
 //! With [`ProbeMode::Continuous`]:
 //!
 //! - The target's agent sends a heartbeat every [`HEARTBEAT_INTERVAL`], or at the requested interval. Without a failure
-//!   there is no other traffic.
+//!   the only other traffic is an occasional ARP probe: see `arp_probe_check`.
 //! - If a heartbeat is late, the target is *suspect*, and its agent is probed every 10 ms. From the second probe on its
 //!   kernel is probed too, by ARP or neighbour solicitation. A kernel answers at once even if its CPUs are busy or the
 //!   agent was killed. Its VIPs work then, so nothing has to move.
@@ -34,6 +34,7 @@
 //! - While a node is silent at one address, it is probed slowly at its other addresses.
 
 mod adaptive_timeout;
+mod arp_probe_check;
 mod counters;
 mod heartbeat;
 mod kernel_probe_budget;

@@ -9,6 +9,7 @@ use decisions::placement::peer_state::{PeerState, PeerStates, ProbeTarget};
 use ipnet::IpNet;
 
 use super::adaptive_timeout::min_timeout;
+use super::arp_probe_check::{ArpProbeCheck, LinkProbe};
 use super::heartbeat::{HEARTBEAT_INTERVAL, HeartbeatSender, IncomingProbe, answer_count};
 use super::kernel_probe_budget::{KernelProbeBudget, Peer};
 use super::packet::node_id;
@@ -47,6 +48,7 @@ pub struct FailureDetector {
     /// The penalties of this node. Heartbeats carry them, so that peers know them without gossip.
     own_penalties: BTreeMap<IpNet, u8>,
     kernel_probes: KernelProbeBudget,
+    pub(super) arp_probe_check: ArpProbeCheck,
     /// Sequence number of the last requested answer.
     sequence: u64,
     /// When [`FailureDetector::poll`] should be called next.
@@ -438,11 +440,34 @@ impl FailureDetector {
         let (link, mut neighbor_probe) = (target.link, monitor.config.neighbor_probe?);
 
         // Some switches drop a request from 0.0.0.0. Strict `rp_filter` drops an ordinary one, if the peer's route to
-        // this node leaves by another card. So an unanswered probe is repeated in the other form.
-        if neighbor_probe.ip.is_ipv4() && monitor.unanswered_kernel_probes.is_multiple_of(2) {
+        // this node leaves by another card. So an unanswered probe is repeated in the other form. Where
+        // requests from 0.0.0.0 are known to pass, only they are used: a switch may answer ordinary ones itself.
+        let omits_sender =
+            self.arp_probe_check.passes_probes(link) || monitor.unanswered_kernel_probes.is_multiple_of(2);
+        if neighbor_probe.ip.is_ipv4() && omits_sender {
             neighbor_probe.own_ip = Ipv4Addr::UNSPECIFIED.into();
         }
         Some(OutgoingMessage::KernelProbe { link, neighbor_probe })
+    }
+
+    /// Returns the probe that [`ArpProbeCheck`] sends now. It needs no deadline, because healthy peers send heartbeats.
+    pub(super) fn poll_arp_probe_check(&mut self, now: Duration) -> Option<LinkProbe> {
+        if !self.arp_probe_check.is_due(now) {
+            return None;
+        }
+
+        let mut healthy = Vec::new();
+        for (target, monitor) in self.active.iter().filter_map(|index| self.monitors.get(*index)) {
+            if let Some(mut probe) = monitor.config.neighbor_probe
+                && target.address.is_ipv4()
+                && monitor.is_healthy()
+            {
+                // The configured address may be a VIP that the peer does not hold yet.
+                probe.ip = target.address;
+                healthy.push((target.link, probe));
+            }
+        }
+        self.arp_probe_check.poll(now, &healthy)
     }
 
     /// While a node is silent at one of its addresses, it is probed at the others too. If it is unresponsive at more

@@ -431,7 +431,7 @@ impl TargetMonitor {
     }
 
     /// Whether it is probed continuously, and answers.
-    fn is_healthy(&self) -> bool {
+    pub(super) fn is_healthy(&self) -> bool {
         self.is_continuous() && self.check_started_at.is_none() && self.state == PeerState::Agent
     }
 

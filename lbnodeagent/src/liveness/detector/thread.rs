@@ -314,12 +314,28 @@ impl DetectorThread {
             for message in self.detector.poll(now) {
                 self.send_message(message, now);
             }
+            self.check_arp_probes(now);
             self.kernel_prober.close_when_idle(now);
 
             if published_revision != self.detector.revision() {
                 published_revision = self.detector.revision();
                 self.publish_states();
             }
+        }
+    }
+
+    fn check_arp_probes(&mut self, now: Duration) {
+        let check = &mut self.detector.arp_probe_check;
+        if check.awaits_reply()
+            && let Some(listener) = &self.kernel_prober.check_replies
+        {
+            for (link, ip, mac) in listener.read_claims(MAX_READS_PER_POLL) {
+                check.handle_reply(now, link, ip, mac);
+            }
+        }
+
+        if let Some((link, probe)) = self.detector.poll_arp_probe_check(now) {
+            self.kernel_prober.send_check(link, &probe);
         }
     }
 
@@ -524,7 +540,7 @@ fn log_state_changes(before: &PeerStates, current: &PeerStates, port: u16) {
     }
 }
 
-/// Probes kernels by ARP and neighbour discovery. Its sockets are open only while a target is suspect.
+/// Probes kernels by ARP and neighbour discovery. Most of its sockets are open only while a target is suspect.
 #[derive(Default)]
 struct ArpNdProber {
     announcer: Option<NeighborAnnouncer>,
@@ -532,6 +548,8 @@ struct ArpNdProber {
     /// Listeners for all packets of the node that was probed last. They wake no thread.
     traffic: BTreeMap<Family, (ClaimListener, Mac)>,
     last_used: Duration,
+    /// Receives the replies to [`Self::send_check`]. It stays open, and wakes no thread.
+    check_replies: Option<ClaimListener>,
 }
 
 impl ArpNdProber {
@@ -547,9 +565,6 @@ impl ArpNdProber {
                 ClaimListener::open(is_v4)
             };
             self.listeners.extend(listener.map(|listener| (family, listener)));
-        }
-        if self.announcer.is_none() {
-            self.announcer = NeighborAnnouncer::open().ok();
         }
 
         let mac = probe.mac;
@@ -570,9 +585,28 @@ impl ArpNdProber {
             (IpAddr::V6(ip), IpAddr::V6(own)) => unicast_solicitation(own_mac, own, ip, mac).to_vec(),
             (IpAddr::V6(ip), IpAddr::V4(_)) => dad_solicitation(own_mac, ip, Some(mac)).to_vec(),
         };
+        self.send_frame(link, &frame);
+    }
+
+    /// Sends an ARP probe to a healthy peer.
+    fn send_check(&mut self, link: u32, probe: &NeighborProbeParams) {
+        match &self.check_replies {
+            // Replies to earlier probes prove nothing, and may have filled the buffer.
+            Some(listener) => listener.read_claims(MAX_READS_PER_POLL).for_each(drop),
+            None => self.check_replies = ClaimListener::open_arp_probe_replies().ok(),
+        }
+        if let IpAddr::V4(ip) = probe.ip {
+            self.send_frame(link, &arp_probe(probe.own_mac, ip, Some(probe.mac)));
+        }
+    }
+
+    fn send_frame(&mut self, link: u32, frame: &[u8]) {
+        if self.announcer.is_none() {
+            self.announcer = NeighborAnnouncer::open().ok();
+        }
         if let Some(announcer) = &self.announcer {
             // Frames that cannot be sent are as good as lost, and will be sent again.
-            let _ = announcer.try_send(link, &frame);
+            let _ = announcer.try_send(link, frame);
         }
     }
 

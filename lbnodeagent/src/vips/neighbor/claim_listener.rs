@@ -95,6 +95,16 @@ const ARP_ANSWER_FILTER: [SockFilter; 8] = [
     SockFilter::new(BPF_RET, 0, 0, 0),
 ];
 
+/// Replies to this host's ARP probes: their target address is 0.0.0.0.
+const ARP_PROBE_REPLY_FILTER: [SockFilter; 6] = [
+    SockFilter::new(BPF_LOAD_WORD, 0, 0, 14 + 24),
+    SockFilter::new(BPF_JEQ_K, 0, 3, 0),
+    SockFilter::new(BPF_LOAD_BYTE, 0, 0, PKTTYPE_OFFSET),
+    SockFilter::new(BPF_JEQ_K, 0, 1, PACKET_HOST),
+    SockFilter::new(BPF_RET, 0, 0, ACCEPT_FRAME),
+    SockFilter::new(BPF_RET, 0, 0, 0),
+];
+
 /// Neighbour advertisements to this host. Only those from the link have the hop limit 255.
 const SOLICITED_NA_FILTER: [SockFilter; 10] = [
     SockFilter::new(BPF_LOAD_BYTE, 0, 0, 14 + 6),
@@ -134,6 +144,10 @@ impl ClaimListener {
     /// Listens only for answers to this host, and for beacons.
     pub(crate) fn open_answers(is_v4: bool) -> io::Result<Self> {
         Self::with_filters(is_v4, &ARP_ANSWER_FILTER, &SOLICITED_NA_FILTER)
+    }
+
+    pub(crate) fn open_arp_probe_replies() -> io::Result<Self> {
+        Self::with_ethertype(ETHERTYPE_ARP, &ARP_PROBE_REPLY_FILTER)
     }
 
     /// Listens for all IP packets of one host. The kernel keeps only a few.
