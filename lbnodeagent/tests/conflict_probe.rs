@@ -262,3 +262,25 @@ fn many_hosts_are_identified_together() {
         assert_eq!(found.unwrap().unwrap(), claims);
     });
 }
+
+#[test]
+fn known_host_is_asked_only_for_the_given_node_address() {
+    in_namespace(async || {
+        create_veth_pair();
+        let mac = find_link("far0").await.mac.unwrap();
+        let _node = NeighborHost::new();
+        let link = find_link("eth0").await;
+        let announcer = NeighborAnnouncer::open().unwrap();
+        let vip = addr(VIPS[0]);
+
+        for (question, is_identified) in [(None, false), (Some("10.31.0.3"), false), (Some("10.31.0.2"), true)] {
+            let probe = ConflictProbeParams {
+                claims: [(vip, mac)].into(),
+                known_hosts: [(mac, question.map(addr))].into(),
+                ..conflict_probe(&link, &[vip], &["10.31.0.2", "10.31.0.3"])
+            };
+            let foreign = find_foreign_hosts(&announcer, &probe).await.unwrap();
+            assert_eq!(foreign.is_empty(), is_identified, "{question:?}");
+        }
+    });
+}

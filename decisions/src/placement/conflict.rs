@@ -7,12 +7,15 @@
 //! host claims an announced address, the node defends it and reports the conflict. This module is pure: the caller
 //! passes the time.
 
+mod probe_slots;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::Family;
 
+use self::probe_slots::ProbeSlots;
 use crate::placement::neighbor::frame::Mac;
 use crate::placement::neighbor::{RoutinePace, RoutineSender};
 use crate::placement::reconcile_scope::{LinkAddress, ReconcileScope};
@@ -65,6 +68,7 @@ pub struct ConflictDetector {
     overdue: BTreeMap<Family, BTreeSet<(Duration, LinkAddress)>>,
     /// When the last batch of probes for which announcements wait was sent.
     last_batch_at: Option<Duration>,
+    blocked_slots: ProbeSlots,
     /// Paces the probes for which no announcement waits.
     pub pace: RoutinePace,
 }
@@ -73,6 +77,8 @@ pub struct ConflictDetector {
 struct ProbeState {
     result: Option<ProbeResult>,
     probed_at: Duration,
+    /// The time of the next probe, if a foreign host keeps the address from being announced.
+    slot: Option<Duration>,
     is_probing: bool,
     confidence: ProbeConfidence,
     /// When a host last claimed it unsolicited, and when that last caused a probe.
@@ -249,7 +255,13 @@ impl ConflictDetector {
                 continue;
             }
 
-            let due_at = state.probed_at + wait;
+            let mut due_at = state.probed_at + wait;
+            if !is_announced && !wait.is_zero() {
+                due_at = *state
+                    .slot
+                    .get_or_insert_with(|| self.blocked_slots.reserve(now, due_at));
+            }
+
             let is_routine = is_announced && !wait.is_zero();
             if is_routine && due_at <= now {
                 let queue = self.overdue.entry(Family::of(address.1)).or_default();
@@ -342,6 +354,7 @@ impl ConflictDetector {
             let state = ProbeState {
                 result: Some(result),
                 probed_at: now,
+                slot: None,
                 is_probing: false,
                 confidence: match (before.confidence, result) {
                     (ProbeConfidence::Confirmed, _) | (_, ProbeResult::Free) => ProbeConfidence::Confirmed,

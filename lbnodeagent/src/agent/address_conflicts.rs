@@ -3,6 +3,8 @@
 //!
 //! A node on which no agent runs is foreign too: it may hold the address of the API server, and nobody reports that.
 
+mod known_hosts;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
@@ -14,6 +16,7 @@ use decisions::placement::peer_state::PeerState;
 use decisions::placement::plan::{DepartureAge, MemberState, VipPlan};
 use decisions::placement::reconcile_scope::{LinkAddress, ReconcileScope};
 
+use self::known_hosts::KnownHosts;
 use super::context::Context;
 use super::effect::Effect;
 use super::effect_queue::EffectQueue;
@@ -47,6 +50,7 @@ pub(super) struct ConflictTracker {
     pub(super) detector: ConflictDetector,
     pub(super) upcoming_probe_at: Option<Duration>,
     defenses: BTreeMap<IpAddr, RecentDefenses>,
+    known_hosts: KnownHosts,
     /// For each running probe, the nodes at its start. An agent that answers and then leaves the gossip is no longer
     /// known when the probe ends.
     nodes_at_probe_start: BTreeMap<LinkAddress, Arc<KnownNodes>>,
@@ -185,10 +189,11 @@ impl ConflictTracker {
         last_sync: Option<&FullSyncResult>,
         effects: &mut EffectQueue,
     ) {
-        let answers = result.unwrap_or_else(|error| {
+        let mut answers = result.unwrap_or_else(|error| {
             tracing::error!(%error, "cannot check addresses for conflicts: announcing them unchecked");
             BTreeMap::new()
         });
+        self.known_hosts.merge_answers(ctx.now.uptime, &mut answers);
         effects.mark_dirty(probed.iter().map(|(_, ip)| *ip));
 
         let mut nodes_at_start = None;
@@ -252,6 +257,14 @@ impl ConflictTracker {
         let services = ctx.cluster.managed_services();
         let node_ips = ctx.peers.values().flatten().filter(|ip| !services.has_vip(**ip));
         probe.node_addresses = peer_ips.chain(node_ips.copied()).collect();
+
+        let expected = due
+            .iter()
+            .filter_map(|address| self.detector.foreign_host(*address))
+            .collect();
+        probe.known_hosts = self
+            .known_hosts
+            .plan_questions(ctx.now.uptime, &expected, &probe.node_addresses);
 
         effects.push(Effect::ProbeConflicts(due, probe));
     }

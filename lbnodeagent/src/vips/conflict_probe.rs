@@ -44,6 +44,8 @@ pub struct ConflictProbeParams {
     pub peer_macs: BTreeSet<Mac>,
     /// Addresses of the other nodes. A host that has one of them is that node.
     pub node_addresses: BTreeSet<IpAddr>,
+    /// Hosts that an earlier probe has identified. Each is asked only for the given one of `node_addresses`, if any.
+    pub known_hosts: BTreeMap<Mac, Option<IpAddr>>,
 }
 
 /// A host that answers for a probed address.
@@ -89,7 +91,9 @@ pub async fn find_hosts(
         hosts.extend(host.map(|mac| ((target.link, *mac), target)));
     }
     let questions = hosts.iter().flat_map(|((_, host), from)| {
+        let known = probe.known_hosts.get(host);
         let nodes = probe.node_addresses.iter();
+        let nodes = nodes.filter(move |ip| known.is_none_or(|question| *question == Some(**ip)));
         nodes.map(move |&ip| (AnnounceTarget { ip, ..**from }, Some(*host)))
     });
     let questions: Vec<_> = questions.collect();

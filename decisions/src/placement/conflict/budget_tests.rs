@@ -138,6 +138,23 @@ fn busy_node(blocked: u8, contested: u8, upcoming: u8, spacing: Duration) -> Nod
     node
 }
 
+#[test]
+fn probes_of_blocked_addresses_are_spread_out() {
+    for (blocked, max_per_second) in [(15, 4), (40, 4), (100, 10)] {
+        let mut node = busy_node(blocked, 0, 0, Duration::ZERO);
+        node.run_until(SECOND);
+        node.probes.clear();
+        node.run_until(Duration::from_mins(2));
+
+        let mut times: Vec<Duration> = node.probes.values().flatten().copied().collect();
+        times.sort();
+        assert!(times.len() >= 10 * usize::from(blocked));
+        for probes in times.windows(max_per_second + 1) {
+            assert!(probes[max_per_second] >= probes[0] + SECOND, "{blocked}: {probes:?}");
+        }
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(8))]
 
