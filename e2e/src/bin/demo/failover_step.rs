@@ -4,14 +4,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::{Lab, LabNode, ProbeMode, ProbeReport, TrafficProbe, wait_until};
-use k8s_openapi::api::core::v1::Pod;
-use kube::api::ListParams;
-use kube::{Api, ResourceExt};
 
+use crate::connections::{CONNECTION_COUNT, open_connections, show_survivors, test_connections};
 use crate::printer::DemoPrinter;
 use crate::vips::{
-    BACKENDS, DescribeOutput, LOCAL_VIP, NAMESPACE, VIPS, curl, format_neighbor, neighbor_entry, neighbor_table,
-    owner_node,
+    DescribeOutput, LOCAL_VIP, NAMESPACE, VIPS, curl, format_neighbor, neighbor_entry, neighbor_table, owner_node,
 };
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
@@ -21,55 +18,47 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 const MIN_RESPONSES: usize = 50;
 
 /// Cuts the cable of the owner of a VIP and plugs it in again, while a client keeps asking.
-pub(crate) async fn show_failover(lab: &Lab, screen: &mut DemoPrinter) -> Result<()> {
+pub(crate) async fn show_failover(lab: &Lab, screen: &mut DemoPrinter, has_dsr: bool) -> Result<()> {
     let original_owner = owner_node(lab, LOCAL_VIP).await?;
     screen
         .run_step(
             &format!("{} loses its cable", original_owner.ns),
             &format!(
-                "A client asks {} every {} ms, over a new connection each time, while its owner {} is cut off.",
+                "A client holds {CONNECTION_COUNT} connections to {} open, and sends a request on a new connection \
+                 every {} ms. Then the VIP's owner, {}, is unplugged. With plain layer 2, all open connections break.",
                 LOCAL_VIP.address,
                 PROBE_INTERVAL.as_millis(),
                 original_owner.ns
             ),
-            async |screen| unplug_owner(lab, screen, original_owner).await,
+            async |screen| unplug_owner(lab, screen, original_owner, has_dsr).await,
         )
         .await?;
 
     screen
         .run_step(
             &format!("{} comes back", original_owner.ns),
-            "The same client while the cable is plugged in again and the VIP moves back.",
+            "The client keeps sending requests while the cable is plugged in again and the VIP moves back.",
             async |screen| plug_in_owner(lab, screen, original_owner).await,
         )
         .await
 }
 
-async fn unplug_owner(lab: &Lab, screen: &mut DemoPrinter, original_owner: &LabNode) -> Result<String> {
-    // Kubernetes takes long to detect a dead node and its Pods. That time must not be measured.
-    set_backends_ready(lab, original_owner, false).await?;
-    screen.print_note(&format!(
-        "The web server on {} is unready first: what is lost below is lost for the VIP alone.",
-        original_owner.ns
-    ));
-
+async fn unplug_owner(lab: &Lab, screen: &mut DemoPrinter, original_owner: &LabNode, has_dsr: bool) -> Result<String> {
+    let connections = open_connections(lab)?;
     let probe = start_probe(lab).await?;
     screen.print_command("switch", &format!("ip link set dev {} down", original_owner.ns));
     lab.unplug(&original_owner.ns).await?;
+
     let new_owner = wait_for_move(lab, |node| node.ns != original_owner.ns).await?;
-    let report = stop_probe(probe).await?;
-    screen.print_output([
-        format!("{report}"),
-        format!("The client was without the VIP for {}.", format_outage(&report)),
-    ]);
+    let (report, outcomes) = tokio::try_join!(stop_probe(probe), test_connections(connections))?;
+    screen.print_line("");
     show_owner(lab, screen, new_owner).await?;
+    let survived = show_survivors(lab, screen, &outcomes, original_owner, has_dsr)?;
+
     Ok(format!(
-        "{} moved to {}, lost for {} ({} requests of {})",
-        LOCAL_VIP.address,
+        "moved to {}; {survived} of {CONNECTION_COUNT} connections survived; {}",
         new_owner.ns,
-        format_outage(&report),
-        report.lost,
-        report.sent
+        describe_losses(&report)
     ))
 }
 
@@ -80,10 +69,9 @@ async fn plug_in_owner(lab: &Lab, screen: &mut DemoPrinter, original_owner: &Lab
     wait_for_move(lab, |node| node.ns == original_owner.ns).await?;
     let report = stop_probe(probe).await?;
 
-    screen.print_output([format!("{report}")]);
+    screen.print_line("");
     show_owner(lab, screen, original_owner).await?;
 
-    set_backends_ready(lab, original_owner, true).await?;
     let table = wait_until(
         "the client finds every local VIP at its owner",
         MOVE_TIMEOUT,
@@ -99,20 +87,21 @@ async fn plug_in_owner(lab: &Lab, screen: &mut DemoPrinter, original_owner: &Lab
         })
         .await?;
     }
-    screen.print_note("All six VIPs answer again.\n");
+    screen.print_note("All six VIPs respond again.\n");
 
     Ok(format!(
-        "{} moved back to {}, lost for {} ({} requests of {})",
-        LOCAL_VIP.address,
+        "moved back to {}; {}",
         original_owner.ns,
-        format_outage(&report),
-        report.lost,
-        report.sent
+        describe_losses(&report)
     ))
 }
 
-fn format_outage(report: &ProbeReport) -> String {
-    format!("{} ms", report.longest_outage.as_millis())
+fn describe_losses(report: &ProbeReport) -> String {
+    let (sent, outage) = (report.sent, report.longest_outage.as_millis());
+    match report.lost {
+        0 => format!("none of {sent} requests lost"),
+        lost => format!("{lost} of {sent} requests lost, {outage} ms outage"),
+    }
 }
 
 /// A probe of the VIP from the client, once it has been answered often enough.
@@ -191,29 +180,26 @@ async fn show_owner(lab: &Lab, screen: &mut DemoPrinter, node: &LabNode) -> Resu
     Ok(())
 }
 
-/// Makes a node's web servers ready or not, and waits until requests get there again, or no longer.
-async fn set_backends_ready(lab: &Lab, node: &LabNode, ready: bool) -> Result<()> {
-    let (selector, count) = BACKENDS;
-    let pods: Api<Pod> = Api::namespaced(lab.client(), NAMESPACE);
-    for pod in pods.list(&ListParams::default().labels(selector)).await? {
-        if pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref()) == Some(&node.name) {
-            lab.set_pod_ready(NAMESPACE, &pod.name_any(), ready).await?;
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gap_between_responses_is_an_outage_only_if_requests_were_lost() {
+        for (lost, expected) in [
+            (0, "none of 100 requests lost"),
+            (3, "3 of 100 requests lost, 43 ms outage"),
+        ] {
+            let report = ProbeReport {
+                sent: 100,
+                answered: 100 - lost,
+                lost,
+                longest_outage: Duration::from_millis(43),
+                outage_start: Duration::ZERO,
+                lost_at: Vec::new(),
+                nodes: [].into(),
+            };
+            assert_eq!(describe_losses(&report), expected);
         }
     }
-
-    if ready {
-        return lab.wait_for_ready_pods(NAMESPACE, selector, count).await.map(drop);
-    }
-
-    let description = format!("no kube-proxy sends requests to {}", node.ns);
-    wait_until(&description, MOVE_TIMEOUT, async || {
-        for via in lab.nodes() {
-            for _ in 0..20 {
-                let response = lab.http_get(&via.ns, &LOCAL_VIP.url()).await?;
-                ensure!(response.node != node.name, "{} does", via.ns);
-            }
-        }
-        Ok(())
-    })
-    .await
 }

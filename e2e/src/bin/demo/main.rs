@@ -1,8 +1,10 @@
 //! `make demo` and `make lab`: the product at work on a real cluster, for people to watch and to play with.
 //!
 //! The demo checks everything that it shows, and fails if a check fails. [`printer`] formats the output, [`tour`] has
-//! the steps, [`failover_step`] the unplugged cable, [`vips`] the Services, and [`lab_shell`] the shell.
+//! the steps, [`failover_step`] the unplugged cable, [`connections`] direct server return, [`vips`] the Services,
+//! and [`lab_shell`] the shell.
 
+mod connections;
 mod failover_step;
 mod lab_shell;
 mod printer;

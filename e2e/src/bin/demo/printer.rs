@@ -108,8 +108,13 @@ impl DemoPrinter {
     pub(crate) fn begin_step(&self, title: &str, explanation: &str) {
         let heading = heading_rule(&format!("{}. {title}", self.summary_rows.len() + 1));
         println!("\n{}", self.paint(AnsiStyle::Bold, &heading));
-        for line in wrap_text(explanation, LINE_WIDTH - OUTPUT_INDENT.len()) {
-            println!("{OUTPUT_INDENT}{line}");
+        self.print_paragraph(explanation);
+    }
+
+    /// Prints wrapped text, and an empty line.
+    pub(crate) fn print_paragraph(&self, text: &str) {
+        for line in wrap_text(text, LINE_WIDTH - OUTPUT_INDENT.len()) {
+            self.print_note(&line);
         }
         println!();
     }

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use crds::annotations;
 use e2e::{FrrRouter, Lab, LabNode, wait_until};
 
+use crate::connections::{detect_dsr, show_source_ip};
 use crate::failover_step;
 use crate::printer::{AnsiStyle, DemoPrinter};
 use crate::vips::{
@@ -52,9 +53,8 @@ pub(crate) async fn run(lab: &Lab, screen: &mut DemoPrinter) -> Result<()> {
     screen
         .run_step(
             "Installed",
-            "One kubectl apply on the empty cluster, then the allocator on m and a node agent on every node, each with \
-             the \
-             rights of its ServiceAccount only.",
+            "One kubectl apply installs Bellwether. The allocator runs on m and an agent on every node, each with only \
+             its ServiceAccount's permissions.",
             async |screen| show_install(lab, screen).await,
         )
         .await?;
@@ -62,9 +62,8 @@ pub(crate) async fn run(lab: &Lab, screen: &mut DemoPrinter) -> Result<()> {
     screen
         .run_step(
             "Two ServiceGroups, six Services",
-            "Look at EXTERNAL-IP: layer2-ippool gave its first three addresses and one that was asked for, bgp-ippool \
-             its \
-             first and one that was asked for. There are no node ports.",
+            "Look at EXTERNAL-IP: four Services get the next free address in their pool, and two get the static IP \
+             that they requested. No NodePorts are needed.",
             async |screen| show_services(lab, screen).await,
         )
         .await?;
@@ -79,19 +78,22 @@ pub(crate) async fn run(lab: &Lab, screen: &mut DemoPrinter) -> Result<()> {
         .await?;
 
     show_routing(lab, screen).await?;
+    let mut has_dsr = false;
     screen
         .run_step(
-            "Every VIP answers",
-            "The web servers answer with the address they saw, which is that of the node that serves the request. \
-             Local \
-             VIPs are asked from the LAN, routed ones from behind the router.",
-            async |screen| show_responses(lab, screen).await,
+            "Every VIP responds",
+            "The Pods respond with the source IP that they see. With externalTrafficPolicy: Cluster, that is a node's \
+             IP. Requests to local VIPs come from the LAN, and requests to routed VIPs from behind the router.",
+            async |screen| {
+                has_dsr = detect_dsr(lab, screen).await?;
+                show_responses(lab, screen, has_dsr).await
+            },
         )
         .await?;
 
     screen
         .run_step(
-            "Local VIPs: the neighbours of a client",
+            "Local VIPs: a client's ARP cache",
             "Look at the MAC addresses: each local VIP is at one node.",
             async |screen| show_neighbors(lab, screen).await,
         )
@@ -110,11 +112,20 @@ pub(crate) async fn run(lab: &Lab, screen: &mut DemoPrinter) -> Result<()> {
         .run_step(
             "Requests spread over the nodes",
             "Every request below has a source port of its own, which selects the node that serves it.",
-            async |screen| show_request_spread(lab, screen).await,
+            async |screen| show_request_spread(lab, screen, has_dsr).await,
         )
         .await?;
 
-    failover_step::show_failover(lab, screen).await?;
+    screen
+        .run_step(
+            "Pods see the client's source IP",
+            "externalTrafficPolicy: Local preserves the source IP. With plain layer 2, only Pods on the VIP's owner \
+             get traffic. With direct server return, Pods on every node do.",
+            async |screen| show_source_ip(lab, screen, has_dsr).await,
+        )
+        .await?;
+
+    failover_step::show_failover(lab, screen, has_dsr).await?;
     screen.print_summary();
     Ok(())
 }
@@ -148,12 +159,12 @@ async fn show_install(lab: &Lab, screen: &mut DemoPrinter) -> Result<String> {
             lab.exec(node, ["ip", "link", "show", "kube-lb0"]).await
         })
         .await?;
-        screen.print_note(&format!("{node}: the node agent has made kube-lb0"));
+        screen.print_note(&format!("{node}: the node agent has created kube-lb0"));
     }
 
     screen.print_line("");
     Ok(format!(
-        "{created} objects created at the first try, {} node agents",
+        "{created} objects created, {} node agents",
         product.agents.len()
     ))
 }
@@ -209,7 +220,7 @@ async fn show_services(lab: &Lab, screen: &mut DemoPrinter) -> Result<String> {
         "there are node ports:\n{output}"
     );
     screen.print_output(output.lines());
-    Ok(format!("{} Services have the addresses they should", VIPS.len()))
+    Ok(format!("{} Services have the expected addresses", VIPS.len()))
 }
 
 async fn show_descriptions(lab: &Lab, screen: &mut DemoPrinter) -> Result<String> {
@@ -263,9 +274,8 @@ async fn show_routing(lab: &Lab, screen: &mut DemoPrinter) -> Result<()> {
     screen
         .run_step(
             "Routed VIPs: the router's next hops",
-            "BIRD on w11 and w12 tells the router (FRR) what kube-lb0 holds: \
-             each routed VIP has both as next hops, and \
-             no local VIP is among the routes.",
+            "BIRD on w11 and w12 advertises the routed VIPs to the router (FRR) over BGP, so each has two next hops. \
+             Local VIPs are not advertised.",
             async |screen| {
                 for node in ["w11", "w12"] {
                     lab.start_bird(node).await?;
@@ -319,14 +329,14 @@ async fn show_next_hops(lab: &Lab, frr: &FrrRouter, screen: &mut DemoPrinter) ->
     ))
 }
 
-async fn show_responses(lab: &Lab, screen: &mut DemoPrinter) -> Result<String> {
+async fn show_responses(lab: &Lab, screen: &mut DemoPrinter, has_dsr: bool) -> Result<String> {
     for vip in &VIPS {
         let description = format!("{} answers to curl", vip.address);
         // kube-proxy may still be on its way.
         let response = wait_until(&description, SETTLE_TIMEOUT, async || {
             let response = curl(lab, vip).await?;
             let (node, pod) = (&response.ingress_node, &response.backend_node);
-            ensure!(node == pod, "{node} has served it by a Pod on {pod}");
+            ensure!(!has_dsr || node == pod, "{node} has served it by a Pod on {pod}");
             Ok(response)
         })
         .await?;
@@ -335,7 +345,7 @@ async fn show_responses(lab: &Lab, screen: &mut DemoPrinter) -> Result<String> {
         screen.print_note(&format!("{:<22} served by {}", response.body, response.backend_node));
     }
     screen.print_line("");
-    Ok(format!("{} of {} answer", VIPS.len(), VIPS.len()))
+    Ok(format!("{} of {} respond", VIPS.len(), VIPS.len()))
 }
 
 async fn show_neighbors(lab: &Lab, screen: &mut DemoPrinter) -> Result<String> {
@@ -397,7 +407,7 @@ async fn ipv4_lines(lab: &Lab, node: &LabNode, interface: &str) -> Result<Vec<St
     Ok(lines.map(str::to_owned).collect())
 }
 
-async fn show_request_spread(lab: &Lab, screen: &mut DemoPrinter) -> Result<String> {
+async fn show_request_spread(lab: &Lab, screen: &mut DemoPrinter, has_dsr: bool) -> Result<String> {
     let mut counts = BTreeMap::<String, usize>::new();
     screen.print_command(
         ROUTED_VIP.client_ns(),
@@ -419,7 +429,12 @@ async fn show_request_spread(lab: &Lab, screen: &mut DemoPrinter) -> Result<Stri
     );
 
     let nodes: Vec<_> = counts.keys().map(String::as_str).collect();
-    ensure!(nodes == ["m", "w11", "w12"], "the requests were served by {nodes:?}");
+    // m has no BGP session, so only direct server return brings requests there.
+    let expected: &[&str] = if has_dsr { &["m", "w11", "w12"] } else { &["w11", "w12"] };
+    ensure!(
+        expected.iter().all(|node| nodes.contains(node)),
+        "the requests were served by {nodes:?}"
+    );
     let counts: Vec<_> = counts
         .iter()
         .map(|(node, count)| format!("{count} by {node}"))
