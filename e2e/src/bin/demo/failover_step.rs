@@ -8,7 +8,7 @@ use e2e::{Lab, LabNode, ProbeMode, ProbeReport, TrafficProbe, wait_until};
 use crate::connections::{CONNECTION_COUNT, open_connections, show_survivors, test_connections};
 use crate::printer::DemoPrinter;
 use crate::vips::{
-    DescribeOutput, LOCAL_VIP, NAMESPACE, VIPS, curl, format_neighbor, neighbor_entry, neighbor_table, owner_node,
+    DescribeOutput, LOCAL_VIP, NAMESPACE, VIPS, format_neighbor, neighbor_entry, neighbor_table, owner_node,
 };
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
@@ -83,7 +83,7 @@ async fn plug_in_owner(lab: &Lab, screen: &mut DemoPrinter, original_owner: &Lab
 
     for vip in &VIPS {
         wait_until(&format!("{} answers", vip.address), MOVE_TIMEOUT, async || {
-            curl(lab, vip).await
+            lab.http_get(vip.client_ns(), &vip.url()).await
         })
         .await?;
     }
