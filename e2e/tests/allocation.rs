@@ -238,7 +238,9 @@ fn group_is_chosen_by_labels_then_order() -> Result<()> {
         services.wait_for_ingress("next", &["10.31.203.1"]).await?;
 
         services.apply("named", &in_group("second"), json!({})).await?;
-        services.wait_for_event("named", "pool \"second\" is disabled").await
+        services
+            .wait_for_event("named", "ServiceGroup \"second\" is disabled")
+            .await
     })
 }
 

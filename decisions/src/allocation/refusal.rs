@@ -71,7 +71,7 @@ pub enum Refusal {
     )]
     NoPrefix(String),
     /// The group assigns no more addresses.
-    #[error("pool \"{0}\" is disabled: use another ServiceGroup, or remove spec.disabled from this one")]
+    #[error("ServiceGroup \"{0}\" is disabled: use another ServiceGroup, or remove spec.disabled from this one")]
     Disabled(String),
     /// The Service names no group, and the group `default` is for others.
     #[error(

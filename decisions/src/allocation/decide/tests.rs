@@ -457,15 +457,21 @@ fn disabled_group_neither_assigns_nor_releases() {
 
     let mut pinned = request("new", "b", &[Family::V4]);
     for (req, expected) in [
-        (request("new", "a", &[Family::V4]), Err("pool \"a\" is disabled")),
-        (request("new", "", &[Family::V4]), Err("pool \"default\" is disabled")),
+        (
+            request("new", "a", &[Family::V4]),
+            Err("ServiceGroup \"a\" is disabled"),
+        ),
+        (
+            request("new", "", &[Family::V4]),
+            Err("ServiceGroup \"default\" is disabled"),
+        ),
         (request("new", "b", &[Family::V4]), Ok("10.1.0.1")),
         (
             {
                 pinned.pinned = ips(&["10.0.0.2"]);
                 pinned
             },
-            Err("pool \"a\" is disabled"),
+            Err("ServiceGroup \"a\" is disabled"),
         ),
     ] {
         let result = decide_addresses(&ledger, &req, &[]).map(|grant| grant.addresses);
