@@ -32,15 +32,15 @@ spec:
   - name: v1
     schema:
       openAPIV3Schema:
-        description: How node agents announce addresses, on all nodes or on those a selector names.
+        description: Configures how agents announce VIPs, on all nodes or on selected nodes.
         properties:
           spec:
-            description: How node agents announce addresses, on all nodes or on those a selector names.
+            description: Configures how agents announce VIPs, on all nodes or on selected nodes.
             properties:
               bgp:
-                description: >-
-                  BGP sessions for routed addresses. A node uses the object that would apply to
-                  it if there were only those with `bgp`.
+                description: |-
+                  BGP sessions for routed VIPs. A node chooses its BGP settings by the usual precedence, but only among
+                  LBNodeAgents that set `bgp`.
                 properties:
                   as:
                     description: The nodes' AS number.
@@ -154,7 +154,7 @@ spec:
                           description: "Selects the nodes that peer with this router. Default: all nodes."
                           properties:
                             matchExpressions:
-                              description: Requirements that its labels must meet besides, all of them.
+                              description: Additional requirements that the labels must all meet.
                               items:
                                 properties:
                                   key:
@@ -164,7 +164,7 @@ spec:
                                     description: "`In`, `NotIn`, `Exists` or `DoesNotExist`."
                                     type: string
                                   values:
-                                    description: "For `In` and `NotIn`: the values, one at least. Else none."
+                                    description: At least one value for `In` and `NotIn`. Must be empty for other operators.
                                     items:
                                       type: string
                                     type: array
@@ -232,59 +232,61 @@ spec:
                 type: object
               ignoreExcludeLabel:
                 description: |-
-                  Let nodes with the label node.kubernetes.io/exclude-from-external-load-balancers announce addresses. kubeadm and others set it on
-                  control-plane nodes. Absent: false.
+                  Let nodes with the label node.kubernetes.io/exclude-from-external-load-balancers announce addresses. kubeadm and
+                  others set it on control-plane nodes. Default: false.
                 type: boolean
               local:
-                description: The interfaces and how addresses are put on them.
+                description: Which interfaces to use, and how VIPs are added to them.
                 properties:
                   addressConfig:
-                    description: Lifetimes and routes of the addresses.
+                    description: Address lifetimes and prefix routes for VIPs.
                     properties:
                       dummyInterface:
-                        description: Addresses on the dummy interface.
+                        description: Settings for VIPs on the dummy interface.
                         properties:
                           noPrefixRoute:
                             description: |-
-                              Do not let the kernel add the prefix route of the address. Absent: true for IPv6 addresses on nodes'
-                              own interfaces, else false.
+                              Do not let the kernel add a prefix route for the address. Default: true for IPv6 addresses on nodes' own
+                              interfaces, otherwise false.
                             type: boolean
                           preferredLifetime:
                             description: |-
-                              Seconds until the kernel calls it deprecated; at most validLifetime. Absent or 0: at once, so that other
-                              programs do not take it for the node's own, but as validLifetime for IPv4 on the dummy interface.
-                              IPv6 addresses on nodes' own interfaces always are deprecated, so that nothing is sent from them.
+                              Seconds until the kernel marks the address as deprecated, at most `validLifetime`. If unset or 0, it is
+                              deprecated immediately, so that other software does not mistake it for the node IP; IPv4 addresses on the dummy
+                              interface use `validLifetime` instead. IPv6 addresses on the nodes' own interfaces are always deprecated, so
+                              that they are not used as source addresses.
                             maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                           validLifetime:
                             description: |-
-                              Seconds until the kernel drops the address unless it is refreshed, which happens when half of them
-                              are over. Absent or 0: never. Other values below 60 count as 60.
+                              Seconds until the kernel removes the address. The agent refreshes it after half that time. If unset or 0, the
+                              address never expires. Other values below 60 are treated as 60.
                             maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                         type: object
                       localInterface:
-                        description: Addresses on nodes' own interfaces.
+                        description: Settings for VIPs on the nodes' own interfaces.
                         properties:
                           noPrefixRoute:
                             description: |-
-                              Do not let the kernel add the prefix route of the address. Absent: true for IPv6 addresses on nodes'
-                              own interfaces, else false.
+                              Do not let the kernel add a prefix route for the address. Default: true for IPv6 addresses on nodes' own
+                              interfaces, otherwise false.
                             type: boolean
                           preferredLifetime:
                             description: |-
-                              Seconds until the kernel calls it deprecated; at most validLifetime. Absent or 0: at once, so that other
-                              programs do not take it for the node's own, but as validLifetime for IPv4 on the dummy interface.
-                              IPv6 addresses on nodes' own interfaces always are deprecated, so that nothing is sent from them.
+                              Seconds until the kernel marks the address as deprecated, at most `validLifetime`. If unset or 0, it is
+                              deprecated immediately, so that other software does not mistake it for the node IP; IPv4 addresses on the dummy
+                              interface use `validLifetime` instead. IPv6 addresses on the nodes' own interfaces are always deprecated, so
+                              that they are not used as source addresses.
                             maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                           validLifetime:
                             description: |-
-                              Seconds until the kernel drops the address unless it is refreshed, which happens when half of them
-                              are over. Absent or 0: never. Other values below 60 count as 60.
+                              Seconds until the kernel removes the address. The agent refreshes it after half that time. If unset or 0, the
+                              address never expires. Other values below 60 are treated as 60.
                             maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
@@ -292,16 +294,16 @@ spec:
                     type: object
                   detectConflicts:
                     description: |-
-                      Before an address is announced for the first time, ask its segment whether another host has it
-                      (RFC 5227, RFC 4862), and do not announce it then. Absent: true.
+                      Probe for address conflicts (RFC 5227, RFC 4862) before announcing a VIP for the first time, and do not announce
+                      it if another host uses it. Default: true.
                     type: boolean
                   dummyInterface:
-                    description: "Name of the dummy interface for routed addresses. Absent: kube-lb0."
+                    description: "Name of the dummy interface for routed addresses. Default: kube-lb0."
                     maxLength: 15
                     type: string
                   extlbint:
                     default: kube-lb0
-                    description: As dummyInterface (purelb.io/v1).
+                    description: The purelb.io/v1 name for `dummyInterface`.
                     maxLength: 15
                     type: string
                   garpConfig:
@@ -310,55 +312,57 @@ spec:
                       default.
                     properties:
                       count:
-                        description: "Rounds. Absent: 3."
+                        description: "Number of rounds. Default: 3."
                         maximum: 10.0
                         minimum: 1.0
                         type: integer
                       enabled:
-                        description: "Whether any are sent. Absent: true."
+                        description: "Whether to send these announcements. Default: true."
                         type: boolean
                       initialDelay:
-                        description: "Wait before the first, such as 100ms. Absent: none, since every millisecond of it is an outage."
+                        description: "Delay before the first announcement, such as 100ms. Default: none, because any delay lengthens a failover."
                         maxLength: 32
                         pattern: ^(0|(([0-9]+([.][0-9]*)?|[.][0-9]+)(ns|us|µs|ms|s|m|h))*)$
                         type: string
                       interval:
-                        description: "Time between rounds, such as 500ms. Absent: 500ms."
+                        description: "Time between rounds of announcements. Default: 500ms."
                         maxLength: 32
                         pattern: ^(0|(([0-9]+([.][0-9]*)?|[.][0-9]+)(ns|us|µs|ms|s|m|h))*)$
                         type: string
                       verifyBeforeSend:
-                        description: "Look again before each round whether this node still owns the address. Absent: true."
+                        description: "Check that this node still owns the VIP before each round. Default: true."
                         type: boolean
                     type: object
                   interfaces:
-                    description: Further interfaces by exact name, tried in order; missing ones are skipped.
+                    description: Additional interfaces by exact name, tried in order; missing ones are skipped.
                     items:
                       type: string
                     maxItems: 64
                     type: array
                   localInterface:
                     description: |-
-                      default (the interfaces with a default route or an address of the Node, for each family) or a regular
-                      expression for interface names, unanchored. Absent: default.
+                      Interfaces for local (layer 2) VIPs: an unanchored regular expression for interface names, or `default` for the
+                      interfaces with a default route or a node IP in each IP family. Default: `default`.
                     maxLength: 256
                     type: string
                   localint:
                     default: default
-                    description: As localInterface (purelb.io/v1).
+                    description: The purelb.io/v1 name for `localInterface`.
                     maxLength: 256
                     type: string
                   sendgarp:
                     description: |-
-                      Kept for objects of purelb.io/v1, in which old releases of PureLB always stored false: it is
-                      not read. Write garpConfig.enabled.
+                      Ignored, because old PureLB releases always stored false in this purelb.io/v1 field. Use `garpConfig.enabled`
+                      instead.
                     type: boolean
                 type: object
               nodeSelector:
-                description: "The nodes this object applies to. Absent or empty: all that no other object selects."
+                description: |-
+                  Selects the nodes that this object applies to. If unset or empty, it applies to all nodes that no other
+                  LBNodeAgent selects.
                 properties:
                   matchExpressions:
-                    description: Requirements that its labels must meet besides, all of them.
+                    description: Additional requirements that the labels must all meet.
                     items:
                       properties:
                         key:
@@ -368,7 +372,7 @@ spec:
                           description: "`In`, `NotIn`, `Exists` or `DoesNotExist`."
                           type: string
                         values:
-                          description: "For `In` and `NotIn`: the values, one at least. Else none."
+                          description: At least one value for `In` and `NotIn`. Must be empty for other operators.
                           items:
                             type: string
                           type: array
@@ -385,12 +389,12 @@ spec:
                 type: object
             type: object
           status:
-            description: Use and problems of the object. The allocator writes this.
+            description: Where this object is used, and any problems with it. Written by the allocator.
             properties:
               conditions:
                 description: "`Ready`: it is valid, and no node reports a problem with it."
                 items:
-                  description: A condition, and whether it holds.
+                  description: One aspect of the object's current state.
                   properties:
                     lastTransitionTime:
                       description: When `status` changed last.
@@ -407,7 +411,7 @@ spec:
                       description: Reason as one word.
                       type: string
                     status:
-                      description: "Whether it holds: `True`, `False` or `Unknown`."
+                      description: "Status of the condition: `True`, `False` or `Unknown`."
                       type: string
                     type:
                       description: Name of the condition.
@@ -427,7 +431,7 @@ spec:
                 type: array
               nodes:
                 default: 0
-                description: Number of nodes that use it.
+                description: Number of nodes that use this LBNodeAgent.
                 format: int64
                 minimum: 0.0
                 type: integer
@@ -436,7 +440,7 @@ spec:
                 format: int64
                 type: integer
               problem:
-                description: Problem of the object. Absent if there is none.
+                description: What is wrong with this LBNodeAgent, if anything.
                 type: string
             type: object
         required:
@@ -448,7 +452,7 @@ spec:
     subresources:
       status: {}
   - additionalPrinterColumns:
-    - description: On which these nodes announce local addresses
+    - description: Interfaces on which these nodes announce local VIPs
       jsonPath: .status.interfaces
       name: Interfaces
       type: string
@@ -466,15 +470,15 @@ spec:
     name: v2
     schema:
       openAPIV3Schema:
-        description: How node agents announce addresses, on all nodes or on those a selector names.
+        description: Configures how agents announce VIPs, on all nodes or on selected nodes.
         properties:
           spec:
-            description: How node agents announce addresses, on all nodes or on those a selector names.
+            description: Configures how agents announce VIPs, on all nodes or on selected nodes.
             properties:
               bgp:
-                description: >-
-                  BGP sessions for routed addresses. A node uses the object that would apply to
-                  it if there were only those with `bgp`.
+                description: |-
+                  BGP sessions for routed VIPs. A node chooses its BGP settings by the usual precedence, but only among
+                  LBNodeAgents that set `bgp`.
                 properties:
                   as:
                     description: The nodes' AS number.
@@ -588,7 +592,7 @@ spec:
                           description: "Selects the nodes that peer with this router. Default: all nodes."
                           properties:
                             matchExpressions:
-                              description: Requirements that its labels must meet besides, all of them.
+                              description: Additional requirements that the labels must all meet.
                               items:
                                 properties:
                                   key:
@@ -598,7 +602,7 @@ spec:
                                     description: "`In`, `NotIn`, `Exists` or `DoesNotExist`."
                                     type: string
                                   values:
-                                    description: "For `In` and `NotIn`: the values, one at least. Else none."
+                                    description: At least one value for `In` and `NotIn`. Must be empty for other operators.
                                     items:
                                       type: string
                                     type: array
@@ -666,59 +670,61 @@ spec:
                 type: object
               ignoreExcludeLabel:
                 description: |-
-                  Let nodes with the label node.kubernetes.io/exclude-from-external-load-balancers announce addresses. kubeadm and others set it on
-                  control-plane nodes. Absent: false.
+                  Let nodes with the label node.kubernetes.io/exclude-from-external-load-balancers announce addresses. kubeadm and
+                  others set it on control-plane nodes. Default: false.
                 type: boolean
               local:
-                description: The interfaces and how addresses are put on them.
+                description: Which interfaces to use, and how VIPs are added to them.
                 properties:
                   addressConfig:
-                    description: Lifetimes and routes of the addresses.
+                    description: Address lifetimes and prefix routes for VIPs.
                     properties:
                       dummyInterface:
-                        description: Addresses on the dummy interface.
+                        description: Settings for VIPs on the dummy interface.
                         properties:
                           noPrefixRoute:
                             description: |-
-                              Do not let the kernel add the prefix route of the address. Absent: true for IPv6 addresses on nodes'
-                              own interfaces, else false.
+                              Do not let the kernel add a prefix route for the address. Default: true for IPv6 addresses on nodes' own
+                              interfaces, otherwise false.
                             type: boolean
                           preferredLifetime:
                             description: |-
-                              Seconds until the kernel calls it deprecated; at most validLifetime. Absent or 0: at once, so that other
-                              programs do not take it for the node's own, but as validLifetime for IPv4 on the dummy interface.
-                              IPv6 addresses on nodes' own interfaces always are deprecated, so that nothing is sent from them.
+                              Seconds until the kernel marks the address as deprecated, at most `validLifetime`. If unset or 0, it is
+                              deprecated immediately, so that other software does not mistake it for the node IP; IPv4 addresses on the dummy
+                              interface use `validLifetime` instead. IPv6 addresses on the nodes' own interfaces are always deprecated, so
+                              that they are not used as source addresses.
                             maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                           validLifetime:
                             description: |-
-                              Seconds until the kernel drops the address unless it is refreshed, which happens when half of them
-                              are over. Absent or 0: never. Other values below 60 count as 60.
+                              Seconds until the kernel removes the address. The agent refreshes it after half that time. If unset or 0, the
+                              address never expires. Other values below 60 are treated as 60.
                             maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                         type: object
                       localInterface:
-                        description: Addresses on nodes' own interfaces.
+                        description: Settings for VIPs on the nodes' own interfaces.
                         properties:
                           noPrefixRoute:
                             description: |-
-                              Do not let the kernel add the prefix route of the address. Absent: true for IPv6 addresses on nodes'
-                              own interfaces, else false.
+                              Do not let the kernel add a prefix route for the address. Default: true for IPv6 addresses on nodes' own
+                              interfaces, otherwise false.
                             type: boolean
                           preferredLifetime:
                             description: |-
-                              Seconds until the kernel calls it deprecated; at most validLifetime. Absent or 0: at once, so that other
-                              programs do not take it for the node's own, but as validLifetime for IPv4 on the dummy interface.
-                              IPv6 addresses on nodes' own interfaces always are deprecated, so that nothing is sent from them.
+                              Seconds until the kernel marks the address as deprecated, at most `validLifetime`. If unset or 0, it is
+                              deprecated immediately, so that other software does not mistake it for the node IP; IPv4 addresses on the dummy
+                              interface use `validLifetime` instead. IPv6 addresses on the nodes' own interfaces are always deprecated, so
+                              that they are not used as source addresses.
                             maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                           validLifetime:
                             description: |-
-                              Seconds until the kernel drops the address unless it is refreshed, which happens when half of them
-                              are over. Absent or 0: never. Other values below 60 count as 60.
+                              Seconds until the kernel removes the address. The agent refreshes it after half that time. If unset or 0, the
+                              address never expires. Other values below 60 are treated as 60.
                             maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
@@ -726,15 +732,15 @@ spec:
                     type: object
                   detectConflicts:
                     description: |-
-                      Before an address is announced for the first time, ask its segment whether another host has it
-                      (RFC 5227, RFC 4862), and do not announce it then. Absent: true.
+                      Probe for address conflicts (RFC 5227, RFC 4862) before announcing a VIP for the first time, and do not announce
+                      it if another host uses it. Default: true.
                     type: boolean
                   dummyInterface:
-                    description: "Name of the dummy interface for routed addresses. Absent: kube-lb0."
+                    description: "Name of the dummy interface for routed addresses. Default: kube-lb0."
                     maxLength: 15
                     type: string
                   extlbint:
-                    description: As dummyInterface (purelb.io/v1).
+                    description: The purelb.io/v1 name for `dummyInterface`.
                     maxLength: 15
                     type: string
                   garpConfig:
@@ -743,54 +749,56 @@ spec:
                       default.
                     properties:
                       count:
-                        description: "Rounds. Absent: 3."
+                        description: "Number of rounds. Default: 3."
                         maximum: 10.0
                         minimum: 1.0
                         type: integer
                       enabled:
-                        description: "Whether any are sent. Absent: true."
+                        description: "Whether to send these announcements. Default: true."
                         type: boolean
                       initialDelay:
-                        description: "Wait before the first, such as 100ms. Absent: none, since every millisecond of it is an outage."
+                        description: "Delay before the first announcement, such as 100ms. Default: none, because any delay lengthens a failover."
                         maxLength: 32
                         pattern: ^(0|(([0-9]+([.][0-9]*)?|[.][0-9]+)(ns|us|µs|ms|s|m|h))*)$
                         type: string
                       interval:
-                        description: "Time between rounds, such as 500ms. Absent: 500ms."
+                        description: "Time between rounds of announcements. Default: 500ms."
                         maxLength: 32
                         pattern: ^(0|(([0-9]+([.][0-9]*)?|[.][0-9]+)(ns|us|µs|ms|s|m|h))*)$
                         type: string
                       verifyBeforeSend:
-                        description: "Look again before each round whether this node still owns the address. Absent: true."
+                        description: "Check that this node still owns the VIP before each round. Default: true."
                         type: boolean
                     type: object
                   interfaces:
-                    description: Further interfaces by exact name, tried in order; missing ones are skipped.
+                    description: Additional interfaces by exact name, tried in order; missing ones are skipped.
                     items:
                       type: string
                     maxItems: 64
                     type: array
                   localInterface:
                     description: |-
-                      default (the interfaces with a default route or an address of the Node, for each family) or a regular
-                      expression for interface names, unanchored. Absent: default.
+                      Interfaces for local (layer 2) VIPs: an unanchored regular expression for interface names, or `default` for the
+                      interfaces with a default route or a node IP in each IP family. Default: `default`.
                     maxLength: 256
                     type: string
                   localint:
-                    description: As localInterface (purelb.io/v1).
+                    description: The purelb.io/v1 name for `localInterface`.
                     maxLength: 256
                     type: string
                   sendgarp:
                     description: |-
-                      Kept for objects of purelb.io/v1, in which old releases of PureLB always stored false: it is
-                      not read. Write garpConfig.enabled.
+                      Ignored, because old PureLB releases always stored false in this purelb.io/v1 field. Use `garpConfig.enabled`
+                      instead.
                     type: boolean
                 type: object
               nodeSelector:
-                description: "The nodes this object applies to. Absent or empty: all that no other object selects."
+                description: |-
+                  Selects the nodes that this object applies to. If unset or empty, it applies to all nodes that no other
+                  LBNodeAgent selects.
                 properties:
                   matchExpressions:
-                    description: Requirements that its labels must meet besides, all of them.
+                    description: Additional requirements that the labels must all meet.
                     items:
                       properties:
                         key:
@@ -800,7 +808,7 @@ spec:
                           description: "`In`, `NotIn`, `Exists` or `DoesNotExist`."
                           type: string
                         values:
-                          description: "For `In` and `NotIn`: the values, one at least. Else none."
+                          description: At least one value for `In` and `NotIn`. Must be empty for other operators.
                           items:
                             type: string
                           type: array
@@ -817,12 +825,12 @@ spec:
                 type: object
             type: object
           status:
-            description: Use and problems of the object. The allocator writes this.
+            description: Where this object is used, and any problems with it. Written by the allocator.
             properties:
               conditions:
                 description: "`Ready`: it is valid, and no node reports a problem with it."
                 items:
-                  description: A condition, and whether it holds.
+                  description: One aspect of the object's current state.
                   properties:
                     lastTransitionTime:
                       description: When `status` changed last.
@@ -839,7 +847,7 @@ spec:
                       description: Reason as one word.
                       type: string
                     status:
-                      description: "Whether it holds: `True`, `False` or `Unknown`."
+                      description: "Status of the condition: `True`, `False` or `Unknown`."
                       type: string
                     type:
                       description: Name of the condition.
@@ -859,7 +867,7 @@ spec:
                 type: array
               nodes:
                 default: 0
-                description: Number of nodes that use it.
+                description: Number of nodes that use this LBNodeAgent.
                 format: int64
                 minimum: 0.0
                 type: integer
@@ -868,7 +876,7 @@ spec:
                 format: int64
                 type: integer
               problem:
-                description: Problem of the object. Absent if there is none.
+                description: What is wrong with this LBNodeAgent, if anything.
                 type: string
             type: object
         required:
@@ -898,7 +906,7 @@ spec:
   scope: Namespaced
   versions:
   - additionalPrinterColumns:
-    - description: Addresses it announces on its own interfaces
+    - description: Number of local (layer 2) VIPs that the node announces
       jsonPath: .status.local
       name: Local
       type: integer
@@ -906,15 +914,15 @@ spec:
       jsonPath: .status.routed
       name: Routed
       type: integer
-    - description: Agents in the gossip, including this one
+    - description: Number of gossip members, including this agent
       jsonPath: .status.members
       name: Members
       type: integer
-    - description: BGP sessions of its routing daemon that are established, of how many
+    - description: Established BGP sessions out of the total
       jsonPath: .status.routingDaemon.established
       name: BGP
       type: string
-    - description: On, or why the node does not forward connections
+    - description: On, or why direct server return (DSR) is off
       jsonPath: .status.forwarding.reason
       name: Forwarding
       priority: 1
@@ -937,18 +945,18 @@ spec:
     name: v2
     schema:
       openAPIV3Schema:
-        description: "Report of a node agent: its interfaces, the addresses that it announces, and problems."
+        description: "A node agent's status: its interfaces, the VIPs that it announces, and any problems."
         properties:
           spec:
             description: Report of a node agent.
             type: object
           status:
-            description: Report of the node's agent.
+            description: Status reported by the node's agent.
             properties:
               addresses:
-                description: >-
-                  Addresses on the node that the agent did not add, such as the node's own and
-                  keepalived's. No Service gets them.
+                description: |-
+                  Addresses on the node that the agent did not add, such as the node's own and keepalived's. They are not assigned
+                  to Services.
                 items:
                   type: string
                 type: array
@@ -966,7 +974,7 @@ spec:
                             description: The address.
                             type: string
                           since:
-                            description: Time since which this node announces the address.
+                            description: When this node started announcing the address.
                             format: date-time
                             type: string
                         type: object
@@ -978,8 +986,8 @@ spec:
                 type: array
               apiAddress:
                 description: >-
-                  The API server's address, while `lbnodeagent api-address` holds it on this
-                  node. No Service is given it.
+                  The control-plane VIP, while `lbnodeagent api-address` holds it on this node.
+                  It is not assigned to Services.
                 properties:
                   addresses:
                     description: The addresses.
@@ -990,7 +998,7 @@ spec:
                           description: The address.
                           type: string
                         since:
-                          description: Time since which this node announces the address.
+                          description: When this node started announcing the address.
                           format: date-time
                           type: string
                       type: object
@@ -1005,7 +1013,7 @@ spec:
               conflicts:
                 description: Addresses that the node does not announce because another host has them.
                 items:
-                  description: An address that a host outside the cluster has.
+                  description: An address in use by a host outside the cluster.
                   properties:
                     interface:
                       description: The interface it was found on.
@@ -1014,12 +1022,12 @@ spec:
                       description: The address.
                       type: string
                     mac:
-                      description: Ethernet address of the host that has it, such as 02:00:00:00:00:01.
+                      description: MAC address of the conflicting host, such as 02:00:00:00:00:01.
                       type: string
                   type: object
                 type: array
               deadNodes:
-                description: "Nodes that this agent considers dead: neither their agents nor their kernels answer."
+                description: "Nodes that this agent considers dead: neither their agents nor their kernels respond."
                 items:
                   type: string
                 type: array
@@ -1030,7 +1038,9 @@ spec:
                 description: Interface of the node's default route for IPv6.
                 type: string
               demotedSubnets:
-                description: Subnets in which healthier nodes get the addresses first.
+                description: >-
+                  Subnets in which this node is demoted, so that healthier nodes are preferred
+                  for VIPs.
                 items:
                   type: string
                 type: array
@@ -1042,21 +1052,23 @@ spec:
                   type: string
                 type: array
               drained:
-                description: A label or taint excludes the node, as after `kubectl purelb drain`.
+                description: >-
+                  True if a label or taint excludes the node, for example after `kubectl purelb
+                  drain`.
                 type: boolean
               forwarding:
-                description: Whether the node forwards new connections to other nodes, and why not.
+                description: State of direct server return (DSR) on this node.
                 properties:
                   active:
-                    description: The node forwards new connections.
+                    description: True if the node uses DSR for new connections.
                     type: boolean
                   message:
-                    description: The cause, and what to change.
+                    description: The cause and how to fix it.
                     type: string
                   queriesDisabled:
-                    description: >-
-                      The node does not even query other nodes for the connections of an address that
-                      has moved.
+                    description: |-
+                      True if flow queries are also off: after a VIP moves, the node does not ask other nodes about its existing
+                      connections.
                     type: boolean
                   reason:
                     description: |-
@@ -1073,29 +1085,31 @@ spec:
                       description: Name of the interface.
                       type: string
                     subnets:
-                      description: The node's own addresses on it, with the length of their prefix.
+                      description: The node's own addresses on the interface, with their prefix lengths.
                       items:
                         type: string
                       type: array
                     unnumberedSubnets:
-                      description: Subnets that a ServiceGroup puts on it, and in which the node has no address.
+                      description: >-
+                        Subnets that a ServiceGroup assigns to the interface, and in which the node has
+                        no address.
                       items:
                         type: string
                       type: array
                   type: object
                 type: array
               local:
-                description: Number of local addresses that the node announces.
+                description: Number of local (layer 2) VIPs that the node announces.
                 maximum: 4294967295.0
                 minimum: 0.0
                 type: integer
               members:
-                description: Number of agents in the gossip, including this one.
+                description: Number of gossip members, including this agent.
                 maximum: 4294967295.0
                 minimum: 0.0
                 type: integer
               moves:
-                description: The last moves to this node, the latest first.
+                description: Recent VIP moves to this node, newest first.
                 items:
                   description: A move of an address to this node.
                   properties:
@@ -1103,7 +1117,7 @@ spec:
                       description: Cause, such as silent, departed or handed-over.
                       type: string
                     from:
-                      description: The node that had it before.
+                      description: The previous owner.
                       type: string
                     ip:
                       description: The address.
@@ -1120,15 +1134,15 @@ spec:
                   type: object
                 type: array
               problem:
-                description: Problems of the node, each with its effect and a correction.
+                description: The node's problems, each with its impact and a fix.
                 type: string
               problems:
-                description: The same problems, each with a reason for programs.
+                description: The node's problems, each with a machine-readable reason.
                 items:
-                  description: A problem of a node.
+                  description: A problem on a node.
                   properties:
                     message:
-                      description: The problem, its effect and a correction.
+                      description: The problem, its impact and a fix.
                       type: string
                     reason:
                       description: |-
@@ -1142,7 +1156,7 @@ spec:
                 format: date-time
                 type: string
               routed:
-                description: Number of routed addresses on the dummy interface.
+                description: Number of routed (BGP) VIPs on the dummy interface.
                 maximum: 4294967295.0
                 minimum: 0.0
                 type: integer
@@ -1151,11 +1165,11 @@ spec:
                 properties:
                   configurationProblem:
                     description: >-
-                      Problem of `spec.bgp` of the LBNodeAgent. The daemon keeps its last valid
+                      Error in the LBNodeAgent's `spec.bgp`. The daemon keeps its last valid
                       configuration.
                     type: string
                   established:
-                    description: Established and all BGP sessions, such as `1/2`.
+                    description: Number of established BGP sessions out of the total, such as `1/2`.
                     type: string
                   name:
                     description: BIRD or FRR.
@@ -1169,7 +1183,7 @@ spec:
                       description: A BGP session.
                       properties:
                         lastError:
-                          description: Last error of the session, also of one that is established again.
+                          description: The session's last error, even if it has since been re-established.
                           type: string
                         neighbor:
                           description: The neighbour's address or name.
@@ -1180,11 +1194,11 @@ spec:
                           minimum: 0.0
                           type: integer
                         since:
-                          description: Time since which the session is established.
+                          description: When the session was established.
                           format: date-time
                           type: string
                         state:
-                          description: State in the daemon's words, such as Established.
+                          description: Session state as reported by the daemon, such as Established.
                           type: string
                       type: object
                     type: array
@@ -1198,10 +1212,10 @@ spec:
                       description: The address.
                       type: string
                     message:
-                      description: Reason and correction.
+                      description: The cause and how to fix it.
                       type: string
                     reason:
-                      description: Reason as one word, for programs.
+                      description: Machine-readable reason.
                       type: string
                   type: object
                 type: array
@@ -1216,10 +1230,10 @@ spec:
                       description: The address.
                       type: string
                     message:
-                      description: Reason and correction.
+                      description: The cause and how to fix it.
                       type: string
                     reason:
-                      description: Reason as one word, for programs.
+                      description: Machine-readable reason.
                       type: string
                   type: object
                 type: array
@@ -1227,7 +1241,9 @@ spec:
                 description: Version of the agent.
                 type: string
               withdrawn:
-                description: "The node carries no addresses: it is stopping, or excluded by a label or taint."
+                description: >-
+                  True if the node announces no VIPs because its agent is stopping, or a label or
+                  taint excludes it.
                 type: boolean
             type: object
         required:
@@ -1268,26 +1284,27 @@ spec:
               announce:
                 default: Auto
                 description: |-
-                  `Auto` announces an address on one node of its subnet if any node has that subnet, and on all nodes
-                  otherwise. Default of groups in purelb.io/v1; write `local` or `remote` in v2.
+                  `Auto` announces an address on one node of its subnet if any node has that subnet, and on all nodes otherwise. This
+                  is the default in purelb.io/v1; use `local` or `remote` in v2.
                 enum:
                 - Auto
                 type: string
               directServerReturn:
                 description: |-
-                  Forward connections to the nodes with Pods, which answer clients directly. Absent: while probes and real connections show that this
-                  works. `true`: always. `false`: never, so the node that receives a connection serves it.
+                  Direct server return (DSR): pass connections to the nodes with Pods, which reply directly to clients. If unset,
+                  DSR is used while probes and real connections show that it works. `true` always uses it. With `false`, the node
+                  that receives a connection serves it.
                 type: boolean
               disabled:
-                description: Assign no more addresses of this group. Services keep those that they have.
+                description: Stop assigning addresses from this group. Services keep their current addresses.
                 type: boolean
               enforceNamespaces:
-                description: >-
-                  Confine the listed namespaces to the groups that list them, and close all these
-                  groups to unlisted namespaces.
+                description: |-
+                  Restrict the listed namespaces to the groups that list them, and prevent other namespaces from using any of
+                  those groups.
                 type: boolean
               external:
-                description: Addresses given out by another program behind a Unix socket.
+                description: Addresses assigned by an external IPAM provider over a Unix socket.
                 properties:
                   announce:
                     description: "local: on one node's interface; remote: on the dummy interface of every node."
@@ -1296,14 +1313,12 @@ spec:
                     - remote
                     type: string
                   provider:
-                    description: Name of the provider, for display.
+                    description: Display name of the provider.
                     maxLength: 63
                     minLength: 1
                     type: string
                   socket:
-                    description: >-
-                      Path of its socket in the allocator's container. Default
-                      /var/run/purelb/ipam.sock.
+                    description: "Path to the provider's socket in the allocator's container. Default: /var/run/purelb/ipam.sock."
                     maxLength: 107
                     type: string
                 required:
@@ -1314,71 +1329,78 @@ spec:
                 - message: socket must be an absolute path such as /var/run/purelb/ipam.sock
                   rule: "!has(self.socket) || self.socket.startsWith('/')"
               local:
-                description: "Addresses of the nodes' own subnets: one node announces each on its interface."
+                description: >-
+                  Local (layer 2) VIPs in the nodes' own subnets. One node announces each VIP
+                  with ARP or NDP.
                 properties:
                   aggregation:
-                    description: Aggregation of the single pool of the flat purelb.io/v1 form.
+                    description: The pool's aggregation, in the single-pool purelb.io/v1 format.
                     maxLength: 7
                     pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                     type: string
                   balancePools:
                     description: >-
-                      Take the address from the pool with the fewest in use, not from the first with
-                      one free.
+                      Allocate from the pool with the fewest addresses in use, instead of the first
+                      pool with a free address.
                     type: boolean
                   interface:
                     description: |-
-                      Interface on which nodes announce these addresses, even if they have no address of their own there: a name, a regular expression,
-                      or `default` for that of the default route. Absent: the interface of the LBNodeAgent that has an address in the subnet.
+                      Interface on which nodes announce these addresses, even if they have no address of their own there: a name, a
+                      regular expression, or `default` for the default route's interface. Default: the LBNodeAgent's interface that
+                      has an address in the subnet.
                     maxLength: 256
                     minLength: 1
                     type: string
                   multiPool:
-                    description: Give each Service one address of every pool instead of one in all.
+                    description: Give each Service one address from every pool instead of a single address.
                     type: boolean
                   oldPrefixSeconds:
                     description: |-
-                      Seconds for which Services keep their old address after the nodes' IPv6 prefix has changed. For pools of host parts, such as
-                      `::1:0/112`. Default: 600.
+                      Seconds for which Services keep their old address after the nodes' IPv6 prefix has changed. Applies to pools
+                      that specify only the host part, such as `::1:0/112`. Default: 600.
                     maximum: 2592000.0
                     minimum: 0.0
                     type: integer
                   pool:
-                    description: Range of the single pool of the flat purelb.io/v1 form.
+                    description: The pool's address range, in the single-pool purelb.io/v1 format.
                     maxLength: 96
                     type: string
                   skipIPv6DAD:
-                    description: Skip duplicate address detection of IPv6 addresses.
+                    description: Skip IPv6 duplicate address detection (DAD).
                     type: boolean
                   subnet:
-                    description: Subnet of the single pool of the flat purelb.io/v1 form, as a CIDR.
+                    description: The pool's subnet as a CIDR, in the single-pool purelb.io/v1 format.
                     maxLength: 49
                     type: string
                   v4pool:
-                    description: One IPv4 pool, used after those of v4pools.
+                    description: One IPv4 pool, used after the pools in v4pools.
                     properties:
                       aggregation:
                         description: |-
-                          Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                          Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                          absent or `auto`, `default` is the single address. Default: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
                       gateway:
                         description: |-
-                          Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                          they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                          can be any host on the link.
                         maxLength: 45
                         type: string
                       pool:
                         description: |-
-                          First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                          An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                          assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                          nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
                         default: auto
-                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                        description: |-
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                          detect it from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -1419,30 +1441,34 @@ spec:
                   v4pools:
                     description: IPv4 pools in the order they are used.
                     items:
-                      description: A range of addresses and the subnet it lies in.
+                      description: An address range and its subnet.
                       properties:
                         aggregation:
                           description: |-
-                            Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                            Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                            absent or `auto`, `default` is the single address. Default: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
                         gateway:
                           description: |-
-                            Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                            they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                            can be any host on the link.
                           maxLength: 45
                           type: string
                         pool:
                           description: |-
-                            First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                            An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                            assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                            nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
                           default: auto
-                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                          description: |-
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                            detect it from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -1484,30 +1510,34 @@ spec:
                     - message: v4pools takes IPv4 pools only
                       rule: self.all(p, !p.pool.contains(':'))
                   v6pool:
-                    description: One IPv6 pool, used after those of v6pools.
+                    description: One IPv6 pool, used after the pools in v6pools.
                     properties:
                       aggregation:
                         description: |-
-                          Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                          Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                          absent or `auto`, `default` is the single address. Default: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
                       gateway:
                         description: |-
-                          Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                          they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                          can be any host on the link.
                         maxLength: 45
                         type: string
                       pool:
                         description: |-
-                          First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                          An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                          assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                          nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
                         default: auto
-                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                        description: |-
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                          detect it from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -1548,30 +1578,34 @@ spec:
                   v6pools:
                     description: IPv6 pools in the order they are used.
                     items:
-                      description: A range of addresses and the subnet it lies in.
+                      description: An address range and its subnet.
                       properties:
                         aggregation:
                           description: |-
-                            Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                            Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                            absent or `auto`, `default` is the single address. Default: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
                         gateway:
                           description: |-
-                            Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                            they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                            can be any host on the link.
                           maxLength: 45
                           type: string
                         pool:
                           description: |-
-                            First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                            An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                            assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                            nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
                           default: auto
-                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                          description: |-
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                            detect it from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -1638,8 +1672,8 @@ spec:
                     size(self.v4pools) > 0) || (has(self.v6pools) && size(self.v6pools) > 0)
               namespaceDefault:
                 description: >-
-                  Make this group the default of its namespaces where several groups list the
-                  same one.
+                  Make this group the default for its namespaces if several groups list the same
+                  namespace.
                 type: boolean
               namespaces:
                 description: Namespaces whose Services use this group by default.
@@ -1650,7 +1684,7 @@ spec:
                 maxItems: 1024
                 type: array
               netbox:
-                description: Addresses given out by Netbox (purelb.io/v1).
+                description: Addresses assigned by Netbox (purelb.io/v1).
                 properties:
                   aggregation:
                     description: |-
@@ -1660,12 +1694,12 @@ spec:
                     pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))?$
                     type: string
                   tenant:
-                    description: Slug of the tenant whose reserved addresses are given out.
+                    description: Slug of the tenant whose reserved addresses are assigned.
                     maxLength: 100
                     minLength: 1
                     type: string
                   url:
-                    description: "Base URL, ending with a slash: what comes before api/."
+                    description: Base URL, up to and including the slash before `api/`.
                     maxLength: 256
                     type: string
                 required:
@@ -1681,10 +1715,12 @@ spec:
                     isURL(self.url) && url(self.url).getScheme() in ['http', 'https'] &&
                     self.url.endsWith('/')
               nodeSelector:
-                description: "Labels of the nodes that may announce its addresses. Absent or empty: all nodes."
+                description: >-
+                  Selects the nodes that may announce this group's VIPs. If unset or empty, all
+                  nodes may.
                 properties:
                   matchExpressions:
-                    description: Requirements that its labels must meet besides, all of them.
+                    description: Additional requirements that the labels must all meet.
                     items:
                       properties:
                         key:
@@ -1701,7 +1737,7 @@ spec:
                           - DoesNotExist
                           type: string
                         values:
-                          description: "For `In` and `NotIn`: the values, one at least. Else none."
+                          description: At least one value for `In` and `NotIn`. Must be empty for other operators.
                           items:
                             maxLength: 63
                             pattern: ^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?$
@@ -1728,13 +1764,14 @@ spec:
                 type: object
               openNodePorts:
                 description: |-
-                  Let the node's own ports, such as SSH, and node ports answer on this group's addresses. Default: false, so that an address opens
-                  only the ports of its Services.
+                  Expose the node's own ports, such as SSH, and node ports on this group's VIPs. Default: false, so a VIP exposes
+                  only its Services' ports.
                 type: boolean
               order:
                 description: |-
-                  Open this group to Services that name none: the group with the lowest number first, and the next one if it cannot serve a
-                  Service. The group `default` comes last. With serviceSelector or namespaces it is the order among groups for the same Services.
+                  Makes this group available to Services that do not specify one. Groups are tried in ascending order until one
+                  can serve the Service, and the `default` group is tried last. With `serviceSelector` or `namespaces`, this
+                  orders the groups that match the same Service.
                 maximum: 1000000.0
                 minimum: 0.0
                 type: integer
@@ -1745,16 +1782,16 @@ spec:
                 type: boolean
               preferredNodes:
                 description: |-
-                  Nodes that announce its local addresses if they can. The weights of all entries that select a node are added, and the nodes with the
-                  highest sum come first.
+                  Preferred nodes for this group's local (layer 2) VIPs. The weights of all entries that match a node are added
+                  up, and the nodes with the highest total rank first.
                 items:
                   description: Nodes that are preferred to others.
                   properties:
                     preference:
-                      description: Labels of these nodes.
+                      description: Selects the preferred nodes by label.
                       properties:
                         matchExpressions:
-                          description: Requirements that its labels must meet besides, all of them.
+                          description: Additional requirements that the labels must all meet.
                           items:
                             properties:
                               key:
@@ -1771,7 +1808,7 @@ spec:
                                 - DoesNotExist
                                 type: string
                               values:
-                                description: "For `In` and `NotIn`: the values, one at least. Else none."
+                                description: At least one value for `In` and `NotIn`. Must be empty for other operators.
                                 items:
                                   maxLength: 63
                                   pattern: ^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?$
@@ -1802,7 +1839,7 @@ spec:
                           (has(self.matchLabels) && size(self.matchLabels) > 0) ||
                           (has(self.matchExpressions) && size(self.matchExpressions) > 0)
                     weight:
-                      description: From 1 to 100.
+                      description: Weight of this preference, from 1 to 100.
                       maximum: 100.0
                       minimum: 1.0
                       type: integer
@@ -1814,41 +1851,45 @@ spec:
                 type: array
               remote:
                 description: |-
-                  Addresses of other subnets: every node holds them on the dummy interface, where a routing daemon
-                  picks them up.
+                  Routed (BGP) VIPs in other subnets. Every node adds them to its dummy interface, and a routing daemon advertises
+                  them.
                 properties:
                   balancePools:
                     description: >-
-                      Take the address from the pool with the fewest in use, not from the first with
-                      one free.
+                      Allocate from the pool with the fewest addresses in use, instead of the first
+                      pool with a free address.
                     type: boolean
                   multiPool:
-                    description: Give each Service one address of every pool instead of one in all.
+                    description: Give each Service one address from every pool instead of a single address.
                     type: boolean
                   v4pool:
-                    description: One IPv4 pool, used after those of v4pools.
+                    description: One IPv4 pool, used after the pools in v4pools.
                     properties:
                       aggregation:
                         description: |-
-                          Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                          Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                          absent or `auto`, `default` is the single address. Default: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
                       gateway:
                         description: |-
-                          Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                          they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                          can be any host on the link.
                         maxLength: 45
                         type: string
                       pool:
                         description: |-
-                          First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                          An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                          assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                          nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
-                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                        description: |-
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                          detect it from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -1882,29 +1923,33 @@ spec:
                   v4pools:
                     description: IPv4 pools in the order they are used.
                     items:
-                      description: A range of addresses and the subnet it lies in.
+                      description: An address range and its subnet.
                       properties:
                         aggregation:
                           description: |-
-                            Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                            Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                            absent or `auto`, `default` is the single address. Default: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
                         gateway:
                           description: |-
-                            Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                            they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                            can be any host on the link.
                           maxLength: 45
                           type: string
                         pool:
                           description: |-
-                            First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                            An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                            assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                            nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
-                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                          description: |-
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                            detect it from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -1939,29 +1984,33 @@ spec:
                     - message: v4pools takes IPv4 pools only
                       rule: self.all(p, !p.pool.contains(':'))
                   v6pool:
-                    description: One IPv6 pool, used after those of v6pools.
+                    description: One IPv6 pool, used after the pools in v6pools.
                     properties:
                       aggregation:
                         description: |-
-                          Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                          Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                          absent or `auto`, `default` is the single address. Default: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
                       gateway:
                         description: |-
-                          Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                          they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                          can be any host on the link.
                         maxLength: 45
                         type: string
                       pool:
                         description: |-
-                          First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                          An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                          assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                          nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
-                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                        description: |-
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                          detect it from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -1995,29 +2044,33 @@ spec:
                   v6pools:
                     description: IPv6 pools in the order they are used.
                     items:
-                      description: A range of addresses and the subnet it lies in.
+                      description: An address range and its subnet.
                       properties:
                         aggregation:
                           description: |-
-                            Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                            Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                            absent or `auto`, `default` is the single address. Default: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
                         gateway:
                           description: |-
-                            Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                            they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                            can be any host on the link.
                           maxLength: 45
                           type: string
                         pool:
                           description: |-
-                            First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                            An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                            assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                            nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
-                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                          description: |-
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                            detect it from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -2059,8 +2112,8 @@ spec:
                     size(self.v4pools) > 0) || (has(self.v6pools) && size(self.v6pools) > 0)
               routes:
                 description: |-
-                  BGP attributes of this group's routes. Of several entries for a neighbor, the first counts; neighbors without an entry learn none of
-                  these routes. Absent: all neighbors learn them, without attributes. For `remote` groups.
+                  BGP attributes for a `remote` group's routes. Each neighbor uses the first matching entry, and neighbors without
+                  an entry do not receive the routes. If unset, all neighbors receive them, without attributes.
                 items:
                   description: BGP attributes of a group's routes, for some or all neighbors.
                   properties:
@@ -2108,11 +2161,11 @@ spec:
                 type: array
               serviceSelector:
                 description: |-
-                  Labels of the Services that use this group by default, such as those of a Gateway. It takes precedence over namespaces. If
-                  namespaces lists some, only their Services are selected.
+                  Selects the Services that use this group by default, such as a Gateway's Services. Takes precedence over
+                  `namespaces`. If `namespaces` is also set, only Services in those namespaces are selected.
                 properties:
                   matchExpressions:
-                    description: Requirements that its labels must meet besides, all of them.
+                    description: Additional requirements that the labels must all meet.
                     items:
                       properties:
                         key:
@@ -2129,7 +2182,7 @@ spec:
                           - DoesNotExist
                           type: string
                         values:
-                          description: "For `In` and `NotIn`: the values, one at least. Else none."
+                          description: At least one value for `In` and `NotIn`. Must be empty for other operators.
                           items:
                             maxLength: 63
                             pattern: ^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?$
@@ -2170,7 +2223,9 @@ spec:
             - message: one of local and netbox must be specified
               rule: has(self.local) || has(self.remote) || has(self.external) || has(self.netbox)
           status:
-            description: How full a group is. When the group was rejected, why, and nothing else.
+            description: >-
+              The group's address usage. If the group was rejected, only the reason is
+              reported.
             properties:
               addresses:
                 description: The ranges as written, IPv4 before IPv6.
@@ -2203,22 +2258,19 @@ spec:
                 minimum: 0.0
                 type: integer
               boundNamespaces:
-                description: >-
-                  The namespaces that this group is for, as read from spec.namespaces, whether or
-                  not their Services use it unnamed.
+                description: The namespaces from spec.namespaces, whether or not this group is their default.
                 items:
                   type: string
                 type: array
               conditions:
                 description: |-
-                  `Ready`: it assigns addresses, and nodes can announce them.
-                  `AddressesLeftOut`: some addresses of its ranges are given to no Service, and why. `ForeignHosts`: hosts outside the
-                  cluster have more of them than Services are moved away from. `AddressesOutside`: Services keep addresses that are in none of
-                  its ranges any more: how many, and which. `RemoteInSubnet`: it is remote, and nodes have an interface in its subnet.
-                  `NoRoutingDaemon`: its addresses are routed, and no node's agent knows of a routing daemon. `NoNodeSelected`: its `nodeSelector`
-                  selects no node.
+                  `Ready`: it assigns addresses, and nodes can announce them. `AddressesLeftOut`: some addresses in its ranges are
+                  never assigned, and why. `ForeignHosts`: hosts outside the cluster use so many of its addresses that not all
+                  affected Services are reassigned. `AddressesOutside`: Services keep addresses that are no longer in its ranges.
+                  `RemoteInSubnet`: it is remote, and nodes have an interface in its subnet. `NoRoutingDaemon`: its addresses are
+                  routed, and no node's agent knows of a routing daemon. `NoNodeSelected`: its `nodeSelector` selects no node.
                 items:
-                  description: A condition, and whether it holds.
+                  description: One aspect of the object's current state.
                   properties:
                     lastTransitionTime:
                       description: When `status` changed last.
@@ -2235,7 +2287,7 @@ spec:
                       description: Reason as one word.
                       type: string
                     status:
-                      description: "Whether it holds: `True`, `False` or `Unknown`."
+                      description: "Status of the condition: `True`, `False` or `Unknown`."
                       type: string
                     type:
                       description: Name of the condition.
@@ -2249,10 +2301,10 @@ spec:
                   type: object
                 type: array
               detected:
-                description: Subnets of the nodes, for pools that name none.
+                description: Detected node subnets, for pools that do not specify a subnet.
                 properties:
                   oldPrefixes:
-                    description: The last eight prefixes before it, the latest first.
+                    description: The previous eight prefixes, newest first.
                     items:
                       description: An IPv6 prefix that was replaced.
                       properties:
@@ -2260,7 +2312,9 @@ spec:
                           description: The prefix.
                           type: string
                         until:
-                          description: "Services keep their addresses in it until this time. Absent: the time is over."
+                          description: >-
+                            Services keep their addresses in this prefix until this time. Absent once it
+                            has passed.
                           format: date-time
                           type: string
                       required:
@@ -2268,7 +2322,7 @@ spec:
                       type: object
                     type: array
                   prefix:
-                    description: The IPv6 prefix of pools of host parts.
+                    description: The IPv6 prefix for pools that specify only the host part.
                     type: string
                   subnets:
                     description: The subnets that contain these pools.
@@ -2361,26 +2415,27 @@ spec:
             properties:
               announce:
                 description: |-
-                  `Auto` announces an address on one node of its subnet if any node has that subnet, and on all nodes
-                  otherwise. Default of groups in purelb.io/v1; write `local` or `remote` in v2.
+                  `Auto` announces an address on one node of its subnet if any node has that subnet, and on all nodes otherwise. This
+                  is the default in purelb.io/v1; use `local` or `remote` in v2.
                 enum:
                 - Auto
                 type: string
               directServerReturn:
                 description: |-
-                  Forward connections to the nodes with Pods, which answer clients directly. Absent: while probes and real connections show that this
-                  works. `true`: always. `false`: never, so the node that receives a connection serves it.
+                  Direct server return (DSR): pass connections to the nodes with Pods, which reply directly to clients. If unset,
+                  DSR is used while probes and real connections show that it works. `true` always uses it. With `false`, the node
+                  that receives a connection serves it.
                 type: boolean
               disabled:
-                description: Assign no more addresses of this group. Services keep those that they have.
+                description: Stop assigning addresses from this group. Services keep their current addresses.
                 type: boolean
               enforceNamespaces:
-                description: >-
-                  Confine the listed namespaces to the groups that list them, and close all these
-                  groups to unlisted namespaces.
+                description: |-
+                  Restrict the listed namespaces to the groups that list them, and prevent other namespaces from using any of
+                  those groups.
                 type: boolean
               external:
-                description: Addresses given out by another program behind a Unix socket.
+                description: Addresses assigned by an external IPAM provider over a Unix socket.
                 properties:
                   announce:
                     description: "local: on one node's interface; remote: on the dummy interface of every node."
@@ -2389,14 +2444,12 @@ spec:
                     - remote
                     type: string
                   provider:
-                    description: Name of the provider, for display.
+                    description: Display name of the provider.
                     maxLength: 63
                     minLength: 1
                     type: string
                   socket:
-                    description: >-
-                      Path of its socket in the allocator's container. Default
-                      /var/run/purelb/ipam.sock.
+                    description: "Path to the provider's socket in the allocator's container. Default: /var/run/purelb/ipam.sock."
                     maxLength: 107
                     type: string
                 required:
@@ -2407,71 +2460,78 @@ spec:
                 - message: socket must be an absolute path such as /var/run/purelb/ipam.sock
                   rule: "!has(self.socket) || self.socket.startsWith('/')"
               local:
-                description: "Addresses of the nodes' own subnets: one node announces each on its interface."
+                description: >-
+                  Local (layer 2) VIPs in the nodes' own subnets. One node announces each VIP
+                  with ARP or NDP.
                 properties:
                   aggregation:
-                    description: Aggregation of the single pool of the flat purelb.io/v1 form.
+                    description: The pool's aggregation, in the single-pool purelb.io/v1 format.
                     maxLength: 7
                     pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                     type: string
                   balancePools:
                     description: >-
-                      Take the address from the pool with the fewest in use, not from the first with
-                      one free.
+                      Allocate from the pool with the fewest addresses in use, instead of the first
+                      pool with a free address.
                     type: boolean
                   interface:
                     description: |-
-                      Interface on which nodes announce these addresses, even if they have no address of their own there: a name, a regular expression,
-                      or `default` for that of the default route. Absent: the interface of the LBNodeAgent that has an address in the subnet.
+                      Interface on which nodes announce these addresses, even if they have no address of their own there: a name, a
+                      regular expression, or `default` for the default route's interface. Default: the LBNodeAgent's interface that
+                      has an address in the subnet.
                     maxLength: 256
                     minLength: 1
                     type: string
                   multiPool:
-                    description: Give each Service one address of every pool instead of one in all.
+                    description: Give each Service one address from every pool instead of a single address.
                     type: boolean
                   oldPrefixSeconds:
                     description: |-
-                      Seconds for which Services keep their old address after the nodes' IPv6 prefix has changed. For pools of host parts, such as
-                      `::1:0/112`. Default: 600.
+                      Seconds for which Services keep their old address after the nodes' IPv6 prefix has changed. Applies to pools
+                      that specify only the host part, such as `::1:0/112`. Default: 600.
                     maximum: 2592000.0
                     minimum: 0.0
                     type: integer
                   pool:
-                    description: Range of the single pool of the flat purelb.io/v1 form.
+                    description: The pool's address range, in the single-pool purelb.io/v1 format.
                     maxLength: 96
                     type: string
                   skipIPv6DAD:
-                    description: Skip duplicate address detection of IPv6 addresses.
+                    description: Skip IPv6 duplicate address detection (DAD).
                     type: boolean
                   subnet:
-                    description: Subnet of the single pool of the flat purelb.io/v1 form, as a CIDR.
+                    description: The pool's subnet as a CIDR, in the single-pool purelb.io/v1 format.
                     maxLength: 49
                     type: string
                   v4pool:
-                    description: One IPv4 pool, used after those of v4pools.
+                    description: One IPv4 pool, used after the pools in v4pools.
                     properties:
                       aggregation:
                         description: |-
-                          Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                          Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                          absent or `auto`, `default` is the single address. Default: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
                       gateway:
                         description: |-
-                          Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                          they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                          can be any host on the link.
                         maxLength: 45
                         type: string
                       pool:
                         description: |-
-                          First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                          An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                          assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                          nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
                         default: auto
-                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                        description: |-
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                          detect it from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -2512,30 +2572,34 @@ spec:
                   v4pools:
                     description: IPv4 pools in the order they are used.
                     items:
-                      description: A range of addresses and the subnet it lies in.
+                      description: An address range and its subnet.
                       properties:
                         aggregation:
                           description: |-
-                            Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                            Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                            absent or `auto`, `default` is the single address. Default: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
                         gateway:
                           description: |-
-                            Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                            they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                            can be any host on the link.
                           maxLength: 45
                           type: string
                         pool:
                           description: |-
-                            First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                            An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                            assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                            nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
                           default: auto
-                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                          description: |-
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                            detect it from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -2577,30 +2641,34 @@ spec:
                     - message: v4pools takes IPv4 pools only
                       rule: self.all(p, !p.pool.contains(':'))
                   v6pool:
-                    description: One IPv6 pool, used after those of v6pools.
+                    description: One IPv6 pool, used after the pools in v6pools.
                     properties:
                       aggregation:
                         description: |-
-                          Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                          Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                          absent or `auto`, `default` is the single address. Default: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
                       gateway:
                         description: |-
-                          Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                          they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                          can be any host on the link.
                         maxLength: 45
                         type: string
                       pool:
                         description: |-
-                          First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                          An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                          assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                          nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
                         default: auto
-                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                        description: |-
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                          detect it from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -2641,30 +2709,34 @@ spec:
                   v6pools:
                     description: IPv6 pools in the order they are used.
                     items:
-                      description: A range of addresses and the subnet it lies in.
+                      description: An address range and its subnet.
                       properties:
                         aggregation:
                           description: |-
-                            Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                            Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                            absent or `auto`, `default` is the single address. Default: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
                         gateway:
                           description: |-
-                            Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                            they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                            can be any host on the link.
                           maxLength: 45
                           type: string
                         pool:
                           description: |-
-                            First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                            An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                            assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                            nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
                           default: auto
-                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                          description: |-
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                            detect it from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -2731,8 +2803,8 @@ spec:
                     size(self.v4pools) > 0) || (has(self.v6pools) && size(self.v6pools) > 0)
               namespaceDefault:
                 description: >-
-                  Make this group the default of its namespaces where several groups list the
-                  same one.
+                  Make this group the default for its namespaces if several groups list the same
+                  namespace.
                 type: boolean
               namespaces:
                 description: Namespaces whose Services use this group by default.
@@ -2743,7 +2815,7 @@ spec:
                 maxItems: 1024
                 type: array
               netbox:
-                description: Addresses given out by Netbox (purelb.io/v1).
+                description: Addresses assigned by Netbox (purelb.io/v1).
                 properties:
                   aggregation:
                     description: |-
@@ -2753,12 +2825,12 @@ spec:
                     pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))?$
                     type: string
                   tenant:
-                    description: Slug of the tenant whose reserved addresses are given out.
+                    description: Slug of the tenant whose reserved addresses are assigned.
                     maxLength: 100
                     minLength: 1
                     type: string
                   url:
-                    description: "Base URL, ending with a slash: what comes before api/."
+                    description: Base URL, up to and including the slash before `api/`.
                     maxLength: 256
                     type: string
                 required:
@@ -2774,10 +2846,12 @@ spec:
                     isURL(self.url) && url(self.url).getScheme() in ['http', 'https'] &&
                     self.url.endsWith('/')
               nodeSelector:
-                description: "Labels of the nodes that may announce its addresses. Absent or empty: all nodes."
+                description: >-
+                  Selects the nodes that may announce this group's VIPs. If unset or empty, all
+                  nodes may.
                 properties:
                   matchExpressions:
-                    description: Requirements that its labels must meet besides, all of them.
+                    description: Additional requirements that the labels must all meet.
                     items:
                       properties:
                         key:
@@ -2794,7 +2868,7 @@ spec:
                           - DoesNotExist
                           type: string
                         values:
-                          description: "For `In` and `NotIn`: the values, one at least. Else none."
+                          description: At least one value for `In` and `NotIn`. Must be empty for other operators.
                           items:
                             maxLength: 63
                             pattern: ^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?$
@@ -2821,13 +2895,14 @@ spec:
                 type: object
               openNodePorts:
                 description: |-
-                  Let the node's own ports, such as SSH, and node ports answer on this group's addresses. Default: false, so that an address opens
-                  only the ports of its Services.
+                  Expose the node's own ports, such as SSH, and node ports on this group's VIPs. Default: false, so a VIP exposes
+                  only its Services' ports.
                 type: boolean
               order:
                 description: |-
-                  Open this group to Services that name none: the group with the lowest number first, and the next one if it cannot serve a
-                  Service. The group `default` comes last. With serviceSelector or namespaces it is the order among groups for the same Services.
+                  Makes this group available to Services that do not specify one. Groups are tried in ascending order until one
+                  can serve the Service, and the `default` group is tried last. With `serviceSelector` or `namespaces`, this
+                  orders the groups that match the same Service.
                 maximum: 1000000.0
                 minimum: 0.0
                 type: integer
@@ -2838,16 +2913,16 @@ spec:
                 type: boolean
               preferredNodes:
                 description: |-
-                  Nodes that announce its local addresses if they can. The weights of all entries that select a node are added, and the nodes with the
-                  highest sum come first.
+                  Preferred nodes for this group's local (layer 2) VIPs. The weights of all entries that match a node are added
+                  up, and the nodes with the highest total rank first.
                 items:
                   description: Nodes that are preferred to others.
                   properties:
                     preference:
-                      description: Labels of these nodes.
+                      description: Selects the preferred nodes by label.
                       properties:
                         matchExpressions:
-                          description: Requirements that its labels must meet besides, all of them.
+                          description: Additional requirements that the labels must all meet.
                           items:
                             properties:
                               key:
@@ -2864,7 +2939,7 @@ spec:
                                 - DoesNotExist
                                 type: string
                               values:
-                                description: "For `In` and `NotIn`: the values, one at least. Else none."
+                                description: At least one value for `In` and `NotIn`. Must be empty for other operators.
                                 items:
                                   maxLength: 63
                                   pattern: ^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?$
@@ -2895,7 +2970,7 @@ spec:
                           (has(self.matchLabels) && size(self.matchLabels) > 0) ||
                           (has(self.matchExpressions) && size(self.matchExpressions) > 0)
                     weight:
-                      description: From 1 to 100.
+                      description: Weight of this preference, from 1 to 100.
                       maximum: 100.0
                       minimum: 1.0
                       type: integer
@@ -2907,41 +2982,45 @@ spec:
                 type: array
               remote:
                 description: |-
-                  Addresses of other subnets: every node holds them on the dummy interface, where a routing daemon
-                  picks them up.
+                  Routed (BGP) VIPs in other subnets. Every node adds them to its dummy interface, and a routing daemon advertises
+                  them.
                 properties:
                   balancePools:
                     description: >-
-                      Take the address from the pool with the fewest in use, not from the first with
-                      one free.
+                      Allocate from the pool with the fewest addresses in use, instead of the first
+                      pool with a free address.
                     type: boolean
                   multiPool:
-                    description: Give each Service one address of every pool instead of one in all.
+                    description: Give each Service one address from every pool instead of a single address.
                     type: boolean
                   v4pool:
-                    description: One IPv4 pool, used after those of v4pools.
+                    description: One IPv4 pool, used after the pools in v4pools.
                     properties:
                       aggregation:
                         description: |-
-                          Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                          Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                          absent or `auto`, `default` is the single address. Default: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
                       gateway:
                         description: |-
-                          Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                          they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                          can be any host on the link.
                         maxLength: 45
                         type: string
                       pool:
                         description: |-
-                          First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                          An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                          assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                          nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
-                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                        description: |-
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                          detect it from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -2975,29 +3054,33 @@ spec:
                   v4pools:
                     description: IPv4 pools in the order they are used.
                     items:
-                      description: A range of addresses and the subnet it lies in.
+                      description: An address range and its subnet.
                       properties:
                         aggregation:
                           description: |-
-                            Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                            Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                            absent or `auto`, `default` is the single address. Default: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
                         gateway:
                           description: |-
-                            Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                            they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                            can be any host on the link.
                           maxLength: 45
                           type: string
                         pool:
                           description: |-
-                            First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                            An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                            assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                            nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
-                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                          description: |-
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                            detect it from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -3032,29 +3115,33 @@ spec:
                     - message: v4pools takes IPv4 pools only
                       rule: self.all(p, !p.pool.contains(':'))
                   v6pool:
-                    description: One IPv6 pool, used after those of v6pools.
+                    description: One IPv6 pool, used after the pools in v6pools.
                     properties:
                       aggregation:
                         description: |-
-                          Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                          Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                          absent or `auto`, `default` is the single address. Default: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
                       gateway:
                         description: |-
-                          Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                          they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                          can be any host on the link.
                         maxLength: 45
                         type: string
                       pool:
                         description: |-
-                          First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                          An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                          assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                          nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
-                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                        description: |-
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                          detect it from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -3088,29 +3175,33 @@ spec:
                   v6pools:
                     description: IPv6 pools in the order they are used.
                     items:
-                      description: A range of addresses and the subnet it lies in.
+                      description: An address range and its subnet.
                       properties:
                         aggregation:
                           description: |-
-                            Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                            Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                            absent or `auto`, `default` is the single address. Default: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
                         gateway:
                           description: |-
-                            Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                            they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                            can be any host on the link.
                           maxLength: 45
                           type: string
                         pool:
                           description: |-
-                            First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                            An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                            assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                            nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
-                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                          description: |-
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                            detect it from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -3152,8 +3243,8 @@ spec:
                     size(self.v4pools) > 0) || (has(self.v6pools) && size(self.v6pools) > 0)
               routes:
                 description: |-
-                  BGP attributes of this group's routes. Of several entries for a neighbor, the first counts; neighbors without an entry learn none of
-                  these routes. Absent: all neighbors learn them, without attributes. For `remote` groups.
+                  BGP attributes for a `remote` group's routes. Each neighbor uses the first matching entry, and neighbors without
+                  an entry do not receive the routes. If unset, all neighbors receive them, without attributes.
                 items:
                   description: BGP attributes of a group's routes, for some or all neighbors.
                   properties:
@@ -3201,11 +3292,11 @@ spec:
                 type: array
               serviceSelector:
                 description: |-
-                  Labels of the Services that use this group by default, such as those of a Gateway. It takes precedence over namespaces. If
-                  namespaces lists some, only their Services are selected.
+                  Selects the Services that use this group by default, such as a Gateway's Services. Takes precedence over
+                  `namespaces`. If `namespaces` is also set, only Services in those namespaces are selected.
                 properties:
                   matchExpressions:
-                    description: Requirements that its labels must meet besides, all of them.
+                    description: Additional requirements that the labels must all meet.
                     items:
                       properties:
                         key:
@@ -3222,7 +3313,7 @@ spec:
                           - DoesNotExist
                           type: string
                         values:
-                          description: "For `In` and `NotIn`: the values, one at least. Else none."
+                          description: At least one value for `In` and `NotIn`. Must be empty for other operators.
                           items:
                             maxLength: 63
                             pattern: ^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?$
@@ -3271,7 +3362,9 @@ spec:
                 nothing
               rule: "!has(self.namespaceDefault) || !self.namespaceDefault || (has(self.namespaces) && size(self.namespaces) > 0)"
           status:
-            description: How full a group is. When the group was rejected, why, and nothing else.
+            description: >-
+              The group's address usage. If the group was rejected, only the reason is
+              reported.
             properties:
               addresses:
                 description: The ranges as written, IPv4 before IPv6.
@@ -3304,22 +3397,19 @@ spec:
                 minimum: 0.0
                 type: integer
               boundNamespaces:
-                description: >-
-                  The namespaces that this group is for, as read from spec.namespaces, whether or
-                  not their Services use it unnamed.
+                description: The namespaces from spec.namespaces, whether or not this group is their default.
                 items:
                   type: string
                 type: array
               conditions:
                 description: |-
-                  `Ready`: it assigns addresses, and nodes can announce them.
-                  `AddressesLeftOut`: some addresses of its ranges are given to no Service, and why. `ForeignHosts`: hosts outside the
-                  cluster have more of them than Services are moved away from. `AddressesOutside`: Services keep addresses that are in none of
-                  its ranges any more: how many, and which. `RemoteInSubnet`: it is remote, and nodes have an interface in its subnet.
-                  `NoRoutingDaemon`: its addresses are routed, and no node's agent knows of a routing daemon. `NoNodeSelected`: its `nodeSelector`
-                  selects no node.
+                  `Ready`: it assigns addresses, and nodes can announce them. `AddressesLeftOut`: some addresses in its ranges are
+                  never assigned, and why. `ForeignHosts`: hosts outside the cluster use so many of its addresses that not all
+                  affected Services are reassigned. `AddressesOutside`: Services keep addresses that are no longer in its ranges.
+                  `RemoteInSubnet`: it is remote, and nodes have an interface in its subnet. `NoRoutingDaemon`: its addresses are
+                  routed, and no node's agent knows of a routing daemon. `NoNodeSelected`: its `nodeSelector` selects no node.
                 items:
-                  description: A condition, and whether it holds.
+                  description: One aspect of the object's current state.
                   properties:
                     lastTransitionTime:
                       description: When `status` changed last.
@@ -3336,7 +3426,7 @@ spec:
                       description: Reason as one word.
                       type: string
                     status:
-                      description: "Whether it holds: `True`, `False` or `Unknown`."
+                      description: "Status of the condition: `True`, `False` or `Unknown`."
                       type: string
                     type:
                       description: Name of the condition.
@@ -3350,10 +3440,10 @@ spec:
                   type: object
                 type: array
               detected:
-                description: Subnets of the nodes, for pools that name none.
+                description: Detected node subnets, for pools that do not specify a subnet.
                 properties:
                   oldPrefixes:
-                    description: The last eight prefixes before it, the latest first.
+                    description: The previous eight prefixes, newest first.
                     items:
                       description: An IPv6 prefix that was replaced.
                       properties:
@@ -3361,7 +3451,9 @@ spec:
                           description: The prefix.
                           type: string
                         until:
-                          description: "Services keep their addresses in it until this time. Absent: the time is over."
+                          description: >-
+                            Services keep their addresses in this prefix until this time. Absent once it
+                            has passed.
                           format: date-time
                           type: string
                       required:
@@ -3369,7 +3461,7 @@ spec:
                       type: object
                     type: array
                   prefix:
-                    description: The IPv6 prefix of pools of host parts.
+                    description: The IPv6 prefix for pools that specify only the host part.
                     type: string
                   subnets:
                     description: The subnets that contain these pools.
@@ -3411,7 +3503,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -3430,7 +3522,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     component: allocator
     app.kubernetes.io/component: allocator
 ---
@@ -3443,7 +3535,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 ---
@@ -3456,7 +3548,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     component: purelb-bird
     app.kubernetes.io/component: purelb-bird
 data:
@@ -3504,7 +3596,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -3555,7 +3647,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -3580,7 +3672,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -3600,7 +3692,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -3621,7 +3713,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -3677,7 +3769,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -3695,7 +3787,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -3732,7 +3824,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -3753,7 +3845,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -3774,7 +3866,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -3795,7 +3887,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     component: purelb-bird
     app.kubernetes.io/component: purelb-bird
 spec:
@@ -3815,7 +3907,7 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.5.0"
+        app.kubernetes.io/version: "0.6.0"
         component: purelb-bird
         app.kubernetes.io/component: purelb-bird
       annotations:
@@ -3835,7 +3927,7 @@ spec:
         - operator: Exists
       containers:
         - name: bird
-          image: "localhost/bellwether/bird:0.5.0"
+          image: "localhost/bellwether/bird:0.6.0"
           imagePullPolicy: IfNotPresent
           command: [/bin/sh, /etc/bgp/start]
           readinessProbe:
@@ -3864,7 +3956,7 @@ spec:
             - name: expected
               mountPath: /run/bird/expected
         - name: bgp
-          image: "localhost/bellwether/lbnodeagent:0.5.0"
+          image: "localhost/bellwether/lbnodeagent:0.6.0"
           imagePullPolicy: IfNotPresent
           command: [/lbnodeagent, bgp]
           env:
@@ -3951,7 +4043,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -3969,7 +4061,7 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.5.0"
+        app.kubernetes.io/version: "0.6.0"
         component: lbnodeagent
         app.kubernetes.io/component: lbnodeagent
       annotations:
@@ -3998,7 +4090,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: lbnodeagent
-          image: "localhost/bellwether/lbnodeagent:0.5.0"
+          image: "localhost/bellwether/lbnodeagent:0.6.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: PURELB_NODE_NAME
@@ -4103,7 +4195,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -4123,7 +4215,7 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.5.0"
+        app.kubernetes.io/version: "0.6.0"
         component: allocator
         app.kubernetes.io/component: allocator
       annotations:
@@ -4151,7 +4243,7 @@ spec:
               component: allocator
       containers:
         - name: allocator
-          image: "localhost/bellwether/allocator:0.5.0"
+          image: "localhost/bellwether/allocator:0.6.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: PURELB_NAMESPACE
@@ -4216,7 +4308,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -4246,7 +4338,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -4273,7 +4365,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4313,7 +4405,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4381,7 +4473,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4421,7 +4513,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4451,7 +4543,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4489,7 +4581,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   policyName: purelb-authors
   validationActions: [Deny]
@@ -4502,7 +4594,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   policyName: purelb-allocator
   validationActions: [Deny]
@@ -4515,7 +4607,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   policyName: purelb-history
   validationActions: [Deny]
@@ -4528,7 +4620,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   policyName: purelb-secrets
   validationActions: [Deny]
@@ -4541,7 +4633,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
 spec:
   policyName: purelb-lbnodeagent
   validationActions: [Deny]

@@ -19,15 +19,15 @@ spec:
   - name: v1
     schema:
       openAPIV3Schema:
-        description: How node agents announce addresses, on all nodes or on those a selector names.
+        description: Configures how agents announce VIPs, on all nodes or on selected nodes.
         properties:
           spec:
-            description: How node agents announce addresses, on all nodes or on those a selector names.
+            description: Configures how agents announce VIPs, on all nodes or on selected nodes.
             properties:
               bgp:
-                description: >-
-                  BGP sessions for routed addresses. A node uses the object that would apply to
-                  it if there were only those with `bgp`.
+                description: |-
+                  BGP sessions for routed VIPs. A node chooses its BGP settings by the usual precedence, but only among
+                  LBNodeAgents that set `bgp`.
                 properties:
                   as:
                     description: The nodes' AS number.
@@ -141,7 +141,7 @@ spec:
                           description: "Selects the nodes that peer with this router. Default: all nodes."
                           properties:
                             matchExpressions:
-                              description: Requirements that its labels must meet besides, all of them.
+                              description: Additional requirements that the labels must all meet.
                               items:
                                 properties:
                                   key:
@@ -151,7 +151,7 @@ spec:
                                     description: "`In`, `NotIn`, `Exists` or `DoesNotExist`."
                                     type: string
                                   values:
-                                    description: "For `In` and `NotIn`: the values, one at least. Else none."
+                                    description: At least one value for `In` and `NotIn`. Must be empty for other operators.
                                     items:
                                       type: string
                                     type: array
@@ -219,59 +219,61 @@ spec:
                 type: object
               ignoreExcludeLabel:
                 description: |-
-                  Let nodes with the label node.kubernetes.io/exclude-from-external-load-balancers announce addresses. kubeadm and others set it on
-                  control-plane nodes. Absent: false.
+                  Let nodes with the label node.kubernetes.io/exclude-from-external-load-balancers announce addresses. kubeadm and
+                  others set it on control-plane nodes. Default: false.
                 type: boolean
               local:
-                description: The interfaces and how addresses are put on them.
+                description: Which interfaces to use, and how VIPs are added to them.
                 properties:
                   addressConfig:
-                    description: Lifetimes and routes of the addresses.
+                    description: Address lifetimes and prefix routes for VIPs.
                     properties:
                       dummyInterface:
-                        description: Addresses on the dummy interface.
+                        description: Settings for VIPs on the dummy interface.
                         properties:
                           noPrefixRoute:
                             description: |-
-                              Do not let the kernel add the prefix route of the address. Absent: true for IPv6 addresses on nodes'
-                              own interfaces, else false.
+                              Do not let the kernel add a prefix route for the address. Default: true for IPv6 addresses on nodes' own
+                              interfaces, otherwise false.
                             type: boolean
                           preferredLifetime:
                             description: |-
-                              Seconds until the kernel calls it deprecated; at most validLifetime. Absent or 0: at once, so that other
-                              programs do not take it for the node's own, but as validLifetime for IPv4 on the dummy interface.
-                              IPv6 addresses on nodes' own interfaces always are deprecated, so that nothing is sent from them.
+                              Seconds until the kernel marks the address as deprecated, at most `validLifetime`. If unset or 0, it is
+                              deprecated immediately, so that other software does not mistake it for the node IP; IPv4 addresses on the dummy
+                              interface use `validLifetime` instead. IPv6 addresses on the nodes' own interfaces are always deprecated, so
+                              that they are not used as source addresses.
                             maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                           validLifetime:
                             description: |-
-                              Seconds until the kernel drops the address unless it is refreshed, which happens when half of them
-                              are over. Absent or 0: never. Other values below 60 count as 60.
+                              Seconds until the kernel removes the address. The agent refreshes it after half that time. If unset or 0, the
+                              address never expires. Other values below 60 are treated as 60.
                             maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                         type: object
                       localInterface:
-                        description: Addresses on nodes' own interfaces.
+                        description: Settings for VIPs on the nodes' own interfaces.
                         properties:
                           noPrefixRoute:
                             description: |-
-                              Do not let the kernel add the prefix route of the address. Absent: true for IPv6 addresses on nodes'
-                              own interfaces, else false.
+                              Do not let the kernel add a prefix route for the address. Default: true for IPv6 addresses on nodes' own
+                              interfaces, otherwise false.
                             type: boolean
                           preferredLifetime:
                             description: |-
-                              Seconds until the kernel calls it deprecated; at most validLifetime. Absent or 0: at once, so that other
-                              programs do not take it for the node's own, but as validLifetime for IPv4 on the dummy interface.
-                              IPv6 addresses on nodes' own interfaces always are deprecated, so that nothing is sent from them.
+                              Seconds until the kernel marks the address as deprecated, at most `validLifetime`. If unset or 0, it is
+                              deprecated immediately, so that other software does not mistake it for the node IP; IPv4 addresses on the dummy
+                              interface use `validLifetime` instead. IPv6 addresses on the nodes' own interfaces are always deprecated, so
+                              that they are not used as source addresses.
                             maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                           validLifetime:
                             description: |-
-                              Seconds until the kernel drops the address unless it is refreshed, which happens when half of them
-                              are over. Absent or 0: never. Other values below 60 count as 60.
+                              Seconds until the kernel removes the address. The agent refreshes it after half that time. If unset or 0, the
+                              address never expires. Other values below 60 are treated as 60.
                             maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
@@ -279,16 +281,16 @@ spec:
                     type: object
                   detectConflicts:
                     description: |-
-                      Before an address is announced for the first time, ask its segment whether another host has it
-                      (RFC 5227, RFC 4862), and do not announce it then. Absent: true.
+                      Probe for address conflicts (RFC 5227, RFC 4862) before announcing a VIP for the first time, and do not announce
+                      it if another host uses it. Default: true.
                     type: boolean
                   dummyInterface:
-                    description: "Name of the dummy interface for routed addresses. Absent: kube-lb0."
+                    description: "Name of the dummy interface for routed addresses. Default: kube-lb0."
                     maxLength: 15
                     type: string
                   extlbint:
                     default: kube-lb0
-                    description: As dummyInterface (purelb.io/v1).
+                    description: The purelb.io/v1 name for `dummyInterface`.
                     maxLength: 15
                     type: string
                   garpConfig:
@@ -297,55 +299,57 @@ spec:
                       default.
                     properties:
                       count:
-                        description: "Rounds. Absent: 3."
+                        description: "Number of rounds. Default: 3."
                         maximum: 10.0
                         minimum: 1.0
                         type: integer
                       enabled:
-                        description: "Whether any are sent. Absent: true."
+                        description: "Whether to send these announcements. Default: true."
                         type: boolean
                       initialDelay:
-                        description: "Wait before the first, such as 100ms. Absent: none, since every millisecond of it is an outage."
+                        description: "Delay before the first announcement, such as 100ms. Default: none, because any delay lengthens a failover."
                         maxLength: 32
                         pattern: ^(0|(([0-9]+([.][0-9]*)?|[.][0-9]+)(ns|us|µs|ms|s|m|h))*)$
                         type: string
                       interval:
-                        description: "Time between rounds, such as 500ms. Absent: 500ms."
+                        description: "Time between rounds of announcements. Default: 500ms."
                         maxLength: 32
                         pattern: ^(0|(([0-9]+([.][0-9]*)?|[.][0-9]+)(ns|us|µs|ms|s|m|h))*)$
                         type: string
                       verifyBeforeSend:
-                        description: "Look again before each round whether this node still owns the address. Absent: true."
+                        description: "Check that this node still owns the VIP before each round. Default: true."
                         type: boolean
                     type: object
                   interfaces:
-                    description: Further interfaces by exact name, tried in order; missing ones are skipped.
+                    description: Additional interfaces by exact name, tried in order; missing ones are skipped.
                     items:
                       type: string
                     maxItems: 64
                     type: array
                   localInterface:
                     description: |-
-                      default (the interfaces with a default route or an address of the Node, for each family) or a regular
-                      expression for interface names, unanchored. Absent: default.
+                      Interfaces for local (layer 2) VIPs: an unanchored regular expression for interface names, or `default` for the
+                      interfaces with a default route or a node IP in each IP family. Default: `default`.
                     maxLength: 256
                     type: string
                   localint:
                     default: default
-                    description: As localInterface (purelb.io/v1).
+                    description: The purelb.io/v1 name for `localInterface`.
                     maxLength: 256
                     type: string
                   sendgarp:
                     description: |-
-                      Kept for objects of purelb.io/v1, in which old releases of PureLB always stored false: it is
-                      not read. Write garpConfig.enabled.
+                      Ignored, because old PureLB releases always stored false in this purelb.io/v1 field. Use `garpConfig.enabled`
+                      instead.
                     type: boolean
                 type: object
               nodeSelector:
-                description: "The nodes this object applies to. Absent or empty: all that no other object selects."
+                description: |-
+                  Selects the nodes that this object applies to. If unset or empty, it applies to all nodes that no other
+                  LBNodeAgent selects.
                 properties:
                   matchExpressions:
-                    description: Requirements that its labels must meet besides, all of them.
+                    description: Additional requirements that the labels must all meet.
                     items:
                       properties:
                         key:
@@ -355,7 +359,7 @@ spec:
                           description: "`In`, `NotIn`, `Exists` or `DoesNotExist`."
                           type: string
                         values:
-                          description: "For `In` and `NotIn`: the values, one at least. Else none."
+                          description: At least one value for `In` and `NotIn`. Must be empty for other operators.
                           items:
                             type: string
                           type: array
@@ -372,12 +376,12 @@ spec:
                 type: object
             type: object
           status:
-            description: Use and problems of the object. The allocator writes this.
+            description: Where this object is used, and any problems with it. Written by the allocator.
             properties:
               conditions:
                 description: "`Ready`: it is valid, and no node reports a problem with it."
                 items:
-                  description: A condition, and whether it holds.
+                  description: One aspect of the object's current state.
                   properties:
                     lastTransitionTime:
                       description: When `status` changed last.
@@ -394,7 +398,7 @@ spec:
                       description: Reason as one word.
                       type: string
                     status:
-                      description: "Whether it holds: `True`, `False` or `Unknown`."
+                      description: "Status of the condition: `True`, `False` or `Unknown`."
                       type: string
                     type:
                       description: Name of the condition.
@@ -414,7 +418,7 @@ spec:
                 type: array
               nodes:
                 default: 0
-                description: Number of nodes that use it.
+                description: Number of nodes that use this LBNodeAgent.
                 format: int64
                 minimum: 0.0
                 type: integer
@@ -423,7 +427,7 @@ spec:
                 format: int64
                 type: integer
               problem:
-                description: Problem of the object. Absent if there is none.
+                description: What is wrong with this LBNodeAgent, if anything.
                 type: string
             type: object
         required:
@@ -435,7 +439,7 @@ spec:
     subresources:
       status: {}
   - additionalPrinterColumns:
-    - description: On which these nodes announce local addresses
+    - description: Interfaces on which these nodes announce local VIPs
       jsonPath: .status.interfaces
       name: Interfaces
       type: string
@@ -453,15 +457,15 @@ spec:
     name: v2
     schema:
       openAPIV3Schema:
-        description: How node agents announce addresses, on all nodes or on those a selector names.
+        description: Configures how agents announce VIPs, on all nodes or on selected nodes.
         properties:
           spec:
-            description: How node agents announce addresses, on all nodes or on those a selector names.
+            description: Configures how agents announce VIPs, on all nodes or on selected nodes.
             properties:
               bgp:
-                description: >-
-                  BGP sessions for routed addresses. A node uses the object that would apply to
-                  it if there were only those with `bgp`.
+                description: |-
+                  BGP sessions for routed VIPs. A node chooses its BGP settings by the usual precedence, but only among
+                  LBNodeAgents that set `bgp`.
                 properties:
                   as:
                     description: The nodes' AS number.
@@ -575,7 +579,7 @@ spec:
                           description: "Selects the nodes that peer with this router. Default: all nodes."
                           properties:
                             matchExpressions:
-                              description: Requirements that its labels must meet besides, all of them.
+                              description: Additional requirements that the labels must all meet.
                               items:
                                 properties:
                                   key:
@@ -585,7 +589,7 @@ spec:
                                     description: "`In`, `NotIn`, `Exists` or `DoesNotExist`."
                                     type: string
                                   values:
-                                    description: "For `In` and `NotIn`: the values, one at least. Else none."
+                                    description: At least one value for `In` and `NotIn`. Must be empty for other operators.
                                     items:
                                       type: string
                                     type: array
@@ -653,59 +657,61 @@ spec:
                 type: object
               ignoreExcludeLabel:
                 description: |-
-                  Let nodes with the label node.kubernetes.io/exclude-from-external-load-balancers announce addresses. kubeadm and others set it on
-                  control-plane nodes. Absent: false.
+                  Let nodes with the label node.kubernetes.io/exclude-from-external-load-balancers announce addresses. kubeadm and
+                  others set it on control-plane nodes. Default: false.
                 type: boolean
               local:
-                description: The interfaces and how addresses are put on them.
+                description: Which interfaces to use, and how VIPs are added to them.
                 properties:
                   addressConfig:
-                    description: Lifetimes and routes of the addresses.
+                    description: Address lifetimes and prefix routes for VIPs.
                     properties:
                       dummyInterface:
-                        description: Addresses on the dummy interface.
+                        description: Settings for VIPs on the dummy interface.
                         properties:
                           noPrefixRoute:
                             description: |-
-                              Do not let the kernel add the prefix route of the address. Absent: true for IPv6 addresses on nodes'
-                              own interfaces, else false.
+                              Do not let the kernel add a prefix route for the address. Default: true for IPv6 addresses on nodes' own
+                              interfaces, otherwise false.
                             type: boolean
                           preferredLifetime:
                             description: |-
-                              Seconds until the kernel calls it deprecated; at most validLifetime. Absent or 0: at once, so that other
-                              programs do not take it for the node's own, but as validLifetime for IPv4 on the dummy interface.
-                              IPv6 addresses on nodes' own interfaces always are deprecated, so that nothing is sent from them.
+                              Seconds until the kernel marks the address as deprecated, at most `validLifetime`. If unset or 0, it is
+                              deprecated immediately, so that other software does not mistake it for the node IP; IPv4 addresses on the dummy
+                              interface use `validLifetime` instead. IPv6 addresses on the nodes' own interfaces are always deprecated, so
+                              that they are not used as source addresses.
                             maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                           validLifetime:
                             description: |-
-                              Seconds until the kernel drops the address unless it is refreshed, which happens when half of them
-                              are over. Absent or 0: never. Other values below 60 count as 60.
+                              Seconds until the kernel removes the address. The agent refreshes it after half that time. If unset or 0, the
+                              address never expires. Other values below 60 are treated as 60.
                             maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                         type: object
                       localInterface:
-                        description: Addresses on nodes' own interfaces.
+                        description: Settings for VIPs on the nodes' own interfaces.
                         properties:
                           noPrefixRoute:
                             description: |-
-                              Do not let the kernel add the prefix route of the address. Absent: true for IPv6 addresses on nodes'
-                              own interfaces, else false.
+                              Do not let the kernel add a prefix route for the address. Default: true for IPv6 addresses on nodes' own
+                              interfaces, otherwise false.
                             type: boolean
                           preferredLifetime:
                             description: |-
-                              Seconds until the kernel calls it deprecated; at most validLifetime. Absent or 0: at once, so that other
-                              programs do not take it for the node's own, but as validLifetime for IPv4 on the dummy interface.
-                              IPv6 addresses on nodes' own interfaces always are deprecated, so that nothing is sent from them.
+                              Seconds until the kernel marks the address as deprecated, at most `validLifetime`. If unset or 0, it is
+                              deprecated immediately, so that other software does not mistake it for the node IP; IPv4 addresses on the dummy
+                              interface use `validLifetime` instead. IPv6 addresses on the nodes' own interfaces are always deprecated, so
+                              that they are not used as source addresses.
                             maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                           validLifetime:
                             description: |-
-                              Seconds until the kernel drops the address unless it is refreshed, which happens when half of them
-                              are over. Absent or 0: never. Other values below 60 count as 60.
+                              Seconds until the kernel removes the address. The agent refreshes it after half that time. If unset or 0, the
+                              address never expires. Other values below 60 are treated as 60.
                             maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
@@ -713,15 +719,15 @@ spec:
                     type: object
                   detectConflicts:
                     description: |-
-                      Before an address is announced for the first time, ask its segment whether another host has it
-                      (RFC 5227, RFC 4862), and do not announce it then. Absent: true.
+                      Probe for address conflicts (RFC 5227, RFC 4862) before announcing a VIP for the first time, and do not announce
+                      it if another host uses it. Default: true.
                     type: boolean
                   dummyInterface:
-                    description: "Name of the dummy interface for routed addresses. Absent: kube-lb0."
+                    description: "Name of the dummy interface for routed addresses. Default: kube-lb0."
                     maxLength: 15
                     type: string
                   extlbint:
-                    description: As dummyInterface (purelb.io/v1).
+                    description: The purelb.io/v1 name for `dummyInterface`.
                     maxLength: 15
                     type: string
                   garpConfig:
@@ -730,54 +736,56 @@ spec:
                       default.
                     properties:
                       count:
-                        description: "Rounds. Absent: 3."
+                        description: "Number of rounds. Default: 3."
                         maximum: 10.0
                         minimum: 1.0
                         type: integer
                       enabled:
-                        description: "Whether any are sent. Absent: true."
+                        description: "Whether to send these announcements. Default: true."
                         type: boolean
                       initialDelay:
-                        description: "Wait before the first, such as 100ms. Absent: none, since every millisecond of it is an outage."
+                        description: "Delay before the first announcement, such as 100ms. Default: none, because any delay lengthens a failover."
                         maxLength: 32
                         pattern: ^(0|(([0-9]+([.][0-9]*)?|[.][0-9]+)(ns|us|µs|ms|s|m|h))*)$
                         type: string
                       interval:
-                        description: "Time between rounds, such as 500ms. Absent: 500ms."
+                        description: "Time between rounds of announcements. Default: 500ms."
                         maxLength: 32
                         pattern: ^(0|(([0-9]+([.][0-9]*)?|[.][0-9]+)(ns|us|µs|ms|s|m|h))*)$
                         type: string
                       verifyBeforeSend:
-                        description: "Look again before each round whether this node still owns the address. Absent: true."
+                        description: "Check that this node still owns the VIP before each round. Default: true."
                         type: boolean
                     type: object
                   interfaces:
-                    description: Further interfaces by exact name, tried in order; missing ones are skipped.
+                    description: Additional interfaces by exact name, tried in order; missing ones are skipped.
                     items:
                       type: string
                     maxItems: 64
                     type: array
                   localInterface:
                     description: |-
-                      default (the interfaces with a default route or an address of the Node, for each family) or a regular
-                      expression for interface names, unanchored. Absent: default.
+                      Interfaces for local (layer 2) VIPs: an unanchored regular expression for interface names, or `default` for the
+                      interfaces with a default route or a node IP in each IP family. Default: `default`.
                     maxLength: 256
                     type: string
                   localint:
-                    description: As localInterface (purelb.io/v1).
+                    description: The purelb.io/v1 name for `localInterface`.
                     maxLength: 256
                     type: string
                   sendgarp:
                     description: |-
-                      Kept for objects of purelb.io/v1, in which old releases of PureLB always stored false: it is
-                      not read. Write garpConfig.enabled.
+                      Ignored, because old PureLB releases always stored false in this purelb.io/v1 field. Use `garpConfig.enabled`
+                      instead.
                     type: boolean
                 type: object
               nodeSelector:
-                description: "The nodes this object applies to. Absent or empty: all that no other object selects."
+                description: |-
+                  Selects the nodes that this object applies to. If unset or empty, it applies to all nodes that no other
+                  LBNodeAgent selects.
                 properties:
                   matchExpressions:
-                    description: Requirements that its labels must meet besides, all of them.
+                    description: Additional requirements that the labels must all meet.
                     items:
                       properties:
                         key:
@@ -787,7 +795,7 @@ spec:
                           description: "`In`, `NotIn`, `Exists` or `DoesNotExist`."
                           type: string
                         values:
-                          description: "For `In` and `NotIn`: the values, one at least. Else none."
+                          description: At least one value for `In` and `NotIn`. Must be empty for other operators.
                           items:
                             type: string
                           type: array
@@ -804,12 +812,12 @@ spec:
                 type: object
             type: object
           status:
-            description: Use and problems of the object. The allocator writes this.
+            description: Where this object is used, and any problems with it. Written by the allocator.
             properties:
               conditions:
                 description: "`Ready`: it is valid, and no node reports a problem with it."
                 items:
-                  description: A condition, and whether it holds.
+                  description: One aspect of the object's current state.
                   properties:
                     lastTransitionTime:
                       description: When `status` changed last.
@@ -826,7 +834,7 @@ spec:
                       description: Reason as one word.
                       type: string
                     status:
-                      description: "Whether it holds: `True`, `False` or `Unknown`."
+                      description: "Status of the condition: `True`, `False` or `Unknown`."
                       type: string
                     type:
                       description: Name of the condition.
@@ -846,7 +854,7 @@ spec:
                 type: array
               nodes:
                 default: 0
-                description: Number of nodes that use it.
+                description: Number of nodes that use this LBNodeAgent.
                 format: int64
                 minimum: 0.0
                 type: integer
@@ -855,7 +863,7 @@ spec:
                 format: int64
                 type: integer
               problem:
-                description: Problem of the object. Absent if there is none.
+                description: What is wrong with this LBNodeAgent, if anything.
                 type: string
             type: object
         required:

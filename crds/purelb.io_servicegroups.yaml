@@ -27,26 +27,27 @@ spec:
               announce:
                 default: Auto
                 description: |-
-                  `Auto` announces an address on one node of its subnet if any node has that subnet, and on all nodes
-                  otherwise. Default of groups in purelb.io/v1; write `local` or `remote` in v2.
+                  `Auto` announces an address on one node of its subnet if any node has that subnet, and on all nodes otherwise. This
+                  is the default in purelb.io/v1; use `local` or `remote` in v2.
                 enum:
                 - Auto
                 type: string
               directServerReturn:
                 description: |-
-                  Forward connections to the nodes with Pods, which answer clients directly. Absent: while probes and real connections show that this
-                  works. `true`: always. `false`: never, so the node that receives a connection serves it.
+                  Direct server return (DSR): pass connections to the nodes with Pods, which reply directly to clients. If unset,
+                  DSR is used while probes and real connections show that it works. `true` always uses it. With `false`, the node
+                  that receives a connection serves it.
                 type: boolean
               disabled:
-                description: Assign no more addresses of this group. Services keep those that they have.
+                description: Stop assigning addresses from this group. Services keep their current addresses.
                 type: boolean
               enforceNamespaces:
-                description: >-
-                  Confine the listed namespaces to the groups that list them, and close all these
-                  groups to unlisted namespaces.
+                description: |-
+                  Restrict the listed namespaces to the groups that list them, and prevent other namespaces from using any of
+                  those groups.
                 type: boolean
               external:
-                description: Addresses given out by another program behind a Unix socket.
+                description: Addresses assigned by an external IPAM provider over a Unix socket.
                 properties:
                   announce:
                     description: "local: on one node's interface; remote: on the dummy interface of every node."
@@ -55,14 +56,12 @@ spec:
                     - remote
                     type: string
                   provider:
-                    description: Name of the provider, for display.
+                    description: Display name of the provider.
                     maxLength: 63
                     minLength: 1
                     type: string
                   socket:
-                    description: >-
-                      Path of its socket in the allocator's container. Default
-                      /var/run/purelb/ipam.sock.
+                    description: "Path to the provider's socket in the allocator's container. Default: /var/run/purelb/ipam.sock."
                     maxLength: 107
                     type: string
                 required:
@@ -73,71 +72,78 @@ spec:
                 - message: socket must be an absolute path such as /var/run/purelb/ipam.sock
                   rule: "!has(self.socket) || self.socket.startsWith('/')"
               local:
-                description: "Addresses of the nodes' own subnets: one node announces each on its interface."
+                description: >-
+                  Local (layer 2) VIPs in the nodes' own subnets. One node announces each VIP
+                  with ARP or NDP.
                 properties:
                   aggregation:
-                    description: Aggregation of the single pool of the flat purelb.io/v1 form.
+                    description: The pool's aggregation, in the single-pool purelb.io/v1 format.
                     maxLength: 7
                     pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                     type: string
                   balancePools:
                     description: >-
-                      Take the address from the pool with the fewest in use, not from the first with
-                      one free.
+                      Allocate from the pool with the fewest addresses in use, instead of the first
+                      pool with a free address.
                     type: boolean
                   interface:
                     description: |-
-                      Interface on which nodes announce these addresses, even if they have no address of their own there: a name, a regular expression,
-                      or `default` for that of the default route. Absent: the interface of the LBNodeAgent that has an address in the subnet.
+                      Interface on which nodes announce these addresses, even if they have no address of their own there: a name, a
+                      regular expression, or `default` for the default route's interface. Default: the LBNodeAgent's interface that
+                      has an address in the subnet.
                     maxLength: 256
                     minLength: 1
                     type: string
                   multiPool:
-                    description: Give each Service one address of every pool instead of one in all.
+                    description: Give each Service one address from every pool instead of a single address.
                     type: boolean
                   oldPrefixSeconds:
                     description: |-
-                      Seconds for which Services keep their old address after the nodes' IPv6 prefix has changed. For pools of host parts, such as
-                      `::1:0/112`. Default: 600.
+                      Seconds for which Services keep their old address after the nodes' IPv6 prefix has changed. Applies to pools
+                      that specify only the host part, such as `::1:0/112`. Default: 600.
                     maximum: 2592000.0
                     minimum: 0.0
                     type: integer
                   pool:
-                    description: Range of the single pool of the flat purelb.io/v1 form.
+                    description: The pool's address range, in the single-pool purelb.io/v1 format.
                     maxLength: 96
                     type: string
                   skipIPv6DAD:
-                    description: Skip duplicate address detection of IPv6 addresses.
+                    description: Skip IPv6 duplicate address detection (DAD).
                     type: boolean
                   subnet:
-                    description: Subnet of the single pool of the flat purelb.io/v1 form, as a CIDR.
+                    description: The pool's subnet as a CIDR, in the single-pool purelb.io/v1 format.
                     maxLength: 49
                     type: string
                   v4pool:
-                    description: One IPv4 pool, used after those of v4pools.
+                    description: One IPv4 pool, used after the pools in v4pools.
                     properties:
                       aggregation:
                         description: |-
-                          Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                          Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                          absent or `auto`, `default` is the single address. Default: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
                       gateway:
                         description: |-
-                          Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                          they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                          can be any host on the link.
                         maxLength: 45
                         type: string
                       pool:
                         description: |-
-                          First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                          An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                          assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                          nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
                         default: auto
-                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                        description: |-
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                          detect it from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -178,30 +184,34 @@ spec:
                   v4pools:
                     description: IPv4 pools in the order they are used.
                     items:
-                      description: A range of addresses and the subnet it lies in.
+                      description: An address range and its subnet.
                       properties:
                         aggregation:
                           description: |-
-                            Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                            Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                            absent or `auto`, `default` is the single address. Default: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
                         gateway:
                           description: |-
-                            Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                            they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                            can be any host on the link.
                           maxLength: 45
                           type: string
                         pool:
                           description: |-
-                            First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                            An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                            assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                            nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
                           default: auto
-                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                          description: |-
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                            detect it from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -243,30 +253,34 @@ spec:
                     - message: v4pools takes IPv4 pools only
                       rule: self.all(p, !p.pool.contains(':'))
                   v6pool:
-                    description: One IPv6 pool, used after those of v6pools.
+                    description: One IPv6 pool, used after the pools in v6pools.
                     properties:
                       aggregation:
                         description: |-
-                          Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                          Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                          absent or `auto`, `default` is the single address. Default: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
                       gateway:
                         description: |-
-                          Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                          they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                          can be any host on the link.
                         maxLength: 45
                         type: string
                       pool:
                         description: |-
-                          First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                          An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                          assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                          nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
                         default: auto
-                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                        description: |-
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                          detect it from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -307,30 +321,34 @@ spec:
                   v6pools:
                     description: IPv6 pools in the order they are used.
                     items:
-                      description: A range of addresses and the subnet it lies in.
+                      description: An address range and its subnet.
                       properties:
                         aggregation:
                           description: |-
-                            Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                            Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                            absent or `auto`, `default` is the single address. Default: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
                         gateway:
                           description: |-
-                            Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                            they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                            can be any host on the link.
                           maxLength: 45
                           type: string
                         pool:
                           description: |-
-                            First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                            An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                            assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                            nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
                           default: auto
-                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                          description: |-
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                            detect it from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -397,8 +415,8 @@ spec:
                     size(self.v4pools) > 0) || (has(self.v6pools) && size(self.v6pools) > 0)
               namespaceDefault:
                 description: >-
-                  Make this group the default of its namespaces where several groups list the
-                  same one.
+                  Make this group the default for its namespaces if several groups list the same
+                  namespace.
                 type: boolean
               namespaces:
                 description: Namespaces whose Services use this group by default.
@@ -409,7 +427,7 @@ spec:
                 maxItems: 1024
                 type: array
               netbox:
-                description: Addresses given out by Netbox (purelb.io/v1).
+                description: Addresses assigned by Netbox (purelb.io/v1).
                 properties:
                   aggregation:
                     description: |-
@@ -419,12 +437,12 @@ spec:
                     pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))?$
                     type: string
                   tenant:
-                    description: Slug of the tenant whose reserved addresses are given out.
+                    description: Slug of the tenant whose reserved addresses are assigned.
                     maxLength: 100
                     minLength: 1
                     type: string
                   url:
-                    description: "Base URL, ending with a slash: what comes before api/."
+                    description: Base URL, up to and including the slash before `api/`.
                     maxLength: 256
                     type: string
                 required:
@@ -440,10 +458,12 @@ spec:
                     isURL(self.url) && url(self.url).getScheme() in ['http', 'https'] &&
                     self.url.endsWith('/')
               nodeSelector:
-                description: "Labels of the nodes that may announce its addresses. Absent or empty: all nodes."
+                description: >-
+                  Selects the nodes that may announce this group's VIPs. If unset or empty, all
+                  nodes may.
                 properties:
                   matchExpressions:
-                    description: Requirements that its labels must meet besides, all of them.
+                    description: Additional requirements that the labels must all meet.
                     items:
                       properties:
                         key:
@@ -460,7 +480,7 @@ spec:
                           - DoesNotExist
                           type: string
                         values:
-                          description: "For `In` and `NotIn`: the values, one at least. Else none."
+                          description: At least one value for `In` and `NotIn`. Must be empty for other operators.
                           items:
                             maxLength: 63
                             pattern: ^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?$
@@ -487,13 +507,14 @@ spec:
                 type: object
               openNodePorts:
                 description: |-
-                  Let the node's own ports, such as SSH, and node ports answer on this group's addresses. Default: false, so that an address opens
-                  only the ports of its Services.
+                  Expose the node's own ports, such as SSH, and node ports on this group's VIPs. Default: false, so a VIP exposes
+                  only its Services' ports.
                 type: boolean
               order:
                 description: |-
-                  Open this group to Services that name none: the group with the lowest number first, and the next one if it cannot serve a
-                  Service. The group `default` comes last. With serviceSelector or namespaces it is the order among groups for the same Services.
+                  Makes this group available to Services that do not specify one. Groups are tried in ascending order until one
+                  can serve the Service, and the `default` group is tried last. With `serviceSelector` or `namespaces`, this
+                  orders the groups that match the same Service.
                 maximum: 1000000.0
                 minimum: 0.0
                 type: integer
@@ -504,16 +525,16 @@ spec:
                 type: boolean
               preferredNodes:
                 description: |-
-                  Nodes that announce its local addresses if they can. The weights of all entries that select a node are added, and the nodes with the
-                  highest sum come first.
+                  Preferred nodes for this group's local (layer 2) VIPs. The weights of all entries that match a node are added
+                  up, and the nodes with the highest total rank first.
                 items:
                   description: Nodes that are preferred to others.
                   properties:
                     preference:
-                      description: Labels of these nodes.
+                      description: Selects the preferred nodes by label.
                       properties:
                         matchExpressions:
-                          description: Requirements that its labels must meet besides, all of them.
+                          description: Additional requirements that the labels must all meet.
                           items:
                             properties:
                               key:
@@ -530,7 +551,7 @@ spec:
                                 - DoesNotExist
                                 type: string
                               values:
-                                description: "For `In` and `NotIn`: the values, one at least. Else none."
+                                description: At least one value for `In` and `NotIn`. Must be empty for other operators.
                                 items:
                                   maxLength: 63
                                   pattern: ^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?$
@@ -561,7 +582,7 @@ spec:
                           (has(self.matchLabels) && size(self.matchLabels) > 0) ||
                           (has(self.matchExpressions) && size(self.matchExpressions) > 0)
                     weight:
-                      description: From 1 to 100.
+                      description: Weight of this preference, from 1 to 100.
                       maximum: 100.0
                       minimum: 1.0
                       type: integer
@@ -573,41 +594,45 @@ spec:
                 type: array
               remote:
                 description: |-
-                  Addresses of other subnets: every node holds them on the dummy interface, where a routing daemon
-                  picks them up.
+                  Routed (BGP) VIPs in other subnets. Every node adds them to its dummy interface, and a routing daemon advertises
+                  them.
                 properties:
                   balancePools:
                     description: >-
-                      Take the address from the pool with the fewest in use, not from the first with
-                      one free.
+                      Allocate from the pool with the fewest addresses in use, instead of the first
+                      pool with a free address.
                     type: boolean
                   multiPool:
-                    description: Give each Service one address of every pool instead of one in all.
+                    description: Give each Service one address from every pool instead of a single address.
                     type: boolean
                   v4pool:
-                    description: One IPv4 pool, used after those of v4pools.
+                    description: One IPv4 pool, used after the pools in v4pools.
                     properties:
                       aggregation:
                         description: |-
-                          Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                          Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                          absent or `auto`, `default` is the single address. Default: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
                       gateway:
                         description: |-
-                          Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                          they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                          can be any host on the link.
                         maxLength: 45
                         type: string
                       pool:
                         description: |-
-                          First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                          An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                          assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                          nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
-                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                        description: |-
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                          detect it from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -641,29 +666,33 @@ spec:
                   v4pools:
                     description: IPv4 pools in the order they are used.
                     items:
-                      description: A range of addresses and the subnet it lies in.
+                      description: An address range and its subnet.
                       properties:
                         aggregation:
                           description: |-
-                            Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                            Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                            absent or `auto`, `default` is the single address. Default: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
                         gateway:
                           description: |-
-                            Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                            they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                            can be any host on the link.
                           maxLength: 45
                           type: string
                         pool:
                           description: |-
-                            First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                            An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                            assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                            nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
-                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                          description: |-
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                            detect it from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -698,29 +727,33 @@ spec:
                     - message: v4pools takes IPv4 pools only
                       rule: self.all(p, !p.pool.contains(':'))
                   v6pool:
-                    description: One IPv6 pool, used after those of v6pools.
+                    description: One IPv6 pool, used after the pools in v6pools.
                     properties:
                       aggregation:
                         description: |-
-                          Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                          Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                          absent or `auto`, `default` is the single address. Default: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
                       gateway:
                         description: |-
-                          Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                          they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                          can be any host on the link.
                         maxLength: 45
                         type: string
                       pool:
                         description: |-
-                          First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                          An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                          assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                          nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
-                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                        description: |-
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                          detect it from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -754,29 +787,33 @@ spec:
                   v6pools:
                     description: IPv6 pools in the order they are used.
                     items:
-                      description: A range of addresses and the subnet it lies in.
+                      description: An address range and its subnet.
                       properties:
                         aggregation:
                           description: |-
-                            Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                            Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                            absent or `auto`, `default` is the single address. Default: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
                         gateway:
                           description: |-
-                            Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                            they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                            can be any host on the link.
                           maxLength: 45
                           type: string
                         pool:
                           description: |-
-                            First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                            An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                            assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                            nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
-                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                          description: |-
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                            detect it from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -818,8 +855,8 @@ spec:
                     size(self.v4pools) > 0) || (has(self.v6pools) && size(self.v6pools) > 0)
               routes:
                 description: |-
-                  BGP attributes of this group's routes. Of several entries for a neighbor, the first counts; neighbors without an entry learn none of
-                  these routes. Absent: all neighbors learn them, without attributes. For `remote` groups.
+                  BGP attributes for a `remote` group's routes. Each neighbor uses the first matching entry, and neighbors without
+                  an entry do not receive the routes. If unset, all neighbors receive them, without attributes.
                 items:
                   description: BGP attributes of a group's routes, for some or all neighbors.
                   properties:
@@ -867,11 +904,11 @@ spec:
                 type: array
               serviceSelector:
                 description: |-
-                  Labels of the Services that use this group by default, such as those of a Gateway. It takes precedence over namespaces. If
-                  namespaces lists some, only their Services are selected.
+                  Selects the Services that use this group by default, such as a Gateway's Services. Takes precedence over
+                  `namespaces`. If `namespaces` is also set, only Services in those namespaces are selected.
                 properties:
                   matchExpressions:
-                    description: Requirements that its labels must meet besides, all of them.
+                    description: Additional requirements that the labels must all meet.
                     items:
                       properties:
                         key:
@@ -888,7 +925,7 @@ spec:
                           - DoesNotExist
                           type: string
                         values:
-                          description: "For `In` and `NotIn`: the values, one at least. Else none."
+                          description: At least one value for `In` and `NotIn`. Must be empty for other operators.
                           items:
                             maxLength: 63
                             pattern: ^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?$
@@ -929,7 +966,9 @@ spec:
             - message: one of local and netbox must be specified
               rule: has(self.local) || has(self.remote) || has(self.external) || has(self.netbox)
           status:
-            description: How full a group is. When the group was rejected, why, and nothing else.
+            description: >-
+              The group's address usage. If the group was rejected, only the reason is
+              reported.
             properties:
               addresses:
                 description: The ranges as written, IPv4 before IPv6.
@@ -962,22 +1001,19 @@ spec:
                 minimum: 0.0
                 type: integer
               boundNamespaces:
-                description: >-
-                  The namespaces that this group is for, as read from spec.namespaces, whether or
-                  not their Services use it unnamed.
+                description: The namespaces from spec.namespaces, whether or not this group is their default.
                 items:
                   type: string
                 type: array
               conditions:
                 description: |-
-                  `Ready`: it assigns addresses, and nodes can announce them.
-                  `AddressesLeftOut`: some addresses of its ranges are given to no Service, and why. `ForeignHosts`: hosts outside the
-                  cluster have more of them than Services are moved away from. `AddressesOutside`: Services keep addresses that are in none of
-                  its ranges any more: how many, and which. `RemoteInSubnet`: it is remote, and nodes have an interface in its subnet.
-                  `NoRoutingDaemon`: its addresses are routed, and no node's agent knows of a routing daemon. `NoNodeSelected`: its `nodeSelector`
-                  selects no node.
+                  `Ready`: it assigns addresses, and nodes can announce them. `AddressesLeftOut`: some addresses in its ranges are
+                  never assigned, and why. `ForeignHosts`: hosts outside the cluster use so many of its addresses that not all
+                  affected Services are reassigned. `AddressesOutside`: Services keep addresses that are no longer in its ranges.
+                  `RemoteInSubnet`: it is remote, and nodes have an interface in its subnet. `NoRoutingDaemon`: its addresses are
+                  routed, and no node's agent knows of a routing daemon. `NoNodeSelected`: its `nodeSelector` selects no node.
                 items:
-                  description: A condition, and whether it holds.
+                  description: One aspect of the object's current state.
                   properties:
                     lastTransitionTime:
                       description: When `status` changed last.
@@ -994,7 +1030,7 @@ spec:
                       description: Reason as one word.
                       type: string
                     status:
-                      description: "Whether it holds: `True`, `False` or `Unknown`."
+                      description: "Status of the condition: `True`, `False` or `Unknown`."
                       type: string
                     type:
                       description: Name of the condition.
@@ -1008,10 +1044,10 @@ spec:
                   type: object
                 type: array
               detected:
-                description: Subnets of the nodes, for pools that name none.
+                description: Detected node subnets, for pools that do not specify a subnet.
                 properties:
                   oldPrefixes:
-                    description: The last eight prefixes before it, the latest first.
+                    description: The previous eight prefixes, newest first.
                     items:
                       description: An IPv6 prefix that was replaced.
                       properties:
@@ -1019,7 +1055,9 @@ spec:
                           description: The prefix.
                           type: string
                         until:
-                          description: "Services keep their addresses in it until this time. Absent: the time is over."
+                          description: >-
+                            Services keep their addresses in this prefix until this time. Absent once it
+                            has passed.
                           format: date-time
                           type: string
                       required:
@@ -1027,7 +1065,7 @@ spec:
                       type: object
                     type: array
                   prefix:
-                    description: The IPv6 prefix of pools of host parts.
+                    description: The IPv6 prefix for pools that specify only the host part.
                     type: string
                   subnets:
                     description: The subnets that contain these pools.
@@ -1120,26 +1158,27 @@ spec:
             properties:
               announce:
                 description: |-
-                  `Auto` announces an address on one node of its subnet if any node has that subnet, and on all nodes
-                  otherwise. Default of groups in purelb.io/v1; write `local` or `remote` in v2.
+                  `Auto` announces an address on one node of its subnet if any node has that subnet, and on all nodes otherwise. This
+                  is the default in purelb.io/v1; use `local` or `remote` in v2.
                 enum:
                 - Auto
                 type: string
               directServerReturn:
                 description: |-
-                  Forward connections to the nodes with Pods, which answer clients directly. Absent: while probes and real connections show that this
-                  works. `true`: always. `false`: never, so the node that receives a connection serves it.
+                  Direct server return (DSR): pass connections to the nodes with Pods, which reply directly to clients. If unset,
+                  DSR is used while probes and real connections show that it works. `true` always uses it. With `false`, the node
+                  that receives a connection serves it.
                 type: boolean
               disabled:
-                description: Assign no more addresses of this group. Services keep those that they have.
+                description: Stop assigning addresses from this group. Services keep their current addresses.
                 type: boolean
               enforceNamespaces:
-                description: >-
-                  Confine the listed namespaces to the groups that list them, and close all these
-                  groups to unlisted namespaces.
+                description: |-
+                  Restrict the listed namespaces to the groups that list them, and prevent other namespaces from using any of
+                  those groups.
                 type: boolean
               external:
-                description: Addresses given out by another program behind a Unix socket.
+                description: Addresses assigned by an external IPAM provider over a Unix socket.
                 properties:
                   announce:
                     description: "local: on one node's interface; remote: on the dummy interface of every node."
@@ -1148,14 +1187,12 @@ spec:
                     - remote
                     type: string
                   provider:
-                    description: Name of the provider, for display.
+                    description: Display name of the provider.
                     maxLength: 63
                     minLength: 1
                     type: string
                   socket:
-                    description: >-
-                      Path of its socket in the allocator's container. Default
-                      /var/run/purelb/ipam.sock.
+                    description: "Path to the provider's socket in the allocator's container. Default: /var/run/purelb/ipam.sock."
                     maxLength: 107
                     type: string
                 required:
@@ -1166,71 +1203,78 @@ spec:
                 - message: socket must be an absolute path such as /var/run/purelb/ipam.sock
                   rule: "!has(self.socket) || self.socket.startsWith('/')"
               local:
-                description: "Addresses of the nodes' own subnets: one node announces each on its interface."
+                description: >-
+                  Local (layer 2) VIPs in the nodes' own subnets. One node announces each VIP
+                  with ARP or NDP.
                 properties:
                   aggregation:
-                    description: Aggregation of the single pool of the flat purelb.io/v1 form.
+                    description: The pool's aggregation, in the single-pool purelb.io/v1 format.
                     maxLength: 7
                     pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                     type: string
                   balancePools:
                     description: >-
-                      Take the address from the pool with the fewest in use, not from the first with
-                      one free.
+                      Allocate from the pool with the fewest addresses in use, instead of the first
+                      pool with a free address.
                     type: boolean
                   interface:
                     description: |-
-                      Interface on which nodes announce these addresses, even if they have no address of their own there: a name, a regular expression,
-                      or `default` for that of the default route. Absent: the interface of the LBNodeAgent that has an address in the subnet.
+                      Interface on which nodes announce these addresses, even if they have no address of their own there: a name, a
+                      regular expression, or `default` for the default route's interface. Default: the LBNodeAgent's interface that
+                      has an address in the subnet.
                     maxLength: 256
                     minLength: 1
                     type: string
                   multiPool:
-                    description: Give each Service one address of every pool instead of one in all.
+                    description: Give each Service one address from every pool instead of a single address.
                     type: boolean
                   oldPrefixSeconds:
                     description: |-
-                      Seconds for which Services keep their old address after the nodes' IPv6 prefix has changed. For pools of host parts, such as
-                      `::1:0/112`. Default: 600.
+                      Seconds for which Services keep their old address after the nodes' IPv6 prefix has changed. Applies to pools
+                      that specify only the host part, such as `::1:0/112`. Default: 600.
                     maximum: 2592000.0
                     minimum: 0.0
                     type: integer
                   pool:
-                    description: Range of the single pool of the flat purelb.io/v1 form.
+                    description: The pool's address range, in the single-pool purelb.io/v1 format.
                     maxLength: 96
                     type: string
                   skipIPv6DAD:
-                    description: Skip duplicate address detection of IPv6 addresses.
+                    description: Skip IPv6 duplicate address detection (DAD).
                     type: boolean
                   subnet:
-                    description: Subnet of the single pool of the flat purelb.io/v1 form, as a CIDR.
+                    description: The pool's subnet as a CIDR, in the single-pool purelb.io/v1 format.
                     maxLength: 49
                     type: string
                   v4pool:
-                    description: One IPv4 pool, used after those of v4pools.
+                    description: One IPv4 pool, used after the pools in v4pools.
                     properties:
                       aggregation:
                         description: |-
-                          Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                          Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                          absent or `auto`, `default` is the single address. Default: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
                       gateway:
                         description: |-
-                          Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                          they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                          can be any host on the link.
                         maxLength: 45
                         type: string
                       pool:
                         description: |-
-                          First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                          An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                          assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                          nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
                         default: auto
-                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                        description: |-
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                          detect it from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -1271,30 +1315,34 @@ spec:
                   v4pools:
                     description: IPv4 pools in the order they are used.
                     items:
-                      description: A range of addresses and the subnet it lies in.
+                      description: An address range and its subnet.
                       properties:
                         aggregation:
                           description: |-
-                            Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                            Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                            absent or `auto`, `default` is the single address. Default: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
                         gateway:
                           description: |-
-                            Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                            they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                            can be any host on the link.
                           maxLength: 45
                           type: string
                         pool:
                           description: |-
-                            First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                            An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                            assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                            nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
                           default: auto
-                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                          description: |-
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                            detect it from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -1336,30 +1384,34 @@ spec:
                     - message: v4pools takes IPv4 pools only
                       rule: self.all(p, !p.pool.contains(':'))
                   v6pool:
-                    description: One IPv6 pool, used after those of v6pools.
+                    description: One IPv6 pool, used after the pools in v6pools.
                     properties:
                       aggregation:
                         description: |-
-                          Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                          Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                          absent or `auto`, `default` is the single address. Default: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
                       gateway:
                         description: |-
-                          Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                          they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                          can be any host on the link.
                         maxLength: 45
                         type: string
                       pool:
                         description: |-
-                          First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                          An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                          assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                          nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
                         default: auto
-                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                        description: |-
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                          detect it from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -1400,30 +1452,34 @@ spec:
                   v6pools:
                     description: IPv6 pools in the order they are used.
                     items:
-                      description: A range of addresses and the subnet it lies in.
+                      description: An address range and its subnet.
                       properties:
                         aggregation:
                           description: |-
-                            Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                            Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                            absent or `auto`, `default` is the single address. Default: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
                         gateway:
                           description: |-
-                            Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                            they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                            can be any host on the link.
                           maxLength: 45
                           type: string
                         pool:
                           description: |-
-                            First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                            An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                            assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                            nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
                           default: auto
-                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                          description: |-
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                            detect it from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -1490,8 +1546,8 @@ spec:
                     size(self.v4pools) > 0) || (has(self.v6pools) && size(self.v6pools) > 0)
               namespaceDefault:
                 description: >-
-                  Make this group the default of its namespaces where several groups list the
-                  same one.
+                  Make this group the default for its namespaces if several groups list the same
+                  namespace.
                 type: boolean
               namespaces:
                 description: Namespaces whose Services use this group by default.
@@ -1502,7 +1558,7 @@ spec:
                 maxItems: 1024
                 type: array
               netbox:
-                description: Addresses given out by Netbox (purelb.io/v1).
+                description: Addresses assigned by Netbox (purelb.io/v1).
                 properties:
                   aggregation:
                     description: |-
@@ -1512,12 +1568,12 @@ spec:
                     pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))?$
                     type: string
                   tenant:
-                    description: Slug of the tenant whose reserved addresses are given out.
+                    description: Slug of the tenant whose reserved addresses are assigned.
                     maxLength: 100
                     minLength: 1
                     type: string
                   url:
-                    description: "Base URL, ending with a slash: what comes before api/."
+                    description: Base URL, up to and including the slash before `api/`.
                     maxLength: 256
                     type: string
                 required:
@@ -1533,10 +1589,12 @@ spec:
                     isURL(self.url) && url(self.url).getScheme() in ['http', 'https'] &&
                     self.url.endsWith('/')
               nodeSelector:
-                description: "Labels of the nodes that may announce its addresses. Absent or empty: all nodes."
+                description: >-
+                  Selects the nodes that may announce this group's VIPs. If unset or empty, all
+                  nodes may.
                 properties:
                   matchExpressions:
-                    description: Requirements that its labels must meet besides, all of them.
+                    description: Additional requirements that the labels must all meet.
                     items:
                       properties:
                         key:
@@ -1553,7 +1611,7 @@ spec:
                           - DoesNotExist
                           type: string
                         values:
-                          description: "For `In` and `NotIn`: the values, one at least. Else none."
+                          description: At least one value for `In` and `NotIn`. Must be empty for other operators.
                           items:
                             maxLength: 63
                             pattern: ^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?$
@@ -1580,13 +1638,14 @@ spec:
                 type: object
               openNodePorts:
                 description: |-
-                  Let the node's own ports, such as SSH, and node ports answer on this group's addresses. Default: false, so that an address opens
-                  only the ports of its Services.
+                  Expose the node's own ports, such as SSH, and node ports on this group's VIPs. Default: false, so a VIP exposes
+                  only its Services' ports.
                 type: boolean
               order:
                 description: |-
-                  Open this group to Services that name none: the group with the lowest number first, and the next one if it cannot serve a
-                  Service. The group `default` comes last. With serviceSelector or namespaces it is the order among groups for the same Services.
+                  Makes this group available to Services that do not specify one. Groups are tried in ascending order until one
+                  can serve the Service, and the `default` group is tried last. With `serviceSelector` or `namespaces`, this
+                  orders the groups that match the same Service.
                 maximum: 1000000.0
                 minimum: 0.0
                 type: integer
@@ -1597,16 +1656,16 @@ spec:
                 type: boolean
               preferredNodes:
                 description: |-
-                  Nodes that announce its local addresses if they can. The weights of all entries that select a node are added, and the nodes with the
-                  highest sum come first.
+                  Preferred nodes for this group's local (layer 2) VIPs. The weights of all entries that match a node are added
+                  up, and the nodes with the highest total rank first.
                 items:
                   description: Nodes that are preferred to others.
                   properties:
                     preference:
-                      description: Labels of these nodes.
+                      description: Selects the preferred nodes by label.
                       properties:
                         matchExpressions:
-                          description: Requirements that its labels must meet besides, all of them.
+                          description: Additional requirements that the labels must all meet.
                           items:
                             properties:
                               key:
@@ -1623,7 +1682,7 @@ spec:
                                 - DoesNotExist
                                 type: string
                               values:
-                                description: "For `In` and `NotIn`: the values, one at least. Else none."
+                                description: At least one value for `In` and `NotIn`. Must be empty for other operators.
                                 items:
                                   maxLength: 63
                                   pattern: ^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?$
@@ -1654,7 +1713,7 @@ spec:
                           (has(self.matchLabels) && size(self.matchLabels) > 0) ||
                           (has(self.matchExpressions) && size(self.matchExpressions) > 0)
                     weight:
-                      description: From 1 to 100.
+                      description: Weight of this preference, from 1 to 100.
                       maximum: 100.0
                       minimum: 1.0
                       type: integer
@@ -1666,41 +1725,45 @@ spec:
                 type: array
               remote:
                 description: |-
-                  Addresses of other subnets: every node holds them on the dummy interface, where a routing daemon
-                  picks them up.
+                  Routed (BGP) VIPs in other subnets. Every node adds them to its dummy interface, and a routing daemon advertises
+                  them.
                 properties:
                   balancePools:
                     description: >-
-                      Take the address from the pool with the fewest in use, not from the first with
-                      one free.
+                      Allocate from the pool with the fewest addresses in use, instead of the first
+                      pool with a free address.
                     type: boolean
                   multiPool:
-                    description: Give each Service one address of every pool instead of one in all.
+                    description: Give each Service one address from every pool instead of a single address.
                     type: boolean
                   v4pool:
-                    description: One IPv4 pool, used after those of v4pools.
+                    description: One IPv4 pool, used after the pools in v4pools.
                     properties:
                       aggregation:
                         description: |-
-                          Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                          Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                          absent or `auto`, `default` is the single address. Default: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
                       gateway:
                         description: |-
-                          Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                          they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                          can be any host on the link.
                         maxLength: 45
                         type: string
                       pool:
                         description: |-
-                          First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                          An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                          assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                          nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
-                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                        description: |-
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                          detect it from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -1734,29 +1797,33 @@ spec:
                   v4pools:
                     description: IPv4 pools in the order they are used.
                     items:
-                      description: A range of addresses and the subnet it lies in.
+                      description: An address range and its subnet.
                       properties:
                         aggregation:
                           description: |-
-                            Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                            Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                            absent or `auto`, `default` is the single address. Default: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
                         gateway:
                           description: |-
-                            Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                            they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                            can be any host on the link.
                           maxLength: 45
                           type: string
                         pool:
                           description: |-
-                            First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                            An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                            assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                            nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
-                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                          description: |-
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                            detect it from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -1791,29 +1858,33 @@ spec:
                     - message: v4pools takes IPv4 pools only
                       rule: self.all(p, !p.pool.contains(':'))
                   v6pool:
-                    description: One IPv6 pool, used after those of v6pools.
+                    description: One IPv6 pool, used after the pools in v6pools.
                     properties:
                       aggregation:
                         description: |-
-                          Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                          `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                          Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                          absent or `auto`, `default` is the single address. Default: `default`.
                         maxLength: 7
                         pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                         type: string
                       gateway:
                         description: |-
-                          Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                          they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                          can be any host on the link.
                         maxLength: 45
                         type: string
                       pool:
                         description: |-
-                          First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                          it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                          An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                          assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                          nodes' IPv6 prefix.
                         maxLength: 96
                         type: string
                       subnet:
-                        description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                        description: |-
+                          The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                          detect it from the nodes' interface.
                         maxLength: 49
                         type: string
                     required:
@@ -1847,29 +1918,33 @@ spec:
                   v6pools:
                     description: IPv6 pools in the order they are used.
                     items:
-                      description: A range of addresses and the subnet it lies in.
+                      description: An address range and its subnet.
                       properties:
                         aggregation:
                           description: |-
-                            Prefix that routers learn if the address is routed: `default` (the whole subnet) or a length such as
-                            `/32`. If `subnet` is absent or `auto`, `default` is the single address. Absent: `default`.
+                            Prefix to advertise for routed VIPs: `default` (the whole subnet) or a length such as `/32`. If `subnet` is
+                            absent or `auto`, `default` is the single address. Default: `default`.
                           maxLength: 7
                           pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$
                           type: string
                         gateway:
                           description: |-
-                            Router in the subnet of a local pool. Answers to clients behind it leave by this router, not by the node's default route. Absent:
-                            they follow the node's routes. If the subnet is a single address, the router can be any host of the link.
+                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
+                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
+                            can be any host on the link.
                           maxLength: 45
                           type: string
                         pool:
                           description: |-
-                            First and last address (192.168.1.10-192.168.1.99), a CIDR, or one address. Reserved addresses in
-                            it are not assigned. A local pool without a subnet can consist of host parts (`::1:0/112`): it follows the nodes' IPv6 prefix.
+                            An address range (192.168.1.10-192.168.1.99), a CIDR, or a single address. Reserved addresses in it are not
+                            assigned. A local pool without a subnet can specify only the host part (`::1:0/112`), and then follows the
+                            nodes' IPv6 prefix.
                           maxLength: 96
                           type: string
                         subnet:
-                          description: "The subnet the pool lies in, as a CIDR. Several pools may share one. `auto`, for local pools only: the subnet of the nodes' interface."
+                          description: |-
+                            The subnet that contains the pool, as a CIDR. Several pools may share a subnet. Local pools can use `auto` to
+                            detect it from the nodes' interface.
                           maxLength: 49
                           type: string
                       required:
@@ -1911,8 +1986,8 @@ spec:
                     size(self.v4pools) > 0) || (has(self.v6pools) && size(self.v6pools) > 0)
               routes:
                 description: |-
-                  BGP attributes of this group's routes. Of several entries for a neighbor, the first counts; neighbors without an entry learn none of
-                  these routes. Absent: all neighbors learn them, without attributes. For `remote` groups.
+                  BGP attributes for a `remote` group's routes. Each neighbor uses the first matching entry, and neighbors without
+                  an entry do not receive the routes. If unset, all neighbors receive them, without attributes.
                 items:
                   description: BGP attributes of a group's routes, for some or all neighbors.
                   properties:
@@ -1960,11 +2035,11 @@ spec:
                 type: array
               serviceSelector:
                 description: |-
-                  Labels of the Services that use this group by default, such as those of a Gateway. It takes precedence over namespaces. If
-                  namespaces lists some, only their Services are selected.
+                  Selects the Services that use this group by default, such as a Gateway's Services. Takes precedence over
+                  `namespaces`. If `namespaces` is also set, only Services in those namespaces are selected.
                 properties:
                   matchExpressions:
-                    description: Requirements that its labels must meet besides, all of them.
+                    description: Additional requirements that the labels must all meet.
                     items:
                       properties:
                         key:
@@ -1981,7 +2056,7 @@ spec:
                           - DoesNotExist
                           type: string
                         values:
-                          description: "For `In` and `NotIn`: the values, one at least. Else none."
+                          description: At least one value for `In` and `NotIn`. Must be empty for other operators.
                           items:
                             maxLength: 63
                             pattern: ^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?$
@@ -2030,7 +2105,9 @@ spec:
                 nothing
               rule: "!has(self.namespaceDefault) || !self.namespaceDefault || (has(self.namespaces) && size(self.namespaces) > 0)"
           status:
-            description: How full a group is. When the group was rejected, why, and nothing else.
+            description: >-
+              The group's address usage. If the group was rejected, only the reason is
+              reported.
             properties:
               addresses:
                 description: The ranges as written, IPv4 before IPv6.
@@ -2063,22 +2140,19 @@ spec:
                 minimum: 0.0
                 type: integer
               boundNamespaces:
-                description: >-
-                  The namespaces that this group is for, as read from spec.namespaces, whether or
-                  not their Services use it unnamed.
+                description: The namespaces from spec.namespaces, whether or not this group is their default.
                 items:
                   type: string
                 type: array
               conditions:
                 description: |-
-                  `Ready`: it assigns addresses, and nodes can announce them.
-                  `AddressesLeftOut`: some addresses of its ranges are given to no Service, and why. `ForeignHosts`: hosts outside the
-                  cluster have more of them than Services are moved away from. `AddressesOutside`: Services keep addresses that are in none of
-                  its ranges any more: how many, and which. `RemoteInSubnet`: it is remote, and nodes have an interface in its subnet.
-                  `NoRoutingDaemon`: its addresses are routed, and no node's agent knows of a routing daemon. `NoNodeSelected`: its `nodeSelector`
-                  selects no node.
+                  `Ready`: it assigns addresses, and nodes can announce them. `AddressesLeftOut`: some addresses in its ranges are
+                  never assigned, and why. `ForeignHosts`: hosts outside the cluster use so many of its addresses that not all
+                  affected Services are reassigned. `AddressesOutside`: Services keep addresses that are no longer in its ranges.
+                  `RemoteInSubnet`: it is remote, and nodes have an interface in its subnet. `NoRoutingDaemon`: its addresses are
+                  routed, and no node's agent knows of a routing daemon. `NoNodeSelected`: its `nodeSelector` selects no node.
                 items:
-                  description: A condition, and whether it holds.
+                  description: One aspect of the object's current state.
                   properties:
                     lastTransitionTime:
                       description: When `status` changed last.
@@ -2095,7 +2169,7 @@ spec:
                       description: Reason as one word.
                       type: string
                     status:
-                      description: "Whether it holds: `True`, `False` or `Unknown`."
+                      description: "Status of the condition: `True`, `False` or `Unknown`."
                       type: string
                     type:
                       description: Name of the condition.
@@ -2109,10 +2183,10 @@ spec:
                   type: object
                 type: array
               detected:
-                description: Subnets of the nodes, for pools that name none.
+                description: Detected node subnets, for pools that do not specify a subnet.
                 properties:
                   oldPrefixes:
-                    description: The last eight prefixes before it, the latest first.
+                    description: The previous eight prefixes, newest first.
                     items:
                       description: An IPv6 prefix that was replaced.
                       properties:
@@ -2120,7 +2194,9 @@ spec:
                           description: The prefix.
                           type: string
                         until:
-                          description: "Services keep their addresses in it until this time. Absent: the time is over."
+                          description: >-
+                            Services keep their addresses in this prefix until this time. Absent once it
+                            has passed.
                           format: date-time
                           type: string
                       required:
@@ -2128,7 +2204,7 @@ spec:
                       type: object
                     type: array
                   prefix:
-                    description: The IPv6 prefix of pools of host parts.
+                    description: The IPv6 prefix for pools that specify only the host part.
                     type: string
                   subnets:
                     description: The subnets that contain these pools.

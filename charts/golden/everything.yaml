@@ -9,9 +9,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -32,9 +32,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: allocator
     app.kubernetes.io/component: allocator
 ---
@@ -48,9 +48,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 ---
@@ -64,9 +64,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
   annotations:
@@ -93,9 +93,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     grafana_dashboard: "1"
 data:
   purelb.json: |
@@ -739,9 +739,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -793,9 +793,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -821,9 +821,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -844,9 +844,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -868,9 +868,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -923,9 +923,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -944,9 +944,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -982,9 +982,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -1006,9 +1006,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -1030,9 +1030,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -1054,9 +1054,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -1080,9 +1080,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1106,9 +1106,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1127,16 +1127,16 @@ spec:
         app: purelb
         app.kubernetes.io/name: lb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.5.0"
+        app.kubernetes.io/version: "0.6.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.5.0
+        helm.sh/chart: purelb-0.6.0
         component: lbnodeagent
         app.kubernetes.io/component: lbnodeagent
       annotations:
         prometheus.io/port: '7473'
         prometheus.io/scrape: 'true'
         # Agents read the key from their environment, so a new key needs new Pods.
-        checksum/memberlist: 586aa5782edb4ff8a6e1222f6ec8676413a6c3d2518e05473d125278fd1ef2f7
+        checksum/memberlist: 11da79fb37b4a07cfa312c7ee919807183806352e63237ba6ed4bef05af6e416
     spec:
       serviceAccountName: lbnodeagent
       imagePullSecrets:
@@ -1260,9 +1260,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -1283,9 +1283,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: lb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.5.0"
+        app.kubernetes.io/version: "0.6.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.5.0
+        helm.sh/chart: purelb-0.6.0
         component: allocator
         app.kubernetes.io/component: allocator
       annotations:
@@ -1392,9 +1392,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1423,9 +1423,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1448,9 +1448,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -1473,9 +1473,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1500,9 +1500,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1528,9 +1528,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -1550,9 +1550,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1572,9 +1572,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
 spec:
   local:
     v4pool:
@@ -1592,9 +1592,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: allocator
     app.kubernetes.io/component: allocator
     release: prometheus
@@ -1618,9 +1618,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
     release: prometheus
@@ -1646,9 +1646,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -1689,9 +1689,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -1760,9 +1760,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -1803,9 +1803,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -1836,9 +1836,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -1877,9 +1877,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
 spec:
   policyName: purelb-authors
   validationActions: [Deny]
@@ -1893,9 +1893,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
 spec:
   policyName: purelb-allocator
   validationActions: [Deny]
@@ -1909,9 +1909,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
 spec:
   policyName: purelb-history
   validationActions: [Deny]
@@ -1925,9 +1925,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
 spec:
   policyName: purelb-secrets
   validationActions: [Deny]
@@ -1941,9 +1941,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
 spec:
   policyName: purelb-lbnodeagent
   validationActions: [Deny]
@@ -1958,9 +1958,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1977,9 +1977,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -1996,9 +1996,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -2024,9 +2024,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -2052,9 +2052,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2076,9 +2076,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2103,9 +2103,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2135,9 +2135,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2192,9 +2192,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.5.0
+    helm.sh/chart: purelb-0.6.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -2210,9 +2210,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: lb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.5.0"
+        app.kubernetes.io/version: "0.6.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.5.0
+        helm.sh/chart: purelb-0.6.0
         component: crds
         app.kubernetes.io/component: crds
     spec:

@@ -16,7 +16,7 @@ spec:
   scope: Namespaced
   versions:
   - additionalPrinterColumns:
-    - description: Addresses it announces on its own interfaces
+    - description: Number of local (layer 2) VIPs that the node announces
       jsonPath: .status.local
       name: Local
       type: integer
@@ -24,15 +24,15 @@ spec:
       jsonPath: .status.routed
       name: Routed
       type: integer
-    - description: Agents in the gossip, including this one
+    - description: Number of gossip members, including this agent
       jsonPath: .status.members
       name: Members
       type: integer
-    - description: BGP sessions of its routing daemon that are established, of how many
+    - description: Established BGP sessions out of the total
       jsonPath: .status.routingDaemon.established
       name: BGP
       type: string
-    - description: On, or why the node does not forward connections
+    - description: On, or why direct server return (DSR) is off
       jsonPath: .status.forwarding.reason
       name: Forwarding
       priority: 1
@@ -55,18 +55,18 @@ spec:
     name: v2
     schema:
       openAPIV3Schema:
-        description: "Report of a node agent: its interfaces, the addresses that it announces, and problems."
+        description: "A node agent's status: its interfaces, the VIPs that it announces, and any problems."
         properties:
           spec:
             description: Report of a node agent.
             type: object
           status:
-            description: Report of the node's agent.
+            description: Status reported by the node's agent.
             properties:
               addresses:
-                description: >-
-                  Addresses on the node that the agent did not add, such as the node's own and
-                  keepalived's. No Service gets them.
+                description: |-
+                  Addresses on the node that the agent did not add, such as the node's own and keepalived's. They are not assigned
+                  to Services.
                 items:
                   type: string
                 type: array
@@ -84,7 +84,7 @@ spec:
                             description: The address.
                             type: string
                           since:
-                            description: Time since which this node announces the address.
+                            description: When this node started announcing the address.
                             format: date-time
                             type: string
                         type: object
@@ -96,8 +96,8 @@ spec:
                 type: array
               apiAddress:
                 description: >-
-                  The API server's address, while `lbnodeagent api-address` holds it on this
-                  node. No Service is given it.
+                  The control-plane VIP, while `lbnodeagent api-address` holds it on this node.
+                  It is not assigned to Services.
                 properties:
                   addresses:
                     description: The addresses.
@@ -108,7 +108,7 @@ spec:
                           description: The address.
                           type: string
                         since:
-                          description: Time since which this node announces the address.
+                          description: When this node started announcing the address.
                           format: date-time
                           type: string
                       type: object
@@ -123,7 +123,7 @@ spec:
               conflicts:
                 description: Addresses that the node does not announce because another host has them.
                 items:
-                  description: An address that a host outside the cluster has.
+                  description: An address in use by a host outside the cluster.
                   properties:
                     interface:
                       description: The interface it was found on.
@@ -132,12 +132,12 @@ spec:
                       description: The address.
                       type: string
                     mac:
-                      description: Ethernet address of the host that has it, such as 02:00:00:00:00:01.
+                      description: MAC address of the conflicting host, such as 02:00:00:00:00:01.
                       type: string
                   type: object
                 type: array
               deadNodes:
-                description: "Nodes that this agent considers dead: neither their agents nor their kernels answer."
+                description: "Nodes that this agent considers dead: neither their agents nor their kernels respond."
                 items:
                   type: string
                 type: array
@@ -148,7 +148,9 @@ spec:
                 description: Interface of the node's default route for IPv6.
                 type: string
               demotedSubnets:
-                description: Subnets in which healthier nodes get the addresses first.
+                description: >-
+                  Subnets in which this node is demoted, so that healthier nodes are preferred
+                  for VIPs.
                 items:
                   type: string
                 type: array
@@ -160,21 +162,23 @@ spec:
                   type: string
                 type: array
               drained:
-                description: A label or taint excludes the node, as after `kubectl purelb drain`.
+                description: >-
+                  True if a label or taint excludes the node, for example after `kubectl purelb
+                  drain`.
                 type: boolean
               forwarding:
-                description: Whether the node forwards new connections to other nodes, and why not.
+                description: State of direct server return (DSR) on this node.
                 properties:
                   active:
-                    description: The node forwards new connections.
+                    description: True if the node uses DSR for new connections.
                     type: boolean
                   message:
-                    description: The cause, and what to change.
+                    description: The cause and how to fix it.
                     type: string
                   queriesDisabled:
-                    description: >-
-                      The node does not even query other nodes for the connections of an address that
-                      has moved.
+                    description: |-
+                      True if flow queries are also off: after a VIP moves, the node does not ask other nodes about its existing
+                      connections.
                     type: boolean
                   reason:
                     description: |-
@@ -191,29 +195,31 @@ spec:
                       description: Name of the interface.
                       type: string
                     subnets:
-                      description: The node's own addresses on it, with the length of their prefix.
+                      description: The node's own addresses on the interface, with their prefix lengths.
                       items:
                         type: string
                       type: array
                     unnumberedSubnets:
-                      description: Subnets that a ServiceGroup puts on it, and in which the node has no address.
+                      description: >-
+                        Subnets that a ServiceGroup assigns to the interface, and in which the node has
+                        no address.
                       items:
                         type: string
                       type: array
                   type: object
                 type: array
               local:
-                description: Number of local addresses that the node announces.
+                description: Number of local (layer 2) VIPs that the node announces.
                 maximum: 4294967295.0
                 minimum: 0.0
                 type: integer
               members:
-                description: Number of agents in the gossip, including this one.
+                description: Number of gossip members, including this agent.
                 maximum: 4294967295.0
                 minimum: 0.0
                 type: integer
               moves:
-                description: The last moves to this node, the latest first.
+                description: Recent VIP moves to this node, newest first.
                 items:
                   description: A move of an address to this node.
                   properties:
@@ -221,7 +227,7 @@ spec:
                       description: Cause, such as silent, departed or handed-over.
                       type: string
                     from:
-                      description: The node that had it before.
+                      description: The previous owner.
                       type: string
                     ip:
                       description: The address.
@@ -238,15 +244,15 @@ spec:
                   type: object
                 type: array
               problem:
-                description: Problems of the node, each with its effect and a correction.
+                description: The node's problems, each with its impact and a fix.
                 type: string
               problems:
-                description: The same problems, each with a reason for programs.
+                description: The node's problems, each with a machine-readable reason.
                 items:
-                  description: A problem of a node.
+                  description: A problem on a node.
                   properties:
                     message:
-                      description: The problem, its effect and a correction.
+                      description: The problem, its impact and a fix.
                       type: string
                     reason:
                       description: |-
@@ -260,7 +266,7 @@ spec:
                 format: date-time
                 type: string
               routed:
-                description: Number of routed addresses on the dummy interface.
+                description: Number of routed (BGP) VIPs on the dummy interface.
                 maximum: 4294967295.0
                 minimum: 0.0
                 type: integer
@@ -269,11 +275,11 @@ spec:
                 properties:
                   configurationProblem:
                     description: >-
-                      Problem of `spec.bgp` of the LBNodeAgent. The daemon keeps its last valid
+                      Error in the LBNodeAgent's `spec.bgp`. The daemon keeps its last valid
                       configuration.
                     type: string
                   established:
-                    description: Established and all BGP sessions, such as `1/2`.
+                    description: Number of established BGP sessions out of the total, such as `1/2`.
                     type: string
                   name:
                     description: BIRD or FRR.
@@ -287,7 +293,7 @@ spec:
                       description: A BGP session.
                       properties:
                         lastError:
-                          description: Last error of the session, also of one that is established again.
+                          description: The session's last error, even if it has since been re-established.
                           type: string
                         neighbor:
                           description: The neighbour's address or name.
@@ -298,11 +304,11 @@ spec:
                           minimum: 0.0
                           type: integer
                         since:
-                          description: Time since which the session is established.
+                          description: When the session was established.
                           format: date-time
                           type: string
                         state:
-                          description: State in the daemon's words, such as Established.
+                          description: Session state as reported by the daemon, such as Established.
                           type: string
                       type: object
                     type: array
@@ -316,10 +322,10 @@ spec:
                       description: The address.
                       type: string
                     message:
-                      description: Reason and correction.
+                      description: The cause and how to fix it.
                       type: string
                     reason:
-                      description: Reason as one word, for programs.
+                      description: Machine-readable reason.
                       type: string
                   type: object
                 type: array
@@ -334,10 +340,10 @@ spec:
                       description: The address.
                       type: string
                     message:
-                      description: Reason and correction.
+                      description: The cause and how to fix it.
                       type: string
                     reason:
-                      description: Reason as one word, for programs.
+                      description: Machine-readable reason.
                       type: string
                   type: object
                 type: array
@@ -345,7 +351,9 @@ spec:
                 description: Version of the agent.
                 type: string
               withdrawn:
-                description: "The node carries no addresses: it is stopping, or excluded by a label or taint."
+                description: >-
+                  True if the node announces no VIPs because its agent is stopping, or a label or
+                  taint excludes it.
                 type: boolean
             type: object
         required:
