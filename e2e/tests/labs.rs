@@ -26,6 +26,7 @@ mod dead_nodes;
 mod distributions;
 mod docs_examples;
 mod endpoints;
+mod everyday_operations;
 mod failover;
 mod fixtures;
 mod forwarding;

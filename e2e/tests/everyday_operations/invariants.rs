@@ -1,0 +1,208 @@
+//! What must hold after each operation.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use e2e::wait_until;
+use futures::future::{try_join, try_join_all};
+use k8s_openapi::jiff::Timestamp;
+
+use super::cluster::{Cluster, Phase, ReadyPod, VipHolders};
+use super::plugin_reports;
+use super::services::{Policy, TestService, Traffic};
+use super::traffic::{TrafficSample, sample_vip};
+use crate::fixtures::LONG_TIMEOUT;
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Waits until all Services pass, and then until the plugin and the events agree with what the clients saw.
+pub(super) async fn wait_until_met(cluster: &mut Cluster<'_>) -> Result<()> {
+    let mut services = cluster.services.clone();
+    if cluster.phase == Phase::PoweredOff {
+        // kube-proxy keeps using the node's Pods until Kubernetes notices.
+        services.retain(|service| avoids_drained_node(cluster, *service));
+    }
+
+    if cluster.phase != Phase::Running {
+        return wait_for_traffic(cluster, services).await;
+    }
+
+    wait_until("the VIPs have moved", LONG_TIMEOUT, async || check_placement(cluster)).await?;
+    let sampled_at = Timestamp::now();
+    let traffic = wait_for_traffic(cluster, services).await;
+    let reports = plugin_reports::wait_until_accurate(cluster, &expected_outages(cluster)).await;
+
+    let served = cluster
+        .services_and_twins()
+        .filter(|service| can_be_served(cluster, *service));
+    let served: Vec<_> = served.map(|service| (service.vip(), sampled_at)).collect();
+    cluster.last_served.extend(served);
+
+    match (traffic, reports) {
+        (Err(traffic), Err(reports)) => bail!("{traffic:#}\nand {reports:#}"),
+        (traffic, reports) => traffic.and(reports),
+    }
+}
+
+/// Samples each Service and its twin until they have passed once.
+async fn wait_for_traffic(cluster: &Cluster<'_>, mut pending: Vec<TestService>) -> Result<()> {
+    let started = Instant::now();
+    let uses_udp = cluster.phase != Phase::PoweredOff;
+    loop {
+        cluster.update_routes(&cluster.read_holders()?).await?;
+        let sample = |service| sample_vip(cluster.lab, service, uses_udp);
+        let pairs = pending
+            .iter()
+            .map(|service| try_join(sample(*service), sample(service.twin())));
+        let pairs = try_join_all(pairs).await?;
+
+        let mut failures = Vec::new();
+        for (service, (sample, twin)) in std::mem::take(&mut pending).into_iter().zip(pairs) {
+            // No retry: the VIPs of a crashed agent move after 30 s, which would hide the fault.
+            check_agentless_nodes(cluster, service, &sample).context(service.name())?;
+            check_agentless_nodes(cluster, service, &twin).context(service.twin().name())?;
+
+            if let Err(error) = check_pair(cluster, service, &sample, &twin) {
+                failures.push(format!("\n  {}: {error:#}", service.name()));
+                pending.push(service);
+            }
+        }
+
+        if pending.is_empty() {
+            return Ok(());
+        }
+        ensure!(started.elapsed() < LONG_TIMEOUT, "{}", failures.concat());
+        tokio::time::sleep(RETRY_INTERVAL.max(started.elapsed() / 4)).await;
+    }
+}
+
+/// Checks that kube-proxy chooses the Pod on nodes without an agent.
+fn check_agentless_nodes(cluster: &Cluster<'_>, service: TestService, sample: &TrafficSample) -> Result<()> {
+    let reached = |pod: &&ReadyPod| sample.pods().any(|id| *id == pod.id());
+    for pod in cluster.former_endpoints.iter().filter(reached) {
+        let has_agent = cluster.agents.contains_key(pod.node.as_str());
+        ensure!(has_agent, "reached the former endpoint {} on {}", pod.name, pod.node);
+    }
+
+    if cluster.phase == Phase::Uninstalled && service.policy == Policy::Local {
+        for pod in cluster.endpoints.iter().filter(reached) {
+            ensure!(pod.node == cluster.target.name, "still forwarded to {}", pod.node);
+        }
+    }
+    Ok(())
+}
+
+fn check_pair(cluster: &Cluster<'_>, service: TestService, sample: &TrafficSample, twin: &TrafficSample) -> Result<()> {
+    if cluster.phase == Phase::Running {
+        ensure!(
+            sample.responds() || !twin.responds(),
+            "only its twin responds: {sample:?}"
+        );
+    }
+    if cluster.phase != Phase::PoweredOff {
+        check_sample(cluster, service.twin(), twin).context("its twin")?;
+    }
+    check_sample(cluster, service, sample)
+}
+
+fn check_sample(cluster: &Cluster<'_>, service: TestService, sample: &TrafficSample) -> Result<()> {
+    let endpoints: BTreeSet<String> = cluster.endpoints_of(service.app).map(ReadyPod::id).collect();
+    for pod in sample.pods() {
+        ensure!(endpoints.contains(pod), "reached {pod}, which is not an endpoint");
+    }
+
+    let must_respond = match cluster.phase {
+        Phase::Running | Phase::PoweredOff => can_be_served(cluster, service),
+        Phase::AgentAbsent | Phase::Uninstalled => service.policy == Policy::Cluster,
+    };
+    ensure!(sample.responds() || !must_respond, "does not respond: {sample:?}");
+
+    if must_respond && cluster.phase == Phase::Running {
+        check_distribution(cluster, service, sample)?;
+    }
+    Ok(())
+}
+
+fn check_distribution(cluster: &Cluster<'_>, service: TestService, sample: &TrafficSample) -> Result<()> {
+    if matches!(service.traffic, Traffic::Affinity | Traffic::Ftp) {
+        // The router spreads a client's connections across nodes, and each kube-proxy has its own affinity.
+        let has_one_pod = sample.tcp_pods.len() == 1;
+        ensure!(
+            has_one_pod || service.is_routed(),
+            "one client reached several Pods: {sample:?}"
+        );
+        return Ok(());
+    }
+
+    for pod in cluster.endpoints_of(service.app) {
+        let got_tcp = sample.tcp_pods.contains(&pod.id());
+        let lacks_udp = service.traffic == Traffic::TcpAndUdp && !sample.udp_pods.contains(&pod.id());
+        if cluster.is_cordoned(&pod.node) {
+            ensure!(
+                !got_tcp || !avoids_drained_node(cluster, service),
+                "{} on the drained node got connections",
+                pod.name
+            );
+        } else if service.policy == Policy::Cluster {
+            ensure!(got_tcp && !lacks_udp, "{} on {} got no connections", pod.name, pod.node);
+        }
+    }
+    Ok(())
+}
+
+/// Whether new TCP connections stay away from a drained node's Pods. They don't if kube-proxy chooses among all Pods.
+fn avoids_drained_node(cluster: &Cluster<'_>, service: TestService) -> bool {
+    service.policy == Policy::Local || (is_forwarded(cluster, service) && service.traffic != Traffic::Affinity)
+}
+
+fn is_forwarded(cluster: &Cluster<'_>, service: TestService) -> bool {
+    cluster.kind.forwards() && !service.is_twin()
+}
+
+/// Whether a node that may announce the VIP has a path to a Pod.
+fn can_be_served(cluster: &Cluster<'_>, service: TestService) -> bool {
+    let has_announcer = cluster.lab.nodes().iter().any(|node| cluster.may_announce(&node.name));
+    let reaches_all_nodes =
+        service.policy == Policy::Cluster || (is_forwarded(cluster, service) && !service.is_routed());
+    let mut pods = cluster.endpoints_of(service.app);
+    has_announcer && pods.any(|pod| reaches_all_nodes || cluster.may_announce(&pod.node))
+}
+
+fn expected_outages(cluster: &Cluster<'_>) -> Vec<TestService> {
+    let services = cluster.services_and_twins();
+    services.filter(|service| !can_be_served(cluster, *service)).collect()
+}
+
+/// Checks that the agents have reacted to the operation. An earlier sample would test the previous state.
+fn check_placement(cluster: &Cluster<'_>) -> Result<()> {
+    let holders = cluster.read_holders()?;
+    for service in cluster.services_and_twins() {
+        check_holders(cluster, service, &holders).context(service.name())?;
+    }
+    Ok(())
+}
+
+fn check_holders(cluster: &Cluster<'_>, service: TestService, holders: &VipHolders<'_>) -> Result<()> {
+    let holders = holders.get(&service.vip()).into_iter().flatten();
+    let holders: Vec<&str> = holders.map(|node| node.name.as_str()).collect();
+    let nodes = cluster.lab.nodes().iter().map(|node| node.name.as_str());
+    let announcers: Vec<&str> = nodes.filter(|node| cluster.may_announce(node)).collect();
+
+    // These nodes can serve it without forwarding.
+    let mut serving = announcers.clone();
+    if service.policy == Policy::Local {
+        serving.retain(|node| cluster.endpoints_of(service.app).any(|pod| pod.node == *node));
+    }
+
+    let target = cluster.target.name.as_str();
+    let is_settled = if service.is_routed() || announcers.is_empty() {
+        holders == serving
+    } else if serving.contains(&target) {
+        holders == [target]
+    } else {
+        matches!(holders[..], [holder] if announcers.contains(&holder))
+    };
+    ensure!(is_settled, "the VIP is on {holders:?}");
+    Ok(())
+}
