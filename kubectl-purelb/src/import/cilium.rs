@@ -11,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use super::bgp;
 use super::cilium_overrides::{NodeOverride, split_session};
 use super::draft::{BgpSessionSettings, ForeignPool, ImportDraft, L2Settings, RangeWithText};
-use super::dual_announcement::choose_local_or_routed;
+use super::dual_announcement::{choose_local_or_routed, is_on_node_link};
 use super::groups::has_outside_range;
 use super::input::{ExistingObjects, ImportInput, SourceBalancer, TrustedNamespaces};
 use super::metallb;
@@ -114,12 +114,23 @@ pub(super) fn read_objects(input: &ImportInput, existing: &ExistingObjects, draf
         neighbors.push(NeighborAdverts { name: None, adverts });
     }
 
+    let node_link = find_node_link(&pools, &l2, &existing.subnets);
     for object in pools {
-        read_pool(object, &l2, &neighbors, &existing.subnets, draft);
+        read_pool(object, &l2, &neighbors, &existing.subnets, node_link.as_slice(), draft);
     }
     let message = "Cilium assigns addresses as long as it has pools. Delete its CiliumLoadBalancerIPPools after you \
                    create the ServiceGroups, or set defaultLBServiceIPAM: none";
     draft.add_warning("Cilium", message);
+}
+
+/// The only interface of the only L2 policy, if it is known to lead to the nodes' own subnets.
+fn find_node_link<'a>(pools: &[&InputField], l2: &'a [L2Policy], node_subnets: &[IpNet]) -> Option<&'a str> {
+    let [policy] = l2 else { return None };
+    let [name] = policy.interface_names.as_slice() else {
+        return None;
+    };
+    let is_local = |pool: &&InputField| is_on_node_link(&read_blocks(pool, &mut ImportDraft::default()), node_subnets);
+    (policy.services == LabelSelector::default() && pools.iter().any(is_local)).then_some(name.as_str())
 }
 
 /// Warns that the sessions of an object carry routes that Bellwether does not announce.
@@ -393,6 +404,7 @@ fn read_pool(
     l2: &[L2Policy],
     neighbors: &[NeighborAdverts],
     node_subnets: &[IpNet],
+    node_links: &[&str],
     draft: &mut ImportDraft,
 ) {
     let selector = object.selector("spec.serviceSelector").unwrap_or_default();
@@ -413,7 +425,10 @@ fn read_pool(
     adverts.retain(|advert| advert.coverage(&pool, &selector) > MatchCoverage::None);
 
     // Inside the nodes' subnets, the subnet identifies the link.
-    if has_outside_range(&pool, node_subnets) || node_subnets.is_empty() && !adverts.is_empty() {
+    let needs_link = has_outside_range(&pool, node_subnets) || node_subnets.is_empty() && !adverts.is_empty();
+    // A policy without plain names may be the one that matches the pool's link.
+    let names_are_complete = policies.iter().all(|policy| !policy.interface_names.is_empty());
+    if needs_link && (names_are_complete || !adverts.is_empty()) {
         let names: BTreeSet<&String> = policies.iter().flat_map(|policy| &policy.interface_names).collect();
         pool.interfaces = names.into_iter().cloned().collect();
     }
@@ -435,7 +450,7 @@ fn read_pool(
     };
     match (policies.is_empty(), adverts.is_empty()) {
         (false, true) => {}
-        (false, false) => pool = choose_local_or_routed(pool, make_routed, node_subnets, draft),
+        (false, false) => pool = choose_local_or_routed(pool, make_routed, node_subnets, node_links, draft),
         (true, true) => {
             pool.missing_announcer = Some("no CiliumL2AnnouncementPolicy or BGP advertisement selects its Services");
         }

@@ -2,9 +2,18 @@
 
 use ipnet::IpNet;
 
-use super::draft::{ForeignPool, ImportDraft};
+use super::draft::{ForeignPool, ImportDraft, RangeWithText};
 use super::families::may_advertise;
 use crate::render::text_if;
+
+/// Whether a pool is inside the nodes' subnets. If its L2 settings name a single interface, that is the nodes' own
+/// link, and no sign of a VLAN.
+pub(super) fn is_on_node_link(ranges: &[RangeWithText], node_subnets: &[IpNet]) -> bool {
+    !ranges.is_empty()
+        && ranges
+            .iter()
+            .all(|written| node_subnets.iter().any(|net| written.range.is_inside(*net)))
+}
 
 /// Returns the `local` pool or its routed form, whichever keeps the addresses reachable. The draft must already have
 /// the BGP sessions.
@@ -12,6 +21,7 @@ pub(super) fn choose_local_or_routed(
     local: ForeignPool,
     make_routed: impl FnOnce(&mut ForeignPool, &mut ImportDraft),
     node_subnets: &[IpNet],
+    node_links: &[&str],
     draft: &mut ImportDraft,
 ) -> ForeignPool {
     let mut routed = ForeignPool {
@@ -22,7 +32,7 @@ pub(super) fn choose_local_or_routed(
     let mut routed_draft = ImportDraft::default();
     make_routed(&mut routed, &mut routed_draft);
 
-    if let Some(reason) = reason_to_stay_local(&local, &routed, node_subnets, draft) {
+    if let Some(reason) = reason_to_stay_local(&local, &routed, node_subnets, node_links, draft) {
         let message = format!(
             "it was announced by L2 and by BGP, but a ServiceGroup is either local or remote. Its group is local \
              because {reason}, so the BGP advertisement is lost. Clients that depend on the BGP route need a remote \
@@ -50,6 +60,7 @@ fn reason_to_stay_local(
     local: &ForeignPool,
     routed: &ForeignPool,
     node_subnets: &[IpNet],
+    node_links: &[&str],
     draft: &ImportDraft,
 ) -> Option<&'static str> {
     let mut outside: Vec<_> = local.ranges.iter().map(|written| written.range).collect();
@@ -63,7 +74,7 @@ fn reason_to_stay_local(
 
     if outside.is_empty() {
         Some("the pool is inside a node subnet")
-    } else if !local.interfaces.is_empty() {
+    } else if local.interfaces.iter().any(|name| !node_links.contains(&name.as_str())) {
         Some("its L2 settings name interfaces, as for a VLAN")
     } else if outside.iter().any(|range| is_received(range.family())) {
         None

@@ -63,7 +63,11 @@ fn drop_unused_family(routed: &[ForeignPool], existing: &ExistingObjects, draft:
 
     for session in &mut draft.sessions {
         if session.families.len() > 1 && used.len() == 1 {
-            session.families.clone_from(&used);
+            // The router may refuse a session that lacks the family of its address.
+            let own = session.address_family();
+            session
+                .families
+                .retain(|family| used.contains(family) || own == Some(*family));
         }
     }
 }

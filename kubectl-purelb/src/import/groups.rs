@@ -70,13 +70,14 @@ pub(super) fn assign_group_names(draft: &mut ImportDraft, existing: &ExistingObj
 }
 
 /// Sorts the largest pool first, since small ones are usually meant for particular Services. IPv4 counts first, because
-/// nearly every IPv6 range is huge.
-fn size_rank(pool: &ForeignPool) -> (Reverse<[u64; 2]>, String) {
+/// nearly every IPv6 range is huge. Pools that nothing announced come last.
+fn size_rank(pool: &ForeignPool) -> (bool, Reverse<[u64; 2]>, String) {
     let sizes = [Family::V4, Family::V6].map(|family| {
         let ranges = pool.ranges.iter().filter(|written| written.range.family() == family);
         ranges.map(|written| written.range.size()).fold(0, u64::saturating_add)
     });
-    (Reverse(sizes), pool.group.clone())
+    let was_unannounced = pool.missing_announcer.is_some() && pool.mode == PoolMode::Local;
+    (was_unannounced, Reverse(sizes), pool.group.clone())
 }
 
 /// Groups that select Services by label are tried before a namespace's groups, whatever their `order`.

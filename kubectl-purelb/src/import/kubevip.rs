@@ -224,7 +224,15 @@ fn read_speaker(workload: &InputField, speakers: &[&InputField], draft: &mut Imp
         draft.add_warning(&origin, message);
     }
 
-    let mode = read_announce_mode(&origin, &settings, read_node_selectors(workload, draft), draft);
+    // A static Pod's source IP belongs to one node, usually in the control plane, but its sessions apply to all nodes.
+    let keeps_source = workload.kind() != "Pod";
+    let mode = read_announce_mode(
+        &origin,
+        &settings,
+        read_node_selectors(workload, draft),
+        keeps_source,
+        draft,
+    );
     unread_fields::report_unread_fields(&origin, "kube-vip", &settings, draft);
     Some(mode)
 }
@@ -241,6 +249,7 @@ fn read_announce_mode(
     origin: &str,
     settings: &InputField,
     mut selectors: Vec<LabelSelector>,
+    keeps_source: bool,
     draft: &mut ImportDraft,
 ) -> AnnounceSettings {
     let has_bgp = settings.is_enabled("bgp_enable");
@@ -251,7 +260,7 @@ fn read_announce_mode(
     let interface = interfaces.find(|name| *name != LOOPBACK_INTERFACE && !is_routed);
 
     if has_bgp {
-        read_sessions(origin, settings, &selectors, draft);
+        read_sessions(origin, settings, &selectors, keeps_source, draft);
     } else if has_table {
         let message = "it writes routes into a table for your routing daemon (vip_routingtable). Configure that daemon \
                        to advertise the addresses on kube-lb0 instead (docs/routing.md)";
@@ -317,7 +326,13 @@ fn read_node_selectors(workload: &InputField, draft: &mut ImportDraft) -> Vec<La
 }
 
 /// Adds the routers of `bgp_peers`, and the one that has variables of its own.
-fn read_sessions(origin: &str, settings: &InputField, selectors: &[LabelSelector], draft: &mut ImportDraft) {
+fn read_sessions(
+    origin: &str,
+    settings: &InputField,
+    selectors: &[LabelSelector],
+    keeps_source: bool,
+    draft: &mut ImportDraft,
+) {
     let common = BgpSessionSettings {
         local_as: Some(settings.positive_number("bgp_as").unwrap_or(DEFAULT_AS)),
         hold_time: bgp::read_hold_time(settings, "bgp_hold_time"),
@@ -326,7 +341,11 @@ fn read_sessions(origin: &str, settings: &InputField, selectors: &[LabelSelector
     };
     bgp::accept_default_keepalive(settings, "bgp_keepalive_interval", common.hold_time);
     let with_source = |session: BgpSessionSettings| BgpSessionSettings {
-        source_address: bgp::read_source_address(settings, "bgp_sourceip", session.address.as_deref()),
+        source_address: bgp::read_source_address(
+            settings,
+            "bgp_sourceip",
+            session.address.as_deref().filter(|_| keeps_source),
+        ),
         ..session
     };
 

@@ -11,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use super::bgp::{self, MAX_HOPS};
 use super::draft::{BgpSessionSettings, ForeignPool, ImportDraft, L2Settings};
-use super::dual_announcement::choose_local_or_routed;
+use super::dual_announcement::{choose_local_or_routed, is_on_node_link};
 use super::families::BOTH_FAMILIES;
 use super::groups::has_outside_range;
 use super::input::{ImportInput, SourceBalancer, TrustedNamespaces};
@@ -87,8 +87,9 @@ pub(super) fn read_objects(input: &ImportInput, node_subnets: &[IpNet], draft: &
     let pools = objects_of_kind("IPAddressPool");
     let l2 = objects_of_kind("L2Advertisement");
     let bgp = objects_of_kind("BGPAdvertisement");
+    let node_links = find_node_links(&pools, &l2, node_subnets);
     for object in &pools {
-        reader.add_address_pool(object, &l2, &bgp, node_subnets, draft);
+        reader.add_address_pool(object, &l2, &bgp, node_subnets, &node_links, draft);
     }
     for object in objects_of_kind("AddressPool") {
         reader.add_legacy_pool(object.title(), object.name(), spec_of(object), draft);
@@ -110,6 +111,23 @@ pub(super) fn read_objects(input: &ImportInput, node_subnets: &[IpNet], draft: &
     }
 }
 
+/// The interfaces that are known to lead to the nodes' own subnets.
+fn find_node_links<'a>(pools: &[&InputField], l2: &[&'a InputField], node_subnets: &[IpNet]) -> Vec<&'a str> {
+    let mut links = Vec::new();
+    for pool in pools {
+        let ranges = parse_ranges("", pool.texts("spec.addresses"), &mut ImportDraft::default());
+        let advertisements = l2.iter().copied().filter(|object| advertises_pool(object, pool));
+        let lists: Vec<_> = advertisements.map(|object| object.texts("spec.interfaces")).collect();
+        if let [names] = lists.as_slice()
+            && let [name] = names.as_slice()
+            && is_on_node_link(&ranges, node_subnets)
+        {
+            links.push(*name);
+        }
+    }
+    links
+}
+
 fn spec_of(object: &InputField) -> &InputField {
     object.get_path("spec").unwrap_or(object)
 }
@@ -122,6 +140,7 @@ impl PoolReader<'_> {
         l2: &[&InputField],
         bgp: &[&InputField],
         node_subnets: &[IpNet],
+        node_links: &[&str],
         draft: &mut ImportDraft,
     ) {
         let spec = spec_of(object);
@@ -144,7 +163,7 @@ impl PoolReader<'_> {
         };
         match (l2.is_empty(), bgp.is_empty()) {
             (false, true) => {}
-            (false, false) => pool = choose_local_or_routed(pool, make_routed, node_subnets, draft),
+            (false, false) => pool = choose_local_or_routed(pool, make_routed, node_subnets, node_links, draft),
             (true, true) => pool.missing_announcer = Some("no L2Advertisement or BGPAdvertisement selects it"),
             (true, false) => make_routed(&mut pool, draft),
         }

@@ -65,6 +65,7 @@ fn session_carries_the_families_that_its_pools_need() {
         (dual + &metallb_peer("") + &v6_peer, &unset),
         (cilium_bgp(blocks, config), &both),
         (cilium_bgp(v4_block, config), &unset),
+        (cilium_bgp("{cidr: 'fd00:9::/112'}", config), &both),
         (
             cilium_bgp(blocks, "{families: [{afi: ipv6, advertisements: {}}]}"),
             &json!(["IPv6"]),
@@ -79,9 +80,13 @@ fn session_carries_the_families_that_its_pools_need() {
 #[test]
 fn source_address_is_converted_or_reported() {
     let variables = "svc_enable=true bgp_enable=true bgp_peers=10.0.0.1:2 bgp_sourceip=10.0.0.7";
+    let static_pod = "{apiVersion: v1, kind: Pod, metadata: {name: kube-vip}, spec: {containers: [{image: kube-vip, \
+                      args: [manager], env: [{name: svc_enable, value: 'true'}, {name: bgp_enable, value: 'true'}, \
+                      {name: bgp_peers, value: '10.0.0.1:2'}, {name: bgp_sourceip, value: 10.0.0.7}]}]}}";
     for (text, expected) in [
         (metallb_peer("sourceAddress: 10.0.0.7"), Some("10.0.0.7")),
         (kube_vip_daemonset(variables, ""), Some("10.0.0.7")),
+        (static_pod.to_owned(), None),
         (metallb_peer("sourceAddress: 'fd00::7'"), None),
         (metallb_peer("sourceAddress: $NODE_IP"), None),
     ] {

@@ -82,3 +82,47 @@ fn cilium_pool_keeps_the_half_that_reaches_it() {
         assert_eq!(json!(import.groups[0].spec)["local"]["interface"], json!(interface));
     }
 }
+
+#[test]
+fn cilium_patterns_do_not_pin_a_pool_to_the_wrong_link() {
+    for (patterns, expected) in [(&["eth1"][..], "eth1"), (&["eth0", "^enp.*"], "default")] {
+        let mut text = custom_resource("CiliumLoadBalancerIPPool", "dmz", "{blocks: [{cidr: 10.9.0.0/25}]}");
+        for (name, pattern) in ["a", "b"].into_iter().zip(patterns) {
+            let spec = format!("{{loadBalancerIPs: true, interfaces: ['{pattern}']}}");
+            text += &custom_resource("CiliumL2AnnouncementPolicy", name, &spec);
+        }
+        let import = import_text(&text);
+        assert_eq!(
+            json!(import.groups[0].spec)["local"]["interface"],
+            expected,
+            "{patterns:?}"
+        );
+    }
+}
+
+#[test]
+fn unannounced_pool_does_not_become_the_default() {
+    let text = metallb_pool("lan", "{addresses: [10.0.1.0/28]}")
+        + &metallb_pool("spare", "{addresses: [10.9.0.0/24]}")
+        + &metallb_object("L2Advertisement", "{ipAddressPools: [lan]}");
+    assert_eq!(import_text(&text).groups[0].metadata.name.as_deref(), Some("default"));
+}
+
+#[test]
+fn interface_of_the_nodes_subnet_is_no_vlan() {
+    let metallb = dual_pool("10.9.0.0/24", "interfaces: [eth0]", "")
+        + &metallb_pool("lan", "{addresses: [10.0.1.0/28]}")
+        + &metallb_peer("");
+    let cilium = cilium_bgp("{cidr: 10.9.0.0/24}", "{}")
+        + &custom_resource("CiliumLoadBalancerIPPool", "small", "{blocks: [{cidr: 10.0.1.0/28}]}")
+        + &custom_resource(
+            "CiliumL2AnnouncementPolicy",
+            "all",
+            "{loadBalancerIPs: true, interfaces: [eth0]}",
+        );
+    for text in [metallb, cilium] {
+        let import = import_text(&text);
+        assert_kept_half(&import, "bgp");
+        assert!(import.groups[1].spec.local.is_some());
+    }
+}
