@@ -208,7 +208,7 @@ mod tests {
                 ..Link::default()
             }];
             filter.filter_links(Duration::from_secs(*second), &mut links);
-            !links[0].has_carrier
+            !links[0].is_usable()
         };
         (0..60).filter(is_down).collect()
     }
