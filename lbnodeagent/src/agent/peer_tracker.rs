@@ -24,6 +24,9 @@ use crate::liveness::probe_assignment;
 use crate::report::metrics::gauge_value;
 use crate::vips::kernel::KernelSnapshot;
 
+/// The penalty in heartbeats from a subnet that is still held down. Older agents read it as the worst rank.
+const HOLD_DOWN_PENALTY: u8 = u8::MAX;
+
 /// Evaluates the other nodes from gossip, the failure detector and the API server.
 #[derive(Debug, Default)]
 pub(super) struct PeerTracker {
@@ -47,8 +50,10 @@ pub(super) struct PeerTracker {
     pub(super) assignment: ProbeAssignment,
     /// Members that the failure detector alerts if a node does not answer.
     alert_recipients: Vec<IpAddr>,
-    /// The penalties that this node's heartbeats carry.
+    /// This node's penalties from its health checks.
     pub(super) own_penalties: BTreeMap<IpNet, u8>,
+    /// The penalties that this node's heartbeats carry.
+    heartbeat_penalties: BTreeMap<IpNet, u8>,
 }
 
 /// The nodes at the last full sync. Single VIPs are placed among them until the next one.
@@ -113,7 +118,14 @@ impl PeerTracker {
                 && let Some(subnet) = node.addresses.iter().find(|net| net.addr() == target.address)
             {
                 let penalty = ctx.peer_view.peer_penalties.get(target).copied().unwrap_or(0);
-                node.health.insert(*subnet, SubnetHealth::from_penalty(penalty));
+                let health = SubnetHealth::from_penalty(penalty);
+                node.health.insert(*subnet, health);
+
+                // No heartbeats cross a link without node addresses, so the nodes' network stands in for it.
+                if penalty == HOLD_DOWN_PENALTY && node.gossip_address == Some(target.address) {
+                    node.health
+                        .extend(node.unnumbered_subnets.iter().map(|subnet| (*subnet, health)));
+                }
             }
         }
         candidates
@@ -161,11 +173,8 @@ impl PeerTracker {
         }
         let health = local_candidate.health.iter();
         let penalties = health.map(|(net, health)| (*net, u8::try_from(health.penalty()).unwrap_or(0)));
-        let penalties: BTreeMap<IpNet, u8> = penalties.filter(|(_, penalty)| *penalty > 0).collect();
-        if self.own_penalties != penalties {
-            self.own_penalties.clone_from(&penalties);
-            effects.push(Effect::SetOwnPenalties(penalties));
-        }
+        self.own_penalties = penalties.filter(|(_, penalty)| *penalty > 0).collect();
+        self.update_heartbeat_penalties(kernel, &local.subnets, effects);
         candidates.insert(ctx.node_name().to_owned(), local_candidate);
         if let Some(wait) = self.departed.next_change_in(ctx.now.uptime) {
             effects.requeue_all(ctx.now.uptime + wait);
@@ -233,6 +242,30 @@ impl PeerTracker {
             effects.push(Effect::ResetPeerState(target));
         }
         view
+    }
+
+    /// When a link returns, heartbeats reach the peers before the gossip does. Without a penalty, the peers would release
+    /// VIPs that this node doesn't take until the link's hold-down ends.
+    fn update_heartbeat_penalties(
+        &mut self,
+        kernel: &KernelSnapshot,
+        offered: &BTreeSet<IpNet>,
+        effects: &mut EffectQueue,
+    ) {
+        let unusable_links = kernel.links.iter().filter(|link| !link.is_usable());
+        let mut withheld: Vec<IpNet> = unusable_links
+            .flat_map(|link| kernel.usable_subnets(link.index))
+            .collect();
+        withheld.extend(kernel.damped_subnets.iter().map(|(_, subnet)| subnet));
+        // A spare NIC without a carrier doesn't affect the NIC that works.
+        withheld.retain(|subnet| !offered.iter().any(|net| net.contains(subnet) || subnet.contains(net)));
+
+        let mut penalties = self.own_penalties.clone();
+        penalties.extend(withheld.into_iter().map(|subnet| (subnet, HOLD_DOWN_PENALTY)));
+        if self.heartbeat_penalties != penalties {
+            self.heartbeat_penalties.clone_from(&penalties);
+            effects.push(Effect::SetOwnPenalties(penalties));
+        }
     }
 
     fn find_isolated_families(
