@@ -41,6 +41,7 @@ mod simulation {
     mod networks;
     mod pauses;
     mod placement;
+    mod preemption;
     mod service_changes;
     mod split_brain;
     mod upgrades;

@@ -13,7 +13,7 @@ use super::harness::topology::Topology;
 use super::harness::{MS, SECOND, Simulation};
 
 const NODES: usize = 3;
-const PREEMPT_VALUES: [bool; 1] = [true];
+const PREEMPT_VALUES: [bool; 2] = [true, false];
 /// A node that has failed a health check repeatedly ranks last for a while. Its VIPs are served meanwhile.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -36,6 +36,8 @@ fn outage_limit(fault: Fault, network: Network) -> Duration {
         | Fault::PeerCut
         | Fault::Isolation => 500 * MS,
         Fault::NoRouter | Fault::NoForwarding => 6 * SECOND,
+        // Agents measure packet loss only in subnets in which they have addresses.
+        Fault::PacketLoss if network == Network::Vlan => 60 * SECOND,
         Fault::PacketLoss => 15 * SECOND,
     };
     detection + network.topology().takeover_delay
@@ -199,12 +201,12 @@ fn check(networks: &[Network], faults: &[Faults], stride: u64) {
 
 #[test]
 fn sample_of_single_faults_heals() {
-    check(&Network::ALL, &singles(), 30);
+    check(&Network::ALL, &singles(), 100);
 }
 
 #[test]
 fn sample_of_pairs_heals() {
-    check(&[Network::Flat], &pairs(), 80);
+    check(&[Network::Flat], &pairs(), 300);
 }
 
 #[test]

@@ -27,6 +27,7 @@ use std::time::Duration;
 use crds::Family;
 use lbnodeagent::agent::AgentInput;
 use lbnodeagent::liveness::detector::packet::node_id;
+use lbnodeagent::liveness::members::HolderMessage;
 
 use self::event::SimEvent;
 use self::node::SimNode;
@@ -50,6 +51,10 @@ pub(crate) struct Simulation {
     pub(crate) rules: RuleMonitor,
     /// The results of running conflict probes, each with the generation of its agent.
     probe_results: BTreeMap<u64, (u64, AgentInput)>,
+    /// The lists of held VIPs that are in flight.
+    holder_messages: BTreeMap<u64, HolderMessage>,
+    /// When the router has changed its entry for a VIP, and to which node.
+    pub(crate) redirects: Vec<(Duration, IpAddr, usize)>,
     /// Full syncs and requests of health checks since the end of `FAULT_WINDOW`.
     pub(crate) full_syncs: u32,
     pub(crate) health_requests: u32,
@@ -122,6 +127,8 @@ impl Simulation {
             router_busy_until: Duration::ZERO,
             rules: RuleMonitor::default(),
             probe_results: BTreeMap::new(),
+            holder_messages: BTreeMap::new(),
+            redirects: Vec::new(),
             full_syncs: 0,
             health_requests: 0,
             problems: BTreeSet::new(),
@@ -223,6 +230,7 @@ impl Simulation {
                 | SimEvent::AlertArrives { .. }
                 | SimEvent::SendAnnouncement { .. }
                 | SimEvent::ReadClaims(_)
+                | SimEvent::HolderMessageArrives(..)
                 | SimEvent::CheckInbound(..)
         );
         if !is_detector_event && !matches!(event, SimEvent::Step(..) | SimEvent::DeadlineReached(_)) {
@@ -280,7 +288,8 @@ impl Simulation {
                 vip,
                 verify_ownership,
             } => self.send_announcement(by, vip, verify_ownership),
-            SimEvent::AnnouncementArrives { by, vip } => _ = self.neighbor_cache.insert(vip, by),
+            SimEvent::AnnouncementArrives { by, vip } => self.update_router(by, vip),
+            SimEvent::HolderMessageArrives(node, number) => self.receive_holder_message(node, number),
             SimEvent::SendConflictProbe(node, family, has_moved) => {
                 self.count_frame(node, family, "conflict", has_moved);
             }

@@ -272,6 +272,7 @@ impl Simulation {
         }
 
         match effect {
+            Effect::SendHolderMessage(address, message) => self.send_holder_message(node, address, message),
             Effect::AnswerProbes => self.nodes[node].answers_probes = true,
             Effect::RemoveDummy(_) => self.nodes[node].has_dummy = false,
             Effect::UpdateAnnouncedVips(delta) => {
@@ -313,6 +314,7 @@ impl Simulation {
             }
 
             Effect::UpdateMeta(mut meta) => {
+                meta.reports_held_vips &= !self.nodes[node].is_old_release;
                 meta.reads_selectors &= !self.nodes[node].is_old_release;
                 meta.reaches_pods &= !self.nodes[node].is_old_release;
                 self.trace(|| format!("node{node} says {meta:?}"));

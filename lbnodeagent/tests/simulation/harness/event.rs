@@ -72,6 +72,8 @@ pub(crate) enum SimEvent {
     SendConflictProbe(usize, Family, bool),
     /// The result of the conflict probe with this number.
     ConflictProbeEnds(usize, u64),
+    /// The list of held VIPs with this number reaches a node.
+    HolderMessageArrives(usize, u64),
     /// Faults, and their ends.
     SetCut(Cut, bool),
     Disconnect(usize),
@@ -86,7 +88,6 @@ pub(crate) enum SimEvent {
     SetApiFault(usize, ApiFault, bool),
     SetDrained(usize, bool),
     /// Changes `spec.preempt` of the ServiceGroup.
-    #[expect(dead_code, reason = "agents do not read the field yet")]
     SetPreempt(bool),
     SyncGroup(usize),
     Kill(usize),

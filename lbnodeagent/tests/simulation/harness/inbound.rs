@@ -56,7 +56,6 @@ impl Simulation {
             process.inbound.claims.insert(vip, by);
 
             if is_first {
-                // The router gets the frame within 2 ms, and so before any reaction to it.
                 let wait = process.inbound.next_read_at.saturating_sub(self.now).max(2 * MS);
                 self.schedule(wait, SimEvent::ReadClaims(to));
             }

@@ -101,10 +101,13 @@ impl Simulation {
             }
 
             if is_outage {
+                if !self.unowned_since.contains_key(&vip) {
+                    self.trace(|| format!("outage of {vip} begins"));
+                }
                 let since = *self.unowned_since.entry(vip).or_insert(self.now);
                 self.longest_outage = self.longest_outage.max(self.now.saturating_sub(since));
-            } else {
-                self.unowned_since.remove(&vip);
+            } else if let Some(since) = self.unowned_since.remove(&vip) {
+                self.trace(|| format!("outage of {vip} ends after {:.2?}", self.now.saturating_sub(since)));
             }
         }
     }

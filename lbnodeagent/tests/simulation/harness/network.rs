@@ -7,6 +7,7 @@ use std::time::Duration;
 use crds::Family;
 use lbnodeagent::agent::AgentInput;
 use lbnodeagent::liveness::detector::{DETECTOR_PORT, IncomingProbe, OutgoingMessage};
+use lbnodeagent::liveness::members::HolderMessage;
 use lbnodeagent::vips::conflict_probe::ConflictProbeParams;
 
 use super::event::{SimAnswer, SimEvent, SimProbe};
@@ -303,8 +304,38 @@ impl Simulation {
         }
         self.broadcast_claim(by, vip);
         if self.reaches_router(by, vip) {
-            let wait = self.rng.between(MS / 10, 2 * MS);
-            self.schedule(wait, SimEvent::AnnouncementArrives { by, vip });
+            // A switch delivers broadcasts to all hosts in the same order.
+            self.schedule(MS, SimEvent::AnnouncementArrives { by, vip });
+        }
+    }
+
+    pub(crate) fn update_router(&mut self, by: usize, vip: IpAddr) {
+        if self.neighbor_cache.insert(vip, by) != Some(by) {
+            self.trace(|| format!("the router sends {vip} to node{by}"));
+            self.redirects.push((self.now, vip, by));
+        }
+    }
+
+    pub(crate) fn send_holder_message(&mut self, from: usize, address: IpAddr, message: HolderMessage) {
+        let to = self.nodes.iter().position(|node| node.has_address(address)).unwrap();
+        self.event_count += 1;
+        self.holder_messages.insert(self.event_count, message);
+        self.send(
+            from,
+            to,
+            0,
+            Family::V4,
+            SimEvent::HolderMessageArrives(to, self.event_count),
+        );
+    }
+
+    pub(crate) fn receive_holder_message(&mut self, node: usize, number: u64) {
+        if self.can_receive(node, Family::V4, SimEvent::HolderMessageArrives(node, number)) {
+            let message = self.holder_messages.remove(&number).unwrap();
+            if let Some(list) = &message.list {
+                self.trace(|| format!("node{node} learns that {} has {list:?}", message.sender));
+            }
+            self.deliver_input(node, AgentInput::HolderMessage(message));
         }
     }
 
