@@ -541,25 +541,29 @@ fn skips_dad(group: &Group, family: Family) -> bool {
 
 fn place_routed(input: &PlanInput<'_>, shared: &SharedVip<'_>, prefix_len: u8) -> Placement {
     let vip = shared.ip;
-    let local = input.candidates.get(input.local_node);
-    if local.is_none_or(|local| local.is_withdrawn) {
+    let Some(local) = input.candidates.get(input.local_node) else {
         return Placement::Unannounced(UnannouncedReason::Withdrawn);
-    }
+    };
 
     let is_selected = node_selector_filter(input, shared);
-    if !is_selected(input.local_node) || !shared.is_routed_by(input.local_node) {
-        let others = input.candidates.iter().filter(|(_, other)| !other.is_withdrawn);
-        let mut selected = others.filter(|(name, _)| is_selected(name)).peekable();
-        return Placement::Unannounced(if selected.peek().is_none() {
+    if local.is_withdrawn || !is_selected(input.local_node) || !shared.is_routed_by(input.local_node) {
+        // A drained node needs the cause too, because any member may be the one that reports it.
+        let active = input.candidates.iter().filter(|(_, other)| !other.is_withdrawn);
+        let mut selected = active.clone().filter(|(name, _)| is_selected(name)).peekable();
+        return Placement::Unannounced(if active.clone().next().is_none() {
+            UnannouncedReason::Withdrawn
+        } else if selected.peek().is_none() {
             UnannouncedReason::NotSelected
-        } else if selected.any(|(name, _)| shared.is_routed_by(name)) {
-            UnannouncedReason::EndpointElsewhere
-        } else {
+        } else if !selected.any(|(name, _)| shared.is_routed_by(name)) {
             UnannouncedReason::NoEndpoint
+        } else if local.is_withdrawn {
+            UnannouncedReason::Withdrawn
+        } else {
+            UnannouncedReason::EndpointElsewhere
         });
     }
 
-    let penalty = local.map_or(0, |local| local.penalty(vip));
+    let penalty = local.penalty(vip);
     if penalty > 0 && is_routed_by_peer(input, vip, |peer| peer.advertises_all && peer.penalty(vip) < penalty) {
         return Placement::Unannounced(UnannouncedReason::EndpointElsewhere);
     }

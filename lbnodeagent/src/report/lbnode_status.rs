@@ -296,6 +296,13 @@ fn explain_unannounced(input: &StatusInput<'_>, ip: IpAddr, reason: UnannouncedR
                  Start a Pod that is ready, or remove the annotation"
             ),
         ),
+        UnannouncedReason::NoEndpoint if service.has_endpoints => (
+            Silence::NoEndpoint,
+            format!(
+                "externalTrafficPolicy of Service {key} is Local, and no node that could announce it has an endpoint. \
+                 Move a Pod to a node that is not drained or excluded, or set the policy to Cluster"
+            ),
+        ),
         UnannouncedReason::NoEndpoint => (
             Silence::NoEndpoint,
             format!(
