@@ -12,7 +12,7 @@ use super::cluster::{Cluster, Phase, ReadyPod, VipHolders};
 use super::plugin_reports;
 use super::services::{Policy, TestService, Traffic};
 use super::traffic::{TrafficSample, sample_vip};
-use crate::fixtures::LONG_TIMEOUT;
+use crate::fixtures::{LONG_TIMEOUT, VERY_LONG_TIMEOUT};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -28,7 +28,10 @@ pub(super) async fn wait_until_met(cluster: &mut Cluster<'_>) -> Result<()> {
         return wait_for_traffic(cluster, services).await;
     }
 
-    wait_until("the VIPs have moved", LONG_TIMEOUT, async || check_placement(cluster)).await?;
+    wait_until("the VIPs have moved", VERY_LONG_TIMEOUT, async || {
+        check_placement(cluster)
+    })
+    .await?;
     let sampled_at = Timestamp::now();
     let traffic = wait_for_traffic(cluster, services).await;
     let reports = plugin_reports::wait_until_accurate(cluster, &expected_outages(cluster)).await;

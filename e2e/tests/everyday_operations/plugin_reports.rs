@@ -76,7 +76,7 @@ async fn check_events(cluster: &Cluster<'_>, outages: &[TestService]) -> Result<
     Ok(())
 }
 
-/// Until the allocator has recorded the end of an outage, it emits no event for the next one.
+/// Checks that each Service that responds has the condition `Announced`.
 async fn check_conditions(cluster: &Cluster<'_>, unserved: &[TestService]) -> Result<()> {
     let api: Api<Service> = Api::namespaced(cluster.lab.client(), "default");
     for service in api
