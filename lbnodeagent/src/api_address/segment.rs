@@ -138,6 +138,7 @@ mod tests {
             kind: if name == "br0" { "bridge" } else { "" }.to_owned(),
             is_up: true,
             has_carrier: name != "down0",
+            delayed_carrier: None,
             is_loopback: name == "lo",
             is_noarp: name == "wg0",
             mac: Some([2; 6]),

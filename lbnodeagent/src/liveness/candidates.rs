@@ -141,6 +141,8 @@ const fn can_forward(meta: &NodeMeta) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use decisions::placement::conflict::RETAINED_ADDRESS_SECONDS;
+
     use super::*;
     use crate::liveness::detector::ProbeTarget;
     use crate::liveness::members::Member;
