@@ -53,8 +53,8 @@ fn all_with_excluded_control_plane() -> Result<()> {
     run(ExcludedControlPlane, MULTI_NODE_OPERATIONS)
 }
 
-#[test]
 #[rustfmt::skip]
+#[test]
 fn all_on_single_node() -> Result<()> {
     run(SingleNode, &[
         RollingUpdate, Scale(3), Scale(0), Scale(1),
@@ -66,8 +66,8 @@ fn all_on_single_node() -> Result<()> {
     ])
 }
 
-#[test]
 #[rustfmt::skip]
+#[test]
 fn quick_with_defaults() -> Result<()> {
     run(Defaults, &[
         ReplacePodsWithoutAgent(SIGKILL), StartAgent,

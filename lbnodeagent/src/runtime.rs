@@ -376,7 +376,7 @@ impl HostOperations for LinuxHost<'_> {
             Effect::SetAllowlist(addresses) => self.allowlist.set(addresses),
             Effect::UpdateMeta(meta) => self.publish_meta(meta).await,
             Effect::SendHolderMessage(to, message) => {
-                self.members.send_holder_message((to, GOSSIP_PORT).into(), &message)
+                self.members.send_holder_message((to, GOSSIP_PORT).into(), &message);
             }
             Effect::AnswerProbes => self.detector.unmute(),
             Effect::SetProbeTargets(assignment) => self.detector.set_targets(assignment),

@@ -272,7 +272,7 @@ fn explain_names_why_service_is_not_forwarded() {
         ),
         (
             ports("{port: 80}, {port: 9, protocol: SCTP}"),
-            vec!["a: on", "off for port 9: only TCP and UDP"],
+            vec!["a: on", "off for port 9: DSR supports only TCP and UDP"],
         ),
         (
             ("Service", "metadata", proxy_label.to_owned()),

@@ -212,7 +212,7 @@ fn installation_faults_get_findings() {
             "a Lease that is not renewed",
             |cluster| cluster.now = NOW.parse::<k8s_openapi::jiff::Timestamp>().unwrap() + Duration::from_mins(1),
             "PLB102",
-            "allocator-a renewed the Lease 1m2s ago",
+            "allocator-a last renewed the Lease 1m2s ago",
         ),
         (
             "an agent that was never heard",
