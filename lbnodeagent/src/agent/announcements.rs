@@ -11,6 +11,7 @@ use decisions::placement::reconcile_scope::{LinkAddress, ReconcileScope};
 use super::effect::{AnnouncedVipsDelta, Effect};
 use super::effect_queue::EffectQueue;
 use super::full_sync_result::FullSyncResult;
+use crate::liveness::timers::{LATE_RECLAIM_DELAY, LATE_RECLAIM_INTERVAL};
 use crate::vips::neighbor::AnnounceTarget;
 use crate::vips::reannounce::{AnnouncedVips, ReannounceSchedule};
 
@@ -20,6 +21,8 @@ pub(super) struct VipAnnouncements {
     /// Announced periodically.
     local: AnnouncedVips,
     schedule: ReannounceSchedule,
+    late_reclaim_at: Option<Duration>,
+    late_reclaim_blocked_until: Duration,
     /// Their routes are checked in the routing daemon.
     routed: BTreeSet<IpAddr>,
 }
@@ -96,9 +99,20 @@ impl VipAnnouncements {
         effects.request_reannounce();
     }
 
+    /// Reclaims the local VIPs from a node that may be about to isolate itself, and would release them without notice.
+    pub(super) fn reclaim_later(&mut self, now: Duration) {
+        if now >= self.late_reclaim_blocked_until {
+            self.late_reclaim_at = Some(now + LATE_RECLAIM_DELAY);
+            self.late_reclaim_blocked_until = now + LATE_RECLAIM_INTERVAL;
+        }
+    }
+
     pub(super) fn reannounce_due(&mut self, now: Duration, pace: &mut RoutinePace, effects: &mut EffectQueue) {
         if std::mem::take(&mut effects.is_refresh_requested) {
             self.schedule.refresh(now);
+        }
+        if self.late_reclaim_at.take_if(|at| *at <= now).is_some() {
+            effects.request_reannounce();
         }
         let reclaim = std::mem::take(&mut effects.is_reannounce_requested);
         let targets = self.schedule.poll(now, &self.local, reclaim, pace);
@@ -107,8 +121,12 @@ impl VipAnnouncements {
         }
     }
 
-    pub(super) const fn next_deadline(&self) -> Option<Duration> {
-        self.schedule.next_deadline()
+    pub(super) fn next_deadline(&self) -> Option<Duration> {
+        self.schedule
+            .next_deadline()
+            .into_iter()
+            .chain(self.late_reclaim_at)
+            .min()
     }
 
     pub(super) const fn routed_vips(&self) -> &BTreeSet<IpAddr> {

@@ -10,7 +10,7 @@ use k8s_openapi::jiff::SignedDuration;
 
 use super::context::Context;
 use super::effect_queue::EffectQueue;
-use crate::liveness::detector::ProbeTarget;
+use crate::liveness::detector::{PeerState, ProbeTarget};
 use crate::liveness::members::NodeMeta;
 use crate::report::lbnode_status::AnnouncementHistory;
 use crate::report::metrics::TakeoverCause;
@@ -71,6 +71,8 @@ pub(super) struct VipOwnerTracker {
     by_vip: BTreeMap<IpAddr, String>,
     /// Previous owners from which this node took over VIPs because they seemed dead.
     presumed_dead: BTreeMap<IpAddr, String>,
+    /// The nodes that were silent in the last full sync.
+    silent_nodes: BTreeSet<String>,
     /// See [`NodeMeta::handback_count`].
     pub(super) handback_count: u8,
 }
@@ -120,6 +122,8 @@ impl VipOwnerTracker {
                 Placement::Routed(_) | Placement::Unannounced(_) | Placement::Conflict(..) => continue,
             };
             self.by_vip.insert(*ip, owner.to_owned());
+            // A silent node may have taken the VIP unnoticed, before this node's last announcement.
+            is_handback |= is_lost && self.silent_nodes.contains(owner);
 
             if let Some(from) = presumed_dead.get(ip) {
                 is_handback |= from == owner;
@@ -147,6 +151,14 @@ impl VipOwnerTracker {
             takeovers.insert(*ip, takeover);
         }
 
+        if *scope == ReconcileScope::All {
+            let silent = ctx
+                .peer_view
+                .peer_states
+                .iter()
+                .filter(|(_, state)| **state == PeerState::Silent);
+            self.silent_nodes = silent.map(|(target, _)| target.node.clone()).collect();
+        }
         if is_handback {
             self.handback_count = (self.handback_count + 1) % NodeMeta::HANDBACK_MODULUS;
             if *scope != ReconcileScope::All {

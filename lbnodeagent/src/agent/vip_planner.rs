@@ -10,7 +10,8 @@ use crds::{Family, ServiceKey};
 use decisions::placement::config::NodeConfig;
 use decisions::placement::election::ElectionCache;
 use decisions::placement::plan::{
-    self, CandidateNode, InterfaceVip, Placement, PlanInput, ReservedBy, UnreachableReason, VipPlan,
+    self, CandidateNode, DepartureAge, InterfaceVip, MemberState, Placement, PlanInput, ReservedBy, UnreachableReason,
+    VipPlan,
 };
 use decisions::placement::reconcile_scope::{LinkAddress, ReconcileScope};
 use smol_str::SmolStr;
@@ -626,6 +627,8 @@ impl VipPlanner {
             if self.rival.replace(name.clone()).is_none() {
                 effects.requeue_all(ctx.now.uptime);
             }
+        } else if node.state == MemberState::Departed(DepartureAge::LongAgo) {
+            self.announcements.reclaim_later(ctx.now.uptime);
         }
     }
 

@@ -44,6 +44,10 @@ pub(crate) const TAKEOVER_NOTICE_PERIOD: Duration = Duration::from_millis(1500);
 /// How long a node must be isolated before it yields. Its successors need less than a second. Half a minute outlasts
 /// the restart of an API server or a switch, which must not cost the VIPs of all nodes at once.
 pub const ISOLATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// A node notices within this time that no packets arrive, so its isolation can begin this long after its takeovers.
+pub(crate) const LATE_RECLAIM_DELAY: Duration = Duration::from_secs(10);
+/// Limits two nodes that stay apart to the rate of their periodic announcements.
+pub(crate) const LATE_RECLAIM_INTERVAL: Duration = Duration::from_mins(2);
 /// Time between the probes of an isolated node: those of the API server, and those for its VIPs.
 pub(crate) const ISOLATION_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
