@@ -766,8 +766,11 @@ impl Agent {
 
     async fn flush_effects(&mut self, host: &mut impl HostOperations) {
         for mut effect in self.effects.take_effects() {
-            if let Effect::Reannounce(targets) = &mut effect {
-                self.vips.holders.defer_announcements(&self.ctx, targets);
+            let holders = &mut self.vips.holders;
+            match &mut effect {
+                Effect::Reannounce(targets) => holders.defer_announcements(&self.ctx, targets),
+                Effect::Announce { target, schedule, .. } => holders.defer_repeats(&self.ctx, *target, schedule),
+                _ => {}
             }
             self.execute_effect(host, effect).await;
         }

@@ -14,15 +14,17 @@ use super::context::Context;
 use super::effect::Effect;
 use super::effect_queue::EffectQueue;
 use super::health_controller::HealthController;
-use crate::liveness::detector::PeerState;
+use crate::liveness::detector::{PeerState, has_peer_state};
 use crate::liveness::holder_exchange::{HolderExchange, PeerContact};
 use crate::liveness::members::HolderMessage;
 use crate::vips::kernel::KernelSnapshot;
-use crate::vips::neighbor::AnnounceTarget;
+use crate::vips::neighbor::{AnnounceSchedule, AnnounceTarget};
 use crate::vips::reannounce::AnnouncedVips;
 
 /// If a step is this late, the node was paused, and peers may have taken its VIPs.
 const MAX_STEP_LAG: Duration = Duration::from_millis(500);
+/// Asking the peers blocks further takeovers, so a node that may be cut off first finishes its failover.
+const REPEAT_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct HolderController {
@@ -32,6 +34,8 @@ pub(super) struct HolderController {
     has_lost_peer_with_gateway: bool,
     /// VIPs to announce again once the peers have confirmed that this node still owns them.
     deferred_announcements: BTreeSet<IpAddr>,
+    /// Announcements that were sent only once, and when to repeat them.
+    pending_repeats: Option<(Duration, Vec<AnnounceTarget>)>,
     deadline: Option<Duration>,
 }
 
@@ -55,6 +59,9 @@ impl HolderController {
         let now = ctx.now.uptime;
         if self.deadline.is_some_and(|deadline| now > deadline + MAX_STEP_LAG) {
             self.confirm_ownership(now);
+        }
+        if let Some((_, targets)) = self.pending_repeats.take_if(|(at, _)| *at <= now) {
+            effects.push(Effect::Reannounce(targets));
         }
 
         self.update_cut_off(ctx, health);
@@ -101,7 +108,11 @@ impl HolderController {
             Some(peer) => (peer.gossip_address?, is_agent_reachable(ctx, name, peer)),
             None => (self.exchange.address_of(name)?, false),
         };
-        Some(PeerContact { address, is_reachable })
+        Some(PeerContact {
+            address,
+            is_reachable,
+            is_partly_silent: has_peer_state(&ctx.peer_view.peer_states, name, PeerState::Silent),
+        })
     }
 
     /// When nodes lose each other, the gateway tells which side still has the clients.
@@ -158,6 +169,18 @@ impl HolderController {
         }
     }
 
+    /// A node that may be cut off announces a takeover only once, and asks its peers before it repeats that. Its link
+    /// could return in the middle of a series.
+    pub(super) fn defer_repeats(&mut self, ctx: &Context, target: AnnounceTarget, schedule: &mut AnnounceSchedule) {
+        if schedule.count > 1 && self.exchange.is_cut_off() && is_preemption_disabled(ctx, target.ip) {
+            schedule.count = 1;
+            let (_, targets) = self
+                .pending_repeats
+                .get_or_insert((ctx.now.uptime + REPEAT_DELAY, Vec::new()));
+            targets.push(target);
+        }
+    }
+
     /// The deferred announcements that may be sent now.
     pub(super) fn take_confirmed_announcements(&mut self, announced: &AnnouncedVips) -> Vec<AnnounceTarget> {
         if self.exchange.is_catching_up() {
@@ -171,7 +194,8 @@ impl HolderController {
         for (address, request) in self.exchange.take_due_requests(now) {
             effects.push(Effect::SendHolderMessage(address, request));
         }
-        self.deadline = self.exchange.next_deadline();
+        let repeat_at = self.pending_repeats.as_ref().map(|(at, _)| *at);
+        self.deadline = self.exchange.next_deadline().into_iter().chain(repeat_at).min();
     }
 
     /// Reports no VIPs and tracks no peers from now on.

@@ -11,7 +11,9 @@ use std::time::Duration;
 use decisions::placement::holders::{HeldVips, HolderTable, ListStatus};
 
 use crate::liveness::members::{HolderMessage, ListVersion};
-use crate::liveness::timers::{ABSENT_PEER_TIMEOUT, LIST_POLL_INTERVAL, LIST_RETRY_INTERVAL, LIST_TIMEOUT};
+use crate::liveness::timers::{
+    ABSENT_PEER_TIMEOUT, LIST_POLL_INTERVAL, LIST_RETRY_INTERVAL, LIST_TIMEOUT, MAX_RECOVERY_DELAY,
+};
 
 /// Limits a node to ten polls a second in a large cluster.
 const POLL_INTERVAL_PER_PEER: Duration = Duration::from_millis(100);
@@ -25,6 +27,8 @@ const FIRST_EPOCH: u64 = 1;
 pub(crate) struct PeerContact {
     pub(crate) address: IpAddr,
     pub(crate) is_reachable: bool,
+    /// Whether the failure detector misses it in any subnet.
+    pub(crate) is_partly_silent: bool,
 }
 
 #[derive(Debug)]
@@ -37,6 +41,8 @@ struct PeerSession {
     last_request_at: Duration,
     unanswered_since: Option<Duration>,
     wait: Option<ListWait>,
+    /// The failure detector finds a returning peer in one subnet after the other. This limits the wait for the last.
+    recovers_until: Option<Duration>,
     has_timed_out: bool,
 }
 
@@ -54,12 +60,14 @@ impl PeerSession {
             contact: PeerContact {
                 address,
                 is_reachable: false,
+                is_partly_silent: false,
             },
             received: ListVersion::default(),
             acknowledged: ListVersion::default(),
             last_request_at: Duration::ZERO,
             unanswered_since: None,
             wait: None,
+            recovers_until: None,
             has_timed_out: false,
         }
     }
@@ -178,6 +186,7 @@ impl HolderExchange {
             match (session.contact.is_reachable, contact.is_reachable) {
                 (false, true) => {
                     has_returning_peer |= session.wait.is_none();
+                    session.recovers_until = Some(now + MAX_RECOVERY_DELAY);
                     session.start_wait(now);
                 }
                 (true, false) if !self.is_catching_up => session.wait = None,
@@ -221,8 +230,12 @@ impl HolderExchange {
         let mut is_changed = false;
         for (name, session) in &mut self.sessions {
             session
+                .recovers_until
+                .take_if(|at| *at <= now || !session.contact.is_partly_silent);
+            let is_recovering = self.is_catching_up && session.recovers_until.is_some();
+            session
                 .wait
-                .take_if(|wait| wait.has_reply && session.contact.is_reachable);
+                .take_if(|wait| wait.has_reply && session.contact.is_reachable && !is_recovering);
             if session.timeout_at(self.takeover_delay).is_some_and(|at| at <= now) {
                 session.wait = None;
                 session.has_timed_out = true;
@@ -373,6 +386,7 @@ impl HolderExchange {
         let deadlines = self.sessions.values().flat_map(|session| {
             [
                 session.request_at(self.version, poll_interval),
+                session.recovers_until,
                 session.timeout_at(self.takeover_delay),
             ]
         });

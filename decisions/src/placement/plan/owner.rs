@@ -69,7 +69,9 @@ pub(super) fn place_local(
     } else {
         LinkAccess::Open
     };
-    let is_held = link.is_some_and(|link| subnets.has_address((link, vip)));
+    // A released address lingers in the kernel. Without preemption, taking it back is a new takeover.
+    let is_released = prefers_holder && !input.holders.local.vips.contains(&vip);
+    let is_held = !is_released && link.is_some_and(|link| subnets.has_address((link, vip)));
     decide_placement(winner, access, is_held)
 }
 
