@@ -17,11 +17,46 @@ const PREEMPT_VALUES: [bool; 2] = [true, false];
 /// A node that has failed a health check repeatedly ranks last for a while. Its VIPs are served meanwhile.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(40);
 
-const DOUBLE_FAULT_OUTAGES: &[(&[Fault], &[Fault])] = &[];
+/// The agent can't act, while its node keeps serving.
+const AGENT_AWAY: &[Fault] = &[Fault::Kill, Fault::Stop, Fault::Pause, Fault::BlockedAgent];
+/// The node stops serving some or all of its VIPs.
+const NODE_DOWN: &[Fault] = &[
+    Fault::Disconnect,
+    Fault::NoCarrier,
+    Fault::NoIpv4,
+    Fault::NoIpv6,
+    Fault::Crash,
+    Fault::NoRouter,
+    Fault::ReceivesNothing,
+];
+/// Nodes lose each other, but not the router.
+const SPLIT: &[Fault] = &[Fault::Isolation, Fault::PeerCut, Fault::BlockedDetector];
+
+/// A fault from the left and one from the right, in either order, may extend an outage by this many seconds.
+const DOUBLE_FAULT_OUTAGES: &[(&[Fault], &[Fault], u32)] = &[
+    // Only the slower kernel probes detect the failure, or the missing agent is the one that has to react.
+    (AGENT_AWAY, NODE_DOWN, 10),
+    // A VIP is assigned to an agent that is away, or a restarted agent doesn't know the absent one.
+    (AGENT_AWAY, AGENT_AWAY, 6),
+    (AGENT_AWAY, &[Fault::Drain], 1),
+    // Both sides have announced a VIP. If the router's choice fails, the other side can't notice that.
+    (SPLIT, NODE_DOWN, 10),
+    (SPLIT, AGENT_AWAY, 10),
+    // The successor of the drained node doesn't get the gossip, or can't serve.
+    (&[Fault::Drain], &[Fault::NoIpv4, Fault::NoRouter], 3),
+    // The takeover guard waits when both peers are silent.
+    (&[Fault::ReceivesNothing], &[Fault::Disconnect], 1),
+    // Without gossip, the peers learn of the node's state only from its IPv6 heartbeats.
+    (&[Fault::NoIpv4], &[Fault::NoCarrier], 1),
+];
+/// An agent behind a firewall takes all VIPs after 30 s, and soon releases them because it is isolated. Their owners
+/// announce them again within this time.
+const LATE_RECLAIM_TIME: Duration = Duration::from_secs(10);
 
 /// The longest time for which one fault may interrupt a VIP.
-fn outage_limit(fault: Fault, network: Network) -> Duration {
+fn outage_limit(fault: Fault, length: Duration, network: Network) -> Duration {
     let detection = match fault {
+        Fault::BlockedAgent if length > 30 * SECOND => LATE_RECLAIM_TIME,
         Fault::Stop | Fault::Drain | Fault::LaggingWatches | Fault::NoApi | Fault::Kill | Fault::Pause => {
             return Duration::ZERO;
         }
@@ -115,7 +150,7 @@ impl Case {
             Faults::Single(fault, length) => {
                 sim.inject(fault, node, Duration::ZERO, length);
                 sim.run_for(length);
-                outage_limit(fault, self.network)
+                outage_limit(fault, length, self.network)
             }
             Faults::Pair {
                 first,
@@ -133,12 +168,9 @@ impl Case {
                 sim.inject(second, (node + distance) % NODES, offset, second_length);
                 sim.run_for(first_length.max(offset + second_length));
 
-                let excused = if is_listed(first, second) {
-                    second_length
-                } else {
-                    Duration::ZERO
-                };
-                outage_limit(first, self.network) + outage_limit(second, self.network) + excused
+                outage_limit(first, first_length, self.network)
+                    + outage_limit(second, second_length, self.network)
+                    + listed_outage(first, second)
             }
         };
 
@@ -152,13 +184,13 @@ impl Case {
     }
 }
 
-fn is_listed(first: Fault, second: Fault) -> bool {
-    let matches = |one, other| {
-        DOUBLE_FAULT_OUTAGES
+fn listed_outage(first: Fault, second: Fault) -> Duration {
+    let row = DOUBLE_FAULT_OUTAGES.iter().find(|(left, right, _)| {
+        [(first, second), (second, first)]
             .iter()
-            .any(|(left, right)| left.contains(one) && right.contains(other))
-    };
-    matches(&first, &second) || matches(&second, &first)
+            .any(|(one, other)| left.contains(one) && right.contains(other))
+    });
+    row.map_or(Duration::ZERO, |(_, _, seconds)| SECOND * *seconds)
 }
 
 fn singles() -> Vec<Faults> {
@@ -202,6 +234,22 @@ fn check(networks: &[Network], faults: &[Faults], stride: u64) {
 #[test]
 fn sample_of_single_faults_heals() {
     check(&Network::ALL, &singles(), 100);
+}
+
+#[test]
+fn peers_keep_vips_while_a_returning_link_is_held_down() {
+    check(&[Network::Flat], &[Faults::Single(Fault::NoCarrier, 1200 * MS)], 1);
+}
+
+#[test]
+fn router_learns_the_owner_that_was_undrained_behind_a_cut() {
+    let faults = Faults::Pair {
+        first: Fault::Drain,
+        second: Fault::PeerCut,
+        is_same_node: true,
+        timing: Timing::Detection,
+    };
+    check(&[Network::Flat], &[faults], 1);
 }
 
 #[test]

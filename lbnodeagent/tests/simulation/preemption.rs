@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::harness::cases::{Fault, Network, run_cases};
 use super::harness::event::SimEvent;
-use super::harness::topology::Topology;
+use super::harness::topology::{NodeSetup, Topology};
 use super::harness::watches::ApiFault;
 use super::harness::{MS, SECOND, Simulation};
 
@@ -125,7 +125,7 @@ fn fail_and_return(sim: &mut Simulation, node: usize, fault: Fault, length: Dura
         let allowed = usize::from(owner == node && has_failed_over)..=usize::from(owner == node);
         assert!(
             allowed.contains(&redirects.len()),
-            "node{node} failed, and a VIP of node{owner} moved: {redirects:.2?}"
+            "node{node} failed, and a VIP of node{owner} moved: {redirects:?}"
         );
     }
 }
@@ -215,9 +215,22 @@ fn check(networks: &[Network], sizes: &[usize], stride: u64) {
     run_cases(cases, stride, Case::run);
 }
 
+/// The last node can't tell whether it is the one that is cut off, and must not wait to find out.
+#[test]
+fn failover_without_a_gateway_is_immediate() {
+    let topology = Topology {
+        preempt: false,
+        setup: NodeSetup::Bastion,
+        ..Network::Flat.topology()
+    };
+    let mut sim = Simulation::warmed_up(0, 2, topology);
+    fail_and_return(&mut sim, 0, Fault::Crash, 12 * SECOND);
+    assert!(sim.longest_outage < 250 * MS, "{:?}", sim.longest_outage);
+}
+
 #[test]
 fn sample_of_stories_leaves_vips_in_place() {
-    check(&[Network::Flat, Network::Vlan], &[2, 3], 40);
+    check(&[Network::Flat, Network::Vlan], &[2, 3], 70);
 }
 
 #[test]

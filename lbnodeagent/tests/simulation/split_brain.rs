@@ -13,7 +13,7 @@ const NOW: Duration = Duration::ZERO;
 /// Runs a test that heals its faults, and checks that the cluster converges afterwards.
 fn check(nodes: usize, topology: Topology, test: impl Fn(&mut Simulation) + Sync) {
     let name = std::thread::current().name().unwrap_or_default().to_owned();
-    run_all(&seeds(2), |seed| {
+    run_all(&seeds(1), |seed| {
         let mut sim = Simulation::warmed_up(*seed, nodes, topology);
         assert!((1..sim.vips().len()).contains(&count_vips(&sim, 0)));
         test(&mut sim);

@@ -577,6 +577,8 @@ impl HostOperations for SimHost<'_> {
         }
 
         match &effect {
+            // The defense against a conflict concerns an address that the node already has.
+            Effect::Announce { schedule, .. } if schedule.interval.is_zero() => {}
             Effect::UpdateAnnouncedVips(_) | Effect::Announce { .. } | Effect::EmitEvent(..) => self.enter_phase(3),
             // A starting agent announces itself before it takes any VIP.
             Effect::UpdateMeta(meta) if !meta.is_starting && self.has_snapshot => self.enter_phase(4),

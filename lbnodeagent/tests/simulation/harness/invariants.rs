@@ -187,6 +187,11 @@ impl Simulation {
         (routing != expected).then(|| format!("the routed VIP is on {routing:?}"))
     }
 
+    fn find_demotion(&self) -> Option<String> {
+        let is_demoted = |node: &&SimNode| node.meta.health.values().any(|health| health.penalty() > 0);
+        Some(format!("{} is still demoted", self.nodes.iter().find(is_demoted)?.name))
+    }
+
     /// After the faults, each VIP is on exactly the elected node, which announces it.
     pub(crate) fn assert_converged(&self) {
         if let Some(divergence) = self.find_divergence() {
@@ -204,7 +209,7 @@ impl Simulation {
             let takeovers = self.takeovers;
             self.run_for(500 * MS);
 
-            let divergence = self.find_divergence();
+            let divergence = self.find_divergence().or_else(|| self.find_demotion());
             if divergence.is_some() || self.takeovers != takeovers {
                 assert!(
                     self.now < deadline,

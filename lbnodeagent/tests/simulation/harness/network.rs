@@ -333,6 +333,10 @@ impl Simulation {
         if self.can_receive(node, Family::V4, SimEvent::HolderMessageArrives(node, number)) {
             let message = self.holder_messages.remove(&number).unwrap();
             if let Some(list) = &message.list {
+                // The router may have either holder's MAC.
+                if list.vips.iter().any(|vip| self.nodes[node].holds(*vip)) {
+                    self.rules.moved_at = self.now;
+                }
                 self.trace(|| format!("node{node} learns that {} has {list:?}", message.sender));
             }
             self.deliver_input(node, AgentInput::HolderMessage(message));
