@@ -134,7 +134,11 @@ impl HolderController {
         }
 
         // Both nodes have held these, so clients may have learned the peer's MAC address.
-        let contested = changed.intersection(&self.exchange.table().local.vips);
+        // Only the holder with precedence corrects that.
+        let table = self.exchange.table();
+        let contested = changed
+            .iter()
+            .filter(|vip| table.holders_of(ctx.node_name(), **vip).first() == Some(&ctx.node_name()));
         self.deferred_announcements
             .extend(contested.filter(|vip| is_preemption_disabled(ctx, **vip)));
         effects.mark_dirty(changed);
