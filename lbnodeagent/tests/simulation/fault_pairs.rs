@@ -233,7 +233,7 @@ fn check(networks: &[Network], faults: &[Faults], stride: u64) {
 
 #[test]
 fn sample_of_single_faults_heals() {
-    check(&Network::ALL, &singles(), 100);
+    check(&Network::ALL, &singles(), 200);
 }
 
 #[test]

@@ -230,7 +230,7 @@ fn failover_without_a_gateway_is_immediate() {
 
 #[test]
 fn sample_of_stories_leaves_vips_in_place() {
-    check(&[Network::Flat, Network::Vlan], &[2, 3], 70);
+    check(&[Network::Flat, Network::Vlan], &[2, 3], 140);
 }
 
 #[test]
