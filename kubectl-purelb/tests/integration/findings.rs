@@ -268,7 +268,7 @@ fn installation_faults_get_findings() {
             "an old Kubernetes",
             |cluster| cluster.kubernetes_version = Some("v1.30.9".to_owned()),
             "PLB107",
-            "1.31 is the oldest",
+            "1.31 is the minimum",
         ),
         (
             "no group",
