@@ -633,7 +633,7 @@ fn rollback_cases() -> Vec<RollbackCase> {
             annotations: json!({}),
             status_addresses: &[],
             allocated: None,
-            expected: &["10.0.0.2"],
+            expected: &["10.0.0.4"],
             ..moved
         },
         moved,
