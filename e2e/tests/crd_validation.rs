@@ -311,9 +311,9 @@ async fn check_kubectl_output(lab: &Lab) -> Result<()> {
     // A unit test checks that every field has a description. This checks that it reaches kubectl, in both versions.
     for version in ["v1", "v2"] {
         for (field, text) in [
-            ("servicegroup.spec.local.v4pools.pool", "First and last address"),
+            ("servicegroup.spec.local.v4pools.pool", "An address range"),
             ("servicegroup.status.allocatedIPv4", "IPv4 addresses in use"),
-            ("lbnodeagent.spec.local.garpConfig.count", "Rounds"),
+            ("lbnodeagent.spec.local.garpConfig.count", "Number of rounds"),
         ] {
             let explained = lab
                 .kubectl(["explain", field, &format!("--api-version=purelb.io/{version}")])
