@@ -121,7 +121,7 @@ impl LeaderElector {
                 Leadership::LeadingUntil(until) if until > Instant::now() => return Ok(()),
                 Leadership::Following => readiness.set(Ok(())),
                 Leadership::LeadingUntil(_) | Leadership::Unknown => {
-                    readiness.set(Err("the API server does not answer about the Lease"));
+                    readiness.set(Err("the API server does not respond to Lease requests"));
                 }
             }
             self.leadership.changed().await.context("the candidacy ended")?;
@@ -301,7 +301,7 @@ impl ElectionLoop {
         let mut events = std::pin::pin!(events);
 
         while let Ok(event) = timeout_at(observed.expires_at(self.timing), events.next()).await {
-            match event.context("the watch of the Lease ended")?? {
+            match event.context("the Lease watch ended")?? {
                 WatchEvent::Added(lease) | WatchEvent::Modified(lease) => observed.update(lease.object),
                 WatchEvent::Bookmark(_) => {}
                 WatchEvent::Deleted(_) => break,

@@ -73,7 +73,7 @@ impl AllocatorMetrics {
         let mut registry = self.client.registry();
 
         let pool = registry.sub_registry_with_prefix("address_pool");
-        pool.register("size", "Addresses of the pool, free or not", self.size.clone());
+        pool.register("size", "Total addresses in the pool", self.size.clone());
         pool.register("addresses_in_use", "Addresses in use", self.in_use.clone());
         pool.register("used", "Addresses in use, by family", self.used.clone());
         pool.register("free", "Addresses free, by family", self.free.clone());
@@ -83,18 +83,18 @@ impl AllocatorMetrics {
         pool.register("multipool_allocations", help, self.multi_pool.clone());
         let help = "Multi-pool Services for which a range had no free address";
         pool.register("multipool_partial", help, self.multi_pool_partial.clone());
-        let help = "Services that got an address of the emptiest range";
+        let help = "Services assigned an address from the least used range";
         pool.register("balance_pools_allocations", help, self.balanced.clone());
 
         let help = "ServiceGroups ignored because they are outside of the install namespace";
         registry.register("servicegroups_out_of_scope", help, self.out_of_scope.clone());
 
         let allocator = registry.sub_registry_with_prefix("allocator");
-        let help = "Writes of the status of ServiceGroups, by outcome";
+        let help = "ServiceGroup status writes, by outcome";
         allocator.register("sg_status_writes", help, self.status_writes.clone());
         self.rpc.register(allocator);
         allocator.register("leading", "1 while this allocator is active", self.leading.clone());
-        let help = "Services that wait for an address and have none";
+        let help = "Pending Services that have no address";
         allocator.register("services_waiting", help, self.waiting.clone());
         let help = "Pods of dead nodes that were marked not ready";
         allocator.register("pods_marked", help, self.pods_marked.clone());
@@ -109,16 +109,16 @@ impl AllocatorMetrics {
         let help = "Services with a problem other than a missing or unannounced address, by reason";
         allocator.register("service_problems", help, self.service_problems.0.clone());
 
-        let help = "1 for each ServiceGroup whose condition Ready is False";
+        let help = "1 for each ServiceGroup whose Ready condition is False";
         allocator.register("servicegroup_not_ready", help, self.groups_not_ready.0.clone());
-        let help = "1 for each LBNodeAgent whose condition Ready is False";
+        let help = "1 for each LBNodeAgent whose Ready condition is False";
         allocator.register("lbnodeagent_not_ready", help, self.lbnodeagents_not_ready.0.clone());
 
         let help = "1 for each node whose agent has stopped writing its LBNode";
         allocator.register("agent_down", help, self.agents_down.0.clone());
-        let help = "Running agents whose gossip lacks other running agents";
+        let help = "Running agents whose member list is missing other running agents";
         allocator.register("agents_partitioned", help, self.agents_partitioned.clone());
-        let help = "Nodes that hold the same address of the API server";
+        let help = "Nodes that hold the same control-plane VIP";
         allocator.register("api_address_holders", help, self.api_address_holders.clone());
     }
 

@@ -129,7 +129,7 @@ async fn wait_until_reachable(api: &Api<Parsed<Service>>, name: &str, max_wait: 
                         tracing::info!(service = name, %address, answer, "reached");
                         return Ok(());
                     }
-                    Ok(None) => format!("the answer of {address} is not HTTP"),
+                    Ok(None) => format!("the response from {address} is not HTTP"),
                     Err(error) => format!("{address} does not answer: {error:#}"),
                 }
             }

@@ -79,7 +79,7 @@ fn flat_pool_rules(mut rules: Vec<ValidationRule>) -> Vec<ValidationRule> {
 
     let no_duplicate = format!("{is_not_flat} || !(self.subnet.contains(':') ? has(self.v6pool) : has(self.v4pool))");
     let has_pool = format!("has(self.pool) || {HAS_POOL_RULE}");
-    let duplicate_message = "pool and subnet double v4pool or v6pool: keep one of the two";
+    let duplicate_message = "pool and subnet duplicate v4pool or v6pool: keep one of the two";
     rules.push(validation_rule(&no_duplicate, duplicate_message));
     rules.push(validation_rule(&has_pool, HAS_POOL_MESSAGE));
     rules

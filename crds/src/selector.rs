@@ -18,7 +18,7 @@ const NOT_EMPTY_RULE: &str = "(has(self.matchLabels) && size(self.matchLabels) >
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SelectorError {
     /// The selector selects everything.
-    #[error("spec.{0} names no label: add one to matchLabels or matchExpressions, or remove the field")]
+    #[error("spec.{0} does not specify a label: add one to matchLabels or matchExpressions, or remove the field")]
     Empty(&'static str),
     /// A name that no label can have.
     #[error(
@@ -178,10 +178,10 @@ mod tests {
     #[test]
     fn invalid_selector_error_names_the_field() {
         for (yaml, expected) in [
-            ("{}", "spec.f names no label: add one"),
+            ("{}", "spec.f does not specify a label: add one"),
             (
                 "{matchLabels: {}, matchExpressions: []}",
-                "spec.f names no label: add one",
+                "spec.f does not specify a label: add one",
             ),
             (
                 "{matchLabels: {'a b': c}}",

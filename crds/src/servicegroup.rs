@@ -63,7 +63,7 @@ pub struct ServiceGroupSpec {
     pub remote: Option<RemotePools>,
     /// Addresses assigned by an external IPAM provider over a Unix socket.
     pub external: Option<ExternalPool>,
-    /// Addresses assigned by Netbox (purelb.io/v1).
+    /// Addresses assigned by NetBox (purelb.io/v1).
     pub netbox: Option<NetboxPool>,
     /// Namespaces whose Services use this group by default.
     #[schemars(
@@ -302,7 +302,7 @@ pub enum ExternalAnnounce {
     Remote,
 }
 
-/// A tenant of a Netbox server.
+/// A tenant of a NetBox server.
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = (
@@ -554,13 +554,13 @@ pub enum GroupError {
     NoNetboxToken,
     /// A Netbox whose authority cannot be read.
     #[error(
-        "the certificates for Netbox cannot be read: put its PEM-encoded CA certificates into the Secret \
+        "the certificates for NetBox cannot be read: put its PEM-encoded CA certificates into the Secret \
          netbox-client, key ca.crt"
     )]
     NetboxAuthority,
     /// A Netbox that does not get the token.
     #[error(
-        "the Netbox at \"{0}\" is not the one that the Secret netbox-client names under the key url: \
+        "the NetBox at \"{0}\" is not the one that the Secret netbox-client names under the key url: \
          correct one of the two. Only that one gets the token"
     )]
     OtherNetbox(String),

@@ -25,42 +25,42 @@ pub const MOST_PAST: usize = 200;
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct AgentState {
-    /// Version of the format, 1.
+    /// Format version, currently 1.
     pub version: u32,
-    /// Version of the program.
+    /// Component version.
     pub program_version: String,
-    /// Time of the state, by the node's clock.
+    /// When the snapshot was taken, by the node's clock.
     #[schemars(schema_with = "crate::schema::time")]
     pub time: Option<Time>,
     /// Name of the node.
     pub node: String,
     /// LBNodeAgent in use. Absent if none applies.
     pub configuration: Option<String>,
-    /// Whether the node announces no addresses, because it is excluded or its agent stops.
+    /// Whether the node announces no addresses, because it is excluded or its agent is shutting down.
     pub withdrawn: bool,
-    /// Problems of the node, each with a correction.
+    /// Problems on the node, each with a suggested fix.
     pub problems: Vec<String>,
-    /// Agents in the gossip, including this one.
+    /// Gossip members, including this agent.
     pub members: Vec<Member>,
     /// Nodes that this agent considers dead.
     pub dead_nodes: Vec<String>,
     /// Interfaces of the node, usable ones first.
     pub interfaces: Vec<Interface>,
-    /// Addresses of Services, as this node sees them.
+    /// Service VIPs, as this node sees them.
     pub vips: Vec<Vip>,
     /// Nodes that this agent monitors.
     pub watches: Vec<Watch>,
     /// Routing daemon of the node, if the agent can query it.
     pub routing_daemon: Option<RoutingDaemon>,
-    /// Last 200 moves of addresses to this node, the latest first.
+    /// Last 200 VIP moves to this node, newest first.
     pub moves: Vec<Move>,
 }
 
-/// Agent in the gossip.
+/// Gossip member.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Member {
-    /// Node of the agent.
+    /// Node that the agent runs on.
     pub node: String,
     /// Address of the agent.
     pub address: String,
@@ -78,32 +78,32 @@ pub struct Member {
 pub struct Interface {
     /// Name of the interface.
     pub name: String,
-    /// Addresses of the node on it, with their prefix lengths.
+    /// The node's addresses on this interface, with their prefix lengths.
     pub subnets: Vec<String>,
     /// Reason why no address can be announced there. Absent if it can be used.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub why_not: Option<String>,
 }
 
-/// Address of a Service, as one node sees it.
+/// Service VIP, as one node sees it.
 #[skip_serializing_none]
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Vip {
-    /// Address.
+    /// IP address.
     pub ip: String,
     /// Node that announces it. Absent for routed addresses, and if no node does.
     pub owner: Option<String>,
-    /// Node that takes it over if this one fails.
+    /// Node that takes over the VIP if this node fails.
     pub standby: Option<String>,
-    /// Interface that has it on this node.
+    /// Interface that holds the VIP on this node.
     pub interface: Option<String>,
-    /// Time since which this node announces it.
+    /// When this node started announcing the VIP.
     #[schemars(schema_with = "crate::schema::time")]
     pub since: Option<Time>,
     /// Cause of the last move to this node, such as `silent`, `departed` or `handed-over`.
     pub cause: Option<String>,
-    /// Reason why this node does not announce it, if no other one does.
+    /// Reason why this node does not announce the VIP, if no other node does.
     pub why_not: Option<String>,
 }
 
@@ -114,20 +114,20 @@ pub struct Vip {
 pub struct Watch {
     /// Name of the monitored node.
     pub node: String,
-    /// Address that is queried.
+    /// Address that probes are sent to.
     pub address: String,
-    /// Interface that is used.
+    /// Interface that probes are sent from.
     pub interface: String,
     /// Result: `agent` answers, only the `kernel` answers, `silent`, `unheard` (it never answered) or `unknown` (no result yet).
     pub verdict: String,
-    /// Start of the monitoring.
+    /// When monitoring started.
     #[schemars(schema_with = "crate::schema::time")]
     pub since: Option<Time>,
-    /// Whether it is monitored all the time. Other nodes are queried after an alert.
+    /// Whether the node is monitored continuously. Other nodes are probed after an alert.
     pub steady: bool,
-    /// Whether the monitoring node takes addresses over from it.
+    /// Whether the monitoring node takes over VIPs if the monitored node fails.
     pub successor: bool,
-    /// Milliseconds without an answer after which it counts as dead.
+    /// Milliseconds without a reply before the node is considered dead.
     pub patience: Option<u32>,
 }
 
@@ -135,25 +135,25 @@ pub struct Watch {
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct AllocatorState {
-    /// Version of the format, 1.
+    /// Format version, currently 1.
     pub version: u32,
-    /// Version of the program.
+    /// Component version.
     pub program_version: String,
-    /// Time of the state, by the clock of its node.
+    /// When the snapshot was taken, by the node's clock.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "crate::schema::time")]
     pub time: Option<Time>,
     /// Name of its Pod.
     pub instance: String,
-    /// Whether it is active. The state of the other one ends here.
+    /// Whether this allocator is the leader. A standby reports no allocation state.
     pub leads: bool,
     /// All ServiceGroups.
     pub groups: Vec<Group>,
-    /// Services that wait for an address.
+    /// Services waiting for an address.
     pub waiting: Vec<Waiting>,
-    /// Hosts outside the cluster that have addresses of groups. These are not assigned.
+    /// Hosts outside the cluster that use ServiceGroup addresses. These addresses are not assigned.
     pub foreign_hosts: Vec<ForeignHost>,
-    /// Last 200 assignments and releases, the latest first.
+    /// Last 200 assignments and releases, newest first.
     pub changes: Vec<Change>,
 }
 
@@ -165,7 +165,7 @@ pub struct Group {
     pub namespace: String,
     /// Name of the group.
     pub name: String,
-    /// Reason why it assigns no addresses. Absent if it does.
+    /// Why the group cannot assign addresses. Absent if it can.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
     /// Remarks, such as reserved addresses in its ranges.
@@ -176,33 +176,33 @@ pub struct Group {
     pub free: u64,
 }
 
-/// Service that waits.
+/// Service waiting for an address.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Waiting {
     /// Service, as `namespace/name`.
     pub service: String,
-    /// Start of the wait.
+    /// When the Service started waiting.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "crate::schema::time")]
     pub since: Option<Time>,
     /// Reason as one word, such as `PoolExhausted`.
     pub reason: String,
-    /// Reason and correction.
+    /// Cause and suggested fix.
     pub message: String,
 }
 
-/// Host outside the cluster with an address of a group.
+/// Host outside the cluster that uses a ServiceGroup address.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ForeignHost {
-    /// Address.
+    /// IP address.
     pub ip: String,
     /// MAC address of the host, such as 02:00:00:00:00:01.
     pub mac: String,
     /// Node that found it.
     pub node: String,
-    /// End of the time in which the address is not assigned, unless the host is found again.
+    /// When the address becomes assignable again, unless the host is detected again.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "crate::schema::time")]
     pub until: Option<Time>,
@@ -216,7 +216,7 @@ pub struct Change {
     /// Time of the change.
     #[schemars(schema_with = "crate::schema::time")]
     pub time: Option<Time>,
-    /// Address.
+    /// IP address.
     pub ip: String,
     /// Service, as `namespace/name`.
     pub service: String,

@@ -153,7 +153,7 @@ fn with_idle_timeout(body: Body, idle_timeout: Duration) -> UnsyncBoxBody<Bytes,
             }
             Ok(None) if has_event || started_at.elapsed() >= MIN_WATCH_DURATION => Ok(None),
             // Without an error the watcher would restart in a tight loop.
-            Ok(None) => Err(BoxError::from("the API server ended a watch at once")),
+            Ok(None) => Err(BoxError::from("the API server closed a watch immediately")),
             Err(_) => Ok(Some((Frame::data(Bytes::from_static(WATCH_EXPIRED_EVENT)), None))),
         }
     });

@@ -318,7 +318,8 @@ fn metallb_import_keeps_every_address() -> Result<()> {
         lab.kubectl(["create", "namespace", "web"]).await?;
         let empty_import = lab.run_plugin(["import"]).await?;
         ensure!(
-            empty_import.status.code() == Some(2) && empty_import.stderr.contains("there is nothing of MetalLB"),
+            empty_import.status.code() == Some(2)
+                && empty_import.stderr.contains("found nothing to import from MetalLB"),
             "{empty_import:?}"
         );
 

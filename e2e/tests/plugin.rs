@@ -251,7 +251,7 @@ async fn check_healthy_output(lab: &Lab) -> Result<()> {
     .await?;
     wait_for_explanation(lab, &vip, 0, &["default/web"]).await?;
     wait_for_explanation(lab, "10.31.200.30", 0, &["is free", "could announce it"]).await?;
-    wait_for_explanation(lab, "10.99.0.1", 0, &["is in no group"]).await?;
+    wait_for_explanation(lab, "10.99.0.1", 0, &["is not in any group"]).await?;
 
     check_output(lab, &["events", "web"], &["AddressAssigned", "AnnouncingLocal"]).await?;
     check_output(lab, &["pin", "-n", "default"], &["purelb.io/addresses", &vip]).await?;

@@ -469,7 +469,7 @@ fn next_event(state: &CacheState, sent_revision: &mut u64) -> Bytes {
 
 fn html_response() -> HttpResponse {
     let Ok(nonce) = random_hex::<16>() else {
-        return error_response(StatusCode::INTERNAL_SERVER_ERROR, "there are no random numbers");
+        return error_response(StatusCode::INTERNAL_SERVER_ERROR, "random number generator failed");
     };
 
     let text = PAGE_HTML

@@ -139,7 +139,7 @@ async fn run_show(global: &GlobalOptions, command: ShowCommand) -> Result<Comman
             explain: Some(code), ..
         } => {
             let explanation = check::explain_code(&code);
-            let report = explanation.with_context(|| format!("there is no code {code}: docs/codes.md lists them"))?;
+            let report = explanation.with_context(|| format!("unknown code {code}: see docs/codes.md"))?;
             return finish_with_report(global, &report, true);
         }
         ShowCommand::Status {
@@ -352,7 +352,7 @@ async fn run_import(global: &GlobalOptions, options: &cli::ImportArgs) -> Result
     if report.is_empty() {
         let hint = " in the files. Objects need apiVersion and kind; render charts first";
         let hint = text_if(files.is_some(), hint);
-        bail!("there is nothing of MetalLB, kube-vip, Cilium's LB-IPAM, K3s' servicelb or PureLB's BGP{hint}");
+        bail!("found nothing to import from MetalLB, kube-vip, Cilium LB-IPAM, K3s servicelb or PureLB BGP{hint}");
     }
     for remark in &conversion.remarks {
         print_stderr(remark);
@@ -364,7 +364,7 @@ async fn run_import(global: &GlobalOptions, options: &cli::ImportArgs) -> Result
         report.annotate_script()
     } else if options.values {
         let values = report.chart_values();
-        values.context("there is no BGP session that the chart has values for")?
+        values.context("found no BGP session that can be converted to chart values")?
     } else {
         render_report(global, &report)?
     };

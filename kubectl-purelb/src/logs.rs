@@ -172,7 +172,7 @@ pub(crate) async fn print_logs(client: &Client, pods: &[Pod], options: &LogOptio
     print_lines(&merger.drain_all())?;
 
     if stream_count == 0 {
-        bail!("there are no Pods of the load balancer");
+        bail!("no load balancer Pods found");
     }
     if failures.len() == stream_count {
         bail!("{}", join_first(failures, 2, "; "));

@@ -319,7 +319,7 @@ async fn release_from_foreign(client: &Client, key: &ServiceKey, annotations: &V
 
 /// Makes a Service a load balancer again, with Bellwether's class and its saved fields.
 async fn restore_load_balancer(client: &Client, key: &ServiceKey, mut spec: Value) -> Result<()> {
-    let fields = spec.as_object_mut().context("these are no fields of a Service")?;
+    let fields = spec.as_object_mut().context("the Service spec is not an object")?;
     // Any user who may annotate the Service controls these fields.
     fields.retain(|field, _| LOAD_BALANCER_FIELDS.contains(&field.as_str()));
     fields.insert("type".to_owned(), "LoadBalancer".into());

@@ -75,7 +75,7 @@ async fn fetch_with_deadline(client: Client, pod: Pod, deadline: Instant) -> (Po
 }
 
 fn parse_state<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
-    serde_json::from_slice(body).map_err(|error| format!("its answer cannot be parsed: {error}"))
+    serde_json::from_slice(body).map_err(|error| format!("its response cannot be parsed: {error}"))
 }
 
 /// State of one program, or the reason why it cannot be read.

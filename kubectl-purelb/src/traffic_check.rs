@@ -210,7 +210,7 @@ fn build_probe_job<'a>(
 async fn wait_for_result(pods: &Api<Parsed<Pod>>, job: &str) -> Result<(String, Vec<(SocketAddr, String)>)> {
     let deadline = Instant::now() + Duration::from_secs(JOB_TIMEOUT_SECONDS.into());
     let job_selector = ListParams::default().labels(&format!("batch.kubernetes.io/job-name={job}"));
-    let mut wait_reason = "no Pod was made".to_owned();
+    let mut wait_reason = "no Pod was created".to_owned();
 
     loop {
         let listed = pods.list(&job_selector).await.context("listing Pods")?;

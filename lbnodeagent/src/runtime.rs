@@ -566,7 +566,7 @@ async fn run_job(
 
 async fn check_forwarding(announcer: &NeighborAnnouncer, probes: Vec<HopProbe>) -> ForwardingCheckResult {
     let result = forwarding::hop_probe::run_probes(announcer, &probes).await;
-    let result = result.inspect_err(|error| tracing::debug!(%error, "forwarding was not probed"));
+    let result = result.inspect_err(|error| tracing::debug!(%error, "cannot run the DSR probes"));
 
     let counters = forwarding::nft::read_all_counters();
     for family in counters.keys() {

@@ -267,7 +267,7 @@ const LBNODEAGENT_EVENTS: EventSection = EventSection {
         warning_entry(
             Reason::InvalidNodeSelector,
             EventSource::NodeAgent,
-            "`nodeSelector` is invalid, so the object applies to no node.",
+            "`nodeSelector` is invalid, so the object does not apply to any node.",
         ),
         warning_entry(
             Reason::ConfigIgnored,
@@ -339,7 +339,11 @@ const LBNODE_EVENTS: EventSection = EventSection {
             "The host or the network prevents [direct server return (DSR)](forwarding-reference.md#reasons). The \
              message gives the cause.",
         ),
-        normal_entry(Reason::ForwardingOn, EventSource::Allocator, "The node forwards again."),
+        normal_entry(
+            Reason::ForwardingOn,
+            EventSource::Allocator,
+            "The node uses direct server return (DSR) again.",
+        ),
         warning_entry(
             Reason::BGPSessionDown,
             EventSource::Allocator,

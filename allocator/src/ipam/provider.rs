@@ -103,7 +103,7 @@ impl IpamProvider {
         if let Err(problem) = &result {
             let pool = &query.pool;
             let service = &query.service;
-            tracing::warn!(pool, %service, provider = self.name, %problem, "the provider's answer is invalid");
+            tracing::warn!(pool, %service, provider = self.name, %problem, "the provider's response is invalid");
             for scope in addresses_to_release(&addresses, in_use) {
                 if let Err(problem) = self.send_release(pool, service, &scope).await {
                     tracing::warn!(pool, %service, %problem, "cannot return an address to its provider");

@@ -39,7 +39,7 @@ impl RpcMetrics {
     pub fn register(&self, registry: &mut Registry) {
         let help = "Requests to external IPAM providers, by result";
         registry.register("sidecar_rpc", help, self.calls.clone());
-        let help = "How long these took";
+        let help = "Duration of requests to external IPAM providers";
         registry.register("sidecar_rpc_duration_seconds", help, self.durations.clone());
     }
 }

@@ -79,7 +79,7 @@ pub fn no_subnet_warning(group: &Group, subnets: &BTreeSet<IpNet>) -> Option<Str
         subnets => message_parts::join_limited(subnets, ", "),
     };
     Some(format!(
-        "no node announces {range}: it is in no subnet of the nodes (they have {listed}). Correct the range, set \
+        "no node announces {range}: it is not in any node's subnet (they have {listed}). Correct the range, set \
          spec.local.interface, or make the group remote"
     ))
 }

@@ -121,7 +121,7 @@ pub enum IpamError {
     #[error("refused ({0}); see its log")]
     Refused(String),
     /// The answer is malformed.
-    #[error("gave an answer that cannot be read ({0}); check its version")]
+    #[error("returned an unreadable response ({0}); check its version")]
     MalformedResponse(String),
     /// No address, or more than a Service can have.
     #[error("answered with {0} addresses, but only 1 to {max} are allowed", max = MAX_RESPONSE_ADDRESSES)]
@@ -176,7 +176,7 @@ impl IpamError {
             Self::UsedByForeignHost(ip, ForeignHost { mac, .. }) => {
                 format!("gave {ip}, which is in use by a host outside the cluster, MAC {mac}")
             }
-            Self::MalformedResponse(_) => "gave an answer that cannot be read".to_owned(),
+            Self::MalformedResponse(_) => "returned an unreadable response".to_owned(),
             other => other.to_string(),
         }
     }

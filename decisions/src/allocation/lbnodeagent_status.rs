@@ -105,7 +105,7 @@ fn find_problem(
     }
 
     if agent.spec.local.is_none() {
-        let problem = "it has neither spec.local nor spec.bgp, so it applies to no node: add local: {}";
+        let problem = "it has neither spec.local nor spec.bgp, so it does not apply to any node: add local: {}";
         return agent.spec.bgp.is_none().then(|| (problem.to_owned(), None));
     }
 

@@ -43,7 +43,7 @@ impl ObjectReadiness {
     pub fn to_condition(&self, generation: Option<i64>, old: Option<&[Condition]>, now: Timestamp) -> Condition {
         let (status, reason, message) = match self {
             Self::Ready => ("True", "Accepted", "the configuration is accepted"),
-            Self::Pending => ("Unknown", "Pending", "waiting for the reports of the nodes"),
+            Self::Pending => ("Unknown", "Pending", "waiting for the nodes to report"),
             Self::NotReady(reason, message) => ("False", *reason, message.as_str()),
         };
         let unchanged = ready_condition(old).filter(|old| old.status == status);

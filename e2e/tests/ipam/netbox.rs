@@ -80,7 +80,7 @@ fn private_ca_is_trusted_when_configured() -> Result<()> {
         allocator.stop().await?;
 
         let allocator = start_allocator("garbage", "no certificate").await?;
-        wait_for_group_rejection(&lab, "the certificates for Netbox cannot be read").await?;
+        wait_for_group_rejection(&lab, "the certificates for NetBox cannot be read").await?;
         allocator.stop().await?;
 
         start_allocator("allocator", netbox.ca_certificate()?).await?;

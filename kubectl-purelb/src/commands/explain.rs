@@ -469,7 +469,7 @@ fn describe_traffic(view: &ClusterView<'_>, managed: &ServiceView<'_>, announced
     let endpoints = if !announced.endpoint_nodes.is_empty() {
         format!("ready endpoints on {}", join_first(&announced.endpoint_nodes, 4, ", "))
     } else if announced.has_endpoints {
-        "endpoints on no node of the cluster".to_owned()
+        "endpoints that are not on a cluster node".to_owned()
     } else {
         "no endpoint is ready".to_owned()
     };
@@ -592,7 +592,7 @@ fn explain_address(view: &ClusterView<'_>, ip: IpAddr) -> Vec<Explanation> {
                 (None, None) => format!("{ip} is free."),
             }
         }
-        None => format!("{ip} is in no group."),
+        None => format!("{ip} is not in any group."),
     };
 
     let candidates: Vec<&str> = view.ranked_candidates(ip);

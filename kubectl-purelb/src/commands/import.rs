@@ -54,8 +54,8 @@ impl ImportReport {
     pub fn services_hint(&self) -> Option<String> {
         (!self.services.is_empty()).then(|| {
             format!(
-                "Applying the objects takes no Service over. For {}, run kubectl purelb move, or the output of import \
-                 --commands",
+                "Applying the objects does not take over any Service. For {}, run kubectl purelb move, or the output \
+                 of import --commands",
                 pluralize(self.services.len(), "Service")
             )
         })

@@ -53,8 +53,8 @@ fn restore_obstacle(view: &ClusterView<'_>, managed: &ServiceView<'_>, vip: &Ass
     let group = vip.group.as_ref().and_then(|name| view.ledger.group(name));
     if view.ledger.group_of(ip).is_none() && !group.is_some_and(Group::is_elsewhere) {
         return Some(format!(
-            "{ip} is in no ServiceGroup, so a restored Service that requests it will wait. Add it to a range, or give \
-             the Service another address"
+            "{ip} is not in any ServiceGroup, so a restored Service that requests it will wait. Add it to a range, or \
+             give the Service another address"
         ));
     }
 

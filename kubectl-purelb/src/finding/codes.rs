@@ -109,7 +109,7 @@ codes! {
          LBNodeAgent that applied was deleted, the node keeps its settings until its agent restarts."
         "`kubectl get lbnodeagents -n purelb` and `kubectl get node NODE --show-labels`"
         "Add the node's label to a `nodeSelector`, or create an LBNodeAgent without one.";
-    PLB204 Warning "an LBNodeAgent applies to no node"
+    PLB204 Warning "an LBNodeAgent does not apply to any node"
         "No node has the labels of its `nodeSelector`, or another LBNodeAgent selects every node."
         "`kubectl get nodes --show-labels`"
         "Correct the `nodeSelector`, or delete the LBNodeAgent.";
@@ -122,7 +122,7 @@ codes! {
         "The `PROBLEM` column of `kubectl get lbnodes -n purelb`"
         "The message says what to change.";
     PLB207 Warning "an LBNodeAgent is in the wrong namespace"
-        "Only LBNodeAgents in the namespace of the load balancer are read."
+        "Only LBNodeAgents in the load balancer's namespace are read."
         "`kubectl get lbnodeagents -A`"
         "Create it in that namespace, and delete this one.";
     PLB208 Error "all nodes are excluded"
@@ -206,14 +206,14 @@ codes! {
     PLB227 Note "settings of the distribution were not checked"
         "Some clusters of this distribution need a setting that the API does not show, such as a firewall rule."
         "The message names the setting."
-        "Follow [the recipe](recipes.md) of the distribution.";
+        "Follow [the recipe](recipes.md) for your distribution.";
     PLB301 Error "no node has the subnet of a local group"
         "Addresses of a `local` group are announced on an interface in their subnet. No node has one, so the group's \
          addresses are not announced. Also reported while a pool that specifies only host parts is waiting for the \
          nodes' IPv6 prefix."
         "`kubectl purelb nodes` lists the subnets of all nodes. Only interfaces that the LBNodeAgent selects \
          count: see its `localInterface` and `interfaces`."
-        "Correct the `subnet` of the range. Or set `local.interface` of the group to the nodes' interface in that \
+        "Correct the range's `subnet`. Or set the group's `local.interface` to the nodes' interface in that \
          network: see [a pool on a VLAN](vlan.md). Or make the group `remote`.";
     PLB302 Error "a ServiceGroup assigns no addresses"
         "It cannot be parsed, it overlaps an older group, or its provider has a problem. Services keep their current \
@@ -230,7 +230,7 @@ codes! {
         "`kubectl purelb pools`"
         "Add a range to the group.";
     PLB305 Error "a ServiceGroup is in the wrong namespace"
-        "Only ServiceGroups in the namespace of the load balancer are read. PureLB read those of all namespaces until \
+        "Only ServiceGroups in the load balancer's namespace are read. PureLB read those of all namespaces until \
          version 0.16."
         "`kubectl get servicegroups -A`"
         "The message has the command that copies it. Then delete this one.";
@@ -248,7 +248,7 @@ codes! {
     PLB308 Warning "there is no ServiceGroup"
         "Services wait until a ServiceGroup exists."
         "`kubectl get servicegroups -A`"
-        "Create one with the name `default` in the namespace of the load balancer. See [quick start](quick-start.md).";
+        "Create one with the name `default` in the load balancer's namespace. See [quick start](quick-start.md).";
     PLB309 Warning "other hosts use addresses of a ServiceGroup"
         "Hosts outside the cluster answer for many addresses of the group. No Service gets these addresses. Only a \
          few Services are moved away from such addresses at a time."
@@ -311,7 +311,7 @@ codes! {
         "`kubectl purelb pools`"
         "Add a range of that family, or set `ipFamilyPolicy` of the Service to `SingleStack` or `PreferDualStack`.";
     PLB414 Error "the requested static IP cannot be assigned"
-        "The address is in no ServiceGroup, is not a valid address, or belongs to something else in the cluster."
+        "The address is not in any ServiceGroup, is not a valid address, or belongs to something else in the cluster."
         "`kubectl purelb explain ADDRESS`"
         "Correct `purelb.io/addresses`, or add a range that contains the address.";
     PLB415 Error "the Service cannot share the address that it asks for"
@@ -378,7 +378,7 @@ codes! {
         "The message has the nodes' reason. [Troubleshooting](troubleshooting.md) lists the usual ones.";
     PLB431 Error "another host uses a Service's address"
         "A host outside the cluster answers for the address. The nodes do not announce it as long as that host answers."
-        "`kubectl purelb explain ADDRESS` shows the MAC address of the host."
+        "`kubectl purelb explain ADDRESS` shows the host's MAC address."
         "Give that host another address.";
     PLB432 Error "no router learns a routed address"
         "No node's routing daemon advertises a route to it."
@@ -392,7 +392,7 @@ codes! {
         "No other node reported that it took over. Either no other node can announce the address, or all agents are \
          cut off from the API server."
         "`kubectl purelb nodes`"
-        "Check the node, and the connection of the agents to the API server.";
+        "Check the node, and the agents' connection to the API server.";
     PLB435 Note "the Service has no ready endpoint"
         "Connections are refused, because no Pod of the Service is ready."
         "`kubectl get endpointslices -n NAMESPACE -l kubernetes.io/service-name=NAME`"

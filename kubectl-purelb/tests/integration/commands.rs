@@ -416,7 +416,7 @@ fn pin_remarks_on_an_address_outside_the_groups() {
          spec: {local: {v4pool: {pool: 10.0.0.5-10.0.0.9, subnet: 10.0.0.0/16}}}}"]);
     let output = render_table(&pin::list_pins(&ClusterView::new(&cluster), None));
     assert!(
-        output.contains("# default/web: 10.0.0.1 is in no ServiceGroup"),
+        output.contains("# default/web: 10.0.0.1 is not in any ServiceGroup"),
         "{output}"
     );
     assert!(output.contains("purelb.io/addresses=10.0.0.1"), "{output}");

@@ -154,7 +154,7 @@ fn explain_shows_request_allocation_and_owner() {
     for (address, expected) in [
         ("10.0.0.1", "default/web has 10.0.0.1"),
         ("10.0.0.5", "10.0.0.5 is free"),
-        ("10.99.0.5", "10.99.0.5 is in no group"),
+        ("10.99.0.5", "10.99.0.5 is not in any group"),
     ] {
         let output = render_table(&explain::explain_target(&view, address, "x").unwrap());
         assert!(output.starts_with(expected), "{output}");

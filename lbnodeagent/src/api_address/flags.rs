@@ -79,7 +79,7 @@ fn parse_addresses(text: &str) -> Result<AddressList, String> {
 
 fn parse_address(text: &str) -> Result<IpAddr, String> {
     let ip = text.trim_matches(['[', ']']).parse::<IpAddr>().map_err(|_| {
-        format!("{text:?} is no IP address: give it without a name, prefix length or port (see --port)")
+        format!("{text:?} is not an IP address: specify it without a name, prefix length or port (see --port)")
     })?;
 
     let is_link_local = match ip.to_canonical() {
@@ -251,7 +251,7 @@ mod tests {
             ("10.0.0.5:6443", "see --port"),
             ("[fd00::a]:6443", "see --port"),
             ("api.example.com", "without a name"),
-            ("010.0.0.5", "no IP address"),
+            ("010.0.0.5", "not an IP address"),
             ("::ffff:127.0.0.1", "loopback"),
             ("169.254.0.5", "link-local"),
             ("fe80::1", "link-local"),

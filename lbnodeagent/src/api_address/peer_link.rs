@@ -74,7 +74,7 @@ impl PeerLink {
             socket: tokio::net::UdpSocket::from_std(socket)?,
             codec,
             segment: segment.clone(),
-            session: getrandom::u64().map_err(|error| anyhow::anyhow!("no random number: {error}"))?,
+            session: getrandom::u64().map_err(|error| anyhow::anyhow!("cannot generate a random number: {error}"))?,
             sequence: 0,
             replay_window: ReplayWindow::default(),
             sessions: BTreeMap::new(),

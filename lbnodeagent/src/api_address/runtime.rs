@@ -422,7 +422,8 @@ impl<'p, 'a> Participant<'p, 'a> {
         let unplaced = addresses.find(|ip| self.state.vips.iter().all(|vip| vip.ip != **ip));
         let problem = (!self.state.has_carrier).then(|| format!("{interface} is down or has no carrier"));
         let problem = problem.or(conflict).or_else(|| self.kernel_error.clone());
-        let problem = problem.or(unplaced.map(|ip| format!("{ip} is in no subnet of {interface}, so it is not held")));
+        let problem =
+            problem.or(unplaced.map(|ip| format!("{ip} is not in any subnet of {interface}, so it is not held")));
 
         let health = self.process.health.borrow();
         self.process.reporter.report(Some(&self.election), problem, &health);

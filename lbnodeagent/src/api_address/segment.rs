@@ -115,7 +115,7 @@ fn no_subnet_message(snapshot: &KernelSnapshot, addresses: &[IpAddr]) -> String 
         .take(MAX_NAMED_SUBNETS)
         .reduce(|list, next| format!("{list}, {next}"));
     format!(
-        "{} is in no subnet of this node: choose an unused host address in the control-plane nodes' subnet, not a \
+        "{} is not in any subnet of this node: choose an unused host address in the control-plane nodes' subnet, not a \
          node's own (this node has {})",
         addresses.first().map(ToString::to_string).unwrap_or_default(),
         subnets.as_deref().unwrap_or("no other address"),
@@ -207,7 +207,7 @@ mod tests {
             ("fd00::a", "eth0 fd00::1/64 tentative"),
         ] {
             let error = find(&[entry, "eth1 10.9.0.1/24"], address).unwrap_err().to_string();
-            assert!(error.starts_with(&format!("{address} is in no subnet")), "{error}");
+            assert!(error.starts_with(&format!("{address} is not in any subnet")), "{error}");
             assert!(error.contains("10.9.0.0/24 on eth1"), "{error}");
         }
     }

@@ -77,7 +77,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FrrClient<S> {
         // Two more zeros and the result: 0 is success, 1 a warning.
         let mut trailer = [0; 3];
         limited.read_exact(&mut trailer).await.map_err(describe_io_error)?;
-        let reply = String::from_utf8(reply).map_err(|_| "its answer is not text".to_owned())?;
+        let reply = String::from_utf8(reply).map_err(|_| "its response is not text".to_owned())?;
         Ok((reply, matches!(trailer, [_, _, 0 | 1])))
     }
 }
@@ -169,7 +169,7 @@ fn describe_io_error(error: io::Error) -> String {
         io::ErrorKind::NotFound => "there is no such socket".to_owned(),
         io::ErrorKind::ConnectionRefused => "no program listens there".to_owned(),
         io::ErrorKind::PermissionDenied => {
-            "the agent may not open it: the socket must belong to a group of the agent's".to_owned()
+            "the agent may not open it: the socket must belong to one of the agent's groups".to_owned()
         }
         io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => {
             "it hung up".to_owned()

@@ -49,8 +49,8 @@ pub(crate) fn problem_file(socket: &Path) -> PathBuf {
 /// Error in the setting that names a daemon.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{0:?} names no routing daemon: write bird=PATH with the path of BIRD's control socket, or frr=PATH with that of \
-     bgpd.vty"
+    "{0:?} does not specify a routing daemon: use bird=PATH with the path of BIRD's control socket, or frr=PATH with \
+     the path of bgpd.vty"
 )]
 pub struct InvalidDaemonSocket(String);
 

@@ -166,15 +166,15 @@ impl AgentMetrics {
         let election = registry.sub_registry_with_prefix("election");
         register_metrics! { election;
             "lease_healthy", self.is_member, "1 while this node is a member, or the only node";
-            "member_count", self.members, "Members, this node included";
-            "subnet_count", self.subnets, "Subnets that any candidate has";
-            "local_subnet_count", self.local_subnets, "Subnets that this node has";
+            "member_count", self.members, "Gossip members, including this node";
+            "subnet_count", self.subnets, "Subnets across all candidate nodes";
+            "local_subnet_count", self.local_subnets, "Subnets on this node";
             "winner_changes", self.winner_changes, "Changes of the announcing node that this node saw, by Service";
         }
 
         let standby = registry.sub_registry_with_prefix("standby");
         register_metrics! { standby;
-            "watched", self.probe_targets, "Addresses of nodes that this one watches all the time";
+            "watched", self.probe_targets, "Peer addresses that this node monitors continuously";
         }
         self.detector.register(standby);
 
@@ -193,9 +193,9 @@ impl AgentMetrics {
             "dead_nodes", self.dead_nodes, "Other nodes whose agent and kernel are both unresponsive";
             "address_additions", self.additions, "Addresses added";
             "address_withdrawals", self.withdrawals, "Addresses taken off";
-            "looks", self.reconciles, "Evaluations of all addresses (all), or of those that a change concerns (some)";
-            "address_renewals", self.renewals, "Renewed lifetimes of addresses";
-            "address_renewal_errors", self.renewal_errors, "Lifetimes that could not be renewed";
+            "looks", self.reconciles, "Evaluations of all addresses (all), or of those affected by a change (some)";
+            "address_renewals", self.renewals, "Address lifetime renewals";
+            "address_renewal_errors", self.renewal_errors, "Failed address lifetime renewals";
             "election_wins", self.wins, "Addresses this node began to announce by election";
             "election_losses", self.losses, "Addresses this node lost to another";
             "announce_slot_steal", self.steals,
@@ -203,21 +203,21 @@ impl AgentMetrics {
 
             "selector_state", self.selector, "1 for the state of this node's LBNodeAgent";
             "configuration_problem", self.configuration_problem, "1 while this node has no valid LBNodeAgent";
-            "problem", self.problems, "1 for each present problem of this node";
+            "problem", self.problems, "1 for each current problem on this node";
             "node_problem", self.problems_by_reason, "1 for each problem in this node's LBNode, by reason";
-            "address_conflicts", self.address_conflicts, "Addresses of this node that another host has too";
+            "address_conflicts", self.address_conflicts, "VIPs on this node that conflict with another host";
 
             "takeovers", self.takeovers, "Addresses taken over from another node, by cause";
             "takeover_seconds", self.takeover_seconds.0,
-                "Time from the owner's last answer, or from the decision, until this node had the address";
+                "Time from the owner's last reply, or from the decision, until this node had the address";
             "kernel_corrections", self.corrections,
                 "Addresses that were missing in the kernel (restored) or unwanted there (leftover)";
             "flow_segments", self.flow_segments, "Packets handled by direct server return (DSR), by kernel action";
             "port_filter_dropped_packets", self.port_filter_drops,
-                "Packets to an address of a Service that were dropped because no Service has their port";
+                "Packets to a VIP that were dropped because no Service uses the destination port";
 
             "not_advertised", self.unadvertised,
-                "Routed addresses here that the node's routing daemon advertises no route to, by cause";
+                "Routed addresses on this node that its routing daemon does not advertise, by cause";
             "bgp_peers", self.peers,
                 "BGP neighbours of the node's routing daemon, by the state of their session, while there are routed \
                  addresses";

@@ -184,7 +184,7 @@ fn last_node_wakes_clients_on_link_and_behind_router() {
 /// Removes the node's own addresses, as a DHCP client does when it restarts.
 fn remove_own_addresses(node: &Node) {
     node.host.ip("address flush dev eth0 scope global");
-    node.wait_for_problem("is in no subnet of this node");
+    node.wait_for_problem("is not in any subnet of this node");
 }
 
 #[test]

@@ -48,13 +48,13 @@ fn address_follows_subnet_of_node() {
     let network = Network::new();
     let [node] = Node::start_all(&network, [1], "10.32.0.100,fd00::100");
     let host = &node.host;
-    node.wait_for_problem("10.32.0.100 is in no subnet of this node");
+    node.wait_for_problem("10.32.0.100 is not in any subnet of this node");
     assert!(node.log().contains("10.31.0.0/24 on eth0"));
 
     // A second card, whose IPv6 address comes later.
     host.connect("eth1", &network.switch, "second");
     host.ip("address add 10.32.0.1/24 dev eth1");
-    node.wait_for_problem("fd00::100 is in no subnet of eth1");
+    node.wait_for_problem("fd00::100 is not in any subnet of eth1");
     host.ip("address add fd00::1/64 dev eth1 nodad");
     wait_until("both are held", || host.has("10.32.0.100,fd00::100") && node.is_ready());
 

@@ -138,7 +138,7 @@ fn invalid_or_empty_spec_applies_nowhere() {
         (invalid_selector, "nodeSelector could not be evaluated ("),
         (
             json!({}),
-            "it has neither spec.local nor spec.bgp, so it applies to no node: add local: {}",
+            "it has neither spec.local nor spec.bgp, so it does not apply to any node: add local: {}",
         ),
     ] {
         let (status, warning) = build_agent_status(

@@ -15,6 +15,6 @@ use crate::vips::neighbor::NeighborAnnouncer;
 pub fn renew(socket: &NeighborAnnouncer, family: Family) {
     let frame = local_syn_frame((probe_source(family), LEASE_PORT).into());
     if let Err(error) = socket.try_send(LOOPBACK_IFINDEX, &frame) {
-        tracing::debug!(%error, "cannot renew the forwarding table's lease");
+        tracing::debug!(%error, "cannot renew the DSR table's lease");
     }
 }
