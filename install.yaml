@@ -1664,7 +1664,7 @@ spec:
                   rule: "!has(self.pool) || !has(self.subnet) || (self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim())))))"
                 - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
                   rule: "!has(self.pool) || !has(self.subnet) || (!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32)"
-                - message: "pool and subnet double v4pool or v6pool: keep one of the two"
+                - message: "pool and subnet duplicate v4pool or v6pool: keep one of the two"
                   rule: "!has(self.pool) || !has(self.subnet) || !(self.subnet.contains(':') ? has(self.v6pool) : has(self.v4pool))"
                 - message: "at least one pool must be specified: v4pool, v6pool, v4pools or v6pools"
                   rule: >-
@@ -1684,7 +1684,7 @@ spec:
                 maxItems: 1024
                 type: array
               netbox:
-                description: Addresses assigned by Netbox (purelb.io/v1).
+                description: Addresses assigned by NetBox (purelb.io/v1).
                 properties:
                   aggregation:
                     description: |-
@@ -2795,7 +2795,7 @@ spec:
                   rule: "!has(self.pool) || !has(self.subnet) || (self.pool.contains(':') || (self.pool.contains('/') ? (!isCIDR(self.pool) || !(cidr('0.0.0.0/8').containsIP(cidr(self.pool).ip()) || cidr('240.0.0.0/4').containsIP(cidr(self.pool).ip()))) : self.pool.split('-').all(a, !isIP(a.trim()) || !(cidr('0.0.0.0/8').containsIP(a.trim()) || cidr('240.0.0.0/4').containsIP(a.trim())))))"
                 - message: aggregation of an IPv4 pool must be default or a length from /8 to /32
                   rule: "!has(self.pool) || !has(self.subnet) || (!has(self.aggregation) || !self.aggregation.startsWith('/') || self.pool.contains(':') || int(self.aggregation.substring(1)) <= 32)"
-                - message: "pool and subnet double v4pool or v6pool: keep one of the two"
+                - message: "pool and subnet duplicate v4pool or v6pool: keep one of the two"
                   rule: "!has(self.pool) || !has(self.subnet) || !(self.subnet.contains(':') ? has(self.v6pool) : has(self.v4pool))"
                 - message: "at least one pool must be specified: v4pool, v6pool, v4pools or v6pools"
                   rule: >-
@@ -2815,7 +2815,7 @@ spec:
                 maxItems: 1024
                 type: array
               netbox:
-                description: Addresses assigned by Netbox (purelb.io/v1).
+                description: Addresses assigned by NetBox (purelb.io/v1).
                 properties:
                   aggregation:
                     description: |-

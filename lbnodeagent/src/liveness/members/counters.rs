@@ -76,7 +76,7 @@ impl GossipMetrics {
             "bytes", self.bytes, "Gossip sent and received, in bytes";
             "refused", self.undecryptable, "Gossip packets and streams that do not decrypt";
             "streams_refused", self.streams_refused,
-                "Gossip streams refused because their address belongs to no Node, or too many are open";
+                "Gossip streams refused because their source IP isn't a Node's, or too many are open";
         }
     }
 }

@@ -67,7 +67,7 @@ pub fn frame_len(header: [u8; FRAME_HEADER_LEN]) -> std::result::Result<usize, F
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum StreamRefusal {
-    #[error("its address belongs to no Node")]
+    #[error("its address doesn't belong to any Node")]
     UnknownAddress,
     #[error("too many are open")]
     TooManyStreams,
