@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use crds::Family;
 use decisions::placement::config::NodeConfig;
 use decisions::placement::health::SubnetHealth;
-use decisions::placement::plan::{self, CandidateNode, MemberState, VipPlan};
+use decisions::placement::plan::{self, CandidateNode, DepartureAge, MemberState, VipPlan};
 use decisions::placement::reconcile_scope::ReconcileScope;
 use ipnet::IpNet;
 
@@ -113,7 +113,7 @@ impl PeerTracker {
         // until it gossips its health: without that, a penalty in one subnet would count in all.
         for (target, _) in states.iter().filter(|(_, state)| **state == PeerState::Agent) {
             if let Some(node) = candidates.get_mut(&target.node)
-                && node.state != MemberState::Member
+                && has_newer_heartbeat(ctx, target, node.state)
                 && !node.is_restarting
                 && let Some(subnet) = node.addresses.iter().find(|net| net.addr() == target.address)
             {
@@ -151,6 +151,13 @@ impl PeerTracker {
         let answering = on_other_links.filter(|(_, state)| **state == PeerState::Agent);
         let mut answering: BTreeSet<&String> = answering.map(|(target, _)| &target.node).collect();
         if is_working {
+            // A node that reconnects briefly makes the gossip drop healthy peers. These still respond on this link.
+            let family = Family::of(ctx.settings.host);
+            for (target, state) in states {
+                if *state == PeerState::Agent && target.link == link && Family::of(target.address) == family {
+                    answering.remove(&target.node);
+                }
+            }
             answering.retain(|name| !members.contains_key(*name));
         }
         answering.len() > if is_working { members.len() } else { 0 }
@@ -359,6 +366,16 @@ impl PeerTracker {
             self.assignment.clone_from(&assignment);
             effects.push(Effect::SetProbeTargets(assignment));
         }
+    }
+}
+
+/// Whether a node's heartbeats say more about its health than its gossip. In a larger cluster, the first heartbeat of a
+/// node that has just departed may not have arrived yet.
+fn has_newer_heartbeat(ctx: &Context, target: &ProbeTarget, state: MemberState) -> bool {
+    match state {
+        MemberState::Member => false,
+        MemberState::Departed(DepartureAge::JustNow) => ctx.peer_view.peer_penalties.contains_key(target),
+        MemberState::Departed(_) => true,
     }
 }
 

@@ -618,6 +618,7 @@ impl VipPlanner {
             return;
         };
 
+        let local = last_sync.nodes.candidates.get(ctx.node_name());
         if self.isolated.yield_vip(ip) {
             effects.mark_dirty([ip]);
         } else if let Some(target) = target
@@ -627,6 +628,12 @@ impl VipPlanner {
             if self.rival.replace(name.clone()).is_none() {
                 effects.requeue_all(ctx.now.uptime);
             }
+        } else if let Some(target) = target
+            && node.state != MemberState::Member
+            && local.is_some_and(|local| local.penalty(ip) == 0 && local.has_better_link(node, ip))
+        {
+            // The demoted node is about to release the VIP, and can't report that until it has rejoined the gossip.
+            self.conflicts.defend(ctx.now.uptime, *target, effects);
         } else if node.state == MemberState::Departed(DepartureAge::LongAgo) {
             self.announcements.reclaim_later(ctx.now.uptime);
         }

@@ -5,10 +5,11 @@
 //! its VIPs. Such nodes stay as *departed* candidates, and the results of the failure detector decide whether they take
 //! part in an election. A node that announced its shutdown is not kept. Pure: time is a parameter.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use decisions::placement::neighbor::Mac;
 use decisions::placement::plan::{CandidateNode, DepartureAge, MemberState};
 
 use crate::liveness::detector::{PeerState, PeerStates, has_peer_state};
@@ -24,12 +25,24 @@ pub struct MemberHistory {
 #[derive(Debug)]
 struct MemberRecord {
     meta: NodeMeta,
+    former_macs: BTreeSet<Mac>,
     gossip_address: IpAddr,
     /// `None` while it is a member.
     departed_at: Option<Duration>,
 }
 
 impl MemberRecord {
+    /// The value of [`CandidateNode::former_macs`] once the node publishes `meta`.
+    fn former_macs_after(&self, meta: &NodeMeta) -> BTreeSet<Mac> {
+        let [before, after]: [BTreeSet<Mac>; 2] =
+            [&self.meta, meta].map(|meta| meta.macs.values().chain(&meta.unnumbered_macs).copied().collect());
+        if before.is_subset(&after) {
+            &self.former_macs - &after
+        } else {
+            &before - &after
+        }
+    }
+
     /// How long the node keeps its VIPs without an agent.
     const fn restart_grace(&self) -> Duration {
         if self.meta.keeps_addresses {
@@ -63,7 +76,9 @@ impl MemberHistory {
                 continue;
             }
             let meta = Some(&member.meta).filter(|_| is_candidate).cloned().unwrap_or_default();
+            let previous = self.members.get(name);
             let record = MemberRecord {
+                former_macs: previous.map(|it| it.former_macs_after(&meta)).unwrap_or_default(),
                 meta,
                 gossip_address: member.addr.ip(),
                 departed_at: None,
@@ -91,6 +106,7 @@ impl MemberHistory {
                 macs: record.meta.macs.clone(),
                 unnumbered_subnets: record.meta.unnumbered_subnets.clone(),
                 unnumbered_macs: record.meta.unnumbered_macs.clone(),
+                former_macs: record.former_macs.clone(),
                 is_withdrawn: record.meta.is_leaving || record.meta.is_drained,
                 ignores_selectors: !record.meta.reads_selectors,
                 ignores_recorded_selectors: !record.meta.reads_recorded_selectors,

@@ -25,6 +25,9 @@ pub struct CandidateNode {
     pub unnumbered_subnets: BTreeSet<IpNet>,
     /// The Ethernet addresses of their links.
     pub unnumbered_macs: BTreeSet<Mac>,
+    /// The Ethernet addresses that it published before it lost a link. When the link returns, its announcements arrive
+    /// before its gossip does.
+    pub former_macs: BTreeSet<Mac>,
     /// The node is about to stop, or is excluded.
     pub is_withdrawn: bool,
     /// Its agent is of a release that does not read which nodes ServiceGroups and Services select.
@@ -122,9 +125,9 @@ impl CandidateNode {
         penalties.min().unwrap_or(0)
     }
 
-    /// All Ethernet addresses that it publishes.
+    /// All Ethernet addresses by which it is known.
     pub fn all_macs(&self) -> impl Iterator<Item = &Mac> {
-        self.macs.values().chain(&self.unnumbered_macs)
+        self.macs.values().chain(&self.unnumbered_macs).chain(&self.former_macs)
     }
 
     /// The one table that turns gossip and probes into a verdict. `probe` is the result in the VIP's subnet.
@@ -146,7 +149,7 @@ impl CandidateNode {
     }
 
     /// Whether it reaches hosts in the subnet of a VIP, while `local` is demoted because it does not.
-    pub(super) fn has_better_link(&self, local: &Self, vip: IpAddr) -> bool {
+    pub fn has_better_link(&self, local: &Self, vip: IpAddr) -> bool {
         self.health_at(vip)
             .zip(local.health_at(vip))
             .is_some_and(|(health, local)| {

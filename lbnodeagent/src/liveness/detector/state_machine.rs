@@ -526,7 +526,10 @@ impl FailureDetector {
 
     /// The penalties that targets have sent with their last answers. Those of 0 are left out.
     pub fn peer_penalties(&self) -> BTreeMap<ProbeTarget, u8> {
-        let demoted = self.monitors.iter().filter(|(_, monitor)| monitor.penalty > 0);
+        let demoted = self
+            .monitors
+            .iter()
+            .filter(|(_, monitor)| monitor.has_current_penalty());
         demoted
             .map(|(target, monitor)| (target.clone(), monitor.penalty))
             .collect()

@@ -180,6 +180,9 @@ impl TargetMonitor {
 
     pub(super) fn configure(&mut self, now: Duration, config: ProbeConfig) {
         let previous_mode = std::mem::replace(&mut self.config, config).mode;
+        if previous_mode == ProbeMode::OnAlert {
+            self.penalty = 0;
+        }
         if self.config.is_successor
             && let Some(check_started_at) = self.check_started_at.filter(|at| *at > now)
         {
@@ -208,6 +211,11 @@ impl TargetMonitor {
             self.await_turn(now);
             self.start_alert_check(now, Duration::ZERO, config.alert_delay);
         }
+    }
+
+    /// A target that is probed only after alerts may have recovered long ago.
+    pub(super) fn has_current_penalty(&self) -> bool {
+        self.penalty > 0 && self.config.mode != ProbeMode::OnAlert
     }
 
     /// Has the kernel count as alive until it is this node's turn to probe it.
