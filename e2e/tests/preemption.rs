@@ -159,7 +159,21 @@ fn returning_nodes_and_new_pods_take_no_vips() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
         let _product = lab.start_product_with_env(&ENVIRONMENT).await?;
-        check_planned_changes(&lab).await
+        check_planned_changes(&lab).await?;
+
+        check_undisturbed(&lab, "the switch restarts", async || {
+            let nodes = ["w11", "w12", "m"];
+            let ports = nodes.map(|node| format!("link set dev {node} down\n")).concat();
+            lab.exec("root", ["sh", "-c", &format!("echo '{ports}' | ip -batch -")])
+                .await?;
+            tokio::time::sleep(OUTAGE_TIME).await;
+            for node in nodes {
+                lab.plug_in(node).await?;
+            }
+            tokio::time::sleep(OBSERVATION_TIME).await;
+            Ok(())
+        })
+        .await
     })
 }
 

@@ -196,7 +196,7 @@ impl Agent {
             }
             AgentInput::OtherService(event) => self.port_filter.apply_non_lb_event(ctx, &event, effects),
             AgentInput::TakenOver => {
-                self.vips.holders.confirm_ownership(uptime);
+                self.vips.holders.handle_takeover_notice(uptime);
                 self.vips.announcements.handle_takeover_notice(effects);
             }
             AgentInput::HolderMessage(message) => self.vips.holders.handle_message(ctx, message, effects),

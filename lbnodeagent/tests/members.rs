@@ -959,7 +959,11 @@ fn holder_lists_of_any_size_reach_a_node_that_is_no_member() {
                 is_reply: false,
                 version: ListVersion::default(),
                 received: ListVersion::default(),
-                list: Some(HeldVips { epoch: 1, vips }),
+                list: Some(HeldVips {
+                    epoch: 1,
+                    vips,
+                    ..HeldVips::default()
+                }),
             };
             sender.send_holder_message(node_address(3), &message);
             let received = timeout(WAIT_TIMEOUT * 4, messages.recv()).await;

@@ -10,6 +10,19 @@ pub struct HeldVips {
     /// A logical clock. If two nodes hold a VIP, the one with the higher epoch keeps it.
     pub epoch: u64,
     pub vips: BTreeSet<IpAddr>,
+    /// VIPs that the node lost together with its link, and that no other node has taken since.
+    pub suspended: BTreeSet<IpAddr>,
+}
+
+impl HeldVips {
+    pub fn is_empty(&self) -> bool {
+        self.vips.is_empty() && self.suspended.is_empty()
+    }
+
+    /// Whether the VIP is held or suspended.
+    pub fn contains(&self, vip: IpAddr) -> bool {
+        self.vips.contains(&vip) || self.suspended.contains(&vip)
+    }
 }
 
 /// How far the copy of a node's list can be trusted.
@@ -36,10 +49,12 @@ pub struct HolderEntry {
 pub struct HolderTable {
     pub local: HeldVips,
     pub peers: BTreeMap<String, HolderEntry>,
+    /// Whether this node has just started or regained a subnet. Its peers may be about to do the same.
+    pub has_just_returned: bool,
 }
 
 impl HolderTable {
-    /// The nodes that report holding a VIP. The first one has precedence.
+    /// The nodes that report holding a VIP. The first one has precedence, and those that have suspended it come last.
     pub fn holders_of<'a>(&'a self, local_node: &'a str, vip: IpAddr) -> Vec<&'a str> {
         let peers = self
             .peers
@@ -48,8 +63,8 @@ impl HolderTable {
         let lists = peers.map(|(name, peer)| (name.as_str(), &peer.held));
         let lists = lists.chain([(local_node, &self.local)]);
 
-        let mut holders: Vec<_> = lists.filter(|(_, held)| held.vips.contains(&vip)).collect();
-        holders.sort_by_key(|(name, held)| (Reverse(held.epoch), *name));
+        let mut holders: Vec<_> = lists.filter(|(_, held)| held.contains(vip)).collect();
+        holders.sort_by_key(|(name, held)| (held.suspended.contains(&vip), Reverse(held.epoch), *name));
         holders.into_iter().map(|(name, _)| name).collect()
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use decisions::placement::health::{HealthCheck, SubnetHealth};
 use decisions::placement::holders::{HolderTable, ListStatus};
-use decisions::placement::plan::{self, CandidateNode, MemberState, Placement, VipPlan};
+use decisions::placement::plan::{self, CandidateNode, MemberState, Placement, UnannouncedReason, VipPlan};
 use decisions::placement::reconcile_scope::ReconcileScope;
 use ipnet::IpNet;
 
@@ -15,20 +15,22 @@ use super::effect::Effect;
 use super::effect_queue::EffectQueue;
 use super::health_controller::HealthController;
 use crate::liveness::detector::{PeerState, has_peer_state};
-use crate::liveness::holder_exchange::{HolderExchange, PeerContact};
+use crate::liveness::holder_exchange::{HolderExchange, PeerContact, VipOutcome};
 use crate::liveness::members::HolderMessage;
+use crate::liveness::timers::REPEAT_DELAY;
 use crate::vips::kernel::KernelSnapshot;
 use crate::vips::neighbor::{AnnounceSchedule, AnnounceTarget};
 use crate::vips::reannounce::AnnouncedVips;
 
 /// If a step is this late, the node was paused, and peers may have taken its VIPs.
 const MAX_STEP_LAG: Duration = Duration::from_millis(500);
-/// Asking the peers blocks further takeovers, so a node that may be cut off first finishes its failover.
-const REPEAT_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct HolderController {
     exchange: HolderExchange,
+    /// The subnets in which this node can announce VIPs.
+    subnets: BTreeSet<IpNet>,
+    has_planned: bool,
     has_dead_link: bool,
     /// Whether a peer that is unreachable now could reach its gateway before.
     has_lost_peer_with_gateway: bool,
@@ -70,8 +72,15 @@ impl HolderController {
         }
     }
 
+    /// Peers repeat the notice for a while, even after this node has yielded all of its VIPs.
+    pub(super) fn handle_takeover_notice(&mut self, now: Duration) {
+        if !self.table().local.vips.is_empty() {
+            self.confirm_ownership(now);
+        }
+    }
+
     /// Asks the peers whether they have taken VIPs from this node.
-    pub(super) fn confirm_ownership(&mut self, now: Duration) {
+    fn confirm_ownership(&mut self, now: Duration) {
         self.exchange.catch_up(now, |status| status == ListStatus::Current);
     }
 
@@ -83,8 +92,16 @@ impl HolderController {
         health: &HealthController,
         has_dead_link: bool,
     ) {
+        let local = candidates.get(ctx.node_name()).into_iter();
+        let subnets = local.flat_map(|local| local.addresses.union(&local.unnumbered_subnets));
+        let previous_subnets = std::mem::replace(&mut self.subnets, subnets.map(IpNet::trunc).collect());
+
         let mut peers = BTreeMap::new();
         if !ctx.cluster.groups().all_preempt() {
+            if !self.subnets.is_subset(&previous_subnets) {
+                self.exchange.start_return_grace(ctx.now.uptime);
+            }
+
             let names: BTreeSet<&String> = candidates.keys().chain(ctx.peers.keys()).collect();
             for name in names {
                 let contact = self.peer_contact(ctx, name, candidates.get(name));
@@ -145,18 +162,33 @@ impl HolderController {
     }
 
     pub(super) fn record_plan(&mut self, plan: &VipPlan, scope: &ReconcileScope) {
-        let in_scope = match scope {
-            ReconcileScope::All => &self.table().local.vips,
-            ReconcileScope::Vips(vips) => vips,
+        let local = &self.table().local;
+        let is_unplanned = |vip: &&IpAddr| !plan.placements.contains_key(vip);
+        let removed: Vec<IpAddr> = match scope {
+            ReconcileScope::All => local
+                .vips
+                .union(&local.suspended)
+                .filter(is_unplanned)
+                .copied()
+                .collect(),
+            ReconcileScope::Vips(vips) => vips.iter().filter(is_unplanned).copied().collect(),
         };
-        let removed = in_scope.iter().filter(|vip| !plan.placements.contains_key(vip));
-        let removed: Vec<(IpAddr, bool)> = removed.map(|vip| (*vip, false)).collect();
 
-        let placed = plan
-            .placements
-            .iter()
-            .map(|(vip, placement)| (*vip, matches!(placement, Placement::Local(_))));
-        self.exchange.record_held(placed.chain(removed));
+        let to_outcome = |vip: &IpAddr, placement: &Placement| match placement {
+            Placement::Local(_) => VipOutcome::Held,
+            Placement::PendingProbe(_)
+            | Placement::Unannounced(
+                UnannouncedReason::TakeoverBlocked | UnannouncedReason::HolderUnknown | UnannouncedReason::Isolated,
+            ) => VipOutcome::Prevented,
+            // The addresses of the previous process include routed VIPs.
+            Placement::Routed(_) if !self.has_planned => VipOutcome::Released,
+            _ if self.subnets.iter().any(|subnet| subnet.contains(vip)) => VipOutcome::Released,
+            _ => VipOutcome::Prevented,
+        };
+        let placed = plan.placements.iter().map(|(vip, it)| (*vip, to_outcome(vip, it)));
+        let removed = removed.into_iter().map(|vip| (vip, VipOutcome::Released));
+        self.exchange.record_outcomes(placed.chain(removed));
+        self.has_planned = true;
     }
 
     /// Holds announcements back while a peer may have taken their VIPs. They would draw that peer's clients here.

@@ -12,7 +12,7 @@ use decisions::placement::holders::{HeldVips, HolderTable, ListStatus};
 
 use crate::liveness::members::{HolderMessage, ListVersion};
 use crate::liveness::timers::{
-    ABSENT_PEER_TIMEOUT, LIST_POLL_INTERVAL, LIST_RETRY_INTERVAL, LIST_TIMEOUT, MAX_RECOVERY_DELAY,
+    ABSENT_PEER_TIMEOUT, LIST_POLL_INTERVAL, LIST_RETRY_INTERVAL, LIST_TIMEOUT, MAX_RECOVERY_DELAY, RETURN_GRACE,
 };
 
 /// Limits a node to ten polls a second in a large cluster.
@@ -29,6 +29,15 @@ pub(crate) struct PeerContact {
     pub(crate) is_reachable: bool,
     /// Whether the failure detector misses it in any subnet.
     pub(crate) is_partly_silent: bool,
+}
+
+/// The result of an election for this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum VipOutcome {
+    Held,
+    /// This node lacks the subnet, or has to wait before it takes the VIP.
+    Prevented,
+    Released,
 }
 
 #[derive(Debug)]
@@ -128,6 +137,7 @@ pub(crate) struct HolderExchange {
     is_cut_off: bool,
     /// Set while this node waits for lists because it may have missed a takeover itself.
     is_catching_up: bool,
+    return_grace_ends_at: Option<Duration>,
 }
 
 impl HolderExchange {
@@ -136,13 +146,14 @@ impl HolderExchange {
         let local = HeldVips {
             epoch: CUT_OFF_EPOCH,
             vips,
+            suspended: BTreeSet::new(),
         };
         Self {
             node: node.to_owned(),
             takeover_delay,
             table: HolderTable {
                 local,
-                peers: BTreeMap::new(),
+                ..HolderTable::default()
             },
             version: ListVersion { session, sequence: 1 },
             highest_epoch: FIRST_EPOCH,
@@ -212,6 +223,15 @@ impl HolderExchange {
         }
     }
 
+    /// Gives the peers some time to return too, because this node has started or regained a subnet.
+    pub(crate) fn start_return_grace(&mut self, now: Duration) {
+        self.return_grace_ends_at = Some(now + RETURN_GRACE);
+        self.table.has_just_returned = true;
+        if self.is_cut_off {
+            self.catch_up(now, |status| status == ListStatus::LastKnown);
+        }
+    }
+
     /// Waits for new lists from the peers with a matching status, because this node may have missed a takeover.
     pub(crate) fn catch_up(&mut self, now: Duration, matches: impl Fn(ListStatus) -> bool) {
         for (name, session) in &mut self.sessions {
@@ -227,15 +247,17 @@ impl HolderExchange {
 
     /// Ends the waits that are over. Returns whether any status has changed.
     pub(crate) fn update_statuses(&mut self, now: Duration) -> bool {
-        let mut is_changed = false;
+        let mut is_changed = self.return_grace_ends_at.take_if(|at| *at <= now).is_some();
+        self.table.has_just_returned = self.return_grace_ends_at.is_some();
         for (name, session) in &mut self.sessions {
             session
                 .recovers_until
                 .take_if(|at| *at <= now || !session.contact.is_partly_silent);
             let is_recovering = self.is_catching_up && session.recovers_until.is_some();
-            session
-                .wait
-                .take_if(|wait| wait.has_reply && session.contact.is_reachable && !is_recovering);
+            // Nothing depends on whether a peer without VIPs is reachable. It may be an agent that can't start.
+            let holds_nothing = self.table.peers.get(name).is_some_and(|peer| peer.held.is_empty());
+            let is_settled = holds_nothing || (session.contact.is_reachable && !is_recovering);
+            session.wait.take_if(|wait| wait.has_reply && is_settled);
             if session.timeout_at(self.takeover_delay).is_some_and(|at| at <= now) {
                 session.wait = None;
                 session.has_timed_out = true;
@@ -255,14 +277,25 @@ impl HolderExchange {
         is_changed
     }
 
-    /// Records the result of an election: for each VIP, whether this node holds it.
-    pub(crate) fn record_held(&mut self, results: impl IntoIterator<Item = (IpAddr, bool)>) {
+    pub(crate) fn record_outcomes(&mut self, outcomes: impl IntoIterator<Item = (IpAddr, VipOutcome)>) {
+        let HolderTable { local, peers, .. } = &mut self.table;
+        let is_unclaimed = |vip| {
+            let mut current = peers.values().filter(|peer| peer.status == ListStatus::Current);
+            !peers.is_empty() && !current.any(|peer| peer.held.vips.contains(&vip))
+        };
+
         let (mut has_taken, mut has_released) = (false, false);
-        for (vip, is_held) in results {
-            if is_held {
-                has_taken |= self.table.local.vips.insert(vip);
+        for (vip, outcome) in outcomes {
+            if outcome == VipOutcome::Prevented && local.contains(vip) && is_unclaimed(vip) {
+                local.suspended.insert(vip);
             } else {
-                has_released |= self.table.local.vips.remove(&vip);
+                has_released |= local.suspended.remove(&vip);
+            }
+
+            if outcome == VipOutcome::Held {
+                has_taken |= local.vips.insert(vip);
+            } else {
+                has_released |= local.vips.remove(&vip);
             }
         }
         self.version.sequence += u64::from(has_taken || has_released);
@@ -291,11 +324,10 @@ impl HolderExchange {
         let lists: Vec<&HeldVips> = current.map(|(_, peer)| &peer.held).chain([&self.table.local]).collect();
 
         for (name, peer) in absent {
-            let count = peer.held.vips.len();
-            peer.held
-                .vips
-                .retain(|vip| !lists.iter().any(|list| list.vips.contains(vip)));
-            if peer.held.vips.len() < count
+            let is_moved = |vip: &IpAddr| lists.iter().any(|list| list.vips.contains(vip));
+            let HeldVips { vips, suspended, .. } = &mut peer.held;
+            let moved = vips.extract_if(.., is_moved).chain(suspended.extract_if(.., is_moved));
+            if moved.count() > 0
                 && let Some(session) = self.sessions.get_mut(name)
             {
                 session.received = ListVersion::default();
@@ -324,6 +356,8 @@ impl HolderExchange {
 
             if let Some(list) = list {
                 changed.extend(list.vips.symmetric_difference(&entry.held.vips));
+                let suspended = list.suspended.symmetric_difference(&entry.held.suspended);
+                changed.extend(suspended.filter(|vip| !self.table.local.vips.contains(vip)));
                 changed.extend(list.vips.intersection(&self.table.local.vips));
                 entry.held = list;
                 session.received = version;
@@ -390,6 +424,6 @@ impl HolderExchange {
                 session.timeout_at(self.takeover_delay),
             ]
         });
-        deadlines.flatten().min()
+        deadlines.flatten().chain(self.return_grace_ends_at).min()
     }
 }

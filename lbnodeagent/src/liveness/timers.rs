@@ -78,10 +78,15 @@ pub(crate) const LOSS_PROPAGATION_TIME: Duration = Duration::from_secs(10);
 pub(crate) const LIST_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Shortest time between requests to a peer while nothing changes.
 pub(crate) const LIST_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a returning node waits for a peer that shows no sign of life. An ARP retry takes one second.
-pub(crate) const ABSENT_PEER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a returning node waits for a peer that shows no sign of life. An ARP retry takes one second. The wait
+/// ends just after a repeated request, so a link has little time to return unnoticed.
+pub(crate) const ABSENT_PEER_TIMEOUT: Duration = Duration::from_millis(2030);
 /// How long a running peer may fail to report its VIPs, beyond the takeover delay. Both nodes then elect by the hash.
 pub(crate) const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a node that has started or regained a subnet leaves VIPs to holders that may be returning too.
+pub(crate) const RETURN_GRACE: Duration = Duration::from_secs(5);
+/// Asking the peers blocks further takeovers, so a node that may be cut off first finishes its failover.
+pub(crate) const REPEAT_DELAY: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
@@ -113,6 +118,10 @@ mod tests {
             (LIST_RETRY_INTERVAL * 2, HANDOVER_DELAY, "a lost list leaves a released VIP without a holder"),
             (MAX_RECOVERY_DELAY, ABSENT_PEER_TIMEOUT, "a returning node gives up on peers before it has found them"),
             (ABSENT_PEER_TIMEOUT, LIST_TIMEOUT, "a running peer gets less time than a dead one"),
+            (MAX_HOLD_DOWN, RETURN_GRACE, "the first node to return from a switch restart takes every VIP"),
+            (link_check + SILENT_PROBE_INTERVAL, REPEAT_DELAY, "asking the peers interrupts a failover"),
+            (ISOLATION_PROBE_INTERVAL, LATE_RECLAIM_DELAY, "an owner announces before the isolated node has yielded"),
+            (LATE_RECLAIM_DELAY, LATE_RECLAIM_INTERVAL, "two nodes that stay apart keep announcing in turn"),
         ];
         for (shorter, longer, consequence) in order {
             assert!(shorter < longer, "{shorter:?} is not below {longer:?}: {consequence}");

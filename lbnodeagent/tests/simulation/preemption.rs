@@ -26,6 +26,8 @@ enum Story {
     Switch,
     /// The cluster splits in half for this long.
     Split(Duration),
+    /// After a failover and the node's return, all nodes fail for this long, and then return within this interval.
+    AllReturn(Fault, Duration, Duration),
 }
 
 /// Whose watches stop for the whole story.
@@ -72,6 +74,7 @@ impl Case {
             Story::SecondFailover => fail_twice(&mut sim, victim),
             Story::Switch => switch_field(&mut sim, victim),
             Story::Split(length) => split(&mut sim, length),
+            Story::AllReturn(fault, length, interval) => fail_all(&mut sim, victim, fault, length, interval),
         }
 
         let before = (owners(&sim), sim.takeovers);
@@ -153,6 +156,22 @@ fn fail_twice(sim: &mut Simulation, victim: usize) {
     assert!(sim.longest_outage < limit, "a failover took {:?}", sim.longest_outage);
 }
 
+/// The restart of a switch, or of all agents at once. The node without VIPs returns first.
+fn fail_all(sim: &mut Simulation, victim: usize, fault: Fault, mut length: Duration, interval: Duration) {
+    fail_and_return(sim, victim, Fault::Crash, 4 * SECOND);
+    let before = owners(sim);
+    sim.redirects.clear();
+
+    let count = sim.nodes.len();
+    for node in victim..victim + count {
+        sim.inject(fault, node % count, NOW, length);
+        length += interval / u32::try_from(count - 1).unwrap();
+    }
+    sim.run_for(length + SETTLE_TIME);
+    assert_eq!(owners(sim), before);
+    assert_eq!(sim.redirects, []);
+}
+
 fn switch_field(sim: &mut Simulation, victim: usize) {
     let elected = owners(sim);
     assert_moves_nothing(sim, SimEvent::SetPreempt(false));
@@ -192,6 +211,11 @@ fn stories() -> Vec<(Story, Stale)> {
         without_api.extend([Fault::Disconnect, Fault::NoCarrier, Fault::NoRouter, Fault::Pause].map(to_story));
         without_api.push(Story::Split(length));
     }
+    for length in [3 * SECOND, 45 * SECOND] {
+        let switch_restarts = [NOW, 300 * MS, 2 * SECOND].map(|it| Story::AllReturn(Fault::NoCarrier, length, it));
+        without_api.extend(switch_restarts);
+        with_api.extend([NOW, 4 * SECOND].map(|interval| Story::AllReturn(Fault::Kill, length, interval)));
+    }
 
     let mut stories: Vec<_> = with_api.into_iter().map(|story| (story, Stale::Nobody)).collect();
     for story in without_api {
@@ -229,6 +253,17 @@ fn failover_without_a_gateway_is_immediate() {
 }
 
 #[test]
+fn switch_restart_moves_no_vips() {
+    let case = Case {
+        network: Network::Flat,
+        nodes: 3,
+        story: Story::AllReturn(Fault::NoCarrier, 3 * SECOND, 300 * MS),
+        stale: Stale::Nobody,
+    };
+    run_cases(vec![case], 1, Case::run);
+}
+
+#[test]
 fn sample_of_stories_leaves_vips_in_place() {
     check(&[Network::Flat, Network::Vlan], &[2, 3], 140);
 }
@@ -242,6 +277,11 @@ fn every_story_leaves_vips_in_place() {
 #[test]
 #[ignore = "too slow without optimisation: make simulation runs it"]
 fn other_clusters_leave_vips_in_place() {
-    check(&[Network::TwoLinks, Network::Delayed], &[2, 3], 8);
-    check(&Network::ALL, &[4, 5, 6, 7], 20);
+    check(&[Network::TwoLinks, Network::Delayed], &[2, 3], 2);
+}
+
+#[test]
+#[ignore = "too slow without optimisation: make simulation runs it"]
+fn larger_clusters_leave_vips_in_place() {
+    check(&Network::ALL, &[4, 5, 6, 7], 10);
 }

@@ -4,7 +4,7 @@ use crds::Family;
 
 use super::candidate::Verdict;
 use super::decision::{ConflictCheck, LinkAccess, Winner, decide_placement};
-use super::preemption::{eligible_holders, is_holder_unknown, prefers_holder};
+use super::preemption::{eligible_holders, is_holder_returning, is_holder_unknown, prefers_holder};
 use super::ranking::rank_by_health;
 use super::{
     CandidateNode, LinkAddress, LocalSubnets, MemberState, Placement, PlanInput, SharedVip, UnannouncedReason, VipPlan,
@@ -37,9 +37,7 @@ pub(super) fn place_local(
     let prefers_holder = prefers_holder(input, shared);
     let mut holders = Vec::new();
     if prefers_holder {
-        holders = eligible_holders(input, shared, |name, node| {
-            election.judge_node(name, node).0 == Verdict::Alive
-        });
+        holders = eligible_holders(input, shared, |name, node| election.is_alive(name, node));
         election.last_owner = holders.first().map(|(name, _)| *name).or(election.last_owner);
     }
     let others = rank_by_health(input, shared).filter(|(name, _)| holders.iter().all(|(holder, _)| holder != name));
@@ -60,11 +58,12 @@ pub(super) fn place_local(
         _ => Winner::Nobody(UnannouncedReason::NoSubnet),
     };
 
+    let is_alive = |name: &str, node: &CandidateNode| election.is_alive(name, node);
     let access = if election.is_isolated && result.has_reached_self {
         LinkAccess::Closed(UnannouncedReason::Isolated)
     } else if link.is_some_and(|link| input.blocked_links.contains(&link)) {
         LinkAccess::KeepOnly(UnannouncedReason::TakeoverBlocked)
-    } else if prefers_holder && is_holder_unknown(input, vip) {
+    } else if prefers_holder && (is_holder_unknown(input, vip) || is_holder_returning(input, shared, is_alive)) {
         LinkAccess::KeepOnly(UnannouncedReason::HolderUnknown)
     } else {
         LinkAccess::Open
@@ -135,6 +134,10 @@ impl<'a> VipElection<'a> {
             }
         }
         result
+    }
+
+    fn is_alive(&self, name: &str, candidate: &CandidateNode) -> bool {
+        self.judge_node(name, candidate).0 == Verdict::Alive
     }
 
     /// The verdict on a node, and the address at which this node probes it for the VIP.

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use super::ranking::{explicit_rank, rank_by_health};
 use super::{CandidateNode, GroupIndex, PlanInput, ServiceIndex, SharedVip};
+use crate::placement::health::SubnetHealth;
 use crate::placement::holders::ListStatus;
 
 /// Whether the group of a VIP has `preempt: false`.
@@ -49,14 +50,18 @@ fn may_keep_vip(
         return false;
     }
 
+    // A holder is on probation after a switch restart. Unlike a failed check, that is no reason to move its VIPs.
+    let is_on_probation = holder.health_at(vip).map(SubnetHealth::rank) == Some(SubnetHealth::PROBATION);
+    let penalty = if is_on_probation { 0 } else { holder.penalty(vip) };
+
     // A running holder applies selectors, preferences and endpoints itself, because this node's API cache may be stale.
     if input.holders.has_status(holder_name, ListStatus::Current) {
-        let mut healthier =
-            rank_by_health(input, shared).take_while(|(_, node)| node.penalty(vip) < holder.penalty(vip));
+        let mut healthier = rank_by_health(input, shared).take_while(|(_, node)| node.penalty(vip) < penalty);
         return !healthier.any(|(name, node)| is_alive(name, node));
     }
 
-    let holder_rank = explicit_rank(input, shared, holder_name, holder);
+    let (_, is_not_preferred, tier) = explicit_rank(input, shared, holder_name, holder);
+    let holder_rank = (penalty, is_not_preferred, tier);
     for (name, node) in rank_by_health(input, shared) {
         if name == holder_name {
             return true;
@@ -79,6 +84,33 @@ pub(super) fn is_holder_unknown(input: &PlanInput<'_>, vip: IpAddr) -> bool {
         .map_or(0, |local| local.penalty(vip));
     let could_keep =
         |peer: &CandidateNode| !peer.is_withdrawn && peer.has_subnet_of(vip) && peer.penalty(vip) <= own_penalty;
-    let mut awaited = input.holders.awaited_peers();
-    awaited.any(|name| input.candidates.get(name).is_none_or(could_keep))
+    let table = input.holders;
+    let may_return =
+        |name: &str| table.has_just_returned && table.peers.get(name).is_some_and(|it| it.held.contains(vip));
+    let mut awaited = table.awaited_peers();
+    awaited.any(|name| may_return(name) || input.candidates.get(name).is_none_or(could_keep))
+}
+
+/// Whether the VIP's last holder is probably returning together with this node, as after the restart of a switch or of
+/// all agents.
+pub(super) fn is_holder_returning(
+    input: &PlanInput<'_>,
+    shared: &SharedVip<'_>,
+    is_alive: impl Fn(&str, &CandidateNode) -> bool,
+) -> bool {
+    let (table, vip) = (input.holders, shared.ip);
+    if !table.has_just_returned {
+        return false;
+    }
+
+    let is_running = |name: &str| {
+        let peer = input.candidates.get(name);
+        table.has_status(name, ListStatus::Current) && peer.is_some_and(|it| !it.is_withdrawn && is_alive(name, it))
+    };
+    let has_suspended = |name: &str| table.peers.get(name).is_some_and(|it| it.held.suspended.contains(&vip));
+    let is_unknown = |name: &str| name != input.local_node && !table.peers.contains_key(name);
+    match table.holders_of(input.local_node, vip).first() {
+        Some(holder) => has_suspended(holder) || is_running(holder),
+        None => shared.recorded_owner().is_some_and(is_unknown),
+    }
 }

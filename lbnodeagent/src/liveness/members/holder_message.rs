@@ -22,6 +22,7 @@ pub struct ListVersion {
 
 /// **Encoding**, big endian: tag (1), flags (1), `version` (16), `received` (16), the length of the sender's name (1)
 /// and the name. If there is a list, its epoch (8) follows, and then each VIP as its length (1) and its bytes.
+/// Suspended VIPs follow after a length of zero.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HolderMessage {
     pub sender: String,
@@ -47,11 +48,10 @@ impl HolderMessage {
 
         if let Some(list) = &self.list {
             bytes.extend(list.epoch.to_be_bytes());
-            for vip in &list.vips {
-                match vip {
-                    IpAddr::V4(vip) => write_field(&mut bytes, &vip.octets()),
-                    IpAddr::V6(vip) => write_field(&mut bytes, &vip.octets()),
-                }
+            write_vips(&mut bytes, &list.vips);
+            if !list.suspended.is_empty() {
+                write_field(&mut bytes, &[]);
+                write_vips(&mut bytes, &list.suspended);
             }
         }
         bytes
@@ -83,6 +83,15 @@ fn write_field(bytes: &mut Vec<u8>, field: &[u8]) {
     bytes.extend(field.iter().take(len.into()));
 }
 
+fn write_vips(bytes: &mut Vec<u8>, vips: &BTreeSet<IpAddr>) {
+    for vip in vips {
+        match vip {
+            IpAddr::V4(vip) => write_field(bytes, &vip.octets()),
+            IpAddr::V6(vip) => write_field(bytes, &vip.octets()),
+        }
+    }
+}
+
 fn read_field<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = *bytes.split_off_first()?;
     bytes.split_off(..usize::from(len))
@@ -100,16 +109,27 @@ fn read_version(bytes: &mut &[u8]) -> Option<ListVersion> {
 }
 
 fn read_list(mut bytes: &[u8]) -> Option<HeldVips> {
-    let epoch = read_number(&mut bytes)?;
+    Some(HeldVips {
+        epoch: read_number(&mut bytes)?,
+        vips: read_vips(&mut bytes)?,
+        suspended: read_vips(&mut bytes)?,
+    })
+}
+
+/// Reads up to an empty field or the end.
+fn read_vips(bytes: &mut &[u8]) -> Option<BTreeSet<IpAddr>> {
     let mut vips = BTreeSet::new();
     while !bytes.is_empty() {
-        let field = read_field(&mut bytes)?;
+        let field = read_field(bytes)?;
+        if field.is_empty() {
+            break;
+        }
         vips.insert(match <[u8; 4]>::try_from(field) {
             Ok(octets) => IpAddr::from(octets),
             Err(_) => IpAddr::from(<[u8; 16]>::try_from(field).ok()?),
         });
     }
-    Some(HeldVips { epoch, vips })
+    Some(vips)
 }
 
 #[cfg(test)]
@@ -124,14 +144,14 @@ mod tests {
             sender in "[a-z.-]{1,253}",
             is_reply: bool,
             numbers: [u64; 4],
-            list: Option<(u64, BTreeSet<IpAddr>)>,
+            list: Option<(u64, BTreeSet<IpAddr>, BTreeSet<IpAddr>)>,
         ) {
             let message = HolderMessage {
                 sender,
                 is_reply,
                 version: ListVersion { session: numbers[0], sequence: numbers[1] },
                 received: ListVersion { session: numbers[2], sequence: numbers[3] },
-                list: list.map(|(epoch, vips)| HeldVips { epoch, vips }),
+                list: list.map(|(epoch, vips, suspended)| HeldVips { epoch, vips, suspended }),
             };
             let bytes = message.encode();
             prop_assert!(str::from_utf8(&bytes).is_err());

@@ -17,6 +17,7 @@ fn cluster_with_holders(node: &'static str, rules: &str, holders: &[(&str, u64)]
         let held = holder.map_or_else(HeldVips::default, |(_, epoch)| HeldVips {
             epoch: *epoch,
             vips: [VIP].into(),
+            ..HeldVips::default()
         });
         if name == node {
             cluster.holders.local = held;
@@ -143,4 +144,24 @@ fn missing_list_first_delays_the_election_and_then_restores_the_hash() {
         with_status(WORKER_12, MASTER, ListStatus::Unavailable, &[(WORKER_12, 1)]),
         WORKER_12
     );
+}
+
+#[test]
+fn suspended_vip_returns_to_its_node_unless_another_node_has_taken_it() {
+    for (holders, expected) in [(&[][..], MASTER), (&[(WORKER_12, 0)], WORKER_12)] {
+        let mut cluster = cluster_with_holders(WORKER_11, NO_PREEMPTION, holders);
+        let master = &mut cluster.holders.peers.get_mut(MASTER).unwrap().held;
+        (master.epoch, master.suspended) = (5, [VIP].into());
+        assert_eq!(owner(&cluster), expected);
+    }
+}
+
+#[test]
+fn only_a_node_that_has_just_returned_waits_for_the_link_of_the_holder() {
+    for (has_just_returned, expected) in [(true, "nobody HolderUnknown"), (false, WORKER_11)] {
+        let mut cluster = cluster_with_holders(WORKER_11, NO_PREEMPTION, &[(MASTER, 1)]);
+        cluster.candidates.get_mut(MASTER).unwrap().addresses.clear();
+        cluster.holders.has_just_returned = has_just_returned;
+        assert_eq!(owner(&cluster), expected);
+    }
 }
