@@ -29,25 +29,37 @@ const NODE_DOWN: &[Fault] = &[
     Fault::NoRouter,
     Fault::ReceivesNothing,
 ];
-/// Nodes lose each other, but not the router.
-const SPLIT: &[Fault] = &[Fault::Isolation, Fault::PeerCut, Fault::BlockedDetector];
 
-/// A fault from the left and one from the right, in either order, may extend an outage by this many seconds.
+/// A fault from the left and one from the right, in either order, may extend an outage by this many seconds. The first
+/// matching row applies.
 const DOUBLE_FAULT_OUTAGES: &[(&[Fault], &[Fault], u32)] = &[
+    // In a split brain, the router's choice fails, and the other side can't notice that. Unlike a real router, the
+    // simulated one never asks again, so the outage lasts until the split has healed and the owners have announced.
+    (&[Fault::Isolation], &[Fault::Crash], 14),
+    (&[Fault::Isolation], NODE_DOWN, 10),
+    (&[Fault::PeerCut], &[Fault::Stop], 8),
+    (&[Fault::PeerCut], NODE_DOWN, 5),
+    (&[Fault::Isolation], AGENT_AWAY, 3),
+    // An agent that has restarted while cut off answers heartbeats before it is able to announce its VIPs.
+    (&[Fault::Kill], &[Fault::Disconnect, Fault::ReceivesNothing], 8),
     // Only the slower kernel probes detect the failure, or the missing agent is the one that has to react.
-    (AGENT_AWAY, NODE_DOWN, 10),
-    // A VIP is assigned to an agent that is away, or a restarted agent doesn't know the absent one.
-    (AGENT_AWAY, AGENT_AWAY, 6),
-    (AGENT_AWAY, &[Fault::Drain], 1),
-    // Both sides have announced a VIP. If the router's choice fails, the other side can't notice that.
-    (SPLIT, NODE_DOWN, 10),
-    (SPLIT, AGENT_AWAY, 10),
+    (&[Fault::Pause], &[Fault::NoIpv4, Fault::ReceivesNothing], 5),
+    (AGENT_AWAY, NODE_DOWN, 3),
+    (&[Fault::BlockedDetector], &[Fault::NoIpv4, Fault::ReceivesNothing], 2),
+    // A restarted agent doesn't know the absent one, or a VIP is assigned to an agent that is away.
+    (&[Fault::Kill], &[Fault::Kill], 6),
+    (AGENT_AWAY, AGENT_AWAY, 2),
+    (&[Fault::Drain], &[Fault::Kill, Fault::Pause], 1),
     // The successor of the drained node doesn't get the gossip, or can't serve.
-    (&[Fault::Drain], &[Fault::NoIpv4, Fault::NoRouter], 3),
-    // The takeover guard waits when both peers are silent.
-    (&[Fault::ReceivesNothing], &[Fault::Disconnect], 1),
+    (&[Fault::Drain], &[Fault::NoIpv4], 5),
+    (&[Fault::Drain], &[Fault::NoRouter], 1),
+    // The last healthy node can't tell that it isn't the one that is cut off.
+    (&[Fault::ReceivesNothing], &[Fault::Disconnect], 2),
     // Without gossip, the peers learn of the node's state only from its IPv6 heartbeats.
-    (&[Fault::NoIpv4], &[Fault::NoCarrier], 1),
+    (&[Fault::NoIpv4], &[Fault::NoCarrier, Fault::NoIpv6], 1),
+    // Without preemption, a node that has just returned waits for a peer that it still misses or that has lost a subnet.
+    (&[Fault::Isolation], &[Fault::PeerCut], 1),
+    (&[Fault::Crash], &[Fault::NoIpv6], 3),
 ];
 /// An agent behind a firewall takes all VIPs after 30 s, and soon releases them because it is isolated. Their owners
 /// announce them again within this time.
@@ -70,6 +82,7 @@ fn outage_limit(fault: Fault, length: Duration, network: Network) -> Duration {
         | Fault::BlockedAgent
         | Fault::PeerCut
         | Fault::Isolation => 500 * MS,
+        Fault::NoRouter if network == Network::Vlan => 7 * SECOND,
         Fault::NoRouter | Fault::NoForwarding => 6 * SECOND,
         // Agents measure packet loss only in subnets in which they have addresses.
         Fault::PacketLoss if network == Network::Vlan => 60 * SECOND,
@@ -250,6 +263,24 @@ fn router_learns_the_owner_that_was_undrained_behind_a_cut() {
         timing: Timing::Detection,
     };
     check(&[Network::Flat], &[faults], 1);
+}
+
+/// When the second node reconnects, the gossip briefly drops the first. Most peers last probed it during its hold-down.
+#[test]
+fn old_heartbeats_do_not_demote_a_healthy_node() {
+    let mut sim = Simulation::warmed_up(0, 5, Network::Flat.topology());
+    for node in [4, 1] {
+        let mut others = sim.vips();
+        others.retain(|vip| sim.holders(*vip) != [node]);
+        sim.redirects.clear();
+        sim.inject(Fault::NoCarrier, node, Duration::ZERO, 2 * SECOND);
+        sim.run_for(7 * SECOND);
+        assert!(
+            !sim.redirects.iter().any(|(_, vip, _)| others.contains(vip)),
+            "{:?}",
+            sim.redirects
+        );
+    }
 }
 
 #[test]

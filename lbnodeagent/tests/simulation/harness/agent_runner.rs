@@ -45,6 +45,12 @@ impl Simulation {
         sim_node.published_revision = 0;
         sim_node.answers_probes = false;
 
+        // The agent announces a VIP that its predecessor took, but didn't live to report.
+        let mut announcers = self.announcers.iter();
+        if announcers.any(|(vip, name)| sim_node.holds(*vip) && *name != sim_node.name) {
+            self.rules.moved_at = self.now;
+        }
+
         let settings = AgentSettings {
             node: sim_node.name.clone(),
             host: sim_node.addresses[0].addr(),

@@ -64,10 +64,18 @@ impl Simulation {
 
     /// A node whose agent has been away for too long still has the VIPs that others take over. That warning is true.
     fn names_long_absent_agent(&self, reporter: usize, message: &str) -> bool {
-        let mut departures = self.nodes[reporter].departed_at.iter();
-        departures.any(|(peer, at)| {
-            *at + AGENT_RESTART_GRACE <= self.now && message.contains(&format!("02:00:00:00:00:{peer:02x}"))
-        })
+        let node = &self.nodes[reporter];
+        // So does a node that the reporter hasn't met in the gossip since one of their agents restarted.
+        let is_unknown = |peer: usize| {
+            node.generation.max(self.nodes[peer].generation) > 1 && !node.live_members.contains_key(&peer)
+        };
+        let is_long_absent = |peer| {
+            node.departed_at
+                .get(&peer)
+                .is_some_and(|at| *at + AGENT_RESTART_GRACE <= self.now)
+        };
+        let mut named = (0..self.nodes.len()).filter(|peer| message.contains(&format!("02:00:00:00:00:{peer:02x}")));
+        named.any(|peer| is_unknown(peer) || is_long_absent(peer))
     }
 
     /// Only nodes have VIPs, so no foreign host may be reported. Such a report could cost a Service its address.

@@ -102,7 +102,10 @@ impl Simulation {
                 let process = self.nodes[at].process.as_mut().unwrap();
                 process.inbound.probed_at.insert(family, self.now);
                 if has_taken_over {
-                    // Another node has announced its VIPs meanwhile.
+                    // Another node has announced its VIPs meanwhile. Without preemption, no move shows that.
+                    if !self.preempt {
+                        self.rules.moved_at = self.now;
+                    }
                     self.deliver_input(at, AgentInput::TakenOver);
                 }
                 self.nodes[at].detector.handle_probe(self.now, probe);
@@ -130,7 +133,10 @@ impl Simulation {
     }
 
     fn send_answer(&mut self, by: usize, to: usize, link: usize, family: Family, kind: SimAnswer) {
-        if matches!(kind, SimAnswer::Agent { .. }) && !self.are_connected(by, to, link, family) {
+        let is_lossy = [by, to]
+            .iter()
+            .any(|it| self.nodes[*it].has_illness(Illness::PacketLoss));
+        if matches!(kind, SimAnswer::Agent { .. }) && (is_lossy || !self.are_connected(by, to, link, family)) {
             self.rules.heartbeat_lost_at.insert(to, self.now);
         }
 
@@ -248,7 +254,8 @@ impl Simulation {
     fn count_kernel_probe(&mut self, by: usize, at: usize, ip: IpAddr) {
         self.trace(|| format!("node{by} probes the kernel of node{at} for {ip}"));
         let is_lost = |other: &usize| {
-            (0..self.topology().links).any(|link| !self.are_connected(by, *other, link, Family::of(ip)))
+            (*other != by && self.nodes[*other].is_firewalled)
+                || (0..self.topology().links).any(|link| !self.are_connected(by, *other, link, Family::of(ip)))
         };
         let is_mass_failure = is_lost(&at) && (0..self.nodes.len()).filter(is_lost).count() > 1;
 
@@ -300,7 +307,12 @@ impl Simulation {
             self.rules.moved_at = self.now;
         }
         for _ in 0..=u8::from(vip.is_ipv4()) {
-            self.count_frame(by, Family::of(vip), "announcement", self.has_vip_moved());
+            self.count_frame(
+                by,
+                Family::of(vip),
+                "announcement",
+                self.has_vip_moved() || self.is_late_reclaim(by),
+            );
         }
         self.broadcast_claim(by, vip);
         if self.reaches_router(by, vip) {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
+use std::ops::Range;
 use std::time::Duration;
 
 use crds::Family;
@@ -16,6 +17,10 @@ const MAX_FRAMES: usize = 10;
 const MAX_KERNEL_PROBES: usize = 3;
 /// Two nodes that hear each other again need three answers, a step, and the overlap of a planned move.
 const MAX_SHARED_TIME: Duration = Duration::from_secs(3);
+/// With `preempt: false`, nodes that exchange heartbeats but no gossip first wait this long for each other's lists.
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+/// An owner announces its VIPs again during this period after a claim by a node outside the gossip.
+const LATE_RECLAIM: Range<Duration> = Duration::from_secs(10)..Duration::from_secs(12);
 /// Announcements and conflict probes may follow a move for this long.
 const MOVE_TIME: Duration = Duration::from_secs(4);
 /// By so much the outages of two runs differ by chance.
@@ -38,7 +43,10 @@ pub(crate) struct RuleMonitor {
     pub(crate) kernel_probes: BTreeMap<(usize, usize, Family), (Duration, bool)>,
     /// When a cut has last dropped a heartbeat for each node.
     pub(crate) heartbeat_lost_at: BTreeMap<usize, Duration>,
-    shared_since: BTreeMap<(IpAddr, usize, usize), Duration>,
+    /// When nodes have heard claims from outside their gossip.
+    pub(crate) outside_claims: BTreeSet<(usize, Duration)>,
+    /// By when two holders of a VIP must agree.
+    shared_until: BTreeMap<(IpAddr, usize, usize), Duration>,
     /// For how long each VIP has not served clients behind the router.
     downtime: BTreeMap<IpAddr, Duration>,
     unserved: Vec<IpAddr>,
@@ -66,6 +74,11 @@ impl Simulation {
             frames.len() <= MAX_FRAMES + on_top,
             "seed {seed}: node{node} exceeds the budget: {frames:?}"
         );
+    }
+
+    pub(crate) fn is_late_reclaim(&self, node: usize) -> bool {
+        let mut claims = self.rules.outside_claims.iter();
+        claims.any(|(by, at)| *by == node && LATE_RECLAIM.contains(&self.now.saturating_sub(*at)))
     }
 
     pub(crate) fn has_vip_moved(&self) -> bool {
@@ -109,20 +122,22 @@ impl Simulation {
         let is_down = |vip: &IpAddr| !self.is_served(*vip) && !self.awaits_refresh(*vip);
         self.rules.unserved = self.vips().into_iter().filter(is_down).collect();
 
-        let before = std::mem::take(&mut self.rules.shared_since);
+        let before = std::mem::take(&mut self.rules.shared_until);
         for pair in self
             .vips()
             .into_iter()
             .flat_map(|vip| self.holders_that_hear_each_other(vip))
             .collect::<Vec<_>>()
         {
-            let since = before.get(&pair).copied().unwrap_or(self.now);
+            let awaits_lists = !self.preempt && !self.passes_ip(pair.1, pair.2, 0, Family::V4);
+            let limit = MAX_SHARED_TIME + (LIST_TIMEOUT + self.topology().takeover_delay) * u32::from(awaits_lists);
+            let until = before.get(&pair).copied().unwrap_or(self.now + limit);
             assert!(
-                self.now < since + MAX_SHARED_TIME,
-                "seed {}: {pair:?} since {since:?}",
+                self.now < until,
+                "seed {}: {pair:?} is still shared at {until:?}",
                 self.seed
             );
-            self.rules.shared_since.insert(pair, since);
+            self.rules.shared_until.insert(pair, until);
         }
     }
 
@@ -140,7 +155,18 @@ impl Simulation {
             .flat_map(|first| holders.iter().map(move |second| (vip, *first, *second)));
         let is_connected =
             |&(_, first, second): &_| first < second && self.passes_ip(first, second, link_of(vip), Family::of(vip));
-        pairs.filter(is_connected).collect()
+
+        // After a restart, an agent learns only from the gossip whom to probe.
+        let probes = |by: usize, at: usize| {
+            let mut targets = self.nodes[by].detector.peer_states().into_keys();
+            targets.any(|it| it.node == self.nodes[at].name && Family::of(it.address) == Family::of(vip))
+        };
+        let know_each_other = |&(_, first, second): &_| {
+            self.can_gossip(first, second)
+                || [first, second].iter().all(|node| self.nodes[*node].generation == 1)
+                || (probes(first, second) && probes(second, first))
+        };
+        pairs.filter(is_connected).filter(know_each_other).collect()
     }
 
     /// One holder needs no ranking by health. Cuts are exempt: without ranks, the sides of a split cannot agree.
