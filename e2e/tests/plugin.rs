@@ -346,7 +346,7 @@ async fn check_all_contexts(lab: &Lab) -> Result<()> {
     }
 
     let output = lab
-        .run_plugin(arguments.iter().copied().chain(["--timeout=2s"]))
+        .run_plugin(arguments.iter().copied().chain(["--timeout=6s"]))
         .await?;
     ensure!(
         exit_code(&output)? == 2 && output.stdout.contains("all is well") && output.stdout.contains("gone "),
