@@ -4,6 +4,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use ipnet::IpNet;
+
 /// The local VIPs of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HeldVips {
@@ -49,8 +51,10 @@ pub struct HolderEntry {
 pub struct HolderTable {
     pub local: HeldVips,
     pub peers: BTreeMap<String, HolderEntry>,
-    /// Whether this node has just started or regained a subnet. Its peers may be about to do the same.
-    pub has_just_returned: bool,
+    /// Whether this agent has just started. Its peers may be about to start too.
+    pub has_just_started: bool,
+    /// The subnets that this node has just regained, as its peers may be about to.
+    pub regained_subnets: BTreeSet<IpNet>,
 }
 
 impl HolderTable {
@@ -66,6 +70,10 @@ impl HolderTable {
         let mut holders: Vec<_> = lists.filter(|(_, held)| held.contains(vip)).collect();
         holders.sort_by_key(|(name, held)| (held.suspended.contains(&vip), Reverse(held.epoch), *name));
         holders.into_iter().map(|(name, _)| name).collect()
+    }
+
+    pub fn has_just_regained(&self, vip: IpAddr) -> bool {
+        self.regained_subnets.iter().any(|subnet| subnet.contains(&vip))
     }
 
     pub fn has_status(&self, peer: &str, status: ListStatus) -> bool {

@@ -98,8 +98,12 @@ impl HolderController {
 
         let mut peers = BTreeMap::new();
         if !ctx.cluster.groups().all_preempt() {
-            if !self.subnets.is_subset(&previous_subnets) {
-                self.exchange.start_return_grace(ctx.now.uptime);
+            if self.has_planned {
+                for subnet in self.subnets.difference(&previous_subnets) {
+                    self.exchange.start_subnet_grace(ctx.now.uptime, *subnet);
+                }
+            } else {
+                self.exchange.start_startup_grace(ctx.now.uptime);
             }
 
             let names: BTreeSet<&String> = candidates.keys().chain(ctx.peers.keys()).collect();

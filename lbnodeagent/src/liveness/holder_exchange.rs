@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use decisions::placement::holders::{HeldVips, HolderTable, ListStatus};
+use ipnet::IpNet;
 
 use crate::liveness::members::{HolderMessage, ListVersion};
 use crate::liveness::timers::{
@@ -137,7 +138,8 @@ pub(crate) struct HolderExchange {
     is_cut_off: bool,
     /// Set while this node waits for lists because it may have missed a takeover itself.
     is_catching_up: bool,
-    return_grace_ends_at: Option<Duration>,
+    startup_grace_ends_at: Option<Duration>,
+    subnet_grace_ends_at: BTreeMap<IpNet, Duration>,
 }
 
 impl HolderExchange {
@@ -223,10 +225,16 @@ impl HolderExchange {
         }
     }
 
-    /// Gives the peers some time to return too, because this node has started or regained a subnet.
-    pub(crate) fn start_return_grace(&mut self, now: Duration) {
-        self.return_grace_ends_at = Some(now + RETURN_GRACE);
-        self.table.has_just_returned = true;
+    /// Gives the other agents some time to start too.
+    pub(crate) fn start_startup_grace(&mut self, now: Duration) {
+        self.startup_grace_ends_at = Some(now + RETURN_GRACE);
+        self.table.has_just_started = true;
+    }
+
+    /// Gives the peers some time to regain this subnet too.
+    pub(crate) fn start_subnet_grace(&mut self, now: Duration, subnet: IpNet) {
+        self.subnet_grace_ends_at.insert(subnet, now + RETURN_GRACE);
+        self.table.regained_subnets.insert(subnet);
         if self.is_cut_off {
             self.catch_up(now, |status| status == ListStatus::LastKnown);
         }
@@ -247,8 +255,12 @@ impl HolderExchange {
 
     /// Ends the waits that are over. Returns whether any status has changed.
     pub(crate) fn update_statuses(&mut self, now: Duration) -> bool {
-        let mut is_changed = self.return_grace_ends_at.take_if(|at| *at <= now).is_some();
-        self.table.has_just_returned = self.return_grace_ends_at.is_some();
+        let mut is_changed = self.startup_grace_ends_at.take_if(|at| *at <= now).is_some();
+        self.table.has_just_started = self.startup_grace_ends_at.is_some();
+        for (subnet, _) in self.subnet_grace_ends_at.extract_if(.., |_, at| *at <= now) {
+            is_changed |= self.table.regained_subnets.remove(&subnet);
+        }
+
         for (name, session) in &mut self.sessions {
             session
                 .recovers_until
@@ -424,6 +436,7 @@ impl HolderExchange {
                 session.timeout_at(self.takeover_delay),
             ]
         });
-        deadlines.flatten().chain(self.return_grace_ends_at).min()
+        let grace_ends = self.subnet_grace_ends_at.values().chain(&self.startup_grace_ends_at);
+        deadlines.flatten().chain(grace_ends.copied()).min()
     }
 }

@@ -57,9 +57,8 @@ const DOUBLE_FAULT_OUTAGES: &[(&[Fault], &[Fault], u32)] = &[
     (&[Fault::ReceivesNothing], &[Fault::Disconnect], 2),
     // Without gossip, the peers learn of the node's state only from its IPv6 heartbeats.
     (&[Fault::NoIpv4], &[Fault::NoCarrier, Fault::NoIpv6], 1),
-    // Without preemption, a node that has just returned waits for a peer that it still misses or that has lost a subnet.
+    // Without preemption, a node that has just returned waits for a peer that it still misses.
     (&[Fault::Isolation], &[Fault::PeerCut], 1),
-    (&[Fault::Crash], &[Fault::NoIpv6], 3),
 ];
 /// An agent behind a firewall takes all VIPs after 30 s, and soon releases them because it is isolated. Their owners
 /// announce them again within this time.

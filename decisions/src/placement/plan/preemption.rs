@@ -86,7 +86,7 @@ pub(super) fn is_holder_unknown(input: &PlanInput<'_>, vip: IpAddr) -> bool {
         |peer: &CandidateNode| !peer.is_withdrawn && peer.has_subnet_of(vip) && peer.penalty(vip) <= own_penalty;
     let table = input.holders;
     let may_return =
-        |name: &str| table.has_just_returned && table.peers.get(name).is_some_and(|it| it.held.contains(vip));
+        |name: &str| table.has_just_regained(vip) && table.peers.get(name).is_some_and(|it| it.held.contains(vip));
     let mut awaited = table.awaited_peers();
     awaited.any(|name| may_return(name) || input.candidates.get(name).is_none_or(could_keep))
 }
@@ -99,18 +99,15 @@ pub(super) fn is_holder_returning(
     is_alive: impl Fn(&str, &CandidateNode) -> bool,
 ) -> bool {
     let (table, vip) = (input.holders, shared.ip);
-    if !table.has_just_returned {
-        return false;
-    }
-
-    let is_running = |name: &str| {
-        let peer = input.candidates.get(name);
-        table.has_status(name, ListStatus::Current) && peer.is_some_and(|it| !it.is_withdrawn && is_alive(name, it))
+    let Some(&holder) = table.holders_of(input.local_node, vip).first() else {
+        let is_unknown = |name: &str| name != input.local_node && !table.peers.contains_key(name);
+        return table.has_just_started && shared.recorded_owner().is_some_and(is_unknown);
     };
-    let has_suspended = |name: &str| table.peers.get(name).is_some_and(|it| it.held.suspended.contains(&vip));
-    let is_unknown = |name: &str| name != input.local_node && !table.peers.contains_key(name);
-    match table.holders_of(input.local_node, vip).first() {
-        Some(holder) => has_suspended(holder) || is_running(holder),
-        None => shared.recorded_owner().is_some_and(is_unknown),
-    }
+    let Some((entry, node)) = table.peers.get(holder).zip(input.candidates.get(holder)) else {
+        return false;
+    };
+
+    // A holder that has resumed the VIP reports that before its gossip offers the subnet again.
+    let is_running = entry.status == ListStatus::Current && is_alive(holder, node);
+    table.has_just_regained(vip) && !node.is_withdrawn && (is_running || entry.held.suspended.contains(&vip))
 }

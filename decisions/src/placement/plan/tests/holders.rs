@@ -157,11 +157,12 @@ fn suspended_vip_returns_to_its_node_unless_another_node_has_taken_it() {
 }
 
 #[test]
-fn only_a_node_that_has_just_returned_waits_for_the_link_of_the_holder() {
-    for (has_just_returned, expected) in [(true, "nobody HolderUnknown"), (false, WORKER_11)] {
+fn only_a_node_that_has_regained_the_same_subnet_waits_for_the_link_of_the_holder() {
+    for (subnet, expected) in [("10.31.0.0/16", "nobody HolderUnknown"), ("10.32.0.0/16", WORKER_11)] {
         let mut cluster = cluster_with_holders(WORKER_11, NO_PREEMPTION, &[(MASTER, 1)]);
         cluster.candidates.get_mut(MASTER).unwrap().addresses.clear();
-        cluster.holders.has_just_returned = has_just_returned;
+        cluster.holders.has_just_started = true;
+        cluster.holders.regained_subnets = [subnet.parse().unwrap()].into();
         assert_eq!(owner(&cluster), expected);
     }
 }
