@@ -108,6 +108,7 @@ pub(super) fn is_holder_returning(
     };
 
     // A holder that has resumed the VIP reports that before its gossip offers the subnet again.
+    let lacks_link = entry.held.suspended.contains(&vip) || !node.has_subnet_of(vip);
     let is_running = entry.status == ListStatus::Current && is_alive(holder, node);
-    table.has_just_regained(vip) && !node.is_withdrawn && (is_running || entry.held.suspended.contains(&vip))
+    table.has_just_regained(vip) && !node.is_withdrawn && (lacks_link || is_running)
 }
