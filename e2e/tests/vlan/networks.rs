@@ -35,7 +35,7 @@ fn vlan_with_node_addresses_reaches_other_services_by_their_gateway() -> Result<
         wait_for_plugin(
             &lab,
             &["check"],
-            &["PLB311", "hosts of 192.168.56.0/24", "set gateway"],
+            &["PLB311", "hosts in 192.168.56.0/24", "set gateway"],
             true,
         )
         .await?;
