@@ -31,8 +31,8 @@ outside ───── router ──────┬─────────�
 
 const CLUSTER_STEP: (&str, &str) = (
     "A Kubernetes cluster",
-    "Three nodes, a router and two clients, each in a network namespace of this machine; etcd, the API server, the \
-     controllers and kube-proxy are the real ones.",
+    "Three nodes, a router and two clients, each in its own network namespace. The cluster runs real Kubernetes: \
+     etcd, the API server, the controllers and kube-proxy.",
 );
 
 /// The words before the first step, and its heading: what follows takes seconds.
@@ -43,7 +43,7 @@ pub(crate) fn print_intro(screen: &mut DemoPrinter) {
     for node in ["m", "w11", "w12"] {
         screen.highlight(node, AnsiStyle::Yellow);
     }
-    screen.print_line("From a LoadBalancer Service to an address that answers. Everything below is real and checked.");
+    screen.print_line("This demo runs LoadBalancer Services on a real cluster and checks the result of each step.");
     screen.begin_step(CLUSTER_STEP.0, CLUSTER_STEP.1);
 }
 
@@ -52,7 +52,7 @@ pub(crate) async fn run(lab: &Lab, screen: &mut DemoPrinter) -> Result<()> {
     show_cluster(lab, screen).await.context(CLUSTER_STEP.0)?;
     screen
         .run_step(
-            "Installed",
+            "Installation",
             "One kubectl apply installs Bellwether. The allocator runs on m and an agent on every node, each with only \
              its ServiceAccount's permissions.",
             async |screen| show_install(lab, screen).await,
@@ -70,9 +70,9 @@ pub(crate) async fn run(lab: &Lab, screen: &mut DemoPrinter) -> Result<()> {
 
     screen
         .run_step(
-            "What the Services say",
+            "Annotations and events",
             "Look at the annotations and events of one local and one routed Service: one node announces the local VIP, \
-             all nodes the routed one.",
+             and all nodes announce the routed VIP.",
             async |screen| show_descriptions(lab, screen).await,
         )
         .await?;
@@ -94,7 +94,7 @@ pub(crate) async fn run(lab: &Lab, screen: &mut DemoPrinter) -> Result<()> {
     screen
         .run_step(
             "Local VIPs: a client's ARP cache",
-            "Look at the MAC addresses: each local VIP is at one node.",
+            "Each local VIP resolves to one node's MAC address.",
             async |screen| show_neighbors(lab, screen).await,
         )
         .await?;
@@ -102,8 +102,8 @@ pub(crate) async fn run(lab: &Lab, screen: &mut DemoPrinter) -> Result<()> {
     screen
         .run_step(
             "VIPs in the kernel",
-            "Local VIPs are on the owner's eth0 with the interface's own mask; \
-             routed VIPs are on kube-lb0 of every node.",
+            "Local VIPs are on the owner's eth0 with the subnet's prefix length. \
+             Routed VIPs are on every node's kube-lb0.",
             async |screen| show_addresses(lab, screen).await,
         )
         .await?;
@@ -111,7 +111,7 @@ pub(crate) async fn run(lab: &Lab, screen: &mut DemoPrinter) -> Result<()> {
     screen
         .run_step(
             "Requests spread over the nodes",
-            "Every request below has a source port of its own, which selects the node that serves it.",
+            "Every request below uses a different source port, which selects the node that serves it.",
             async |screen| show_request_spread(lab, screen, has_dsr).await,
         )
         .await?;
@@ -358,7 +358,7 @@ async fn show_neighbors(lab: &Lab, screen: &mut DemoPrinter) -> Result<String> {
 
     let counts: Vec<_> = counts
         .iter()
-        .map(|(node, count)| format!("{count} at {node}"))
+        .map(|(node, count)| format!("{count} on {node}"))
         .collect();
     screen.print_output(table.iter().map(format_neighbor));
     Ok(format!("VIPs: {}", counts.join(", ")))
