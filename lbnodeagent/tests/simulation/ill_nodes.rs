@@ -24,17 +24,7 @@ fn options(scenario: Scenario, least_nodes: usize, seconds: u32) -> impl Fn(u64)
 fn healthy_node_serves_while_fault_lasts() {
     let limits = HOST_FAULTS.map(|illness| (illness, 6)).into_iter();
     for (illness, seconds) in limits.chain([(Illness::PacketLoss, 15)]) {
-        let options_for_seed = |seed| {
-            let mut options = options(Scenario::IllNodes(illness), 2, 28)(seed);
-            // A restarted agent treats a missing route as a fault only if most nodes have one. With two or four nodes,
-            // half of them lose it, so those runs end before the restart.
-            if illness == Illness::NoRoute && options.nodes != 3 {
-                options.duration = 18 * SECOND;
-            }
-            options
-        };
-
-        simulate(6, options_for_seed, |sim| {
+        simulate(6, options(Scenario::IllNodes(illness), 2, 28), |sim| {
             let outage = sim.longest_outage;
             assert!(outage < seconds * SECOND, "seed {}: {illness:?}: {outage:?}", sim.seed);
         });
