@@ -11,7 +11,8 @@ cluster := $(compile) curl iproute2 iptables nftables procps
 demo := $(cluster) bird2 frr
 unit := $(images) conntrack curl iproute2 iptables nftables openssl procps
 vm := $(cluster) bird2 busybox-static conntrack containernetworking-plugins frr ipset iputils-arping kmod qemu-system-x86 tcpdump
-smoke := $(unit) $(demo) gobgpd iputils-arping iputils-ping shellcheck tcpdump
+quick := $(demo) conntrack git shellcheck
+smoke := $(quick) $(unit) apt dpkg gobgpd iputils-arping iputils-ping tcpdump
 test := $(smoke) $(vm) avahi-daemon chromium containerd python3-pip runc
 conformance := $(cluster) bird2 containerd containernetworking-plugins jq netcat-openbsd runc wget
 failover := $(smoke) keepalived
@@ -24,7 +25,7 @@ PACKAGES := $(test)
 
 ifneq ($(shell id -u),0)
 # Fail before minutes of compiling.
-ifneq ($(filter demo lab test test-all smoke smoke-labs short-tests slow-tests unit e2e versions conformance calico cilium flannel vm kubeadm firewalls without-dup platforms bench% soak% %-test,$(MAKECMDGOALS)),)
+ifneq ($(filter demo lab test test-all quick-tests quick-labs smoke smoke-tests smoke-labs slow-tests unit e2e versions conformance calico cilium flannel vm kubeadm firewalls without-dup platforms bench% soak% %-test,$(MAKECMDGOALS)),)
 $(error The tests and the lab create network namespaces and need root: sudo make $(MAKECMDGOALS))
 endif
 # Cargo cannot replace the files that `sudo make` left in target/.
@@ -49,8 +50,8 @@ ifneq ($(filter test test-all smoke check,$(MAKECMDGOALS)),)
 MAKEFLAGS += --keep-going
 endif
 
-# The demo and the short tests run on any Kubernetes that needs no compiler (e2e/kubernetes/build). All other targets need the newest.
-ifeq ($(filter demo% lab test smoke% prepare%,$(MAKECMDGOALS)),)
+# The demo, `make test` and `make smoke` run on any Kubernetes that needs no compiler (e2e/kubernetes/build). All other targets need the newest.
+ifeq ($(filter demo% lab test quick% smoke% prepare%,$(MAKECMDGOALS)),)
 export KUBERNETES ?= newest
 endif
 
@@ -70,10 +71,27 @@ build_optimised := cargo build $(optimised) --bins
 # again. Each command selects the whole workspace, since the selection decides the features of dependencies.
 lint_wrapper := RUSTC_WORKSPACE_WRAPPER="$(CURDIR)/.cargo/lint"
 cargo_test := $(lint_wrapper) cargo test --locked --workspace
+only_packages = --config 'target."cfg(all())".runner = ["$(CURDIR)/.ci/only-packages", "$(1)"]'
+
+# Names of the test programs whose path matches a pattern. New files are found without a change here.
+TEST_ROOTS := $(filter-out e2e/% %/simulation.rs,$(wildcard */tests/*.rs */tests/*/main.rs))
+test_names = $(notdir $(basename $(patsubst %/main.rs,%,$(filter $(1),$(TEST_ROOTS)))))
 
 # The programs of `make unit`. The demo contains tests, too.
-TEST_ROOTS := $(filter-out e2e/% %/simulation.rs,$(wildcard */tests/*.rs */tests/*/main.rs))
-UNITS := --lib --bin demo $(patsubst %,--test %,$(notdir $(basename $(TEST_ROOTS:/main.rs=))))
+UNITS := --lib --bin demo $(addprefix --test ,$(call test_names,%))
+
+# `make test` and `make smoke` divide those programs and the simulation between them.
+KERNEL_TESTS := $(call test_names,lbnodeagent/%)
+SMOKE_TESTS := $(call test_names,fuzz/% xtask/%)
+QUICK_TESTS := $(filter-out $(KERNEL_TESTS) $(SMOKE_TESTS),$(call test_names,%))
+# `make smoke` runs the library tests of these packages. Excluding them changes no feature of a dependency while xtask stays selected.
+SMOKE_LIBRARIES := fuzz kubectl-purelb
+QUICK_LIBRARIES := $(SMOKE_LIBRARIES:%=--exclude %) --lib --bin demo
+# `make test` runs the simulations whose names contain one of these, and `make smoke` all others.
+QUICK_SIMULATIONS := split_brain:: fault_pairs::sample_of_pairs_heals failures::random_failures
+
+# Number of kernel test programs that run at a time. They mostly wait.
+KERNEL_JOBS ?= 3
 
 # Rounds of `make bench-failover`.
 ROUNDS ?= 20
@@ -123,6 +141,15 @@ $(if $(filter file,$(origin PARTS)),$(if $(LEFT_OUT),printf '%s\n' $(LEFT_OUT);)
 exit $$status
 endef
 
+# Makes the first targets, which mostly wait. The second ones use the idle CPUs at the lowest priority, and their output follows.
+define with_background
+log=$$(mktemp); trap 'rm "$$log"' EXIT; status=0; \
+nice -n 19 $(MAKE) --no-print-directory --keep-going $(2) >"$$log" 2>&1 & \
+$(MAKE) --no-print-directory --keep-going $(1) || status=1; \
+wait $$! || status=1; \
+cat "$$log"; exit $$status
+endef
+
 # Makes two targets at a time, which share the terminal's line of progress (e2e/progress).
 define side_by_side
 PROGRESS=$$(mktemp -d); export PROGRESS; trap 'rm -r "$$PROGRESS"' EXIT; \
@@ -134,11 +161,11 @@ endef
 demo: demo-build ## Show a cluster with six Services and a node failure (KEEP=1 leaves it running)
 	@KEEP=$(KEEP) target/debug/demo
 
-test smoke: PARTS := prepare format shellcheck short-tests smoke-labs
-test smoke: LEFT_OUT := '' \
-  'Left out: the labs that e2e/smoke.txt lacks, such as those of upgrades, kubelets and the browser; most seeds of the simulation;' \
-  'the oldest Kubernetes; the virtual machine; and the check of the dependencies. To run them: sudo make test-all'
-test: ## Run the short tests: format, lints, unit, kernel and chart tests, some simulations, and the labs of e2e/smoke.txt
+test: PARTS := prepare format shellcheck quick-tests quick-labs
+test: LEFT_OUT := '' \
+  'Left out: the tests of the chart, the docs and the scripts, most simulations, and all but a few labs.' \
+  'The next tier: sudo make smoke. Everything: sudo make test-all'
+test: needs-quick ## Run the short tests: lints, unit and kernel tests, a few simulations, and the labs of e2e/quick.txt
 	+@$(run_parts)
 
 check: format check-tests ## Check format and lints, and run the tests that need only Rust: no root, no cluster
@@ -174,7 +201,11 @@ demo-programs:
 
 ##@ Parts of the tests
 
-smoke: ## The same as `make test`
+smoke: PARTS := smoke-build smoke-tests smoke-labs
+smoke: LEFT_OUT := '' \
+  'Left out: what make test runs; the labs that e2e/smoke.txt lacks, such as those of upgrades, kubelets and the browser; most seeds of' \
+  'the simulation; the oldest Kubernetes; the virtual machine; and the check of the dependencies. To run them: sudo make test-all'
+smoke: needs-smoke ## Run the tier after `make test`: the chart, docs, scripts, the other simulations, and the labs of e2e/smoke.txt
 	+@$(run_parts)
 
 lint: format rustdoc ## Check formatting, and run rustdoc and clippy, also on the tests that need root
@@ -191,8 +222,37 @@ shellcheck: ## Check the shell scripts
 	git grep -l -E '^#!(/usr/bin/env |/bin/)(ba)?sh|^# shellcheck shell=' -- ':!*.rs' ':!*.md' ':!*.yaml' | xargs shellcheck --severity warning
 
 # Compiles the tests of `make test` while their tools arrive.
-prepare: needs-smoke needs-rust
-	+@$(call side_by_side,prepare-tools prepare-tests)
+prepare: needs-quick needs-rust
+	+@$(call side_by_side,demo-kubernetes prepare-tests)
+
+prepare-tests:
+	@unset MAKEFLAGS; { \
+	  $(cargo_test) $(addprefix --test ,$(KERNEL_TESTS) $(QUICK_TESTS) simulation quick_labs) --no-run && \
+	  $(cargo_test) $(QUICK_LIBRARIES) --no-run; \
+	} 2>&1 | e2e/progress "crates compiled"
+
+quick-tests:
+	+@$(call with_background,-j $(KERNEL_JOBS) --output-sync $(KERNEL_TESTS:%=kernel-test-%),quick-libraries quick-programs quick-simulations)
+
+# Cargo would warn that it cannot reach make's job server.
+kernel-test-%:
+	MAKEFLAGS= $(cargo_test) --quiet --test $*
+
+quick-libraries:
+	$(cargo_test) --quiet --no-fail-fast $(QUICK_LIBRARIES)
+
+quick-programs:
+	$(cargo_test) --quiet --no-fail-fast $(QUICK_TESTS:%=--test %)
+
+quick-simulations:
+	SIMULATION_PERCENT=20 $(cargo_test) --quiet --test simulation -- $(QUICK_SIMULATIONS)
+
+quick-labs: needs-quick needs-rust demo-kubernetes
+	@e2e/labs --quick --test-threads $(THREADS) --exact $$(grep -v '^#' e2e/quick.txt)
+
+# Compiles the tests of `make smoke` while their tools arrive.
+smoke-build: needs-smoke needs-rust
+	+@$(call side_by_side,prepare-tools smoke-programs)
 
 prepare-tools: needs-smoke
 	@e2e/kubernetes/build >/dev/null
@@ -201,30 +261,33 @@ prepare-tools: needs-smoke
 	@charts/monitoring/prometheus >/dev/null
 	@images/routing --lab >/dev/null
 
-prepare-tests:
+smoke-programs:
 	@unset MAKEFLAGS; $(cargo_test) $(UNITS) --test labs --test simulation --bench decisions --no-run 2>&1 | e2e/progress "crates compiled"
 
+smoke-tests:
+	+@$(call with_background,smoke-units,smoke-simulations chart)
+
+smoke-units:
+	status=0; \
+	$(cargo_test) --quiet --no-fail-fast --lib $(call only_packages,$(SMOKE_LIBRARIES)) || status=1; \
+	$(cargo_test) --quiet --no-fail-fast $(SMOKE_TESTS:%=--test %) || status=1; \
+	PURELB_WITHOUT_DUP=true $(cargo_test) --quiet --test forwarding || status=1; \
+	$(cargo_test) --quiet --no-fail-fast --doc || status=1; \
+	exit $$status
+
+smoke-simulations:
+	SIMULATION_PERCENT=20 $(cargo_test) --quiet --test simulation -- $(QUICK_SIMULATIONS:%=--skip %)
+
 unit: needs-unit needs-rust ## Run unit and property tests, and test the node agent against the kernel
-	@$(cargo_test) $(UNITS) $(LABS) --bench decisions --no-run 2>&1 | e2e/progress "crates compiled"
+	@$(cargo_test) $(UNITS) $(LABS) --test quick_labs --bench decisions --no-run 2>&1 | e2e/progress "crates compiled"
 	$(BESIDE_TESTS) status=0; \
 	$(cargo_test) --quiet --no-fail-fast $(UNITS) || status=1; \
 	PURELB_WITHOUT_DUP=true $(cargo_test) --quiet --test forwarding || status=1; \
 	$(cargo_test) --quiet --no-fail-fast --doc || status=1; \
 	exit $$status
 
-# The unit tests mostly wait, so the simulation and the chart's tests use the idle CPUs at the lowest priority.
-short-tests:
-	+@log=$$(mktemp); trap 'rm "$$log"' EXIT; status=0; \
-	nice -n 19 $(MAKE) --no-print-directory some-seeds chart >"$$log" 2>&1 & \
-	$(MAKE) --no-print-directory unit || status=1; \
-	wait $$! || status=1; \
-	cat "$$log"; exit $$status
-
 chart: needs-chart ## Test the chart, and check that install.yaml matches it
 	charts/test
-
-some-seeds: needs-compile needs-rust
-	SIMULATION_PERCENT=20 $(cargo_test) --quiet --test simulation
 
 simulation: needs-compile ## Run clusters of agents in virtual time, with all seeds
 	cargo test $(optimised) -- --include-ignored
@@ -439,7 +502,7 @@ protocol: ## Generate ipam/src/generated.rs from ipam.proto
 setup: ## Install the system packages of `make test-all` that are missing (apt, as root). Other targets install their own
 	@.ci/packages $(PACKAGES)
 
-NEEDS := $(addprefix needs-,compile chart images cluster demo unit smoke test conformance failover api vm cilium flannel firewalls)
+NEEDS := $(addprefix needs-,compile chart images cluster demo quick unit smoke test conformance failover api vm cilium flannel firewalls)
 .PHONY: $(NEEDS)
 
 $(NEEDS): needs-%:
@@ -490,7 +553,7 @@ kubernetes: needs-cluster needs-images needs-rust ## Download or build the newes
 	@charts/helm/build >/dev/null
 	@images/routing --lab >/dev/null
 
-cgroups: ## Prepare the control groups of a forge's container for the labs
+cgroups: ## Prepare the control groups of a CI container for the labs
 	@.ci/cgroups
 
 clean: ## Remove target/ (the Kubernetes programs stay in their cache)

@@ -95,34 +95,111 @@ fn every_target_with_labs_fetches_the_routing_images_first() {
     let targets: Vec<String> = rule.captures_iter(&makefile).map(|rule| rule[1].to_owned()).collect();
     assert!(targets.len() > 10, "{targets:?}");
 
-    for target in targets {
-        let commands = make_dry_run(&target).join("\n");
+    for target in targets.iter().filter(|target| *target != "quick-labs") {
+        let commands = make_dry_run(target).join("\n");
         let (before, _) = commands.split_once("e2e/labs").unwrap();
         assert!(before.contains("images/routing --lab"), "make {target}");
     }
 }
 
 #[test]
-fn make_test_is_short_and_names_the_rest() {
-    let commands = make_dry_run("test");
-    let all_commands = commands.join("\n");
-    for slow in [
+fn short_tiers_need_no_slow_tools_and_name_the_rest() {
+    let slow = [
         "released/build",
         "optimised",
         "vm/build",
         "build --all",
         "chromium",
         "qemu",
-    ] {
-        assert!(!all_commands.contains(slow), "make test needs {slow}");
+    ];
+    let only_smoke = ["helm/build", "images/routing", "monitoring/prom", "--test labs"];
+    let tiers = [
+        ("test", "cargo fmt", [&slow[..], &only_smoke].concat()),
+        ("smoke", "charts/test", slow.to_vec()),
+    ];
+
+    for (target, own_part, forbidden) in tiers {
+        let commands = make_dry_run(target).join("\n");
+        for tool in forbidden {
+            assert!(!commands.contains(tool), "make {target} needs {tool}");
+        }
+        for part in [own_part, "--lib", "--test simulation", "e2e/labs"] {
+            assert!(commands.contains(part), "make {target} lacks {part}");
+        }
+        assert!(commands.ends_with(": sudo make test-all"), "{commands}");
     }
-    for part in ["cargo fmt", "charts/test", "--lib", "--test simulation", "e2e/labs"] {
-        assert!(all_commands.contains(part), "make test lacks {part}");
+}
+
+/// The commands of these targets that run tests with cargo.
+fn cargo_test_runs(targets: &[&str]) -> Vec<String> {
+    let commands = targets.iter().flat_map(|target| make_dry_run(target));
+    let runs = commands.filter(|command| command.contains("cargo test") && !command.contains("--no-run"));
+    runs.collect()
+}
+
+/// The values of all occurrences of an option in a command.
+fn option_values<'a>(command: &'a str, option: &str) -> Vec<&'a str> {
+    let words: Vec<&str> = command.split_whitespace().collect();
+    let pairs = words.windows(2).filter(|pair| pair[0] == option);
+    pairs.map(|pair| pair[1]).collect()
+}
+
+#[test]
+fn make_test_and_smoke_run_each_program_of_make_unit_once() {
+    let programs = |targets| {
+        let mut programs = Vec::new();
+        for command in cargo_test_runs(targets) {
+            let is_without_dup = command.contains("PURELB_WITHOUT_DUP");
+            let names = [option_values(&command, "--test"), option_values(&command, "--bin")].concat();
+            let names = names.into_iter().chain(command.matches("--doc"));
+            programs.extend(names.map(|name| (name.to_owned(), is_without_dup)));
+        }
+        programs.retain(|(name, _)| name != "simulation");
+        programs.sort();
+        programs
+    };
+
+    let expected = programs(&["unit"]);
+    assert!(expected.len() > 20, "{expected:?}");
+    assert_eq!(programs(&["test", "smoke"]), expected);
+}
+
+/// The commands with which `make test` and `make smoke` run the tests that `selection` selects.
+fn divided_runs(selection: &str) -> [String; 2] {
+    ["test", "smoke"].map(|target| {
+        let mut runs = cargo_test_runs(&[target]);
+        runs.retain(|command| command.contains(selection));
+        assert_eq!(runs.len(), 1, "make {target}: {runs:?}");
+        runs.remove(0)
+    })
+}
+
+#[test]
+fn make_smoke_runs_the_libraries_that_make_test_excludes() {
+    let [quick, smoke] = divided_runs(" --lib ");
+    let excluded = option_values(&quick, "--exclude").join(" ");
+    assert!(smoke.contains(&format!("only-packages\", \"{excluded}\"]")), "{smoke}");
+
+    for (package, is_run) in [("kubectl-purelb", true), ("fuzz", true), ("purelb", false)] {
+        let mut runner = Command::new(repo_root().join(".ci/only-packages"));
+        runner.args([&excluded, "false"]).env("CARGO_PKG_NAME", package);
+        assert_eq!(runner.status().unwrap().success(), !is_run, "{package}");
     }
-    assert!(
-        commands.last().unwrap().ends_with(": sudo make test-all"),
-        "{all_commands}"
-    );
+}
+
+#[test]
+fn make_smoke_skips_only_the_simulations_of_make_test() {
+    let [quick, smoke] = divided_runs("--test simulation");
+    let filters: Vec<&str> = quick.split_once(" -- ").unwrap().1.split(' ').collect();
+    assert_eq!(option_values(&smoke, "--skip"), filters);
+
+    // The test program ignores a filter that matches nothing.
+    for filter in filters {
+        let (module, test) = filter.split_once("::").unwrap();
+        let file = repo_root().join(format!("lbnodeagent/tests/simulation/{module}.rs"));
+        let source = fs::read_to_string(file).unwrap_or_default();
+        assert!(source.contains(&format!("#[test]\nfn {test}")), "no test {filter}");
+    }
 }
 
 /// Cargo compiles the workspace anew for each other wrapper, selection of packages, or choice of incremental builds.
@@ -137,7 +214,7 @@ fn test_commands_share_one_build() {
     let prefix = format!("{}  ", wrapper.display());
     for command in [
         "make check",
-        "make test PARTS='prepare-tests unit some-seeds'",
+        "make test PARTS='prepare-tests quick-tests smoke-programs smoke-units smoke-simulations unit'",
         "e2e/labs",
     ] {
         let mut shell = Command::new("sh");
@@ -254,9 +331,19 @@ fn make_test_ends_with_tests_that_did_not_run() {
 
 /// The test program ignores a name that it does not have.
 #[test]
-fn smoke_labs_exist() {
-    let list = fs::read_to_string(repo_root().join("e2e/smoke.txt")).unwrap();
-    for lab in list.lines().filter(|line| !line.starts_with('#')) {
+fn listed_labs_exist_and_are_in_one_tier() {
+    let read = |file| fs::read_to_string(repo_root().join(file)).unwrap();
+    let (quick, smoke) = (read("e2e/quick.txt"), read("e2e/smoke.txt"));
+
+    let quick_program = read("e2e/tests/quick_labs.rs");
+    for lab in quick.lines().filter(|line| !line.starts_with('#')) {
+        let (module, _) = lab.split_once("::").unwrap();
+        let declaration = format!("\nmod {module};");
+        assert!(quick_program.contains(&declaration), "quick_labs.rs lacks {module}");
+        assert!(!smoke.lines().any(|line| line == lab), "both lists have {lab}");
+    }
+
+    for lab in quick.lines().chain(smoke.lines()).filter(|line| !line.starts_with('#')) {
         let (module, test) = lab.rsplit_once("::").unwrap();
         let file = format!("e2e/tests/{}.rs", module.replace("::", "/"));
         let source = fs::read_to_string(repo_root().join(&file)).unwrap_or_default();
@@ -397,7 +484,7 @@ fn ci_uses_a_temporary_empty_cache() {
     let [cache, entries, arguments] = record.lines().collect::<Vec<_>>()[..] else {
         panic!("{record}");
     };
-    assert_eq!((entries.trim(), arguments), ("0", "test"));
+    assert_eq!((entries.trim(), arguments), ("0", "test smoke"));
     assert!(
         !cache.is_empty() && !Path::new(cache).exists() && Path::new(cache) != repo_root(),
         "{cache}"
@@ -417,7 +504,7 @@ fn ci_reuses_only_compiled_dependencies() {
 
     fs::write(
         checkout.join("Makefile"),
-        "test:\n\tcargo build --offline --color never\n",
+        "smoke:\ntest:\n\tcargo build --offline --color never\n",
     )
     .unwrap();
     fs::create_dir(checkout.join(".ci")).unwrap();
