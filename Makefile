@@ -7,9 +7,9 @@ SHELL := /bin/bash
 compile := build-essential ca-certificates
 chart := ca-certificates curl jq
 images := $(compile) jq
-cluster := $(compile) curl iproute2 iptables nftables procps
+cluster := $(compile) curl iproute2 iptables mount nftables procps util-linux
 demo := $(cluster) bird2 frr
-unit := $(images) conntrack curl iproute2 iptables nftables openssl procps
+unit := $(images) conntrack curl iproute2 iptables mount nftables openssl procps util-linux
 vm := $(cluster) bird2 busybox-static conntrack containernetworking-plugins frr ipset iputils-arping kmod qemu-system-x86 tcpdump
 quick := $(demo) conntrack git shellcheck
 smoke := $(quick) $(unit) apt dpkg gobgpd iputils-arping iputils-ping tcpdump
@@ -23,11 +23,19 @@ firewalls := $(cluster) dbus-daemon firewalld ufw
 # The packages of `make setup`.
 PACKAGES := $(test)
 
-ifneq ($(shell id -u),0)
 # Fail before minutes of compiling.
-ifneq ($(filter demo lab test test-all quick-tests quick-labs smoke smoke-tests smoke-labs slow-tests unit e2e versions conformance calico cilium flannel vm kubeadm firewalls without-dup platforms bench% soak% %-test,$(MAKECMDGOALS)),)
-$(error The tests and the lab create network namespaces and need root: sudo make $(MAKECMDGOALS))
+LAB_TARGETS := demo lab test test-all quick-tests quick-labs smoke smoke-tests smoke-labs slow-tests unit e2e versions conformance calico \
+  cilium flannel vm kubeadm firewalls without-dup platforms bench% soak% %-test
+ifneq ($(filter $(LAB_TARGETS),$(MAKECMDGOALS)),)
+obstacle := $(shell "$(dir $(lastword $(MAKEFILE_LIST))).ci/lab-obstacle" $(MAKECMDGOALS))
+else ifneq ($(filter check,$(MAKECMDGOALS)),)
+obstacle := $(if $(filter Linux,$(shell uname -s)),,'make check' needs Linux. Here you can test the plugin: cargo test --package kubectl-purelb)
 endif
+ifneq ($(obstacle),)
+$(error $(obstacle))
+endif
+
+ifneq ($(shell id -u),0)
 # Cargo cannot replace the files that `sudo make` left in target/.
 ifneq ($(shell find target -maxdepth 4 -user root -print -quit 2>/dev/null),)
 check check-tests lint rustdoc: export CARGO_TARGET_DIR ?= $(HOME)/.cache/purelb/target

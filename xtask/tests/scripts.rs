@@ -453,6 +453,27 @@ fn labs_without_root_fail_before_compiling() {
 }
 
 #[test]
+fn labs_without_linux_or_namespaces_fail_before_compiling() {
+    let cases = [
+        ("uname", "echo Darwin", ["needs Linux", "cargo install"]),
+        ("unshare", "echo denied >&2; exit 1", ["(denied)", "make check"]),
+        ("unshare", "echo 'CapEff: 200000'", ["CAP_NET_ADMIN", "make check"]),
+    ];
+
+    for (program, script, expected) in cases {
+        let work = temp_dir("lab-obstacle");
+        fs::create_dir(work.join("bin")).unwrap();
+        write_script(&work.join("bin").join(program), script);
+        for target in ["demo", "test"] {
+            let output = make_as(&work, 0, &[target]);
+            let text = combined_output(&output);
+            assert!(!output.status.success() && output.stdout.is_empty(), "{text}");
+            assert!(expected.iter().all(|words| text.contains(words)), "{text}");
+        }
+    }
+}
+
+#[test]
 fn check_avoids_target_directory_of_root() {
     let work = temp_dir("root-target");
     let output = combined_output(&make_as(&work, 1000, &["check"]));

@@ -102,6 +102,27 @@ fn conflicting_packages_are_not_installed() {
     );
 }
 
+#[test]
+fn system_without_apt_lists_missing_programs_until_they_are_installed() {
+    let tools = FakeTools::new("packages-no-apt");
+    let bin = tools.directory.join("bin");
+    std::os::unix::fs::symlink("/bin/bash", bin.join("bash")).unwrap();
+    tools.add_program("make", ":");
+    let check = || {
+        let packages = ["build-essential", "imaginary", "imaginary"];
+        tools.run(".ci/packages", &packages, &[("PATH", bin.to_str().unwrap())])
+    };
+
+    let (passed, output, _) = check();
+    let list = ":\n  build-essential: cc stdio.h\n  imaginary: imaginary\n";
+    assert!(!passed && output.ends_with(list), "{output}");
+
+    tools.add_program("cc", ":");
+    tools.add_program("imaginary", ":");
+    let (passed, output, _) = check();
+    assert!(passed && output.is_empty(), "{output}");
+}
+
 /// Serves the releases of Kubernetes and etcd. A program's content is its name, except for the file `CORRUPT`.
 const RELEASE_SERVER: &str = r#"for last; do url=$last; done
 while [ "$1" != --output ]; do shift; done
