@@ -82,6 +82,19 @@ fill_directory() { # NAME 'FILES' FETCH
   [[ $(missing_files "$cache/$tool_name" "$2") ]] || echo "fetched $tool_name in $((SECONDS - tool_started)) s" >&2
 }
 
+download_file() { # URL FILE
+  curl --fail --silent --location --connect-timeout 5 --retry 2 --output "$2" "$1"
+}
+
+# This machine's architecture, as official downloads name it.
+go_architecture() {
+  case $(uname -m) in
+  x86_64) echo amd64 ;;
+  aarch64) echo arm64 ;;
+  *) return 1 ;;
+  esac
+}
+
 # The version of a module in a go.mod.
 pinned_version() { # GO.MOD MODULE
   awk -v module="$2" '{ sub("^require ", "") } $1 == module && $2 ~ /^v/ { print $2 }' "$1"

@@ -154,12 +154,13 @@ const KUBERNETES_PROGRAMS: [&str; 5] = [
     "kubectl",
 ];
 
-/// A machine with an empty cache, these two sources of tools, and a Go that fails.
+/// A machine with an empty cache, these two sources of tools, and a Go and a Helm that fail.
 fn fake_sources(name: &str, curl: &str, micromamba: &str) -> FakeTools {
     let tools = FakeTools::new(name);
     tools.add_program("curl", curl);
     tools.add_program("micromamba", micromamba);
     tools.add_program("go", r#"echo "go $1" >>"$log"; exit 1"#);
+    tools.add_program("helm", "exit 1");
     tools.add_program("uname", "echo x86_64");
     tools
 }
@@ -245,6 +246,47 @@ fn tool_directory_names_the_version_in_it() {
             matches!(&files[..], [(name, _)] if name.ends_with(version.unwrap())),
             "{files:?}"
         );
+    }
+}
+
+#[test]
+fn helm_comes_from_path_if_its_version_suits() {
+    for (script, version, expected) in [
+        ("charts/helm/build", "v3.100.2", "helm-path-3.100.2"),
+        ("charts/helm/build", "v3.9.0", "helm-3.19.0"),
+        ("charts/helm/build", "v4.3.0", "helm-3.19.0"),
+        ("charts/helm/build4", "v4.3.0", "helm-path-4.3.0"),
+    ] {
+        let tools = fake_sources("helm-path", "exit 6", CONDA);
+        tools.add_program("helm", &format!("echo {version}"));
+        let (passed, output, _) = fetch(&tools, script, "");
+        assert!(passed && output.contains(&format!("/{expected}/helm\n")), "{output}");
+    }
+}
+
+/// Serves the releases of Helm.
+const HELM_SERVER: &str = r#"while [ "$1" != --output ]; do shift; done
+mkdir -p "$log.d/linux-amd64"; echo official >"$log.d/linux-amd64/helm"
+pack() { tar --create --gzip --directory "$log.d" --mtime @0 linux-amd64; }
+case $3 in
+*-linux-amd64.tar.gz.sha256sum) pack | sha256sum >"$2" ;;
+*-linux-amd64.tar.gz) pack >"$2" ;;
+esac"#;
+
+#[test]
+fn helm_is_downloaded_without_go_or_conda_if_its_checksum_matches() {
+    for script in ["charts/helm/build", "charts/helm/build4"] {
+        let tools = fake_sources("helm-released", HELM_SERVER, "exit 1");
+        let (passed, output, log) = fetch(&tools, script, "");
+        assert!(passed && log.is_empty(), "{output}{log}");
+        let program = output.lines().next().unwrap();
+        assert_eq!(fs::read_to_string(program).unwrap(), "official\n");
+
+        let server = HELM_SERVER.replace("pack | sha256sum", "echo | sha256sum");
+        let tools = fake_sources("helm-corrupt", &server, "exit 1");
+        let (passed, output, _) = fetch(&tools, script, "");
+        assert!(!passed && output.contains("is not what its checksum says"), "{output}");
+        assert_eq!(cached_files(&tools), []);
     }
 }
 
