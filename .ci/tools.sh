@@ -95,6 +95,29 @@ go_architecture() {
   esac
 }
 
+# The first mirror with this label in apt's lists, if any.
+apt_mirror() { # LABEL
+  apt-get indextargets --format '$(SITE)' 'Created-By: Packages' "Label: $1" | sed -n 1p
+}
+
+# Whether apt takes this machine's packages from Debian. Ubuntu's mirrors have other packages and releases.
+has_debian_mirror() {
+  [[ $(apt-get indextargets --format '$(SITE)' 'Created-By: Packages') ]] || apt-get update -qq >&2
+  [[ $(apt_mirror Debian) ]]
+}
+
+# Prints apt's sources for a release of Debian, the main one first: this machine's mirrors if they are Debian's, else the official ones.
+debian_sources() { # SUITE
+  local mirror=http://ftp.debian.org/debian security_mirror=http://security.debian.org/debian-security
+  local keys=/usr/share/keyrings/debian-archive-keyring.gpg
+  if has_debian_mirror; then mirror=$(apt_mirror Debian) security_mirror=$(apt_mirror Debian-Security); fi
+  [[ -e $keys ]] || "$repository/.ci/packages" debian-archive-keyring >&2 || return
+
+  echo "deb [signed-by=$keys] $mirror $1 main"
+  echo "deb [signed-by=$keys] $mirror $1-updates main"
+  [[ ! $security_mirror ]] || echo "deb [signed-by=$keys] $security_mirror $1-security main"
+}
+
 # The version of a module in a go.mod.
 pinned_version() { # GO.MOD MODULE
   awk -v module="$2" '{ sub("^require ", "") } $1 == module && $2 ~ /^v/ { print $2 }' "$1"

@@ -123,6 +123,38 @@ fn system_without_apt_lists_missing_programs_until_they_are_installed() {
     assert!(passed && output.is_empty(), "{output}");
 }
 
+/// The sources with which a script updates apt's lists, on a machine whose only mirror has this label.
+fn requested_sources(script: &str, arguments: &[&str], label: &str) -> String {
+    let tools = FakeTools::new("debian-mirror");
+    let apt = format!(
+        r#"case "$*" in
+indextargets*'Label: {label}' | indextargets*Packages) echo http://127.0.0.1:1/own ;;
+indextargets*) ;;
+*SourceList=*update*) for option; do [[ $option != *SourceList=* ]] || cat "${{option#*=}}" >"$log"; done; exit 1 ;;
+*) exit 1 ;;
+esac"#
+    );
+    tools.add_program("apt-get", &apt);
+    tools.add_program("apt-cache", "exit 1");
+
+    let cache = tools.directory.join("cache");
+    let variables = [("PURELB_CACHE", cache.to_str().unwrap()), ("KERNEL_SUITE", "")];
+    tools.run(script, arguments, &variables).2
+}
+
+#[test]
+fn debian_packages_come_from_the_machines_mirror_only_on_debian() {
+    let sources = requested_sources("images/routing", &["--lab"], "Debian");
+    let is_own = |line: &str| line.contains(":1/own trixie");
+    assert!(!sources.is_empty() && sources.lines().all(is_own), "{sources}");
+
+    for (script, arguments) in [("images/routing", &["--lab"][..]), ("e2e/vm/build", &[])] {
+        let sources = requested_sources(script, arguments, "Ubuntu");
+        let is_official = |line: &str| line.contains(".debian.org/");
+        assert!(!sources.is_empty() && sources.lines().all(is_official), "{sources}");
+    }
+}
+
 /// Serves the releases of Kubernetes and etcd. A program's content is its name, except for the file `CORRUPT`.
 const RELEASE_SERVER: &str = r#"for last; do url=$last; done
 while [ "$1" != --output ]; do shift; done
