@@ -89,17 +89,17 @@ test_names = $(notdir $(basename $(patsubst %/main.rs,%,$(filter $(1),$(TEST_ROO
 UNITS := --lib --bin demo $(addprefix --test ,$(call test_names,%))
 
 # `make test` and `make smoke` divide those programs and the simulation between them.
-KERNEL_TESTS := $(call test_names,lbnodeagent/%)
-SMOKE_TESTS := $(call test_names,fuzz/% xtask/%)
+KERNEL_TESTS := $(sort $(call test_names,lbnodeagent/%))
+SMOKE_TESTS := controller $(call test_names,fuzz/% xtask/%)
 QUICK_TESTS := $(filter-out $(KERNEL_TESTS) $(SMOKE_TESTS),$(call test_names,%))
 # `make smoke` runs the library tests of these packages. Excluding them changes no feature of a dependency while xtask stays selected.
 SMOKE_LIBRARIES := fuzz kubectl-purelb
 QUICK_LIBRARIES := $(SMOKE_LIBRARIES:%=--exclude %) --lib --bin demo
 # `make test` runs the simulations whose names contain one of these, and `make smoke` all others.
-QUICK_SIMULATIONS := split_brain:: fault_pairs::sample_of_pairs_heals failures::random_failures
+QUICK_SIMULATIONS := split_brain:: fault_pairs::sample_of_pairs_heals
 
-# Number of kernel test programs that run at a time. They mostly wait.
-KERNEL_JOBS ?= 3
+# Number of test programs that `make test` runs at a time. The kernel tests mostly wait.
+TEST_JOBS ?= 3
 
 # Rounds of `make bench-failover`.
 ROUNDS ?= 20
@@ -149,7 +149,7 @@ $(if $(filter file,$(origin PARTS)),$(if $(LEFT_OUT),printf '%s\n' $(LEFT_OUT);)
 exit $$status
 endef
 
-# Makes the first targets, which mostly wait. The second ones use the idle CPUs at the lowest priority, and their output follows.
+# Makes the first targets, which often wait. The second ones use the idle CPUs at the lowest priority, so they must have no deadlines.
 define with_background
 log=$$(mktemp); trap 'rm "$$log"' EXIT; status=0; \
 nice -n 19 $(MAKE) --no-print-directory --keep-going $(2) >"$$log" 2>&1 & \
@@ -169,7 +169,8 @@ endef
 demo: demo-build ## Show a cluster with six Services and a node failure (KEEP=1 leaves it running)
 	@KEEP=$(KEEP) target/debug/demo
 
-test: PARTS := prepare format shellcheck quick-tests quick-labs
+# The controller's tests run with a fifth of their random histories, unless `make test smoke` is about to run them with all.
+test: PARTS := prepare format shellcheck quick-tests $(if $(filter smoke,$(MAKECMDGOALS)),,controller) quick-labs
 test: LEFT_OUT := '' \
   'Left out: the tests of the chart, the docs and the scripts, most simulations, and all but a few labs.' \
   'The next tier: sudo make smoke. Everything: sudo make test-all'
@@ -235,25 +236,28 @@ prepare: needs-quick needs-rust
 
 prepare-tests:
 	@unset MAKEFLAGS; { \
-	  $(cargo_test) $(addprefix --test ,$(KERNEL_TESTS) $(QUICK_TESTS) simulation quick_labs) --no-run && \
-	  $(cargo_test) $(QUICK_LIBRARIES) --no-run; \
+	  $(cargo_test) $(addprefix --test ,$(KERNEL_TESTS) $(QUICK_TESTS) controller simulation) --no-run && \
+	  $(cargo_test) $(QUICK_LIBRARIES) --bin quick_labs --no-run; \
 	} 2>&1 | e2e/progress "crates compiled"
 
 quick-tests:
-	+@$(call with_background,-j $(KERNEL_JOBS) --output-sync $(KERNEL_TESTS:%=kernel-test-%),quick-libraries quick-programs quick-simulations)
+	+@$(call with_background,-j $(TEST_JOBS) --output-sync quick-libraries $(KERNEL_TESTS:%=kernel-test-%) quick-programs,quick-simulations)
 
-# Cargo would warn that it cannot reach make's job server.
+# With MAKEFLAGS, Cargo would warn that it cannot reach make's job server.
 kernel-test-%:
 	MAKEFLAGS= $(cargo_test) --quiet --test $*
 
 quick-libraries:
-	$(cargo_test) --quiet --no-fail-fast $(QUICK_LIBRARIES)
+	MAKEFLAGS= $(cargo_test) --quiet --no-fail-fast $(QUICK_LIBRARIES)
 
 quick-programs:
-	$(cargo_test) --quiet --no-fail-fast $(QUICK_TESTS:%=--test %)
+	MAKEFLAGS= $(cargo_test) --quiet --no-fail-fast $(QUICK_TESTS:%=--test %)
 
 quick-simulations:
 	SIMULATION_PERCENT=20 $(cargo_test) --quiet --test simulation -- $(QUICK_SIMULATIONS)
+
+controller:
+	SIMULATION_PERCENT=20 $(cargo_test) --quiet --test controller
 
 quick-labs: needs-quick needs-rust demo-kubernetes
 	@e2e/labs --quick --test-threads $(THREADS) --exact $$(grep -v '^#' e2e/quick.txt)
@@ -287,7 +291,7 @@ smoke-simulations:
 	SIMULATION_PERCENT=20 $(cargo_test) --quiet --test simulation -- $(QUICK_SIMULATIONS:%=--skip %)
 
 unit: needs-unit needs-rust ## Run unit and property tests, and test the node agent against the kernel
-	@$(cargo_test) $(UNITS) $(LABS) --test quick_labs --bench decisions --no-run 2>&1 | e2e/progress "crates compiled"
+	@$(cargo_test) $(UNITS) $(LABS) --bin quick_labs --bench decisions --no-run 2>&1 | e2e/progress "crates compiled"
 	$(BESIDE_TESTS) status=0; \
 	$(cargo_test) --quiet --no-fail-fast $(UNITS) || status=1; \
 	PURELB_WITHOUT_DUP=true $(cargo_test) --quiet --test forwarding || status=1; \

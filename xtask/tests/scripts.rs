@@ -29,10 +29,11 @@ fn combined_output(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
 }
 
-/// Commands of a target and of its dependencies, in order.
-fn make_dry_run(target: &str) -> Vec<String> {
+/// Commands of the targets, which spaces separate, and of their dependencies, in order.
+fn make_dry_run(targets: &str) -> Vec<String> {
     let mut make = Command::new("make");
-    make.args(["--dry-run", "--no-print-directory", target])
+    make.args(["--dry-run", "--no-print-directory"])
+        .args(targets.split(' '))
         .current_dir(repo_root());
     let output = make.env_remove("MAKEFLAGS").env_remove("MAKELEVEL").output().unwrap();
     assert!(output.status.success(), "{}", combined_output(&output));
@@ -131,8 +132,8 @@ fn short_tiers_need_no_slow_tools_and_name_the_rest() {
 }
 
 /// The commands of these targets that run tests with cargo.
-fn cargo_test_runs(targets: &[&str]) -> Vec<String> {
-    let commands = targets.iter().flat_map(|target| make_dry_run(target));
+fn cargo_test_runs(targets: &str) -> Vec<String> {
+    let commands = make_dry_run(targets).into_iter();
     let runs = commands.filter(|command| command.contains("cargo test") && !command.contains("--no-run"));
     runs.collect()
 }
@@ -159,15 +160,16 @@ fn make_test_and_smoke_run_each_program_of_make_unit_once() {
         programs
     };
 
-    let expected = programs(&["unit"]);
+    let expected = programs("unit");
     assert!(expected.len() > 20, "{expected:?}");
-    assert_eq!(programs(&["test", "smoke"]), expected);
+    assert_eq!(programs("test smoke"), expected);
+    assert!(programs("test").contains(&("controller".to_owned(), false)));
 }
 
 /// The commands with which `make test` and `make smoke` run the tests that `selection` selects.
 fn divided_runs(selection: &str) -> [String; 2] {
     ["test", "smoke"].map(|target| {
-        let mut runs = cargo_test_runs(&[target]);
+        let mut runs = cargo_test_runs(target);
         runs.retain(|command| command.contains(selection));
         assert_eq!(runs.len(), 1, "make {target}: {runs:?}");
         runs.remove(0)
@@ -214,7 +216,7 @@ fn test_commands_share_one_build() {
     let prefix = format!("{}  ", wrapper.display());
     for command in [
         "make check",
-        "make test PARTS='prepare-tests quick-tests smoke-programs smoke-units smoke-simulations unit'",
+        "make test PARTS='prepare-tests quick-tests controller smoke-programs smoke-units smoke-simulations unit'",
         "e2e/labs",
     ] {
         let mut shell = Command::new("sh");
