@@ -1,10 +1,13 @@
 //! The node that gets new connections in each slot: a pure function of the nodes' names, which all nodes compute alike.
 //!
-//! A hash of the client's address and port selects the slot. In a full table each node has a weight in each slot
-//! (rendezvous hashing), so a node that comes or goes changes only its own slots. A compact table has one slot for each
-//! Pod, and changes more when Pods do.
+//! A hash of the client's address and port selects the slot. Each node has a weight in each slot (rendezvous hashing).
+//! In a full table, the highest weights win until a node has its quota, which follows from its number of Pods. A table
+//! for session affinity has no quotas, because only an unchanging hash keeps a client on its node after a move. A
+//! compact table has one slot for each Pod, and changes more when Pods do.
+//!
+//! In every table, a node that takes no new connections loses its own slots, and no other slot moves.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BinaryHeap};
 
 use crds::Family;
 use decisions::placement::endpoint_slice::NodeNameHash;
@@ -55,6 +58,7 @@ impl BackendNodes {
 struct SlotCandidate<'a> {
     node: &'a BackendNode,
     peer: Option<&'a ForwardingPeer>,
+    pods: u32,
     hashes: u32,
     accepts_connections: bool,
 }
@@ -89,8 +93,12 @@ pub fn assign_slots<'a>(
         let accepting = candidates.iter().filter(|candidate| candidate.accepts_connections);
         accepting.max_by_key(|candidate| candidate.weight(slot))?.peer
     };
-    if count == FULL_TABLE_SLOTS {
+    if count == FULL_TABLE_SLOTS && backends.is_sticky {
         return (0..count).map(winner).collect();
+    }
+    if count == FULL_TABLE_SLOTS {
+        let owners = assign_by_quota(&candidates).into_iter();
+        return owners.map(|owner| candidates.get(owner?)?.peer).collect();
     }
 
     // A node that takes no new connections keeps its place, so that the slots of the others stay.
@@ -104,6 +112,72 @@ pub fn assign_slots<'a>(
     (0..count).map(assign_slot).collect()
 }
 
+/// The index of each slot's candidate in a full table. The first pass ignores availability, so that a failover leaves
+/// the slots of the other nodes alone.
+fn assign_by_quota(candidates: &[SlotCandidate<'_>]) -> Vec<Option<usize>> {
+    let mut owners = vec![None; FULL_TABLE_SLOTS.into()];
+    let all: Vec<_> = candidates.iter().enumerate().collect();
+    fill_free_slots(&mut owners, &all);
+
+    let mut available = all;
+    available.retain(|(_, candidate)| candidate.accepts_connections);
+    for owner in &mut owners {
+        owner.take_if(|owner| candidates.get(*owner).is_none_or(|owner| !owner.accepts_connections));
+    }
+    fill_free_slots(&mut owners, &available);
+    owners
+}
+
+/// Divides the free slots among these candidates, each with its index. The highest weights choose first.
+fn fill_free_slots(owners: &mut [Option<usize>], candidates: &[(usize, &SlotCandidate<'_>)]) {
+    let mut quotas = divide_free_slots(owners, candidates);
+    let best_bid = |quotas: &[usize], slot: u8| {
+        let open = candidates
+            .iter()
+            .zip(quotas)
+            .enumerate()
+            .filter(|(_, (_, quota))| **quota > 0);
+        let bids = open.map(|(rank, ((owner, candidate), _))| (candidate.weight(slot), slot, rank, *owner));
+        bids.max()
+    };
+
+    let free = (0..).zip(owners.iter()).filter(|(_, owner)| owner.is_none());
+    let mut bids: BinaryHeap<_> = free.filter_map(|(slot, _)| best_bid(&quotas, slot)).collect();
+    while let Some((_, slot, rank, index)) = bids.pop() {
+        match (quotas.get_mut(rank), owners.get_mut(usize::from(slot))) {
+            (Some(quota @ 1..), Some(owner)) => {
+                *quota -= 1;
+                *owner = Some(index);
+            }
+            _ => bids.extend(best_bid(&quotas, slot)),
+        }
+    }
+}
+
+/// How many of the free slots each candidate gets. Each goes to a node without any, or else to the node that is
+/// furthest below its share.
+fn divide_free_slots(owners: &[Option<usize>], candidates: &[(usize, &SlotCandidate<'_>)]) -> Vec<usize> {
+    let total_pods: i64 = candidates.iter().map(|(_, candidate)| i64::from(candidate.pods)).sum();
+    // A deficit is in slots, multiplied by the total number of Pods.
+    let claims = candidates.iter().enumerate().map(|(rank, (index, candidate))| {
+        let held: i64 = owners.iter().map(|owner| i64::from(*owner == Some(*index))).sum();
+        let deficit = i64::from(candidate.pods) * i64::from(FULL_TABLE_SLOTS) - held * total_pods;
+        (held == 0, deficit, rank)
+    });
+    let mut claims: BinaryHeap<_> = claims.collect();
+
+    let mut quotas = vec![0; candidates.len()];
+    for _ in owners.iter().filter(|owner| owner.is_none()) {
+        if let Some((_, deficit, rank)) = claims.pop()
+            && let Some(quota) = quotas.get_mut(rank)
+        {
+            *quota += 1;
+            claims.push((false, deficit - total_pods, rank));
+        }
+    }
+    quotas
+}
+
 /// The nodes with Pods that packets of this family can reach, in an order that is the same on all nodes.
 fn slot_candidates<'a>(nodes: &'a ForwardingNodes, backends: &BackendNodes, family: Family) -> Vec<SlotCandidate<'a>> {
     let is_reachable = |peer: &&ForwardingPeer| peer.has_table && peer.link_addresses(family).next().is_some();
@@ -111,10 +185,12 @@ fn slot_candidates<'a>(nodes: &'a ForwardingNodes, backends: &BackendNodes, fami
     let peers = peers.map(|peer| (&peer.node, Some(peer)));
 
     let candidates = peers.chain([(&nodes.local, None)]).filter_map(|(node, peer)| {
+        let pods = *backends.weights.get(&node.id?)?;
         Some(SlotCandidate {
             node,
             peer,
-            hashes: backends.hash_count(*backends.weights.get(&node.id?)?),
+            pods,
+            hashes: backends.hash_count(pods),
             accepts_connections: !peer.is_some_and(|peer| peer.seems_dead),
         })
     });
@@ -141,6 +217,9 @@ fn slot_candidates<'a>(nodes: &'a ForwardingNodes, backends: &BackendNodes, fami
 #[cfg(test)]
 mod tests {
     use std::net::IpAddr;
+
+    use proptest::collection::btree_map;
+    use proptest::prelude::*;
 
     use super::*;
 
@@ -213,6 +292,78 @@ mod tests {
                 }
             }
         }
+    }
+
+    /// Peers with these names and so many Pods, numbered from 0.
+    fn named_cluster(pods: &BTreeMap<String, u32>) -> (ForwardingNodes, BackendNodes) {
+        let (mut nodes, mut backends) = (ForwardingNodes::default(), BackendNodes::default());
+        for (number, (name, count)) in (0..).zip(pods) {
+            let node = BackendNode::new(name, true);
+            backends.weights.insert(node.id.unwrap(), *count);
+            nodes.peers.push(ForwardingPeer { node, ..peer(number) });
+        }
+        (nodes, backends)
+    }
+
+    /// Checks that each live node has a slot, and its fair share to within `tolerance` slots. Returns the table.
+    fn check_shares(nodes: &ForwardingNodes, backends: &BackendNodes, tolerance: u32) -> Vec<u32> {
+        let [table, _] = slot_tables(nodes, u32::MAX, backends);
+        let live = nodes.peers.iter().filter(|peer| !peer.seems_dead);
+        let pods = live.map(|peer| (peer.number, backends.weights[&peer.node.id.unwrap()]));
+        let pods: BTreeMap<u32, u32> = pods.collect();
+        assert!(table.iter().all(|owner| pods.contains_key(owner)));
+
+        let (total, size) = (pods.values().sum::<u32>(), u32::from(FULL_TABLE_SLOTS));
+        let can_be_fair = backends
+            .weights
+            .values()
+            .all(|count| count * size >= backends.weights.values().sum());
+        for (node, count) in pods {
+            let slots: u32 = table.iter().map(|owner| u32::from(*owner == node)).sum();
+            let is_fair = (slots * total).abs_diff(count * size) <= tolerance * total;
+            assert!(
+                slots > 0 && (is_fair || !can_be_fair),
+                "{slots} slots for {count} of {total} Pods"
+            );
+        }
+        table
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+
+        #[test]
+        fn shares_match_pod_counts_and_failures_move_no_other_slot(
+            pods in prop_oneof![Just(1_u32), Just(2), Just(5), Just(100)]
+                .prop_flat_map(|most| btree_map("[a-z0-9-]{1,12}", 1..=most, 2..=129)),
+            dead in prop::collection::vec(any::<prop::sample::Index>(), 1..4),
+        ) {
+            let (mut nodes, backends) = named_cluster(&pods);
+            let before = check_shares(&nodes, &backends, 1);
+
+            // The first node survives.
+            for index in dead {
+                index.get_mut(&mut nodes.peers[1..]).seems_dead = true;
+            }
+            let after = check_shares(&nodes, &backends, 1);
+            for (before, after) in before.into_iter().zip(after) {
+                prop_assert!(before == after || nodes.peers[before as usize].seems_dead);
+            }
+        }
+    }
+
+    /// Old and new agents must send a client to the same node, or a move would end its affinity.
+    #[test]
+    fn sticky_table_is_plain_rendezvous_hashing() {
+        let backends = BackendNodes {
+            is_sticky: true,
+            ..backends_with_pods(&[1, 2, 1, 40, 3])
+        };
+        let [table, _] = slot_tables(&nodes_seen_by(0, 5), 0, &backends);
+        let digest = table
+            .iter()
+            .fold(0, |digest, node| splitmix64(digest ^ u64::from(*node)));
+        assert_eq!(digest, 0x5c71_55ca_a173_4a26);
     }
 
     #[test]
