@@ -224,8 +224,8 @@ pub fn split_problems(problem: &str) -> impl Iterator<Item = &str> {
 pub struct ForwardingStatus {
     /// True if the node uses DSR for new connections.
     pub active: bool,
-    /// `On`, `Disabled`, `Idle`, `NoKubeProxy`, `KernelRefused`, `TableFull`, `PacketsDropped`, `StatefulFirewall`, `DscpRewritten` or
-    /// `ConnectionsFail`.
+    /// `On`, `FlowTableFull`, `Disabled`, `Idle`, `NoKubeProxy`, `KernelRefused`, `TableFull`, `PacketsDropped`,
+    /// `StatefulFirewall`, `DscpRewritten` or `ConnectionsFail`.
     pub reason: String,
     /// The cause and how to fix it.
     pub message: String,
@@ -258,6 +258,8 @@ pub enum ForwardingReason {
     ConnectionsFail,
 }
 
+const FLOW_TABLE_FULL_REASON: &str = "FlowTableFull";
+
 impl ForwardingStatus {
     /// The status of a node that forwards.
     pub fn active() -> Self {
@@ -269,7 +271,24 @@ impl ForwardingStatus {
         }
     }
 
-    /// The status of a node that does not.
+    /// The status of a node that forwards, but has no room to remember more flows.
+    pub fn flow_table_full() -> Self {
+        let message = "forwarding is on, but the flow table is full. Further TCP connections can slow down after a \
+                       Pod change, and further UDP sessions don't use DSR. Spread the VIPs across more nodes, or set \
+                       directServerReturn: false in the busiest ServiceGroup";
+        Self {
+            reason: FLOW_TABLE_FULL_REASON.to_owned(),
+            message: message.to_owned(),
+            ..Self::active()
+        }
+    }
+
+    /// Whether the node forwards, but has no room to remember more flows.
+    pub fn is_flow_table_full(&self) -> bool {
+        self.reason == FLOW_TABLE_FULL_REASON
+    }
+
+    /// The status of a node that does not forward.
     pub fn inactive(reason: ForwardingReason, cause: &str) -> Self {
         Self {
             active: false,

@@ -9,7 +9,6 @@ use lbnodeagent::agent::AgentSettings;
 use lbnodeagent::api_address;
 use lbnodeagent::bgp::config::sidecar;
 use lbnodeagent::bgp::status::DaemonSocket;
-use lbnodeagent::dataplane::forwarding::peers::DEFAULT_RESET_AFTER_SECONDS;
 use lbnodeagent::dataplane::kube_proxy;
 use lbnodeagent::dataplane::reply_routing::{MarkMask, RoutingSettings};
 use lbnodeagent::liveness::members::{GossipKeys, MEMBERLIST_LOG_FILTER};
@@ -67,10 +66,11 @@ struct AgentFlags {
     /// survive when a VIP moves.
     #[arg(long, env = "PURELB_SEND_FLOWS_ON", default_value = "true", action = clap::ArgAction::Set)]
     send_flows_on: bool,
-    /// Seconds after which open connections through a dead node or to its Pods are reset. With the default, connections
-    /// that a dead owner did not forward wait only 10 s. 0 sets no limit, except five minutes for those through the node.
-    #[arg(long, env = "PURELB_RESET_AFTER_SECONDS", default_value_t = DEFAULT_RESET_AFTER_SECONDS)]
-    reset_after_seconds: u16,
+    /// Seconds after which open connections through a dead node or to its Pods are reset. The default is 20. If this is
+    /// unset or 30, a dead owner's connections without DSR wait only 10 s. 0 sets no limit, except five minutes for
+    /// connections through the node.
+    #[arg(long, env = "PURELB_RESET_AFTER_SECONDS")]
+    reset_after_seconds: Option<u16>,
     /// Health port of kube-proxy or its replacement, on loopback. 0 disables the check.
     #[arg(long, env = "PURELB_KUBE_PROXY_HEALTH_PORT", default_value_t = kube_proxy::DEFAULT_HEALTH_PORT)]
     kube_proxy_health_port: u16,
@@ -139,7 +139,7 @@ async fn run() -> anyhow::Result<()> {
         takeover_delay: Duration::from_secs(flags.takeover_delay_seconds.into()),
         arp_burst_rate: flags.arp_burst_rate,
         forward_connections: flags.send_flows_on,
-        reset_after: (flags.reset_after_seconds > 0).then(|| Duration::from_secs(flags.reset_after_seconds.into())),
+        reset_after_seconds: flags.reset_after_seconds,
         proxy_port: Some(flags.kube_proxy_health_port).filter(|port| *port > 0),
         reply_routing: RoutingSettings {
             mark_mask: flags.reply_mark_mask,

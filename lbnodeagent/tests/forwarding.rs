@@ -3,7 +3,11 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)] // Tests may, their helpers too.
 
+#[path = "forwarding/closed_flows.rs"]
+mod closed_flows;
 mod common;
+#[path = "forwarding/slow_pods.rs"]
+mod slow_pods;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, TcpListener, UdpSocket};
@@ -152,6 +156,7 @@ fn apply_table(desired: &DesiredTable, previous: Option<&DesiredTable>, timeout:
             unreachable: desired.unreachable.clone(),
             returned: desired.returned.clone(),
             search_order: peers.iter().map(|peer| peer.number).collect(),
+            ..PeerReachability::default()
         },
         have_peers_changed: true,
         backends: [(desired.backends_id(), desired.backends.clone())].into(),
@@ -840,8 +845,9 @@ fn auto_mode_needs_probe_and_completed_flow() {
             );
 
             assert_eq!(
-                node.next_hop(tcp_syn(family, 1005).sent_by(PEER_MACS[1], 0)).await,
-                ROUTER_MAC
+                node.exchange(tcp_syn(family, 1005).sent_by(PEER_MACS[1], 0)).await,
+                [(PEER_MACS[1], DSCP_HERE, SYN), (ROUTER_MAC, 0, RST | ACK)],
+                "it is served, by a Pod that has accepted no connection"
             );
             write_table(&table_with_pods(&[1]));
             node.count_next_hops([tcp_syn(family, 1006), tcp_ack(family, 1006)])
@@ -1650,6 +1656,8 @@ fn overflow_flow_map(flows: u32) {
         }
         node.wait_for_sent().await;
         assert!(counter_total(FlowCounter::Forwarded) > u64::from(flows) * 99 / 100);
+        let remembered = counter_total(FlowCounter::Forwarded) - counter_total(FlowCounter::Overflowed);
+        assert_eq!(remembered, u64::from(MAX_FLOWS));
 
         let connect = |port| {
             [

@@ -389,7 +389,7 @@ impl Report for StatusReport {
 
         for ForwardingSummary { status, nodes } in &self.forwarding {
             let mut state = status.message.trim_start_matches("forwarding is ").to_owned();
-            if status.is_fault() {
+            if status.is_fault() || status.is_flow_table_full() {
                 state = style.paint(TextColor::Yellow, &state);
             }
             add_line!(text, "  forwarding  {}: {state}", pluralize(*nodes, "node"));

@@ -164,6 +164,12 @@ codes! {
         "`kubectl get lbnodes -n purelb -o wide`"
         "Fix the cause given in the message; [this table](forwarding-reference.md#reasons) lists all causes. To run \
          without DSR, set `directServerReturn: false` in the ServiceGroups.";
+    PLB216 Warning "a node's flow table is full"
+        "In the last minute, the node had no room to remember a forwarded connection. No connection breaks, but \
+         uploads can slow down after a Pod change, and further UDP sessions don't use direct server return (DSR)."
+        "The `purelb_lbnodeagent_flow_table_full` metric."
+        "Spread the VIPs across more nodes, or set `directServerReturn: false` in the busiest ServiceGroup. See \
+         [the limits](forwarding-reference.md#flow-table).";
     PLB219 Warning "a node's own ports are exposed on VIPs"
         "The agent cannot restrict VIPs to their Services' ports, so NodePorts and host daemons such as SSH are \
          reachable on them. The Services still work."

@@ -9,7 +9,7 @@ use kube::ResourceExt;
 
 use super::codes::{
     PLB201, PLB202, PLB203, PLB204, PLB205, PLB206, PLB207, PLB208, PLB209, PLB210, PLB211, PLB212, PLB213, PLB214,
-    PLB215, PLB219, PLB220, PLB222, PLB223, PLB224,
+    PLB215, PLB216, PLB219, PLB220, PLB222, PLB223, PLB224,
 };
 use super::model::Finding;
 use crate::cluster_view::{AgentView, ClusterView};
@@ -195,9 +195,16 @@ fn check_reported_problems(view: &ClusterView<'_>) -> Vec<Finding> {
 /// One finding for each cause, with the message of its first node.
 fn check_forwarding(view: &ClusterView<'_>) -> impl Iterator<Item = Finding> {
     let states = view.nodes_by_forwarding().into_iter();
-    states.filter(|(status, _)| status.is_fault()).map(|(status, nodes)| {
+    states.filter_map(|(status, nodes)| {
+        let code = if status.is_flow_table_full() {
+            PLB216
+        } else if status.is_fault() {
+            PLB215
+        } else {
+            return None;
+        };
         let nodes = join_first(nodes, MAX_LISTED_NODES, ", ");
-        PLB215.finding(format!("Node {nodes}"), &status.message)
+        Some(code.finding(format!("Node {nodes}"), &status.message))
     })
 }
 

@@ -348,6 +348,12 @@ fn node_faults_get_findings() {
             "forwarding is off: another DSCP",
         ),
         (
+            "a full flow table",
+            |cluster| agent_status(cluster, 0).forwarding = Some(crds::lbnode::ForwardingStatus::flow_table_full()),
+            "PLB216",
+            "the flow table is full",
+        ),
+        (
             "a session that is down",
             |cluster| {
                 agent_status(cluster, 0).routing_daemon = Some(

@@ -10,6 +10,7 @@ use decisions::placement::plan::{CandidateNode, MemberState};
 
 use super::context::Context;
 use super::effect_queue::EffectQueue;
+use crate::dataplane::forwarding::peers::reset_timeout;
 use crate::dataplane::owned_table::OwnedTable;
 use crate::dataplane::pod_bypass::table_updates::BypassTableUpdate;
 use crate::dataplane::pod_bypass::{BypassPlanner, BypassedPorts};
@@ -138,7 +139,7 @@ impl PodBypassController {
     /// Updates the dead nodes. Returns whether they have changed.
     fn update_dead_nodes(&mut self, ctx: &Context, effects: &mut EffectQueue) -> bool {
         let now = ctx.now.uptime;
-        let reset_after = ctx.settings.reset_after.filter(|_| ctx.is_connected());
+        let reset_after = reset_timeout(ctx.settings.reset_after_seconds).filter(|_| ctx.is_connected());
         let results = &ctx.job_results.suspect_answers;
         let (mut dead, recheck_in) = self.detector.find_dead_nodes(now, results, reset_after);
         dead.unreachable.clone_from(&self.unreachable);

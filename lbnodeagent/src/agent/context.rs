@@ -45,8 +45,9 @@ pub struct AgentSettings {
     pub arp_burst_rate: u32,
     /// Whether packets are forwarded to the nodes that serve their connections.
     pub forward_connections: bool,
-    /// How long a node must be dead until open connections to its Pods are reset. `None` never resets them.
-    pub reset_after: Option<Duration>,
+    /// How long a node must be dead until open connections to its Pods are reset. 0 never resets them, and `None` is
+    /// the default.
+    pub reset_after_seconds: Option<u16>,
     /// The health port of this node's kube-proxy. `None` turns the check off.
     pub proxy_port: Option<u16>,
     pub reply_routing: RoutingSettings,
@@ -285,7 +286,7 @@ impl Context {
             takeover_delay: Duration::ZERO,
             arp_burst_rate: 0,
             forward_connections: false,
-            reset_after: None,
+            reset_after_seconds: Some(0),
             proxy_port: None,
             reply_routing: crate::dataplane::reply_routing::RoutingSettings::DEFAULT,
         };

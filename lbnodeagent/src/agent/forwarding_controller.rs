@@ -154,7 +154,7 @@ impl ForwardingController {
         }
 
         if ctx.is_connected() {
-            let timeouts = DeadPeerTimeouts::from_setting(ctx.settings.reset_after);
+            let timeouts = DeadPeerTimeouts::from_setting(ctx.settings.reset_after_seconds);
             let is_dead = |node: &str| is_dead(node) || self.presumed_dead.contains_key(node);
             self.forwarder.peers.mark_dead(ctx.now.uptime, timeouts, is_dead);
             if let Some(deadline) = self.forwarder.peers.next_dead_timeout(ctx.now.uptime, timeouts) {
@@ -270,11 +270,14 @@ impl ForwardingController {
     pub(super) fn report_status(&mut self, ctx: &Context, effects: &mut EffectQueue) {
         let status = self.status(ctx);
         ctx.metrics.forwarding.set(status.active.into());
+        ctx.metrics
+            .flow_table_full
+            .set(self.forwarder.is_flow_table_full().into());
         if self.reported.as_ref() == Some(&status) {
             return;
         }
 
-        if status.is_fault() {
+        if status.is_fault() || status.is_flow_table_full() {
             tracing::warn!(reason = status.reason, "{}", status.message);
         } else {
             tracing::info!(reason = status.reason, "{}", status.message);
@@ -314,6 +317,8 @@ impl ForwardingController {
             (Reason::Idle, "no other node has answered a probe yet".into())
         } else if !forwarder.has_room() {
             (Reason::TableFull, TABLE_FULL_MESSAGE.into())
+        } else if forwarder.is_flow_table_full() {
+            return ForwardingStatus::flow_table_full();
         } else {
             return ForwardingStatus::active();
         };

@@ -11,6 +11,7 @@
 
 pub mod backend_ids;
 mod chains;
+mod client_retry;
 pub mod counters;
 pub mod health;
 pub mod hop_probe;
@@ -45,6 +46,8 @@ use super::table_writer::WriteMode;
 
 /// How long addresses with the policy Local follow their Pods after a connection had a conntrack helper.
 const CT_HELPER_HOLD_DOWN: Duration = Duration::from_hours(24);
+/// How long the flow table is reported as full after it had no room for a flow.
+const FULL_FLOW_TABLE_MEMORY: Duration = Duration::from_mins(1);
 
 /// A change of the kernel's table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -75,7 +78,7 @@ pub struct TableUpdate {
     pub local_pod_counts: BTreeSet<usize>,
 }
 
-/// The state of the paths to peers, according to probes.
+/// The state of the paths to peers, according to probes and connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerReachability {
     /// The hops that have passed their last probe.
@@ -88,6 +91,11 @@ pub struct PeerReachability {
     /// The hops that have appeared or returned since the last takeover. Their UDP sessions have begun anew on this
     /// node, and their port on the switch may still block, so no datagram waits for them.
     pub returned: BTreeSet<PeerHop>,
+    /// Whether forwarding has failed, so that earlier TCP connections are no evidence for QUIC.
+    pub has_failed: bool,
+    /// How often the counted clients have got another chance. Like any change of the paths, a change of this number
+    /// makes the kernel forget them.
+    pub client_retries: u64,
 }
 
 /// The result of a periodic check.
@@ -130,6 +138,8 @@ pub struct ForwardingPlanner {
     last_counters: Option<BTreeMap<Family, CounterValues>>,
     /// Until when addresses with the policy Local follow their Pods, because a connection had a helper.
     helper_hold_until: Option<Duration>,
+    /// Until when the flow table is reported as full.
+    flows_full_until: Option<Duration>,
     /// Whether the VIPs are known. Until then the kernel keeps the table of the previous process.
     is_synced: bool,
     /// Whether the peers or their paths may have changed since the last update.
@@ -175,6 +185,11 @@ impl ForwardingPlanner {
     /// Whether the kernel has room for the nodes of every port.
     pub(crate) fn has_room(&self) -> bool {
         self.vips.has_room() && self.peers.iter().len() <= MAX_PEERS
+    }
+
+    /// Whether the kernel has recently had no room to remember a flow.
+    pub(crate) const fn is_flow_table_full(&self) -> bool {
+        self.flows_full_until.is_some()
     }
 
     /// Whether any port has this setting.
@@ -255,8 +270,20 @@ impl ForwardingPlanner {
         let counts: CounterValues = tables
             .flat_map(|(family, counts)| counts.increase_since(previous.get(family).unwrap_or(&zero)))
             .collect();
+        let has_completed = |counts: &CounterValues| counts.get(FlowCounter::Completed) > 0;
+        if self.last_counters.is_none() && check.counters.values().any(has_completed) {
+            self.health.record_earlier_success();
+        }
         self.last_counters = Some(check.counters.clone());
+
+        let before = (self.failure(), self.health.client_retries());
         self.health.record_counts(now, &counts);
+        self.are_peers_stale |= before != (self.failure(), self.health.client_retries());
+
+        self.flows_full_until.take_if(|until| *until <= now);
+        if counts.get(FlowCounter::Overflowed) > 0 {
+            self.flows_full_until = Some(now + FULL_FLOW_TABLE_MEMORY);
+        }
 
         self.helper_hold_until.take_if(|until| *until <= now);
         if counts.get(FlowCounter::WithHelper) > 0 {
@@ -357,6 +384,8 @@ impl ForwardingPlanner {
             search_order: queried.iter().map(|peer| peer.number).collect(),
             unreachable: self.peers_with_fault(&[ProbeFault::Dropped]),
             returned: self.find_returned_hops(nodes),
+            has_failed: self.failure().is_some(),
+            client_retries: self.health.client_retries(),
             verified,
         }
     }

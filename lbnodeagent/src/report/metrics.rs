@@ -123,6 +123,8 @@ pub struct AgentMetrics {
     pub dead_nodes: Gauge,
     /// Whether this node forwards packets to the nodes that serve them.
     pub forwarding: Gauge,
+    /// Whether the kernel has recently had no room to remember a forwarded flow.
+    pub flow_table_full: Gauge,
     /// Packets that the port filter has dropped.
     pub port_filter_drops: Counter,
     /// Addresses of nodes that are probed continuously.
@@ -190,6 +192,7 @@ impl AgentMetrics {
         self.announcements.register(agent);
         register_metrics! { agent;
             "forwarding", self.forwarding, "1 if the node uses direct server return (DSR)";
+            "flow_table_full", self.flow_table_full, "1 if the DSR flow table had no room for a flow in the last minute";
             "dead_nodes", self.dead_nodes, "Other nodes whose agent and kernel are both unresponsive";
             "address_additions", self.additions, "Addresses added";
             "address_withdrawals", self.withdrawals, "Addresses taken off";

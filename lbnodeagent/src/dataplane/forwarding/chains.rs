@@ -4,7 +4,7 @@ use strum::{AsRefStr, EnumIter};
 
 use crate::dataplane::netfilter::table::ChainHook;
 use crate::dataplane::netfilter::uapi::{
-    NF_INET_FORWARD, NF_INET_LOCAL_OUT, NF_INET_POST_ROUTING, NF_INET_PRE_ROUTING,
+    NF_INET_FORWARD, NF_INET_LOCAL_IN, NF_INET_LOCAL_OUT, NF_INET_POST_ROUTING, NF_INET_PRE_ROUTING,
 };
 
 /// A chain. `nft list` shows its name in the form `serve-locally`. The kernel rejects a path through more than 16.
@@ -33,8 +33,12 @@ pub(super) enum Chain {
     BeforeFirewall,
     /// Counts those that have passed it.
     AfterFirewall,
-    /// Finds this node's answers to SYNs.
+    /// Finds SYNs on their way to a Pod, and this node's answers to SYNs.
     Postrouting,
+    /// Finds SYNs on their way to a Pod in the host network.
+    Input,
+    /// Finds the answers of such a Pod.
+    Output,
 
     // Packets of clients
     /// Backends. Finds the state of the flow.
@@ -75,6 +79,8 @@ pub(super) enum Chain {
     HandleThirdSyn,
     /// Counts a further SYN that this node cannot serve, and sends it to the same peer.
     ResendUnanswered,
+    /// Separates SYNs from their answers.
+    CheckHandshake,
     /// Finds this node's answers to flows that have a peer.
     CheckSynAck,
     /// Records the acknowledgement number that accepts this answer.
@@ -85,12 +91,26 @@ pub(super) enum Chain {
     ResolveContest,
     /// Forgets the peer, since the client has accepted the answer of this node.
     EndContestLocally,
-    /// Counts the client as evidence against forwarding, once.
+    /// Peer. Counts the client as evidence against forwarding, once.
     CountRescued,
+
+    // Slow Pods
+    /// Records that a Pod gets a SYN.
+    RecordPodSyn,
+    /// Records that a Pod has answered one.
+    RecordPodAnswer,
+    /// Tells the sender of a SYN that it has arrived, and that the Pod does not answer.
+    SendReceipt,
+    /// Takes the SYN out of the evidence against forwarding.
+    AcceptReceipt,
 
     // Open flows
     /// Backends. Sends a later packet to the remembered peer, the slot or the previous owner.
     ContinueFlow,
+    /// Peer. Remembers the flow, or counts that the table is full.
+    RememberFlow,
+    /// Peer. Remembers the flow for only a few more seconds.
+    CloseFlow,
     /// Peer. Sends the packet, or searches if the peer is gone.
     SendToRemembered,
     /// Peer. Sends a datagram of a remembered UDP flow.
@@ -169,6 +189,10 @@ impl Chain {
             Self::AfterIpvs => ChainHook("filter", NF_INET_LOCAL_OUT, -97),
             // After the source of a Pod's answer has become the VIP (100).
             Self::Postrouting => ChainHook("filter", NF_INET_POST_ROUTING, 200),
+            // After any firewall.
+            Self::Input => ChainHook("filter", NF_INET_LOCAL_IN, 1000),
+            // Before any firewall.
+            Self::Output => ChainHook("filter", NF_INET_LOCAL_OUT, -199),
             Self::BeforeFirewall => ChainHook("filter", NF_INET_FORWARD, -1000),
             Self::AfterFirewall => ChainHook("filter", NF_INET_FORWARD, 1000),
             _ => return None,

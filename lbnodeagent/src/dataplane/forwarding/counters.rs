@@ -34,6 +34,12 @@ pub enum FlowCounter {
     Sampled,
     /// Samples whose handshake is complete.
     SampledCompleted,
+    /// Samples that prove nothing, because the peer's Pod does not answer.
+    SampledDelivered,
+    /// SYNs that a peer has delivered to a Pod that does not answer.
+    Delivered,
+    /// Flows that were not remembered, because the flow table is full.
+    Overflowed,
     /// Connections that this node serves because their hop has no recent success.
     Held,
     /// Held connections whose handshake is complete.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crds::Family;
 
+use super::client_retry::{ClientRetry, EARLY_RETRY_DELAY, RETRY_PROBATION};
 use super::counters::{CounterValues, FlowCounter};
 use super::peers::ForwardingPeer;
 use super::sets::COUNTED_CLIENT_TIMEOUT;
@@ -24,7 +25,7 @@ const MAX_PROBE_BACKOFF: Duration = Duration::from_mins(1);
 const PROBE_HOLD_DOWN: Duration = Duration::from_secs(30);
 /// The same after real connections have failed, counted from the next attempt to forward.
 const CONNECTION_HOLD_DOWN: Duration = Duration::from_mins(10);
-/// Pause of forwarding after real connections have failed. It doubles with each failure.
+/// Pause of forwarding after real connections have failed, unless an early retry is left. It doubles with each failure.
 const MIN_FORWARDING_PAUSE: Duration = Duration::from_mins(5);
 const MAX_FORWARDING_PAUSE: Duration = Duration::from_hours(6);
 /// Completed connections that outweigh one failed connection.
@@ -135,6 +136,10 @@ impl FailureScore {
     fn forget_failures(&mut self) {
         self.0 = self.0.min(0);
     }
+
+    const fn has_full_credit(&self) -> bool {
+        self.0 == MIN_FAILURE_SCORE
+    }
 }
 
 /// Connections for hops without a recent success. The kernel forwards a random sample of them, and holds the others
@@ -150,16 +155,22 @@ impl ConnectionSamples {
     fn record(&mut self, now: Duration, counts: &CounterValues) -> bool {
         // Connections of the last interval may still complete, so they are evaluated with the next one.
         let [sampled, held] = [FlowCounter::Sampled, FlowCounter::Held].map(|counter| self.totals.get(counter));
-        let expected = sampled.saturating_mul(self.totals.get(FlowCounter::HeldCompleted)) / held.max(1);
+        let held_completed = self.totals.get(FlowCounter::HeldCompleted);
         self.totals = self.totals.iter().chain(counts.iter()).collect();
+        let sampled = sampled.saturating_sub(self.totals.get(FlowCounter::SampledDelivered));
+        let expected = sampled.saturating_mul(held_completed) / held.max(1);
         let completed = self.totals.get(FlowCounter::SampledCompleted);
 
         let is_failing = expected >= MIN_EXPECTED_SAMPLES && completed <= expected / 4;
         let is_working = expected >= MIN_EXPECTED_SAMPLES && completed >= expected / 2;
         if is_failing || is_working || now >= self.since + SAMPLE_WINDOW {
-            (self.since, self.totals) = (now, CounterValues::default());
+            self.restart(now);
         }
         is_failing
+    }
+
+    fn restart(&mut self, now: Duration) {
+        (self.since, self.totals) = (now, CounterValues::default());
     }
 }
 
@@ -175,9 +186,14 @@ pub struct ForwardingHealth {
     /// Pods.
     unanswered: FailureScore,
     samples: ConnectionSamples,
-    /// The last pause after failed connections: its length, and its end while it lasts.
+    /// The last full pause after failed connections.
     pause: Duration,
     paused_until: Option<Duration>,
+    /// Whether forwarding has worked since the last pause, so that the next one ends with an early retry.
+    has_worked: bool,
+    /// The end of the last pause.
+    resumed_at: Duration,
+    client_retry: ClientRetry,
     /// Until when addresses with the policy Local follow their Pods.
     held_down_until: Option<Duration>,
     held_down_since: Duration,
@@ -243,6 +259,11 @@ impl ForwardingHealth {
     /// Records what the kernel has counted since the last call, and ends pauses that are over.
     pub(super) fn record_counts(&mut self, now: Duration, counts: &CounterValues) {
         self.paused_until.take_if(|until| *until <= now);
+        if self.client_retry.begin_if_due(now) {
+            // The same clients may now fail again, and each must still count only once.
+            self.rescued.forget_failures();
+            self.samples.restart(now);
+        }
         if self.held_down_until.take_if(|until| *until <= now).is_some() {
             self.pause = Duration::ZERO;
         }
@@ -272,18 +293,48 @@ impl ForwardingHealth {
 
         let are_rescued = self.rescued.record(counts.get(FlowCounter::Rescued), completed);
         let do_samples_fail = self.samples.record(now, counts);
-        if (are_rescued || do_samples_fail) && self.paused_until.is_none() {
-            self.pause = (2 * self.pause).clamp(MIN_FORWARDING_PAUSE, MAX_FORWARDING_PAUSE);
-            self.paused_until = Some(now + self.pause);
-            self.hold_down(now + self.pause + CONNECTION_HOLD_DOWN);
+        if self.paused_until.is_some() {
+            return;
         }
+
+        let has_recovered = now >= self.resumed_at + RETRY_PROBATION && self.rescued.has_full_credit();
+        self.has_worked |= completed > 0 && (!self.is_held_down() || has_recovered);
+        self.client_retry.record(now, counts, self.has_worked);
+        if are_rescued || do_samples_fail {
+            self.begin_pause(now);
+        }
+    }
+
+    fn begin_pause(&mut self, now: Duration) {
+        let has_early_retry = std::mem::take(&mut self.has_worked);
+        if !has_early_retry {
+            self.pause = (2 * self.pause).clamp(MIN_FORWARDING_PAUSE, MAX_FORWARDING_PAUSE);
+        }
+
+        self.resumed_at = now + if has_early_retry { EARLY_RETRY_DELAY } else { self.pause };
+        self.paused_until = Some(self.resumed_at);
+        self.client_retry.reschedule(has_early_retry.then_some(self.resumed_at));
+        self.hold_down(self.resumed_at + CONNECTION_HOLD_DOWN);
+    }
+
+    /// Records that forwarded connections have completed under the previous agent.
+    pub(super) const fn record_earlier_success(&mut self) {
+        self.has_worked = true;
+    }
+
+    /// How often the counted clients have got an early retry.
+    pub(super) const fn client_retries(&self) -> u64 {
+        self.client_retry.count
     }
 
     pub(super) fn excuse_failures(&mut self, now: Duration) {
         if now < self.held_down_since + EXCUSED_PERIOD {
-            let hops = std::mem::take(&mut self.hops);
-            *self = Self::default();
-            self.hops = hops;
+            *self = Self {
+                hops: std::mem::take(&mut self.hops),
+                has_worked: self.has_worked,
+                client_retry: std::mem::take(&mut self.client_retry),
+                ..Self::default()
+            };
         }
         self.excused_until = now + EXCUSED_PERIOD;
     }
@@ -464,6 +515,69 @@ mod tests {
                 fixture.advance(gap - 1, &[]);
             }
         }
+    }
+
+    /// A fixture in which forwarding has worked for a minute.
+    fn working_fixture() -> HealthFixture {
+        let mut fixture = HealthFixture::default();
+        fixture.advance(60, &[(FlowCounter::Completed, 100)]);
+        fixture
+    }
+
+    /// Lets many clients fail, and returns the length of the pause in seconds.
+    fn measure_pause(fixture: &mut HealthFixture) -> usize {
+        fixture.advance(1, &[(FlowCounter::Rescued, 100)]);
+        let pause = std::iter::from_fn(|| (!fixture.is_forwarding()).then(|| fixture.advance(1, &[])));
+        pause.count()
+    }
+
+    #[test]
+    fn broken_network_gets_one_early_retry() {
+        let mut fixture = working_fixture();
+        for (seconds, retries) in [(20, 1), (300, 1), (600, 1), (1_200, 1)] {
+            assert_eq!(measure_pause(&mut fixture), seconds);
+            assert_eq!(fixture.health.client_retries(), retries);
+            assert!(fixture.health.is_held_down());
+            // Some peers or clients still work.
+            fixture.advance(3, &[(FlowCounter::Completed, 100)]);
+        }
+    }
+
+    #[test]
+    fn each_short_fault_gets_an_early_retry() {
+        let mut fixture = working_fixture();
+        for _ in 0..3 {
+            assert_eq!(measure_pause(&mut fixture), 20);
+            fixture.advance(61, &[(FlowCounter::Completed, 10)]);
+        }
+    }
+
+    #[test]
+    fn failing_client_gets_one_early_retry_without_stopping_forwarding() {
+        for failure in [FlowCounter::Rescued, FlowCounter::Sampled] {
+            let mut fixture = HealthFixture::default();
+            fixture.advance(1, &[(FlowCounter::Completed, 1)]);
+            // Both of its addresses fail whenever the kernel forwards them again.
+            for gap in [21, 300, 300, 300] {
+                fixture.advance(1, &[(failure, 2)]);
+                fixture.advance(gap, &[]);
+                assert!(fixture.is_forwarding(), "{failure:?}");
+                assert_eq!(fixture.health.client_retries(), 1, "{failure:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn samples_for_a_slow_pod_are_no_evidence() {
+        use FlowCounter::{Held, HeldCompleted, Sampled, SampledDelivered};
+
+        let mut fixture = working_fixture();
+        fixture.advance(
+            60,
+            &[(Held, 70), (HeldCompleted, 70), (Sampled, 10), (SampledDelivered, 10)],
+        );
+        assert!(!fixture.health.is_held_down());
+        assert_eq!(fixture.health.client_retries(), 0);
     }
 
     #[test]

@@ -219,6 +219,9 @@ fn write_elements(table: NftTable, update: &TableUpdate, mark: Option<u32>, is_f
     if update.have_peers_changed {
         table.flush_set(batch, COUNTED_CLIENTS_SET);
     }
+    if update.have_peers_changed && update.paths.has_failed {
+        table.flush_set(batch, TRUSTED_HOPS_SET);
+    }
 
     if update.replaces_backends {
         table.flush_set(batch, SLOT_PEERS_MAP);

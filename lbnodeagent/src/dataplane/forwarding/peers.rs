@@ -19,10 +19,21 @@ pub(crate) const ABSENCE_TIMEOUT: Duration = Duration::from_mins(5);
 pub const MAX_PEERS: usize = 128;
 /// How long a full queue can explain the silence of a peer whose agent has stopped. After that it has shut down.
 const MAX_QUEUE_DELAY: Duration = Duration::from_secs(1);
-/// The default of `--reset-after-seconds`. The chart always passes a value, so only the number identifies the default.
-pub const DEFAULT_RESET_AFTER_SECONDS: u16 = 30;
+/// Ends before TCP's retransmission at about 26 s. The next one comes at 52 s.
+const DEFAULT_RESET_AFTER: Duration = Duration::from_secs(20);
+/// The value of `--reset-after-seconds` that charts up to 0.6 pass by default. It keeps the default pause timeout.
+const LEGACY_RESET_AFTER: Duration = Duration::from_secs(30);
 /// Outlasts a live migration, and ends before TCP's retransmission at about 13 s. The next one comes at 26 s.
 const DEFAULT_PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The value of `--reset-after-seconds`, or its default. `None` if connections are never reset.
+pub(crate) fn reset_timeout(seconds: Option<u16>) -> Option<Duration> {
+    match seconds {
+        None => Some(DEFAULT_RESET_AFTER),
+        Some(0) => None,
+        Some(seconds) => Some(Duration::from_secs(seconds.into())),
+    }
+}
 
 /// How long open connections wait for a peer that seems dead.
 #[derive(Clone, Copy, Debug)]
@@ -34,9 +45,9 @@ pub(crate) struct DeadPeerTimeouts {
 }
 
 impl DeadPeerTimeouts {
-    pub(crate) fn from_setting(reset_after: Option<Duration>) -> Self {
-        let removal = reset_after.map_or(ABSENCE_TIMEOUT, |after| after.min(ABSENCE_TIMEOUT));
-        let is_default = removal == Duration::from_secs(DEFAULT_RESET_AFTER_SECONDS.into());
+    pub(crate) fn from_setting(seconds: Option<u16>) -> Self {
+        let removal = reset_timeout(seconds).map_or(ABSENCE_TIMEOUT, |after| after.min(ABSENCE_TIMEOUT));
+        let is_default = seconds.is_none() || removal == LEGACY_RESET_AFTER;
         let pause = if is_default { DEFAULT_PAUSE_TIMEOUT } else { removal };
         Self { pause, removal }
     }

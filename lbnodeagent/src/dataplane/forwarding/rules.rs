@@ -5,11 +5,15 @@
 //!
 //! **New connections** go to the peer of their slot, over the link on which they arrived, and are remembered. In mode
 //! Auto the hop must have passed a probe. While no connection has completed over it in the last seconds, it gets one
-//! trial and a random sample of the TCP connections, and no UDP flow. This node serves the others.
+//! trial and a random sample of the TCP connections. This node serves the others. A UDP flow relies on the hop's last
+//! TCP connection, however old that is.
 //!
 //! **A repeated SYN** goes to the same peer, since the client may only be slow. In mode Auto this node serves the next
 //! repeat. The flow is then *contested*: both nodes may have answered. The client's acknowledgement number shows which
 //! answer it has accepted.
+//!
+//! **A slow Pod** also makes clients repeat their SYNs. Its node then sends a *receipt* for each SYN, and the connection
+//! no longer counts against the network. The receipt changes nothing else, so a late answer still works.
 //!
 //! **Later packets** go to the remembered peer. After an address has moved, or a flow was idle for minutes, they go to
 //! the peer of their slot or to the previous owner. A peer returns a packet whose connection it does not track. This
@@ -76,7 +80,9 @@ const HIDING_BITS: [u8; 2] = [0xf0, 0];
 const REASON_HELD: u32 = 1;
 
 /// The maps in which a TCP connection can have a peer.
-const TCP_PEER_MAPS: [&str; 3] = [FLOWS_MAP, PENDING_FLOWS_MAP, REPEATED_FLOWS_MAP];
+const TCP_PEER_MAPS: [&str; 4] = [FLOWS_MAP, CLOSING_FLOWS_MAP, PENDING_FLOWS_MAP, REPEATED_FLOWS_MAP];
+/// The maps in which it can have one after its handshake.
+const OPEN_FLOW_MAPS: [&str; 2] = [FLOWS_MAP, CLOSING_FLOWS_MAP];
 /// Offsets in the TCP header (RFC 9293).
 const TCP_SEQUENCE_OFFSET: u32 = 4;
 const TCP_ACK_NUMBER_OFFSET: u32 = 8;
@@ -89,6 +95,9 @@ const ICMPV6_PKT_TOOBIG: u8 = 2;
 /// Connection tracking keeps open connections for longer than so many milliseconds, and closing or closed ones for at
 /// most that time (`nf_conntrack_tcp_timeout_time_wait`).
 const CLOSING_TIMEOUT_MS: u32 = 121_000;
+/// The kernel's default for a half-closed connection (`nf_conntrack_tcp_timeout_close_wait`). kube-proxy raises it to
+/// an hour, unless it is told to leave it alone.
+const HALF_CLOSED_TIMEOUT_MS: u32 = 60_000;
 
 /// Messages between the kernels of nodes, in the DSCP of a packet: code points of pool 2, for local use (RFC 2474
 /// section 6), that differ from each other in the same two bits. All releases use these values.
@@ -98,7 +107,8 @@ enum DscpSignal {
     None = 0,
     /// Queries a peer for the packet's flow.
     Query = 0b10_0011,
-    /// Answers a query: the peer tracks the flow, and has served the packet.
+    /// The peer tracks the flow, and has served the packet. It answers a query, or is the receipt for a SYN, which
+    /// releases before 0.7 drop.
     Here = 0b10_0111,
     /// Answers a query: it does not. To a node that has not queried: no node does, so serve the packet and do not
     /// return it.
@@ -134,6 +144,7 @@ impl<'a> ChainWriter<'a> {
         self.write_new_flow_chains();
         self.write_hop_health_chains();
         self.write_repeated_syn_chains();
+        self.write_slow_pod_chains();
         self.write_syn_ack_chains();
         self.write_before_conntrack_chains();
         self.write_sticky_chains();
@@ -259,6 +270,7 @@ impl<'a> ChainWriter<'a> {
             self.load_backends(), go_to(Classify);
         }
         self.write_icmp_entry_rule();
+        rules! { self, Prerouting; is_tcp_syn_ack(), go_to(RecordPodAnswer); }
 
         rules! { self, Classify;
             is_from_peer(), go_to(ClassifyFromPeer);
@@ -304,15 +316,16 @@ impl<'a> ChainWriter<'a> {
             jump(ChoosePeer);
             compare_priority(Equal, 0), self.forget_client(), self.load_backends(), jump(ChoosePeer);
             compare_priority(Equal, 0), go_to(ClearAndServe);
-            is_protocol(IPPROTO_TCP), self.forget_flow(FLOWS_MAP), self.remember_flow(PENDING_FLOWS_MAP);
-            is_protocol(IPPROTO_UDP), self.remember_flow(FLOWS_MAP);
+            is_protocol(IPPROTO_TCP), self.forget_open_flow(), self.remember_flow(PENDING_FLOWS_MAP);
+            is_protocol(IPPROTO_UDP), jump(RememberFlow);
             forward_to_peer();
         }
 
         rules! { self, AssignPeer;
-            is_protocol(IPPROTO_TCP), self.remember_flow(PENDING_FLOWS_MAP), self.forget_flow(FLOWS_MAP),
+            is_protocol(IPPROTO_TCP), self.remember_flow(PENDING_FLOWS_MAP), self.forget_open_flow(),
                 forward_to_peer();
             is_protocol(IPPROTO_UDP), self.remember_flow(FLOWS_MAP), forward_to_peer();
+            is_protocol(IPPROTO_UDP), increment(FlowCounter::Overflowed);
             go_to(ClearAndServe);
         }
     }
@@ -320,11 +333,12 @@ impl<'a> ChainWriter<'a> {
     /// Trials and samples, and the counters from which the agent learns how they end.
     fn write_hop_health_chains(&mut self) {
         rules! { self, ForwardByEvidence;
-            self.table.load_source(KEY_REG), is_in_set(FALLBACK_CLIENTS_SET), go_to(ClearAndServe);
-            self.table.load_source(KEY_REG), is_in_set(COUNTED_CLIENTS_SET), go_to(ClearAndServe);
+            self.table.load_source(KEY_REG), is_in_set(FALLBACK_CLIENTS_SET), go_to(ServeByAnyPod);
+            self.table.load_source(KEY_REG), is_in_set(COUNTED_CLIENTS_SET), go_to(ServeByAnyPod);
             jump(LookupSlot);
-            is_protocol(IPPROTO_UDP), load_hop_key(), is_not_in_set(PROVEN_HOPS_SET), go_to(ServeByAnyPod);
+            is_protocol(IPPROTO_UDP), load_hop_key(), is_not_in_set(TRUSTED_HOPS_SET), go_to(ServeByAnyPod);
             load_hop_key(), is_not_in_set(VERIFIED_HOPS_SET), go_to(ClearAndServe);
+            is_protocol(IPPROTO_UDP), go_to(AssignPeer);
             load_hop_key(), is_in_set(PROVEN_HOPS_SET), go_to(AssignPeer);
             load_hop_key(), is_not_in_set(TRIAL_HOPS_SET), update_set(TRIAL_HOPS_SET, None), go_to(AssignPeer);
             sample_one_in(SAMPLE_RATE), self.load_flow_key(), update_set(SAMPLED_FLOWS_SET, None),
@@ -334,7 +348,7 @@ impl<'a> ChainWriter<'a> {
             go_to(ClearAndServe);
         }
 
-        // Without any TCP traffic this lasts, and the local Pods must not get all flows.
+        // These fallbacks can last, and one client may be a proxy for many, so the local Pods must not get all flows.
         rules! { self, ServeByAnyPod;
             self.has_any_signal(), self.set_signal(DscpSignal::None);
             set_priority(ANY_POD_PRIORITY), accept_packet();
@@ -342,14 +356,15 @@ impl<'a> ChainWriter<'a> {
 
         // Any later packet shows that the client has got an answer.
         rules! { self, CompleteHandshake;
-            self.remember_flow(FLOWS_MAP);
+            jump(RememberFlow);
             self.forget_flow(PENDING_FLOWS_MAP), increment(FlowCounter::Completed);
-            load_hop_key(), update_set(PROVEN_HOPS_SET, None), delete_from_set(TRIAL_HOPS_SET, None);
+            load_hop_key(), update_set(PROVEN_HOPS_SET, None), update_set(TRUSTED_HOPS_SET, None),
+                delete_from_set(TRIAL_HOPS_SET, None);
             self.load_client_and_peer(), update_set(PROVEN_CLIENTS_SET, None);
             self.end_sample(), increment(FlowCounter::SampledCompleted);
             increment(FlowCounter::Forwarded), jump(CopyToPeer);
             // The priority is 0 now, as for the slots of this node.
-            load_hop_key(), update_set(PROVEN_HOPS_SET, None);
+            load_hop_key(), update_set(TRUSTED_HOPS_SET, None);
             drop_packet();
         }
 
@@ -366,11 +381,11 @@ impl<'a> ChainWriter<'a> {
 
     /// SYNs of connections whose handshake with a peer is not complete. The priority is that peer.
     fn write_repeated_syn_chains(&mut self) {
-        // A client may give up before its next repeat, so this node serves its new connections for a moment. If the
+        // A client may give up before its next repeat, so kube-proxy gets its new connections for a moment. If the
         // peer has just served this client, the SYN was only lost.
         rules! { self, ResendSyn;
             self.forget_flow(PENDING_FLOWS_MAP);
-            self.is_unproven_peer(), self.table.load_source(KEY_REG), update_set(FALLBACK_CLIENTS_SET, None);
+            self.is_peer_suspect(), self.table.load_source(KEY_REG), update_set(FALLBACK_CLIENTS_SET, None);
             self.remember_flow(REPEATED_FLOWS_MAP), is_live_peer(), forward_to_peer();
             go_to(HandleThirdSyn);
         }
@@ -384,8 +399,46 @@ impl<'a> ChainWriter<'a> {
         }
 
         rules! { self, ResendUnanswered;
-            self.load_backends(), has_priority_bits(BackendsId::FORCED_FLAG, 0), increment(FlowCounter::Unanswered);
+            self.load_backends(), has_priority_bits(BackendsId::FORCED_FLAG, 0), self.lacks_receipt(),
+                increment(FlowCounter::Unanswered);
             self.lookup_flow(REPEATED_FLOWS_MAP), forward_to_peer();
+        }
+    }
+
+    /// Distinguishes a Pod that does not answer from a network that loses packets. A SYN counts as delivered after the
+    /// node's firewall, and an answer counts before it, so a firewall's drops are never blamed on the Pod.
+    fn write_slow_pod_chains(&mut self) {
+        rules! { self, Input; is_tcp_with_syn(), go_to(RecordPodSyn); }
+        rules! { self, Output; is_tcp_syn_ack(), go_to(RecordPodAnswer); }
+
+        let is_vip = sequence([
+            load_original_destination(KEY_REG, self.table.family),
+            is_in_set(VIPS_SET),
+        ]);
+        rules! { self, RecordPodSyn;
+            has_ct_state(CT_NEW), is_vip.clone(), is_not_in_set(RESPONSIVE_VIPS_SET),
+                update_set(UNRESPONSIVE_VIPS_SET, None);
+        }
+        rules! { self, RecordPodAnswer;
+            has_ct_state(CT_ESTABLISHED), is_vip, update_set(RESPONSIVE_VIPS_SET, None),
+                delete_from_set(UNRESPONSIVE_VIPS_SET, None);
+        }
+
+        // Without a route to the client, a Pod in the host network cannot answer. That is a network fault.
+        rules! { self, SendReceipt;
+            exceeds_packet_rate(MAX_RETURNED_PACKETS), return_to_caller();
+            exceeds_byte_rate(MAX_RETURNED_BYTES, MAX_GRO_PACKET_BYTES), return_to_caller();
+            has_route_to_source(), load_sender(), self.set_signal(DscpSignal::Here), jump(CopyToPeer);
+            self.has_any_signal(), self.set_signal(DscpSignal::None);
+        }
+
+        // The repeated SYN that this receipt is for may just have started a fallback.
+        rules! { self, AcceptReceipt;
+            self.lacks_receipt(), self.lookup_flow(REPEATED_FLOWS_MAP), self.table.load_source(KEY_REG),
+                delete_from_set(FALLBACK_CLIENTS_SET, None);
+            increment(FlowCounter::Delivered), self.load_flow_key(), update_set(DELIVERED_FLOWS_SET, None);
+            self.end_sample(), increment(FlowCounter::SampledDelivered);
+            drop_packet();
         }
     }
 
@@ -393,7 +446,11 @@ impl<'a> ChainWriter<'a> {
     /// number that accepts this answer.
     fn write_syn_ack_chains(&mut self) {
         // The answers of peers that cross a bridge of this node are not tracked.
-        rules! { self, Postrouting; is_tcp_syn_ack(), has_ct_state(CT_ESTABLISHED), go_to(CheckSynAck); }
+        rules! { self, Postrouting; is_tcp_with_syn(), go_to(CheckHandshake); }
+        rules! { self, CheckHandshake;
+            is_tcp_syn_ack(), has_ct_state(CT_ESTABLISHED), go_to(CheckSynAck);
+            go_to(RecordPodSyn);
+        }
         rules! { self, CheckSynAck;
             self.load_reply_flow_key(), is_in_set(CONTESTED_FLOWS_SET), go_to(RecordExpectedAck);
         }
@@ -446,7 +503,7 @@ impl<'a> ChainWriter<'a> {
         rules! { self, EndContestLocally;
             self.load_ack_key(), delete_from_set(EXPECTED_ACKS_SET, None);
             self.load_flow_key(), delete_from_set(CONTESTED_FLOWS_SET, None);
-            self.lookup_flow(REPEATED_FLOWS_MAP), self.is_unproven_peer(), jump(CountRescued);
+            self.lookup_flow(REPEATED_FLOWS_MAP), self.is_peer_suspect(), jump(CountRescued);
         }
         for map in TCP_PEER_MAPS {
             rules! { self, EndContestLocally; self.forget_flow(map); }
@@ -456,15 +513,20 @@ impl<'a> ChainWriter<'a> {
         rules! { self, CountRescued;
             self.table.load_source(KEY_REG), is_not_in_set(COUNTED_CLIENTS_SET), increment(FlowCounter::Rescued);
             self.table.load_source(KEY_REG), update_set(COUNTED_CLIENTS_SET, None);
+            load_hop_key(), delete_from_set(TRUSTED_HOPS_SET, None);
         }
 
         // With br_netfilter, a peer's answers to a client behind a bridge of this node pass these hooks.
         rules! { self, SkipBridgedReply;
             is_from_internal_link(), go_to(ServeLocally);
             has_backends_flag(BackendsId::SLOT_COUNT_MASK), is_destination_on_input_link(), skip_conntrack();
-            lookup_priority(self.load_reply_flow_key(), FLOWS_MAP), is_destination_on_input_link(), skip_conntrack();
-            go_to(ServeLocally);
         }
+        for map in OPEN_FLOW_MAPS {
+            rules! { self, SkipBridgedReply;
+                lookup_priority(self.load_reply_flow_key(), map), is_destination_on_input_link(), skip_conntrack();
+            }
+        }
+        rules! { self, SkipBridgedReply; go_to(ServeLocally); }
     }
 
     /// Like [`LookupSlot`], but a sticky client keeps its node while that lives.
@@ -486,9 +548,14 @@ impl<'a> ChainWriter<'a> {
 
     /// Packets from clients that connection tracking does not know.
     fn write_open_flow_chains(&mut self) {
+        rules! { self, ContinueFlow; is_tcp_fin_or_reset(), self.lookup_flow(FLOWS_MAP), jump(CloseFlow); }
+        for map in OPEN_FLOW_MAPS {
+            rules! { self, ContinueFlow;
+                self.lookup_flow(map), load_priority(VALUE_REG), update_set(map, Some(VALUE_REG)),
+                    go_to(SendToRemembered);
+            }
+        }
         rules! { self, ContinueFlow;
-            self.lookup_flow(FLOWS_MAP), load_priority(VALUE_REG),
-                update_set(FLOWS_MAP, Some(VALUE_REG)), go_to(SendToRemembered);
             self.lookup_flow(PENDING_FLOWS_MAP), go_to(CompleteHandshake);
             self.lookup_flow(REPEATED_FLOWS_MAP), self.forget_flow(REPEATED_FLOWS_MAP), go_to(CompleteHandshake);
             jump(LookupSlot);
@@ -497,10 +564,22 @@ impl<'a> ChainWriter<'a> {
             go_to(BeginSearch);
         }
 
+        rules! { self, RememberFlow;
+            is_tcp_fin_or_reset(), self.load_flow_key(), is_not_in_set(CONTESTED_FLOWS_SET), go_to(CloseFlow);
+            self.remember_flow(FLOWS_MAP), return_to_caller();
+            increment(FlowCounter::Overflowed);
+        }
+
+        // The client of a contested flow may reuse its port, and then has to reset both nodes.
+        rules! { self, CloseFlow;
+            self.load_flow_key(), is_in_set(CONTESTED_FLOWS_SET), return_to_caller();
+            self.forget_flow(FLOWS_MAP), self.remember_flow(CLOSING_FLOWS_MAP);
+        }
+
         // SendToPeer returns if the peer is gone.
         rules! { self, SendToRemembered;
             increment(FlowCounter::Forwarded), jump(SendToPeer);
-            self.forget_flow(FLOWS_MAP), go_to(BeginSearch);
+            self.forget_open_flow(), go_to(BeginSearch);
         }
 
         // Only QUIC shows whether a datagram begins a flow.
@@ -573,7 +652,7 @@ impl<'a> ChainWriter<'a> {
 
         rules! { self, RememberFoundPeer;
             is_protocol(IPPROTO_UDP), increment(FlowCounter::Resolved);
-            self.forget_flow(FLOWS_MAP), increment(FlowCounter::Learned), self.remember_flow(FLOWS_MAP);
+            self.forget_open_flow(), increment(FlowCounter::Learned), jump(RememberFlow);
             drop_packet();
         }
 
@@ -586,8 +665,11 @@ impl<'a> ChainWriter<'a> {
 
         // An invalid packet may belong to a healthy connection. Any other node than the one that tracks it would reset
         // it.
+        rules! { self, DeliverUntracked; increment(FlowCounter::Untracked); }
+        for map in OPEN_FLOW_MAPS {
+            rules! { self, DeliverUntracked; self.lookup_flow(map), is_live_peer(), go_to(SendToPeer); }
+        }
         rules! { self, DeliverUntracked;
-            increment(FlowCounter::Untracked), self.lookup_flow(FLOWS_MAP), is_live_peer(), go_to(SendToPeer);
             has_ct_state(CT_INVALID), go_to(ClearAndServe);
             // The previous owner may have no table that answers queries.
             self.load_previous_owner(), load_hop_key(), is_not_in_set(VERIFIED_HOPS_SET), go_to(SendToPeer);
@@ -606,14 +688,20 @@ impl<'a> ChainWriter<'a> {
             self.has_signal(DscpSignal::Return), go_to(HandleReturned);
             self.has_signal(DscpSignal::NotHere), is_searching.clone(), go_to(QueryNextPeer);
             self.has_signal(DscpSignal::NotHere), go_to(ClearAndServe);
+            self.has_signal(DscpSignal::Here), is_tcp_with_syn(), go_to(AcceptReceipt);
             self.has_signal(DscpSignal::Here), is_searching, go_to(RememberFoundPeer);
             self.has_signal(DscpSignal::Here), drop_packet();
             has_ct_state(CT_ESTABLISHED | CT_RELATED | CT_UNTRACKED), go_to(ServeLocally);
             self.compare_ttl(AtMost, MIN_TTL), go_to(ServeLocally);
             is_tcp_without_syn(), go_to(ReturnToSender);
             self.is_quic_short_header(), go_to(ReturnToSender);
+            // A repeated SYN without an answer.
+            is_ct_confirmed(), is_tcp_with_syn(), jump(SendReceipt);
             is_ct_confirmed(), go_to(ServeLocally);
             has_backends_flag(BackendsId::REMOTE_ONLY_FLAG), go_to(ReturnToSender);
+            // Some clients give up before they repeat their SYN.
+            is_tcp_with_syn(), self.table.load_destination(KEY_REG), is_in_set(UNRESPONSIVE_VIPS_SET),
+                jump(SendReceipt);
             set_priority(RETURNABLE_PRIORITY), accept_packet();
         }
 
@@ -641,6 +729,9 @@ impl<'a> ChainWriter<'a> {
             is_protocol(IPPROTO_UDP), is_ct_confirmed(), go_to(ClaimFlow);
             has_ct_state(CT_ESTABLISHED | CT_RELATED), compare_ct_expiration(Greater, CLOSING_TIMEOUT_MS),
                 go_to(ClaimFlow);
+            // This very packet has restarted the timeout of a half-closed connection.
+            has_ct_state(CT_ESTABLISHED), compare_ct_expiration(Greater, HALF_CLOSED_TIMEOUT_MS - 100),
+                compare_ct_expiration(AtMost, HALF_CLOSED_TIMEOUT_MS), go_to(ClaimFlow);
             self.set_signal(DscpSignal::NotHere), go_to(SendToPeer);
         }
 
@@ -833,10 +924,15 @@ impl ChainWriter<'_> {
         sequence([self.table.load_source(KEY_REG), peer])
     }
 
-    /// Matches if the priority is a live peer that has not just completed a connection of this client.
-    fn is_unproven_peer(&self) -> NftExpr {
-        let is_unproven = is_not_in_set(PROVEN_CLIENTS_SET);
-        sequence([is_live_peer(), self.load_client_and_peer(), is_unproven])
+    /// Matches if the priority is a live peer that has neither sent a receipt for this connection, nor just completed
+    /// another one of this client.
+    fn is_peer_suspect(&self) -> NftExpr {
+        let is_unproven = sequence([self.load_client_and_peer(), is_not_in_set(PROVEN_CLIENTS_SET)]);
+        sequence([is_live_peer(), is_unproven, self.lacks_receipt()])
+    }
+
+    fn lacks_receipt(&self) -> NftExpr {
+        sequence([self.load_flow_key(), is_not_in_set(DELIVERED_FLOWS_SET)])
     }
 
     /// Loads the key of the packet's slot. The client's port does not count for sticky backends.
@@ -874,6 +970,10 @@ impl ChainWriter<'_> {
 
     fn forget_flow(&self, map: &str) -> NftExpr {
         delete_key(self.load_flow_key(), map)
+    }
+
+    fn forget_open_flow(&self) -> NftExpr {
+        sequence(OPEN_FLOW_MAPS.map(|map| self.forget_flow(map)))
     }
 
     /// Matches a sampled flow, and lets its client be forwarded again.

@@ -54,6 +54,14 @@ pub(super) const FLOWS_MAP: &str = "flows";
 pub(super) const PENDING_FLOWS_MAP: &str = "pending";
 /// The same after the client has repeated its SYN.
 pub(super) const REPEATED_FLOWS_MAP: &str = "repeats";
+/// The same after the client has sent a FIN or a reset.
+pub(super) const CLOSING_FLOWS_MAP: &str = "closing";
+/// Connections whose peer has confirmed that its Pod got the SYN. Their delay is no evidence against forwarding.
+pub(super) const DELIVERED_FLOWS_SET: &str = "delivered";
+/// VIPs for which a Pod has answered a SYN through this node a moment ago.
+pub(super) const RESPONSIVE_VIPS_SET: &str = "responsive";
+/// Other VIPs for which this node has since delivered a SYN to a Pod.
+pub(super) const UNRESPONSIVE_VIPS_SET: &str = "unresponsive";
 /// Connections that have a peer, and whose SYN this node has answered too.
 pub(super) const CONTESTED_FLOWS_SET: &str = "contests";
 /// For each of these answers the client's address and port, and the acknowledgement number that accepts it.
@@ -66,13 +74,15 @@ pub(super) const SAMPLED_FLOWS_SET: &str = "samples";
 pub(super) const SEARCHED_FLOWS_SET: &str = "searches";
 /// Maps a sticky client and a port of a VIP to its peer, or to 0 for this node.
 pub(super) const STICKY_CLIENTS_MAP: &str = "clients";
-/// Clients whose new connections this node serves, because they have just repeated a SYN.
+/// Clients whose new connections are left to kube-proxy, because they have just repeated a SYN.
 pub(super) const FALLBACK_CLIENTS_SET: &str = "fallbacks";
-/// Clients that count as evidence against forwarding: a connection was rescued, or a sample is not complete. This node
-/// serves their new connections, so that each client counts once.
+/// Clients that count as evidence against forwarding: a connection was rescued, or a sample is not complete. Their new
+/// connections are left to kube-proxy, so that each client counts once.
 pub(super) const COUNTED_CLIENTS_SET: &str = "counted";
-/// Hops over which a connection has completed a moment ago. Peer 0 stands for any hop of the link.
+/// Hops over which a connection has completed a moment ago.
 pub(super) const PROVEN_HOPS_SET: &str = "proven";
+/// Hops over which a connection has completed, and none has failed since. Peer 0 stands for any hop of the link.
+pub(super) const TRUSTED_HOPS_SET: &str = "trusted";
 /// Clients, each with a peer that has completed one of its connections a moment ago.
 pub(super) const PROVEN_CLIENTS_SET: &str = "proven-clients";
 /// Hops over which a connection is on trial.
@@ -89,15 +99,26 @@ pub const MAX_FLOWS: u32 = 1 << 17;
 const MAX_DYNAMIC_ELEMENTS: u32 = 1 << 16;
 /// How long an idle flow is remembered: longer than connection tracking keeps a UDP flow.
 const FLOW_TIMEOUT: Duration = Duration::from_mins(3);
+/// Each packet restarts this time, so a half-closed connection keeps its peer while it downloads. After a longer pause,
+/// its slot or a query finds it.
+pub const CLOSING_FLOW_TIMEOUT: Duration = Duration::from_secs(8);
 /// The longest `timeoutSeconds` of session affinity.
 const STICKY_CLIENT_TIMEOUT: Duration = Duration::from_hours(24);
 /// Longer than any client waits until it first repeats a SYN.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Longer than the round trip of a slow client.
 const REPEATED_SYN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Outlasts the flow's entry in [`REPEATED_FLOWS_MAP`].
+const DELIVERED_FLOW_TIMEOUT: Duration = Duration::from_mins(1);
+/// Shorter than [`HOP_EVIDENCE_TIMEOUT`], so that a peer knows about its hung Pod before it gets samples.
+const RESPONSIVE_VIP_TIMEOUT: Duration = Duration::from_secs(3);
+/// Longer than the time between a trial and its samples. An answer removes the element at once.
+const UNRESPONSIVE_VIP_TIMEOUT: Duration = Duration::from_mins(1);
+/// Only removes the hops of nodes that are gone.
+const TRUSTED_HOP_TIMEOUT: Duration = Duration::from_hours(30 * 24);
 /// Longer than connection tracking keeps a half-open connection (`nf_conntrack_tcp_timeout_syn_recv`).
 const CONTEST_TIMEOUT: Duration = Duration::from_mins(2);
-/// As long as the shortest pause of forwarding, after which a client is evidence again.
+/// As long as the first full pause of forwarding, after which a client is evidence again.
 pub(super) const COUNTED_CLIENT_TIMEOUT: Duration = Duration::from_mins(5);
 /// The agent empties that set when its peers change, which must not delay a failover.
 const MAX_COUNTED_CLIENTS: u32 = 1 << 12;
@@ -111,7 +132,7 @@ pub const LEASE_TIMEOUT: Duration = Duration::from_secs(8);
 const MAX_LEASE_ELEMENTS: u32 = 16;
 
 /// The elements of VIPs last for `vip_timeout`.
-pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 36] {
+pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 41] {
     use NftDataType as Type;
 
     // Numbers of peers and of backends have the type of the packet's priority, in which rules keep them.
@@ -148,6 +169,10 @@ pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 36]
         dynamic_set(FLOWS_MAP, flow, Some(number), FLOW_TIMEOUT).with_dynamic_size(MAX_FLOWS),
         dynamic_set(PENDING_FLOWS_MAP, flow, Some(number), HANDSHAKE_TIMEOUT),
         dynamic_set(REPEATED_FLOWS_MAP, flow, Some(number), REPEATED_SYN_TIMEOUT),
+        dynamic_set(CLOSING_FLOWS_MAP, flow, Some(number), CLOSING_FLOW_TIMEOUT),
+        dynamic_set(DELIVERED_FLOWS_SET, flow, None, DELIVERED_FLOW_TIMEOUT),
+        dynamic_set(RESPONSIVE_VIPS_SET, address, None, RESPONSIVE_VIP_TIMEOUT),
+        dynamic_set(UNRESPONSIVE_VIPS_SET, address, None, UNRESPONSIVE_VIP_TIMEOUT),
         dynamic_set(CONTESTED_FLOWS_SET, flow, None, CONTEST_TIMEOUT),
         dynamic_set(EXPECTED_ACKS_SET, ack, None, CONTEST_TIMEOUT),
         dynamic_set(LOCAL_HANDSHAKES_MAP, flow, Some(number), HANDSHAKE_TIMEOUT),
@@ -157,6 +182,7 @@ pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 36]
         dynamic_set(FALLBACK_CLIENTS_SET, address, None, FALLBACK_TIMEOUT),
         dynamic_set(COUNTED_CLIENTS_SET, address, None, COUNTED_CLIENT_TIMEOUT).with_dynamic_size(MAX_COUNTED_CLIENTS),
         dynamic_set(PROVEN_HOPS_SET, hop, None, HOP_EVIDENCE_TIMEOUT),
+        dynamic_set(TRUSTED_HOPS_SET, hop, None, TRUSTED_HOP_TIMEOUT),
         dynamic_set(PROVEN_CLIENTS_SET, client_and_peer, None, HOP_EVIDENCE_TIMEOUT),
         dynamic_set(TRIAL_HOPS_SET, hop, None, HOP_EVIDENCE_TIMEOUT),
         dynamic_set(PROBE_ECHOES_MAP, echo, Some(number), SEARCH_TIMEOUT),

@@ -22,7 +22,7 @@ static HTTP_PORT: LazyLock<endpoint_slice::NamedPort> = LazyLock::new(|| port("h
 static DNS_PORT: LazyLock<endpoint_slice::NamedPort> = LazyLock::new(|| port("dns", UDP, 53));
 
 fn timeouts(reset_after: Duration) -> DeadPeerTimeouts {
-    DeadPeerTimeouts::from_setting(Some(reset_after))
+    DeadPeerTimeouts::from_setting(Some(reset_after.as_secs().try_into().unwrap()))
 }
 
 fn ip(text: &str) -> IpAddr {
@@ -308,12 +308,12 @@ fn dead_peer_is_queried_last_and_then_removed() {
 }
 
 /// How many seconds unforwarded and forwarded connections wait for a silent peer, if the agent runs only when it is due.
-fn waits_for_silent_peer(reset_after: Option<u64>, is_leaving: bool) -> (u64, u64) {
+fn waits_for_silent_peer(reset_after: Option<u16>, is_leaving: bool) -> (u64, u64) {
     let mut fixture = PlannerFixture::new();
     fixture.set_members([with_meta(on_link_member(), |meta| meta.is_leaving = is_leaving)]);
     fixture.set_members([]);
     let peers = &mut fixture.forwarder.peers;
-    let timeouts = DeadPeerTimeouts::from_setting(reset_after.map(Duration::from_secs));
+    let timeouts = DeadPeerTimeouts::from_setting(reset_after);
 
     let (mut now, mut late_until) = (Duration::ZERO, Duration::ZERO);
     loop {
@@ -330,6 +330,8 @@ fn waits_for_silent_peer(reset_after: Option<u64>, is_leaving: bool) -> (u64, u6
 
 #[test]
 fn silent_peer_may_pause_for_ten_seconds_unless_its_agent_has_stopped() {
+    assert_eq!(waits_for_silent_peer(None, false), (10, 20));
+    assert_eq!(waits_for_silent_peer(None, true), (1, 20));
     assert_eq!(waits_for_silent_peer(Some(30), false), (10, 30));
     assert_eq!(waits_for_silent_peer(Some(30), true), (1, 30));
 }
@@ -341,7 +343,7 @@ fn custom_reset_time_applies_to_all_connections() {
         (Some(20), 20),
         (Some(31), 31),
         (Some(999), 300),
-        (None, 300),
+        (Some(0), 300),
     ] {
         assert_eq!(waits_for_silent_peer(setting, false), (seconds, seconds));
     }
@@ -638,4 +640,34 @@ fn renewal_and_replacement_have_all_vips() {
 
     fixture.forwarder.clear();
     assert!(fixture.apply_next_update().unwrap().families.is_empty());
+}
+
+#[test]
+fn full_flow_table_is_reported_for_a_minute() {
+    let mut fixture = PlannerFixture::new();
+    fixture.run_check(Ok(()), &[(FlowCounter::Overflowed, 7)]);
+    assert!(
+        !fixture.forwarder.is_flow_table_full(),
+        "the previous agent has counted these"
+    );
+
+    for second in 0..=60 {
+        fixture.run_check(Ok(()), &[(FlowCounter::Overflowed, 8)]);
+        assert_eq!(fixture.forwarder.is_flow_table_full(), second < 60, "{second}");
+    }
+}
+
+#[test]
+fn new_agent_gives_early_retry_and_resets_the_kernels_evidence() {
+    let mut fixture = PlannerFixture::new();
+    fixture.run_check(Ok(()), &[(FlowCounter::Completed, 5)]);
+    fixture.apply_next_update();
+
+    let mut changes = Vec::new();
+    for second in 0..60 {
+        fixture.run_check(Ok(()), &[(FlowCounter::Completed, 5), (FlowCounter::Rescued, 10)]);
+        let update = fixture.apply_next_update().filter(|update| update.have_peers_changed);
+        changes.extend(update.map(|update| (second, update.paths.has_failed, update.paths.client_retries)));
+    }
+    assert_eq!(changes, [(0, true, 0), (20, false, 1)]);
 }

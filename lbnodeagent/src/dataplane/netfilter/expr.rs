@@ -12,6 +12,7 @@ use super::{NetlinkAttr, be32_attr, bytes_attr, data_attr, nested_attr, nfproto,
 
 /// The index of the loopback interface in every network namespace.
 pub(crate) const LOOPBACK_IFINDEX: u32 = 1;
+const TCP_FIN: u8 = 0x1;
 pub(crate) const TCP_SYN: u8 = 0x2;
 const TCP_RST: u8 = 0x4;
 pub(crate) const TCP_ACK: u8 = 0x10;
@@ -226,21 +227,30 @@ pub(crate) fn is_protocol(protocol: u8) -> NftExpr {
 }
 
 pub(crate) fn is_tcp_without_syn() -> NftExpr {
-    has_tcp_flags(TCP_SYN, 0)
+    has_tcp_flags(TCP_SYN, CmpOp::Equal, 0)
+}
+
+/// Matches a SYN or a SYN-ACK.
+pub(crate) fn is_tcp_with_syn() -> NftExpr {
+    has_tcp_flags(TCP_SYN, CmpOp::NotEqual, 0)
 }
 
 pub(crate) fn is_tcp_syn_ack() -> NftExpr {
-    has_tcp_flags(TCP_SYN | TCP_ACK, TCP_SYN | TCP_ACK)
+    has_tcp_flags(TCP_SYN | TCP_ACK, CmpOp::Equal, TCP_SYN | TCP_ACK)
 }
 
 pub(crate) fn is_tcp_reset() -> NftExpr {
-    has_tcp_flags(TCP_RST, TCP_RST)
+    has_tcp_flags(TCP_RST, CmpOp::Equal, TCP_RST)
 }
 
-fn has_tcp_flags(mask: u8, flags: u8) -> NftExpr {
+pub(crate) fn is_tcp_fin_or_reset() -> NftExpr {
+    has_tcp_flags(TCP_FIN | TCP_RST, CmpOp::NotEqual, 0)
+}
+
+fn has_tcp_flags(mask: u8, op: CmpOp, flags: u8) -> NftExpr {
     // The byte of flags (RFC 9293).
     let load = load_payload(SCRATCH_REG, PacketHeader::Transport, 13, 1);
-    let has_flags = compare_masked([mask], CmpOp::Equal, [flags]);
+    let has_flags = compare_masked([mask], op, [flags]);
     sequence([is_protocol(IPPROTO_TCP), load, has_flags])
 }
 
@@ -253,6 +263,11 @@ fn load_fib(result: u32, flags: u32) -> NftExpr {
 /// address of this node.
 pub(crate) fn is_destination_on_input_link() -> NftExpr {
     let load = load_fib(NFT_FIB_RESULT_OIF, NFTA_FIB_F_DADDR | NFTA_FIB_F_IIF);
+    sequence([load, compare(KEY_REG, CmpOp::NotEqual, &[0; 4])])
+}
+
+pub(crate) fn has_route_to_source() -> NftExpr {
+    let load = load_fib(NFT_FIB_RESULT_OIF, NFTA_FIB_F_SADDR);
     sequence([load, compare(KEY_REG, CmpOp::NotEqual, &[0; 4])])
 }
 

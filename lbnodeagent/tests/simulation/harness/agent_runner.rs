@@ -63,7 +63,7 @@ impl Simulation {
             takeover_delay: topology.takeover_delay,
             arp_burst_rate: topology.arp_burst_rate,
             forward_connections: true,
-            reset_after: None,
+            reset_after_seconds: Some(0),
             proxy_port: None,
             reply_routing: lbnodeagent::dataplane::reply_routing::RoutingSettings::DEFAULT,
         };
