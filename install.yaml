@@ -3937,6 +3937,8 @@ spec:
           resources:
             limits:
               memory: 100Mi
+            requests:
+              cpu: 50m
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -3977,6 +3979,8 @@ spec:
           resources:
             limits:
               memory: 100Mi
+            requests:
+              cpu: 10m
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -4119,8 +4123,6 @@ spec:
               value: "0"
             - name: PURELB_SEND_FLOWS_ON
               value: "true"
-            - name: PURELB_RESET_AFTER_SECONDS
-              value: "30"
             - name: PURELB_REPLY_MARK_MASK
               value: "0x309f"
             - name: PURELB_REPLY_RULE_PRIORITY
@@ -4166,6 +4168,8 @@ spec:
           resources:
             limits:
               memory: 100Mi
+            requests:
+              cpu: 100m
           securityContext:
             allowPrivilegeEscalation: false
             capabilities:
@@ -4293,6 +4297,8 @@ spec:
           resources:
             limits:
               memory: 100Mi
+            requests:
+              cpu: 20m
           securityContext:
             allowPrivilegeEscalation: false
             capabilities:

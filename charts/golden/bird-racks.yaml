@@ -168,6 +168,8 @@ spec:
           resources:
             limits:
               memory: 100Mi
+            requests:
+              cpu: 50m
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -208,6 +210,8 @@ spec:
           resources:
             limits:
               memory: 100Mi
+            requests:
+              cpu: 10m
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -330,6 +334,8 @@ spec:
           resources:
             limits:
               memory: 100Mi
+            requests:
+              cpu: 50m
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -370,6 +376,8 @@ spec:
           resources:
             limits:
               memory: 100Mi
+            requests:
+              cpu: 10m
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

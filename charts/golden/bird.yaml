@@ -113,6 +113,8 @@ spec:
           resources:
             limits:
               memory: 100Mi
+            requests:
+              cpu: 50m
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -153,6 +155,8 @@ spec:
           resources:
             limits:
               memory: 100Mi
+            requests:
+              cpu: 10m
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

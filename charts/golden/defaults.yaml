@@ -459,8 +459,6 @@ spec:
               value: "0"
             - name: PURELB_SEND_FLOWS_ON
               value: "true"
-            - name: PURELB_RESET_AFTER_SECONDS
-              value: "30"
             - name: PURELB_REPLY_MARK_MASK
               value: "0x309f"
             - name: PURELB_REPLY_RULE_PRIORITY
@@ -506,6 +504,8 @@ spec:
           resources:
             limits:
               memory: 100Mi
+            requests:
+              cpu: 100m
           securityContext:
             allowPrivilegeEscalation: false
             capabilities:
@@ -633,6 +633,8 @@ spec:
           resources:
             limits:
               memory: 100Mi
+            requests:
+              cpu: 20m
           securityContext:
             allowPrivilegeEscalation: false
             capabilities:
@@ -1254,6 +1256,8 @@ spec:
       resources:
         limits:
           memory: 100Mi
+        requests:
+          cpu: 20m
       securityContext:
         allowPrivilegeEscalation: false
         capabilities:
@@ -1320,6 +1324,8 @@ spec:
           resources:
             limits:
               memory: 100Mi
+            requests:
+              cpu: 20m
           securityContext:
             allowPrivilegeEscalation: false
             capabilities:

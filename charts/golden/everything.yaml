@@ -1189,8 +1189,6 @@ spec:
               value: "0"
             - name: PURELB_SEND_FLOWS_ON
               value: "true"
-            - name: PURELB_RESET_AFTER_SECONDS
-              value: "30"
             - name: PURELB_REPLY_MARK_MASK
               value: "0x309f"
             - name: PURELB_REPLY_RULE_PRIORITY
@@ -1240,6 +1238,8 @@ spec:
           resources:
             limits:
               memory: 100Mi
+            requests:
+              cpu: 100m
           securityContext:
             allowPrivilegeEscalation: false
             capabilities:
@@ -1376,6 +1376,8 @@ spec:
           resources:
             limits:
               memory: 100Mi
+            requests:
+              cpu: 20m
           securityContext:
             allowPrivilegeEscalation: false
             capabilities:
@@ -2175,6 +2177,8 @@ spec:
       resources:
         limits:
           memory: 100Mi
+        requests:
+          cpu: 20m
       securityContext:
         allowPrivilegeEscalation: false
         capabilities:
@@ -2246,6 +2250,8 @@ spec:
           resources:
             limits:
               memory: 100Mi
+            requests:
+              cpu: 20m
           securityContext:
             allowPrivilegeEscalation: false
             capabilities:

@@ -144,6 +144,8 @@ spec:
           resources:
             limits:
               memory: 200Mi
+            requests:
+              cpu: 50m
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -184,6 +186,8 @@ spec:
           resources:
             limits:
               memory: 200Mi
+            requests:
+              cpu: 10m
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -94,7 +94,7 @@ allocator:
   # stop using those Pods within two seconds instead of 50 (docs/maintenance.md). This lets the allocator list Pods and patch their status.
   # An admission policy allows only changing Ready from True to False.
   markPodsOfDeadNodes: false
-  # Container resource requests and limits.
+  # Container resource requests and limits. Unless you set a CPU request or limit, the container requests 20m.
   resources:
     limits:
       memory: 100Mi
@@ -171,9 +171,9 @@ lbnodeagent:
   sendFlowsOn: true
 
   # Seconds before open connections through a dead node or to its Pods are reset, so that clients don't hang. Connections survive shorter
-  # interruptions. With the default of 30, a dead VIP owner's connections without direct server return wait only 10 s; any other value
-  # applies to them too. 0 disables the reset, but connections through a dead node still wait at most five minutes.
-  resetAfterSeconds: 30
+  # interruptions. The default is 20. If this is unset or 30, a dead VIP owner's connections without direct server return wait only 10 s.
+  # 0 disables the reset, but connections through a dead node still wait at most five minutes.
+  resetAfterSeconds: null
 
   # Policy routing for ServiceGroups with an interface or gateway (docs/vlan.md). Change these if they conflict with other software on the
   # nodes.
@@ -198,7 +198,8 @@ lbnodeagent:
   metricsPort: 7472
   # Additional environment variables.
   extraEnv: []
-  # Container resource requests and limits.
+  # Container resource requests and limits. Unless you set a CPU request or limit, the container requests 100m, which keeps failover
+  # fast on busy nodes. A CPU limit can delay a failover.
   resources:
     limits:
       memory: 100Mi
@@ -236,7 +237,7 @@ bird:
   enabled: false
   # Any image with BIRD 2 and a shell. Defaults to REPOSITORY/bird:TAG, which the Dockerfile builds.
   image: ""
-  # Container resource requests and limits.
+  # Container resource requests and limits. Unless you set a CPU request or limit, the daemon requests 50m and its sidecar 10m.
   resources:
     limits:
       memory: 100Mi

@@ -234,7 +234,7 @@ spec:
             periodSeconds: 2
           {{- with $values.resources }}
           resources:
-            {{- toYaml . | nindent 12 }}
+            {{- include "purelb.resources" (dict "resources" . "cpu" "50m") | nindent 12 }}
           {{- end }}
           securityContext:
             allowPrivilegeEscalation: false
@@ -278,7 +278,7 @@ spec:
               value: {{ $name }}
           {{- with $values.resources }}
           resources:
-            {{- toYaml . | nindent 12 }}
+            {{- include "purelb.resources" (dict "resources" . "cpu" "10m") | nindent 12 }}
           {{- end }}
           securityContext:
             allowPrivilegeEscalation: false

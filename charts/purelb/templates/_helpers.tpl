@@ -18,6 +18,19 @@ values.yaml, so newer values are missing then. Every template begins with this.
 {{- end -}}
 {{- end }}
 
+{{/*
+A container's resources, with a CPU request unless they mention the CPU. The request is not a default in values.yaml, because Helm would merge it
+with a user's CPU limit, and Kubernetes rejects a request above the limit.
+*/}}
+{{- define "purelb.resources" -}}
+{{- $resources := deepCopy .resources -}}
+{{- $requests := $resources.requests | default dict -}}
+{{- if not (or (hasKey $requests "cpu") (hasKey ($resources.limits | default dict) "cpu")) -}}
+{{- $_ := set $resources "requests" (set $requests "cpu" .cpu) -}}
+{{- end -}}
+{{- toYaml $resources -}}
+{{- end }}
+
 {{/* The value of app.kubernetes.io/name. */}}
 {{- define "purelb.name" -}}
 {{- default .Chart.Name .Values.nameOverride | trunc 63 | trimSuffix "-" }}
@@ -203,7 +216,7 @@ containers:
         value: {{ .root.Values.logLevel | quote }}
     {{- with .root.Values.allocator.resources }}
     resources:
-      {{- toYaml . | nindent 6 }}
+      {{- include "purelb.resources" (dict "resources" . "cpu" "20m") | nindent 6 }}
     {{- end }}
     {{- with .root.Values.allocator.containerSecurityContext }}
     securityContext:

@@ -135,7 +135,7 @@ spec:
           {{- end }}
           {{- with .Values.allocator.resources }}
           resources:
-            {{- toYaml . | nindent 12 }}
+            {{- include "purelb.resources" (dict "resources" . "cpu" "20m") | nindent 12 }}
           {{- end }}
           {{- with .Values.allocator.containerSecurityContext }}
           securityContext:

@@ -93,8 +93,10 @@ spec:
               value: {{ .Values.lbnodeagent.arpBurstRate | int | quote }}
             - name: PURELB_SEND_FLOWS_ON
               value: {{ .Values.lbnodeagent.sendFlowsOn | quote }}
+            {{- if not (kindIs "invalid" .Values.lbnodeagent.resetAfterSeconds) }}
             - name: PURELB_RESET_AFTER_SECONDS
               value: {{ .Values.lbnodeagent.resetAfterSeconds | quote }}
+            {{- end }}
             - name: PURELB_REPLY_MARK_MASK
               value: {{ .Values.lbnodeagent.replyRouting.markMask | quote }}
             - name: PURELB_REPLY_RULE_PRIORITY
@@ -142,7 +144,7 @@ spec:
           {{- end }}
           {{- with .Values.lbnodeagent.resources }}
           resources:
-            {{- toYaml . | nindent 12 }}
+            {{- include "purelb.resources" (dict "resources" . "cpu" "100m") | nindent 12 }}
           {{- end }}
           {{- with .Values.lbnodeagent.containerSecurityContext }}
           securityContext:
