@@ -16,6 +16,7 @@ mod bgp_speaker;
 mod browser;
 mod cni;
 mod control_plane;
+mod cpu_group;
 pub mod default_bgp_daemons;
 mod extra_hosts;
 pub mod failover_fixture;
@@ -49,6 +50,7 @@ pub use artifact_paths::{cni_dir, kubernetes_dir, prometheus_path, routing_image
 pub use bgp_speaker::{BgpSpeaker, SpeakerConfig, SpeakerKind};
 pub use browser::Browser;
 pub use cni::CniPlugin;
+pub use cpu_group::CpuGroup;
 pub use default_bgp_daemons::{FrrRouter, NodeBird};
 pub use failover_fixture::FailoverFixture;
 pub use fault_proxy::{CutPoint, FaultProxy};

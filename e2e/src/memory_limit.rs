@@ -81,12 +81,17 @@ impl MemoryLimit {
 
 impl Drop for MemoryLimit {
     fn drop(&mut self) {
-        for _ in 0..50 {
-            if std::fs::remove_dir(&self.path).is_ok() {
-                return;
-            }
-            std::thread::sleep(Duration::from_millis(100));
-        }
-        eprintln!("{} is left behind", self.path.display());
+        remove_cgroup(&self.path);
     }
+}
+
+/// Waits a few seconds for the group's last processes to exit.
+pub(crate) fn remove_cgroup(path: &Path) {
+    for _ in 0..50 {
+        if std::fs::remove_dir(path).is_ok() {
+            return;
+        }
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    eprintln!("{} is left behind", path.display());
 }

@@ -21,12 +21,14 @@ use cluster::ClusterKind::{Defaults, ExcludedControlPlane, SingleNode, WithoutFo
 use cluster::{Cluster, ClusterKind};
 use operation::Operation::{
     self, AddFtpService, Boot, Drain, DrainLastNode, ExcludeLabel, ForceDrain, Install, MarkPodsNotReady, MovePod,
-    PowerOff, Reboot, ReplacePodsWithoutAgent, RollingUpdate, Scale, SelectNode, StartAgent, Undrain, Uninstall,
+    PausePod, PowerOff, Reboot, ReplacePodsWithoutAgent, RollingUpdate, Scale, SelectNode, StartAgent, Undrain,
+    Uninstall,
 };
 
 #[rustfmt::skip]
 const MULTI_NODE_OPERATIONS: &[Operation] = &[
     RollingUpdate, Scale(3), Scale(0), Scale(1), MovePod("m"), MovePod("w11"),
+    PausePod("w12"),
     SelectNode(false), SelectNode(true),
     ForceDrain, Undrain,
     ReplacePodsWithoutAgent(SIGTERM), StartAgent,
@@ -70,6 +72,7 @@ fn all_on_single_node() -> Result<()> {
 #[test]
 fn quick_with_defaults() -> Result<()> {
     run(Defaults, &[
+        PausePod("w12"),
         ReplacePodsWithoutAgent(SIGKILL), StartAgent,
         AddFtpService,
         ExcludeLabel(true), ExcludeLabel(false),

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod kubectl;
+mod load;
 mod manifests;
 mod network;
 mod prometheus;
@@ -16,6 +17,7 @@ pub(crate) use kubectl::{
     KubectlQuery, annotate_service, apply_with_retries, exclude_node, get_field, include_node, merge_patch,
     wait_for_announced_reason, wait_for_first_ingress, web_pod_on_node, web_service_json,
 };
+pub(crate) use load::{Clients, Load, PausedPod, PodShares, add_crowd, pod_namespace};
 pub(crate) use manifests::{
     KUBE_PROXY_CHAIN, dual_stack_group, in_group, local_group, routed_dual_stack_group, routed_group, segment_group,
     shared_dns_services, web_pod_on_w12,

@@ -1,10 +1,14 @@
 //! All nodes serve the connections of an address, and those connections outlive its owner.
 
+mod balance;
 mod benchmarks;
 mod changes;
 mod clients;
 mod dead_owner;
+mod flow_table;
+mod load_benchmark;
 mod networks;
+mod quic;
 pub(crate) mod site;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -14,7 +14,7 @@ use crds::service::ingress;
 use e2e::failover_fixture::{v1_segment_group, web_pods_on_master};
 use e2e::product_launcher::{MISSING_HISTORY, RELEASE_0_2};
 use e2e::{
-    GroupManifest, Lab, LabOptions, Process, ProductVersion, ServiceManifest, collect_manifests, join_manifests,
+    GroupManifest, Lab, LabOptions, NODES, Process, ProductVersion, ServiceManifest, collect_manifests, join_manifests,
     wait_until,
 };
 use k8s_openapi::api::core::v1::Service;
@@ -22,7 +22,8 @@ use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 use serde_json::json;
 
-use crate::fixtures::{LONG_TIMEOUT, annotate_service, dual_stack_group};
+use crate::fixtures::{LONG_TIMEOUT, annotate_service, dual_stack_group, open_sessions};
+use crate::forwarding::site::{ForwardingFixture, check_alive};
 use crate::routing::flows::{OpenFlows, QUIC_PORT};
 
 /// Longer than an address may be on two nodes when it moves.
@@ -255,6 +256,52 @@ impl<'a> RolloutFixture<'a> {
 #[test]
 fn upgrade_and_rollback_keep_connections() -> Result<()> {
     roll_back_and_forth(None, ["m", "w11", "allocator", "w12"])
+}
+
+/// Old and new agents give some slots to different nodes. Each stage adds enough connections to use these slots.
+#[test]
+fn upgrade_and_rollback_keep_connections_in_reassigned_slots() -> Result<()> {
+    let (released, current) = (ProductVersion::last_release()?, ProductVersion::current()?);
+    Lab::run(LabOptions::default(), async |lab| {
+        lab.install_version(&released).await?;
+        let mut programs = BTreeMap::new();
+        for program in PROGRAMS {
+            programs.insert(program, start_program(&lab, &released, program).await?);
+        }
+        let site = ForwardingFixture {
+            lab: &lab,
+            client_ns: "client",
+        };
+        site.apply_group(["10.31.200.", "fd00:10:31::200:"], None).await?;
+        for node in NODES {
+            site.start_pod(node, "web", node).await?;
+        }
+        let local = json!({"externalTrafficPolicy": "Local"});
+        let servers = [
+            site.create_service("cluster", "10.31.200.21", json!({})).await?,
+            site.create_service("local", "fd00:10:31::200:21", local).await?,
+        ];
+
+        let mut sessions = Vec::new();
+        let upgrade = ["w11", "w12", "m"].map(|node| (&current, node));
+        let rollback = ["w11", "m", "w12"].map(|node| (&released, node));
+        for (version, node) in upgrade.into_iter().chain(rollback) {
+            for server in servers {
+                site.wait_for_pods(server, &NODES).await?;
+                sessions.extend(open_sessions(&lab, "client", server, 60, LONG_TIMEOUT)?);
+            }
+
+            programs.get(node).context("no such program")?.stop().await?;
+            check_alive(&mut sessions, &format!("{node} has no agent"))?;
+            programs.insert(node, start_program(&lab, version, node).await?);
+            for server in servers {
+                let vip = server.ip().to_string();
+                lab.wait_for_holders(&vip, None, &["w11"], LONG_TIMEOUT).await?;
+            }
+            check_alive(&mut sessions, &format!("{node} is replaced"))?;
+        }
+        Ok(())
+    })
 }
 
 #[test]

@@ -13,7 +13,7 @@
 //! With 50,000 take `KUBERNETES=1.31`: a newer API server goes through all cluster IPs in use for each Service that is
 //! created.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -37,6 +37,8 @@ const MEMORY_LIMIT_SERVICES: usize = 10_000;
 const CONNTRACK_RULESET: &str = "add table inet tracking; add chain inet tracking seen { type filter hook prerouting \
     priority 0; }; \
                         add rule inet tracking seen ct state new counter";
+/// Contains the local VIPs, and no address of a host.
+const LOCAL_POOL: &str = "10.31.0.0/17";
 /// How long an idle agent is measured.
 const IDLE_SAMPLE_TIME: Duration = Duration::from_secs(20);
 
@@ -54,6 +56,16 @@ struct Flags {
     /// The pool's aggregation: what prefix its addresses have on the interface.
     #[arg(long, default_value = "/32")]
     aggregation: String,
+    /// Use local VIPs, each on one node, instead of routed ones.
+    #[arg(long)]
+    local: bool,
+}
+
+impl Flags {
+    /// The interface that gets the VIPs.
+    const fn interface(&self) -> &'static str {
+        if self.local { "eth0" } else { "kube-lb0" }
+    }
 }
 
 fn main() -> Result<()> {
@@ -70,7 +82,11 @@ fn main() -> Result<()> {
 
 async fn run_benchmark(lab: &Lab, flags: &Flags) -> Result<()> {
     lab.install().await?;
-    let group = GroupManifest::remote("default", "10.200.0.0-10.203.255.255", "10.200.0.0/14");
+    let group = if flags.local {
+        GroupManifest::local("default", "10.31.0.1-10.31.127.254", "10.31.0.0/16")
+    } else {
+        GroupManifest::remote("default", "10.200.0.0-10.203.255.255", "10.200.0.0/14")
+    };
     lab.apply(&group.aggregation(&flags.aggregation)).await?;
     lab.kubectl(["create", "namespace", "bench"]).await?;
     for node in lab.nodes() {
@@ -94,7 +110,7 @@ async fn run_benchmark(lab: &Lab, flags: &Flags) -> Result<()> {
     let sizes = CHECKPOINT_SIZES.into_iter().filter(|size| *size < flags.services);
     for size in sizes.chain([flags.services]) {
         let agent_cost;
-        (agent_cost, idle_cost) = measure_growth(lab, &product, existing, size, flags.singles, idle_cost).await?;
+        (agent_cost, idle_cost) = measure_growth(lab, &product, existing, size, flags, idle_cost).await?;
         costs.push((size, agent_cost));
         existing = size + flags.singles;
     }
@@ -108,8 +124,8 @@ async fn run_benchmark(lab: &Lab, flags: &Flags) -> Result<()> {
             last.kernel / first.kernel,
         );
     }
-    measure_restart(lab, &mut product, existing, false).await?;
-    measure_restart(lab, &mut product, existing + 1, true).await?;
+    measure_restart(lab, flags, &mut product, existing, false).await?;
+    measure_restart(lab, flags, &mut product, existing + 1, true).await?;
 
     for (node, agent) in product
         .agents
@@ -172,7 +188,7 @@ async fn measure_growth(
     product: &ProductProcesses,
     existing: usize,
     size: usize,
-    singles: usize,
+    flags: &Flags,
     idle_cost: CpuTime,
 ) -> Result<(CpuTime, CpuTime)> {
     let agent = product.agents.values().last().context("no agent")?;
@@ -191,7 +207,7 @@ async fn measure_growth(
         .await?;
     let created = started.elapsed();
 
-    wait_for_addresses(lab, size, Duration::from_mins(20)).await?;
+    wait_for_addresses(lab, flags, size, Duration::from_mins(20)).await?;
     // Events and statuses about them are written some time later.
     tokio::time::sleep(Duration::from_secs(10)).await;
 
@@ -203,7 +219,7 @@ async fn measure_growth(
     let allocator_cost = CpuTime::for_process(&product.allocator)?.since(before.1, added).total();
     let after = reconcile_counts(lab, node).await?;
 
-    let (median, worst) = measure_latency(lab, size, singles).await?;
+    let (median, worst) = measure_latency(lab, flags, size).await?;
     tokio::time::sleep(Duration::from_secs(5)).await;
     let idle_cost = measure_idle(agent).await?;
 
@@ -251,32 +267,43 @@ async fn create_service(lab: &Lab, name: String) -> Result<()> {
     Ok(())
 }
 
-/// Waits until every node's kernel holds as many addresses.
-async fn wait_for_addresses(lab: &Lab, expected: usize, timeout: Duration) -> Result<()> {
+/// Waits until the kernels hold as many addresses: each node all routed ones, or all nodes together the local ones.
+async fn wait_for_addresses(lab: &Lab, flags: &Flags, expected: usize, timeout: Duration) -> Result<()> {
+    let pool = if flags.local { LOCAL_POOL } else { "0.0.0.0/0" };
+    let show = [
+        "ip",
+        "-o",
+        "-4",
+        "address",
+        "show",
+        "dev",
+        flags.interface(),
+        "to",
+        pool,
+    ];
     let started = Instant::now();
-    for node in lab.nodes() {
-        loop {
-            let output = lab
-                .exec(&node.ns, ["ip", "-o", "-4", "address", "show", "dev", "kube-lb0"])
-                .await;
-            let count = output.unwrap_or_default().lines().count();
-            if count >= expected {
-                break;
-            }
-            ensure!(started.elapsed() < timeout, "{} holds {count} of {expected}", node.ns);
-            tokio::time::sleep(Duration::from_millis(500)).await;
+    loop {
+        let mut counts = Vec::new();
+        for node in lab.nodes() {
+            counts.push(lab.exec(&node.ns, show).await.unwrap_or_default().lines().count());
         }
+
+        let is_on_all_nodes = counts.iter().all(|count| *count >= expected);
+        if is_on_all_nodes || (flags.local && counts.iter().sum::<usize>() >= expected) {
+            return Ok(());
+        }
+        ensure!(started.elapsed() < timeout, "the nodes hold {counts:?} of {expected}");
+        tokio::time::sleep(Duration::from_millis(500)).await;
     }
-    Ok(())
 }
 
-/// Milliseconds from before the creation of one Service until all nodes' kernels have its address: the median and the
-/// worst.
-async fn measure_latency(lab: &Lab, existing: usize, singles: usize) -> Result<(f64, f64)> {
+/// Milliseconds from before the creation of one Service until the kernels have its address: the median and the worst.
+async fn measure_latency(lab: &Lab, flags: &Flags, existing: usize) -> Result<(f64, f64)> {
+    let singles = flags.singles;
     let mut monitors = Vec::new();
     for node in lab.nodes() {
         let name = format!("monitor-{}-{existing}", node.ns);
-        let argv = ["ip", "-o", "-ts", "monitor", "address", "dev", "kube-lb0"];
+        let argv = ["ip", "-o", "-ts", "monitor", "address", "dev", flags.interface()];
         monitors.push(lab.start_process(&node.ns, &name, argv, &[("TZ", "UTC")])?);
     }
     tokio::time::sleep(Duration::from_millis(500)).await;
@@ -287,31 +314,37 @@ async fn measure_latency(lab: &Lab, existing: usize, singles: usize) -> Result<(
         create_service(lab, format!("single-{existing}-{i}")).await?;
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
-    wait_for_addresses(lab, existing + singles, Duration::from_mins(5)).await?;
+    wait_for_addresses(lab, flags, existing + singles, Duration::from_mins(5)).await?;
 
-    let mut latencies: Vec<f64> = vec![0.0; singles];
-    for monitor in &mut monitors {
+    // When the last node has first got each address.
+    let mut arrivals: BTreeMap<String, Timestamp> = BTreeMap::new();
+    for monitor in &monitors {
         let log = monitor.log();
-        let mut first_seen: BTreeMap<&str, Timestamp> = BTreeMap::new();
+        let mut seen = BTreeSet::new();
         for line in log.lines().filter(|line| !line.contains("Deleted")) {
             let Some((time, rest)) = line.strip_prefix('[').and_then(|line| line.split_once(']')) else {
                 continue;
             };
-            let Some(address) = rest.split_whitespace().find(|word| word.starts_with("10.")) else {
-                continue;
-            };
-            let time: Timestamp = format!("{time}Z").parse()?;
-            first_seen.entry(address).or_insert(time);
-        }
-
-        let mut times: Vec<Timestamp> = first_seen.into_values().collect();
-        times.sort_unstable();
-        ensure!(times.len() == singles, "{} addresses came, not {singles}", times.len());
-        for ((latency, created_at), arrived_at) in latencies.iter_mut().zip(&created_at).zip(times) {
-            *latency = latency.max(arrived_at.duration_since(*created_at).as_secs_f64() * 1e3);
+            let address = rest.split_whitespace().find(|word| word.starts_with("10."));
+            if let Some(address) = address.filter(|address| seen.insert(*address)) {
+                let time: Timestamp = format!("{time}Z").parse()?;
+                let arrival = arrivals.entry(address.to_owned()).or_insert(time);
+                *arrival = time.max(*arrival);
+            }
         }
         monitor.kill().await?;
     }
+
+    let mut times: Vec<Timestamp> = arrivals.into_values().collect();
+    times.sort_unstable();
+    ensure!(times.len() == singles, "{} addresses came, not {singles}", times.len());
+    let latency =
+        |(created_at, arrived_at): (Timestamp, Timestamp)| arrived_at.duration_since(created_at).as_secs_f64();
+    let mut latencies: Vec<f64> = created_at
+        .into_iter()
+        .zip(times)
+        .map(|pair| latency(pair) * 1e3)
+        .collect();
 
     latencies.sort_unstable_by(f64::total_cmp);
     let median = latencies.get(latencies.len() / 2).copied().unwrap_or_default();
@@ -319,7 +352,13 @@ async fn measure_latency(lab: &Lab, existing: usize, singles: usize) -> Result<(
 }
 
 /// Kills an agent and starts it again. With `is_reboot` it is another agent, and its node has lost all addresses.
-async fn measure_restart(lab: &Lab, product: &mut ProductProcesses, existing: usize, is_reboot: bool) -> Result<()> {
+async fn measure_restart(
+    lab: &Lab,
+    flags: &Flags,
+    product: &mut ProductProcesses,
+    existing: usize,
+    is_reboot: bool,
+) -> Result<()> {
     let agents = &mut product.agents;
     let (node, agent) = if is_reboot {
         agents.pop_first()
@@ -328,7 +367,9 @@ async fn measure_restart(lab: &Lab, product: &mut ProductProcesses, existing: us
     }
     .context("no agent")?;
     agent.kill().await?;
-    if is_reboot {
+    if is_reboot && flags.local {
+        lab.exec(&node, ["ip", "address", "flush", "to", LOCAL_POOL]).await?;
+    } else if is_reboot {
         lab.exec(&node, ["ip", "link", "delete", "kube-lb0"]).await?;
     }
 
@@ -347,7 +388,7 @@ async fn measure_restart(lab: &Lab, product: &mut ProductProcesses, existing: us
 
     let ready = started.elapsed();
     create_service(lab, format!("after-{existing}")).await?;
-    wait_for_addresses(lab, existing + 1, Duration::from_mins(2)).await?;
+    wait_for_addresses(lab, flags, existing + 1, Duration::from_mins(2)).await?;
 
     println!(
         "an agent that is {} among {existing} Services is ready again after {:.1} s, and has a new address after \

@@ -12,9 +12,12 @@ use super::cluster::{Cluster, Phase, ReadyPod, VipHolders};
 use super::plugin_reports;
 use super::services::{Policy, TestService, Traffic};
 use super::traffic::{TrafficSample, sample_vip};
-use crate::fixtures::{LONG_TIMEOUT, VERY_LONG_TIMEOUT};
+use crate::fixtures::{Clients, LONG_TIMEOUT, Load, SHORT_TIMEOUT, VERY_LONG_TIMEOUT};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const SHARE_SAMPLE_SIZE: u32 = 150;
+/// Three standard deviations for three Pods. A sample that exceeds it is repeated.
+const SHARE_TOLERANCE: f64 = 0.35;
 
 /// Waits until all Services pass, and then until the plugin and the events agree with what the clients saw.
 pub(super) async fn wait_until_met(cluster: &mut Cluster<'_>) -> Result<()> {
@@ -33,7 +36,10 @@ pub(super) async fn wait_until_met(cluster: &mut Cluster<'_>) -> Result<()> {
     })
     .await?;
     let sampled_at = Timestamp::now();
-    let traffic = wait_for_traffic(cluster, services).await;
+    let traffic = match wait_for_traffic(cluster, services).await {
+        Ok(()) => wait_for_even_shares(cluster).await,
+        error => error,
+    };
     let reports = plugin_reports::wait_until_accurate(cluster, &expected_outages(cluster)).await;
 
     let served = cluster
@@ -77,6 +83,46 @@ async fn wait_for_traffic(cluster: &Cluster<'_>, mut pending: Vec<TestService>) 
         }
         ensure!(started.elapsed() < LONG_TIMEOUT, "{}", failures.concat());
         tokio::time::sleep(RETRY_INTERVAL.max(started.elapsed() / 4)).await;
+    }
+}
+
+/// Waits until the Pods that should serve a Service get equal shares of its new connections.
+async fn wait_for_even_shares(cluster: &Cluster<'_>) -> Result<()> {
+    let services = cluster
+        .services
+        .iter()
+        .filter(|service| service.traffic == Traffic::Tcp);
+    let checks = services.map(async |service| {
+        let pods = balanced_pods(cluster, *service);
+        if pods.len() < 2 {
+            return Ok(());
+        }
+
+        let server = (service.vip(), 80).into();
+        let load = Load::new(Clients::Single(service.client()), server, SHARE_SAMPLE_SIZE);
+        let description = format!("{} is balanced across {pods:?}", service.name());
+        wait_until(&description, SHORT_TIMEOUT, async || {
+            let mut shares = load.run(cluster.lab, Duration::from_secs(1)).await?;
+            shares.answered.retain(|pod, _| pods.contains(&pod.as_str()));
+            shares.check_even(pods.len(), SHARE_TOLERANCE)
+        })
+        .await
+    });
+    try_join_all(checks).await.map(drop)
+}
+
+/// The Pods among which a Service's connections must be spread evenly.
+fn balanced_pods<'a>(cluster: &'a Cluster<'_>, service: TestService) -> Vec<&'a str> {
+    let is_balanced = |pod: &&ReadyPod| match service.policy {
+        Policy::Cluster => !cluster.is_cordoned(&pod.node),
+        Policy::Local => is_forwarded(cluster, service) && cluster.may_announce(&pod.node),
+    };
+    let pods = cluster.endpoints_of(service.app).filter(is_balanced);
+    let pods = pods.map(|pod| pod.name.as_str());
+    if can_be_served(cluster, service) {
+        pods.collect()
+    } else {
+        Vec::new()
     }
 }
 

@@ -6,22 +6,25 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use e2e::product_launcher::NAMESPACE;
 use e2e::{LabNode, Process, Signal, collect_manifests, wait_until};
-use futures::future::try_join_all;
+use futures::future::{try_join, try_join_all};
 use kube::ResourceExt;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use serde_json::json;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::cluster::{Cluster, ClusterKind, Phase};
-use super::services::{FTP_SERVICE, TestService, VIP_PREFIXES, group_manifests, service_table};
+use super::services::{DAEMON_SET, FTP_SERVICE, TestService, VIP_PREFIXES, group_manifests, service_table};
 use crate::fixtures::{
-    KubectlQuery, LONG_TIMEOUT, VERY_LONG_TIMEOUT, apply_with_retries, exclude_node, get_field, wait_for_ready_agent,
+    Clients, KubectlQuery, LONG_TIMEOUT, Load, PausedPod, VERY_LONG_TIMEOUT, apply_with_retries, exclude_node,
+    get_field, wait_for_ready_agent,
 };
 use crate::vlan::site::run_script;
 
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// This long after an agent's crash, kube-proxy must choose the Pods on its node.
 const CRASH_GRACE: Duration = Duration::from_secs(10);
+/// Long enough that the Pod's node goes on trial.
+const POD_PAUSE: Duration = Duration::from_secs(10);
 
 /// Operations on a node act on [`Cluster::target`].
 #[derive(Clone, Copy, Debug)]
@@ -34,6 +37,8 @@ pub(super) enum Operation {
     Scale(usize),
     /// Moves the Deployment to this node.
     MovePod(&'static str),
+    /// Stops the DaemonSet's Pod on this node for a while, under load.
+    PausePod(&'static str),
     /// Sets the exclusion label to `true` or `false`, as kured does around a reboot.
     ExcludeLabel(bool),
     /// Whether the groups' `nodeSelector` includes the node.
@@ -74,6 +79,7 @@ impl Operation {
                 cluster.roll_out().await
             }
             Self::MovePod(node) => cluster.move_deployment(node).await,
+            Self::PausePod(node) => cluster.pause_pod(node).await,
             Self::ExcludeLabel(value) => {
                 let label = format!("{EXCLUDE_LABEL}={value}");
                 lab.kubectl(["label", "--overwrite", "node", &target.name, &label])
@@ -179,6 +185,22 @@ impl<'a> Cluster<'a> {
     async fn move_deployment(&mut self, node: &str) -> Result<()> {
         self.deployment_node = self.lab.node(node)?;
         self.roll_out().await
+    }
+
+    async fn pause_pod(&self, node: &str) -> Result<()> {
+        let node = &self.lab.node(node)?.name;
+        let pod = self.endpoints_of(DAEMON_SET).find(|pod| pod.node == *node);
+        let pod = PausedPod::new(self.lab, &pod.context("no Pod")?.name).await?;
+
+        let services = self.services.iter().filter(|service| service.app == DAEMON_SET);
+        let loads =
+            services.map(|service| Load::new(Clients::Single(service.client()), (service.vip(), 80).into(), 10));
+        let traffic = try_join_all(loads.map(|load| load.run(self.lab, POD_PAUSE)));
+        let resume = async {
+            sleep(POD_PAUSE).await;
+            pod.resume(self.lab).await
+        };
+        try_join(traffic, resume).await.map(drop)
     }
 
     async fn wait_for_exclusion(&mut self, is_excluded: bool) -> Result<()> {

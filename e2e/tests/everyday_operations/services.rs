@@ -104,6 +104,11 @@ impl TestService {
         self.pool == Pool::Routed
     }
 
+    /// The host from which tests connect.
+    pub(super) fn client(self) -> &'static str {
+        if self.is_routed() { "outside" } else { "client" }
+    }
+
     /// For example `lan-local-web-tcp-twin`.
     pub(super) fn name(self) -> String {
         let name = format!("{:?}-{:?}-{}-{:?}", self.pool, self.policy, self.app, self.traffic);

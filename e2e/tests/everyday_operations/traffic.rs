@@ -46,8 +46,7 @@ impl TrafficSample {
 }
 
 pub(super) async fn sample_vip(lab: &Lab, service: TestService, uses_udp: bool) -> Result<TrafficSample> {
-    let client = if service.is_routed() { "outside" } else { "client" };
-    run_client(lab, client, move || {
+    run_client(lab, service.client(), move || {
         let mut sample = TrafficSample::default();
         let result = sample.collect(
             (service.vip(), 80).into(),

@@ -1,17 +1,19 @@
-//! Clients soon learn that their unforwarded connections have died with the owner.
+//! Clients soon learn that their connections have died with the owner.
 //! `paused_owner_keeps_connections_without_forwarding` tests the other side: a short pause resets nothing.
 
 use std::io::ErrorKind;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use e2e::{Lab, LabOptions};
+use e2e::{HttpSession, Lab, LabOptions};
 use serde_json::json;
 
+use super::balance::BalancedSite;
+use super::networks::PODS;
 use super::site::ForwardingFixture;
 
-/// Between the 10 s that unforwarded connections wait and the 30 s of `resetAfterSeconds`.
-const SILENCE: Duration = Duration::from_secs(19);
+/// Between the 10 s that unforwarded connections wait and the 20 s of forwarded ones.
+const SILENCE: Duration = Duration::from_secs(17);
 
 /// The survivor has lost its only peer and the API server, so only the gateway shows that it is not isolated itself.
 #[test]
@@ -40,6 +42,25 @@ fn lone_survivor_resets_unforwarded_connections() -> Result<()> {
 
         for mut session in sessions {
             let result = tokio::task::block_in_place(|| session.round_trip()).map_err(|error| error.kind());
+            ensure!(result == Err(ErrorKind::ConnectionReset), "{result:?}");
+        }
+        Ok(())
+    })
+}
+
+/// A client that is waiting for a response retransmits after 26 s, and then only after 52 s.
+#[test]
+fn clients_of_dead_node_get_a_reset_before_their_second_long_wait() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let BalancedSite { site, local, .. } = BalancedSite::start(&lab).await?;
+        let mut sessions = site.wait_for_pods(local, &PODS).await?;
+        sessions.retain(|session| session.pod == "default/w11");
+
+        lab.unplug("w11").await?;
+        sessions.iter_mut().try_for_each(HttpSession::send_request)?;
+        tokio::time::sleep(Duration::from_secs(38)).await;
+        for mut session in sessions {
+            let result = tokio::task::block_in_place(|| session.read_response()).map_err(|error| error.kind());
             ensure!(result == Err(ErrorKind::ConnectionReset), "{result:?}");
         }
         Ok(())

@@ -10,7 +10,7 @@ use serde_json::json;
 use super::site::{ForwardingFixture, answering_pods, check_alive, tcp_and_udp_ports};
 use crate::fixtures::{KubectlQuery, LONG_TIMEOUT};
 
-const LAN_PREFIXES: [&str; 2] = ["10.31.200.", "fd00:10:31::200:"];
+pub(super) const LAN_PREFIXES: [&str; 2] = ["10.31.200.", "fd00:10:31::200:"];
 pub(super) const PODS: [&str; 3] = ["m", "w11", "w12"];
 
 pub(super) struct ServicesByPolicy {

@@ -36,7 +36,7 @@ impl ForwardingFixture<'_> {
     }
 
     /// Starts a Pod with the label `app` on a node, and waits until it is ready.
-    pub(super) async fn start_pod(&self, name: &str, app: &str, node: &str) -> Result<()> {
+    pub(crate) async fn start_pod(&self, name: &str, app: &str, node: &str) -> Result<()> {
         let metadata = json!({"name": name, "labels": {"app": app, "name": name}});
         let spec = json!({"nodeName": self.lab.node(node)?.name, "containers": [{"name": "web", "image": "web"}]});
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec});
@@ -143,7 +143,7 @@ pub(super) fn answering_pods(sockets: &[UdpSocket]) -> Result<Vec<String>> {
 }
 
 /// Sends a request over each connection.
-pub(super) fn check_alive(sessions: &mut [HttpSession], when: &str) -> Result<()> {
+pub(crate) fn check_alive(sessions: &mut [HttpSession], when: &str) -> Result<()> {
     let request_all = || sessions.iter_mut().try_for_each(HttpSession::round_trip);
     tokio::task::block_in_place(request_all).with_context(|| format!("an open connection broke: {when}"))
 }

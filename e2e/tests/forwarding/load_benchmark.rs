@@ -1,0 +1,160 @@
+//! Short connections from wrk to nginx, with the default and with plain layer 2: `make bench-load` prints the figures.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use e2e::{GroupManifest, Lab, LabOptions, ServiceManifest, wait_until};
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::balance::BalancedSite;
+use super::flow_table::count_entries;
+use super::networks::PODS;
+use crate::fixtures::{LONG_TIMEOUT, PodShares, pod_namespace};
+
+const ROUNDS: usize = 3;
+/// Longer than a closed connection stays in the table.
+const ROUND_TIME: Duration = Duration::from_secs(10);
+const WRK_SCRIPT_PATH: &str = "/run/lab/wrk.lua";
+/// Prints the rate, the p99 latency in milliseconds and the errors, and then the responses of each Pod.
+const WRK_SCRIPT: &str = r#"
+wrk.headers["Connection"] = "close"
+pods = {}
+function setup(thread) worker = thread end
+function response(status, headers, pod) pods[pod] = (pods[pod] or 0) + 1 end
+function done(summary, latency)
+  local errors = summary.errors
+  print("result", summary.requests / summary.duration * 1e6, latency:percentile(99) / 1000)
+  print("failed", errors.connect + errors.read + errors.write + errors.timeout)
+  for pod, count in pairs(worker:get("pods")) do print("pod", pod, count) end
+end"#;
+/// The least share of plain layer 2's rate that the default must reach.
+const MIN_RATE_RATIO: f64 = 0.7;
+/// Entries of all sets, for each connection per second.
+const MAX_ENTRIES_PER_RATE: f64 = 15.0;
+
+#[derive(Debug, Default)]
+struct RoundResult {
+    per_second: f64,
+    p99_ms: f64,
+    shares: PodShares,
+    entries: u32,
+}
+
+/// Starts nginx on port 8080 of each Pod. It responds with the Pod's name.
+async fn start_nginx(lab: &Lab) -> Result<()> {
+    for pod in PODS {
+        let path = format!("/run/lab/nginx-{pod}");
+        let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
+        let temporary = temporary.map(|kind| format!("{kind}_temp_path {path}.tmp;")).concat();
+        let config = format!(
+            "daemon off; master_process off; pid {path}.pid; events {{}}
+             http {{ access_log off; {temporary} server {{ listen 8080 backlog=4096; return 200 {pod}; }} }}"
+        );
+        std::fs::write(lab.host_path(&path), config)?;
+        let ns = pod_namespace(lab, pod).await?;
+        lab.start_process(
+            &ns,
+            &format!("nginx-{pod}"),
+            ["nginx", "-e", "stderr", "-c", &path],
+            &[],
+        )?;
+    }
+    Ok(())
+}
+
+/// Creates a Service for nginx, and returns when it responds from w11.
+async fn create_service(lab: &Lab, group: &str, policy: &str, ip: &str) -> Result<SocketAddr> {
+    let service = ServiceManifest::web(&format!("{group}-{}", policy.to_lowercase()))
+        .group(group)
+        .addresses(ip)
+        .ports(json!([{"port": 80, "targetPort": 8080}]));
+    lab.apply(&service.field("externalTrafficPolicy", policy)).await?;
+    lab.wait_for_holders(ip, None, &["w11"], LONG_TIMEOUT).await?;
+
+    let url = format!("http://{ip}/");
+    wait_until("nginx responds", LONG_TIMEOUT, || lab.curl("client", &url)).await?;
+    lab.wait_for_proxies(ip.parse()?).await?;
+    Ok(SocketAddr::new(ip.parse()?, 80))
+}
+
+async fn run_wrk(lab: &Lab, server: SocketAddr) -> Result<RoundResult> {
+    // Ports are reused within a round, but not from one Service to the next.
+    for node in lab.nodes() {
+        lab.exec(&node.ns, ["conntrack", "-D", "-p", "tcp", "--dport", "80"])
+            .await
+            .ok();
+    }
+    let command = format!(
+        "wrk -t 1 -c 32 -d {} -s {WRK_SCRIPT_PATH} http://{server}/",
+        ROUND_TIME.as_secs()
+    );
+    let output = lab.exec("client", command.split(' ')).await?;
+
+    let mut result = RoundResult {
+        entries: count_entries(lab).await?.try_into()?,
+        ..RoundResult::default()
+    };
+    for line in output.lines() {
+        match line.split('\t').collect::<Vec<_>>()[..] {
+            ["result", rate, p99] => (result.per_second, result.p99_ms) = (rate.parse()?, p99.parse()?),
+            ["failed", count] => result.shares.failed = count.parse()?,
+            ["pod", pod, count] => _ = result.shares.answered.insert(pod.to_owned(), count.parse()?),
+            _ => {}
+        }
+    }
+    sleep(ROUND_TIME).await;
+    Ok(result)
+}
+
+/// Prints and returns the round with the median rate.
+fn report_median(name: &str, mut rounds: Vec<RoundResult>) -> Result<RoundResult> {
+    rounds.sort_by(|left, right| left.per_second.total_cmp(&right.per_second));
+    let failed: u32 = rounds.iter().map(|round| round.shares.failed).sum();
+    let median = rounds.into_iter().nth(ROUNDS / 2).context("no round")?;
+
+    let (least, most) = median.shares.range(PODS.len());
+    println!(
+        "{name:<24} {:>5.0} connections/s, p99 {:>5.1} ms, shares {least:.2} to {most:.2}, {:>6} entries, {failed} failed",
+        median.per_second, median.p99_ms, median.entries
+    );
+    Ok(median)
+}
+
+#[test]
+#[ignore = "a measurement: make bench-load"]
+fn short_connections_from_wrk_to_nginx() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        BalancedSite::start(&lab).await?;
+        start_nginx(&lab).await?;
+        std::fs::write(lab.host_path(WRK_SCRIPT_PATH), WRK_SCRIPT)?;
+        let w11 = json!({"matchLabels": {"kubernetes.io/hostname": lab.node("w11")?.name}});
+        let plain = GroupManifest::local("plain", "10.31.201.0/24", "10.31.0.0/16")
+            .field("directServerReturn", false)
+            .field("preferredNodes", json!([{"weight": 1, "preference": w11}]));
+        lab.apply(&plain).await?;
+
+        for (policy, host) in [("Cluster", 31), ("Local", 32)] {
+            let default = create_service(&lab, "default", policy, &format!("10.31.200.{host}")).await?;
+            let twin = create_service(&lab, "plain", policy, &format!("10.31.201.{host}")).await?;
+            let (mut default_rounds, mut twin_rounds) = (Vec::new(), Vec::new());
+            for _ in 0..ROUNDS {
+                default_rounds.push(run_wrk(&lab, default).await?);
+                twin_rounds.push(run_wrk(&lab, twin).await?);
+            }
+
+            let default = report_median(&format!("{policy}, default"), default_rounds)?;
+            let twin = report_median(&format!("{policy}, plain layer 2"), twin_rounds)?;
+            let ratio = default.per_second / twin.per_second;
+            let latency_ratio = default.p99_ms / twin.p99_ms;
+            println!("{policy}: {ratio:.2} times the rate, {latency_ratio:.2} times the p99 latency");
+
+            default.shares.check_even(PODS.len(), 0.1)?;
+            ensure!(ratio >= MIN_RATE_RATIO, "the default is much slower");
+            let is_small = f64::from(default.entries) < MAX_ENTRIES_PER_RATE * default.per_second;
+            ensure!(is_small, "the table keeps closed connections");
+        }
+        Ok(())
+    })
+}
