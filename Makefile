@@ -13,7 +13,8 @@ unit := $(images) conntrack curl debian-archive-keyring git iproute2 iptables mo
 vm := $(cluster) bird2 busybox-static conntrack containernetworking-plugins frr ipset iputils-arping kmod qemu-system-x86 tcpdump
 quick := $(demo) conntrack git shellcheck
 smoke := $(quick) $(unit) apt dpkg gobgpd iputils-arping iputils-ping tcpdump
-test := $(smoke) $(vm) avahi-daemon chromium containerd python3-pip runc
+test := $(smoke) $(vm) avahi-daemon chromium containerd ngtcp2-client ngtcp2-server python3-pip runc
+load := $(cluster) conntrack nginx wrk
 conformance := $(cluster) bird2 containerd containernetworking-plugins jq netcat-openbsd runc wget
 failover := $(smoke) keepalived
 api := $(cluster) bird2 containerd containernetworking-plugins jq keepalived runc
@@ -75,6 +76,9 @@ IS_AMD64 := $(filter x86_64,$(shell uname -m))
 optimised := --quiet --locked --profile optimised --package allocator --package lbnodeagent --test simulation
 build_optimised := cargo build $(optimised) --bins
 
+# The directory with the programs of the images, which are compiled if needed.
+image_programs = $${PURELB_BIN_DIR:-$$(images/compile "$$(uname -m)-unknown-linux-musl" allocator lbnodeagent)}
+
 # The one debug build of all tests, which e2e/labs shares. Clippy runs while it compiles: a separate run would check all dependencies
 # again. Each command selects the whole workspace, since the selection decides the features of dependencies.
 lint_wrapper := RUSTC_WORKSPACE_WRAPPER="$(CURDIR)/.cargo/lint"
@@ -129,6 +133,8 @@ NODES ?=
 VIPS ?=
 # Aggregation of the pool in `make bench-scale`.
 AGGREGATION ?=
+# If set, `make bench-scale` uses local VIPs instead of routed ones.
+LOCAL ?=
 
 # No target is a file.
 .PHONY: $(shell sed -nE 's/^([a-z][a-z0-9-]*):.*/\1/p' $(lastword $(MAKEFILE_LIST)))
@@ -399,9 +405,10 @@ new-seeds: needs-compile ## Run property tests with a new seed, and the simulati
 fuzz: needs-compile ## Fuzz the parsers of untrusted input (SECONDS=20 for each, TARGET=pool for one)
 	fuzz/run $(SECONDS) $(TARGET)
 
-soak: needs-smoke kubernetes ## Check for false failovers while all processors are busy, then apply random faults (MINUTES=30 each, SEED=1)
+# At the chart's CPU weight, a debug build would not get enough time.
+soak: needs-smoke kubernetes ## Check failovers next to busy Pods at the chart's CPU weight, then apply random faults (MINUTES=30 each, SEED=1)
 	@cargo build --quiet --locked --workspace --bins
-	@target/debug/soak $(MINUTES)
+	programs=$(image_programs); PURELB_BIN_DIR=$$programs target/debug/soak $(MINUTES)
 	MINUTES=$(MINUTES) e2e/labs --ignored --nocapture ill_nodes::soak
 
 soak-api: api-build ## Check that the API server's address stays while all processors are busy (MINUTES=30; BUSY=0 adds no load)
@@ -421,10 +428,13 @@ bench: kubernetes ## Measure the allocator's throughput and the time of one deci
 	cargo bench --quiet --locked --package allocator --bench decisions
 
 # It measures the programs of the images, whose C library takes less memory than glibc.
-bench-scale: kubernetes ## Measure processor time and memory with many Services (SERVICES=10000 NODES=3 AGGREGATION=/32)
+bench-scale: kubernetes ## Measure processor time and memory with many Services (SERVICES=10000 NODES=3 AGGREGATION=/32; LOCAL=1)
 	cargo build --quiet --locked --workspace --bin bench-scale --bin e2e-backend --bin kubectl-purelb
-	programs=$${PURELB_BIN_DIR:-$$(images/compile "$$(uname -m)-unknown-linux-musl" allocator lbnodeagent)}; \
-	PURELB_BIN_DIR=$$programs target/debug/bench-scale --services $(or $(SERVICES),10000) --nodes $(or $(NODES),3) --aggregation $(or $(AGGREGATION),/32)
+	programs=$(image_programs); PURELB_BIN_DIR=$$programs target/debug/bench-scale $(if $(LOCAL),--local) \
+	  --services $(or $(SERVICES),10000) --nodes $(or $(NODES),3) --aggregation $(or $(AGGREGATION),/32)
+
+bench-load: needs-load kubernetes ## Measure short connections from wrk to nginx, with the default and with plain layer 2 (5 minutes)
+	e2e/labs --ignored --nocapture forwarding::load_benchmark
 
 bench-failover: needs-failover kubernetes ## Measure the outage of an address, and compare it with the last release and keepalived (ROUNDS=20)
 	@e2e/released/build >/dev/null
@@ -514,7 +524,7 @@ protocol: ## Generate ipam/src/generated.rs from ipam.proto
 setup: ## Install the system packages of `make test-all` that are missing (apt, as root). Other targets install their own
 	@.ci/packages $(PACKAGES)
 
-NEEDS := $(addprefix needs-,compile chart images cluster demo quick unit smoke test conformance failover api vm cilium flannel firewalls)
+NEEDS := $(addprefix needs-,compile chart images cluster demo quick unit smoke test conformance failover load api vm cilium flannel firewalls)
 .PHONY: $(NEEDS)
 
 $(NEEDS): needs-%:
