@@ -113,7 +113,7 @@ async fn main() -> anyhow::Result<()> {
     let timing = LeaseTiming {
         duration: Duration::from_secs(flags.lease_duration.max(3)),
     };
-    let lease_client = move || Ok(daemon::connect(kube_config)?);
+    let lease_client = move || daemon::connect(kube_config);
     let mut elector = LeaderElector::new(lease_client, &config.namespace, &config.instance, timing)?;
 
     let mut shutdown = std::pin::pin!(daemon::shutdown_signal());

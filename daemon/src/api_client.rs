@@ -6,13 +6,16 @@
 //! - TCP keepalive closes a connection whose peer does not acknowledge ([`KEEPALIVE_IDLE_TIME`], [`TCP_USER_TIMEOUT`]).
 //! - Responses and watches have timeouts ([`ClientTimeouts`]), because a proxy acknowledges packets for a dead server.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context;
 use crds::parsed::with_text_repair;
 use futures::stream;
 use http::Request;
 use http_body_util::{BodyExt, StreamBody, combinators::UnsyncBoxBody};
 use hyper::body::{Bytes, Frame};
+use hyper_rustls::{DefaultServerNameResolver, FixedServerNameResolver, HttpsConnector, ResolveServerName};
 use hyper_util::client::legacy::{Client as HttpClient, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
 use kube::client::{Body, ConfigExt, retry::RetryPolicy};
@@ -21,7 +24,9 @@ use tokio::time::{Instant, timeout};
 use tower::retry::RetryLayer;
 use tower::{BoxError, ServiceBuilder};
 
+use crate::api_proxy::ApiRoute;
 use crate::api_request::read_rejection;
+use crate::api_tls::build_tls_config;
 use crate::paging::AdaptivePager;
 
 const KEEPALIVE_IDLE_TIME: Duration = Duration::from_secs(10);
@@ -68,16 +73,14 @@ const WATCH_EXPIRED_EVENT: &[u8] = concat!(
 /// Creates a client with keepalive and timeouts, whose responses are valid text.
 ///
 /// # Errors
-/// When the configuration has certificates or credentials that cannot be read, or names a proxy.
-pub fn connect(config: Config) -> kube::Result<Client> {
+/// When the configuration has certificates or credentials that cannot be read, or an unsupported proxy.
+pub fn connect(config: Config) -> anyhow::Result<Client> {
     connect_with_timeouts(config, ClientTimeouts::DEFAULT).map(with_text_repair)
 }
 
-fn connect_with_timeouts(config: Config, timeouts: ClientTimeouts) -> kube::Result<Client> {
-    if config.proxy_url.is_some() {
-        // Leave proxies to kube, which reports what it does not support.
-        return Client::try_from(config);
-    }
+fn connect_with_timeouts(config: Config, timeouts: ClientTimeouts) -> anyhow::Result<Client> {
+    // This runs the credential plugin. The TLS settings would run it again, and ignore its failure.
+    let auth_layer = config.auth_layer()?;
 
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
@@ -86,7 +89,11 @@ fn connect_with_timeouts(config: Config, timeouts: ClientTimeouts) -> kube::Resu
     tcp.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
     tcp.set_connect_timeout(Some(TCP_USER_TIMEOUT));
 
-    let connector = config.rustls_https_connector_with_connector(tcp)?;
+    let tls = Arc::new(build_tls_config(&config)?);
+    let route = ApiRoute::new(config.proxy_url.as_ref(), tcp, Arc::clone(&tls))?;
+    let open_stream = tower::service_fn(move |server| route.clone().open_stream(server));
+    let connector = HttpsConnector::new(open_stream, tls, false, server_name_resolver(&config)?);
+
     let http: HttpClient<_, Body> = HttpClient::builder(TokioExecutor::new()).build(connector);
     let send = tower::service_fn(move |request| {
         let response = http.request(request);
@@ -97,11 +104,21 @@ fn connect_with_timeouts(config: Config, timeouts: ClientTimeouts) -> kube::Resu
     let service = ServiceBuilder::new()
         .layer(config.base_uri_layer())
         .option_layer(retry.map(RetryLayer::new))
-        .option_layer(config.auth_layer()?)
+        .option_layer(auth_layer)
         .layer(config.extra_headers_layer()?)
         .map_err(BoxError::from)
         .service(send);
     Ok(Client::new(service, config.default_namespace))
+}
+
+/// Chooses the name that the server's certificate must have.
+fn server_name_resolver(config: &Config) -> anyhow::Result<Arc<dyn ResolveServerName + Send + Sync>> {
+    let Some(name) = &config.tls_server_name else {
+        return Ok(Arc::new(DefaultServerNameResolver::default()));
+    };
+    let parsed = name.clone().try_into();
+    let parsed = parsed.with_context(|| format!("tls-server-name {name}"))?;
+    Ok(Arc::new(FixedServerNameResolver::new(parsed)))
 }
 
 /// Adds adaptive paging ([`AdaptivePager`]), a timeout for each page, and an idle timeout for watches. A rejected

@@ -2,12 +2,15 @@
 //! events, signals.
 
 mod api_client;
+mod api_proxy;
 mod api_request;
+mod api_tls;
 mod backoff;
 mod event_recorder;
 mod http;
 mod http_probe;
 pub mod http_server;
+mod kubeconfig;
 mod metrics_auth;
 mod now;
 mod paging;
@@ -22,7 +25,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::{Args, ValueEnum};
-use kube::config::{KubeConfigOptions, Kubeconfig};
+use kube::config::Kubeconfig;
 use kube::{Client, Config};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::layer::{Identity, SubscriberExt};
@@ -35,6 +38,7 @@ pub use backoff::{Backoff, RetryDelay, WriteLimiter, WriteReadiness};
 pub use event_recorder::EventRecorder;
 pub use http::{ApiClientMetrics, ListenFlags, Readiness, serve_http, serve_status};
 pub use http_probe::fetch_status_code;
+pub use kubeconfig::config_for_context;
 pub use now::Now;
 pub use state_request::{StateRequest, StateRequestReceiver};
 pub use timers::Timers;
@@ -126,25 +130,26 @@ impl CommonFlags {
         Ok((client, server_ip))
     }
 
-    /// The address of the API server and the credentials for it, to [`connect`] with.
+    /// The address of the API server and the credentials for it, to [`connect`] with. Proxy variables are ignored,
+    /// because some clusters inject them into every Pod.
     ///
     /// # Errors
     /// When the kubeconfig cannot be read, or there is none outside a Pod.
     pub async fn kube_config(&self) -> anyhow::Result<Config> {
-        match &self.kubeconfig {
-            Some(path) => load_kubeconfig(path).await,
-            None => Config::infer()
-                .await
-                .context("no API server: set --kubeconfig, or run in a Pod with a ServiceAccount"),
+        if let Some(path) = &self.kubeconfig {
+            return load_kubeconfig(path).with_context(|| format!("kubeconfig {}", path.display()));
         }
+        if let Ok(Ok(config)) = Kubeconfig::read().map(|file| config_for_context(file, None)) {
+            return Ok(config);
+        }
+        Config::infer()
+            .await
+            .context("no API server: set --kubeconfig, or run in a Pod with a ServiceAccount")
     }
 }
 
-async fn load_kubeconfig(path: &Path) -> anyhow::Result<Config> {
-    let file = Kubeconfig::read_from(path).with_context(|| format!("kubeconfig {}", path.display()))?;
-    Config::from_custom_kubeconfig(file, &KubeConfigOptions::default())
-        .await
-        .with_context(|| format!("kubeconfig {}", path.display()))
+fn load_kubeconfig(path: &Path) -> anyhow::Result<Config> {
+    config_for_context(Kubeconfig::read_from(path)?, None)
 }
 
 /// Waits for a signal to stop: SIGTERM, SIGINT or SIGQUIT.

@@ -83,6 +83,7 @@ impl ServerCredentials {
 
         for (name, text) in [
             ("ca.crt", &self.authority.certificate()),
+            ("ca.key", &self.authority.key()),
             ("server.crt", &server.certificate),
             ("server.key", &server.key),
             ("service-accounts.key", &self.service_account_keys.0),

@@ -28,6 +28,11 @@ impl CertificateAuthority {
         self.0.pem()
     }
 
+    /// The authority's private key, in PEM.
+    pub(crate) fn key(&self) -> String {
+        self.0.key().serialize_pem()
+    }
+
     /// A server's identity, valid for these names and addresses.
     pub(crate) fn issue_server(&self, name: &str, subjects: &[&str]) -> Result<CertifiedKey> {
         let subjects: Vec<String> = subjects.iter().map(ToString::to_string).collect();

@@ -63,7 +63,6 @@ impl CommandSpec {
             .args(arguments)
             // Memory is cheaper here than processor time, so Go programs collect garbage only when they are large.
             .envs([("GOGC", "off"), ("GOMEMLIMIT", "512MiB")])
-            .envs(&self.environment)
             .current_dir(std::env::current_dir()?);
 
         // The machine's proxy is not reachable from the lab.
@@ -77,6 +76,7 @@ impl CommandSpec {
         ] {
             command.env_remove(variable);
         }
+        command.envs(&self.environment);
         Ok(command)
     }
 

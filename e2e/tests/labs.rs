@@ -41,6 +41,7 @@ mod interfaces;
 mod ipam;
 mod kernel_drift;
 mod kubeadm;
+mod kubeconfigs;
 mod lbnodes;
 mod manifest;
 mod many_nodes;

@@ -3,15 +3,17 @@
 use std::fmt::Debug;
 use std::path::Path;
 
-use anyhow::{Context, Result};
-use crds::parsed::{Parsed, with_text_repair};
+use anyhow::{Context, Result, anyhow};
+use crds::parsed::Parsed;
 use k8s_openapi::jiff::Timestamp;
 use k8s_openapi::jiff::fmt::rfc2822;
 use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams, PatchParams};
 use kube::client::Body;
-use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
-use kube::{Client, Config, Resource, ResourceExt};
+use kube::{Client, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
+
+use crate::kubeconfig::{load_config, read_kubeconfig};
+use crate::render::{describe_causes, text_if};
 
 const PAGE_SIZE: u32 = 500;
 
@@ -23,41 +25,35 @@ impl<K: Clone + DeserializeOwned + Debug> ApiObject for K {}
 ///
 /// # Errors
 /// If no kubeconfig can be read, or it lacks the context.
-pub(crate) async fn connect(kubeconfig: Option<&Path>, context: Option<&str>) -> Result<(Client, String)> {
-    let options = KubeConfigOptions {
-        context: context.map(ToOwned::to_owned),
-        ..KubeConfigOptions::default()
-    };
-    let config = match kubeconfig {
-        Some(path) => Config::from_custom_kubeconfig(read_kubeconfig(path)?, &options).await,
-        None => Config::from_kubeconfig(&options).await,
-    };
-
-    let config = match config {
-        Ok(config) => config,
-        // A Pod needs no kubeconfig.
-        Err(_) if context.is_none() && kubeconfig.is_none() && Config::incluster().is_ok() => Config::incluster()?,
-        Err(error) => return Err(error).context("no cluster: set KUBECONFIG, --kubeconfig or --context"),
-    };
-
+pub(crate) fn connect(kubeconfig: Option<&Path>, context: Option<&str>) -> Result<(Client, String)> {
+    let config = load_config(kubeconfig, context)?;
     let namespace = config.default_namespace.clone();
-    Ok((with_text_repair(Client::try_from(config)?), namespace))
-}
+    let credential_plugin = config.auth_info.exec.as_ref().and_then(|exec| exec.command.clone());
 
-pub(crate) fn read_kubeconfig(path: &Path) -> Result<Kubeconfig> {
-    Kubeconfig::read_from(path).map_err(|error| match error {
-        // This error names the file itself.
-        KubeconfigError::ReadConfig(..) => error.into(),
-        _ => anyhow::Error::new(error).context(format!("reading {}", path.display())),
-    })
+    let client = daemon::connect(config).map_err(|error| match (error.downcast_ref(), credential_plugin) {
+        (Some(kube::Error::Auth(_)), Some(command)) => error.context(format!("cannot log in with {command}")),
+        _ => error,
+    });
+    Ok((client?, namespace))
 }
 
 /// Name of a cluster: its context, if it has one.
 pub(crate) fn context_name(kubeconfig: Option<&Path>, context: Option<&str>) -> String {
-    let file = kubeconfig.map_or_else(Kubeconfig::read, Kubeconfig::read_from).ok();
-    let current = file.and_then(|file| file.current_context);
+    let current = read_kubeconfig(kubeconfig).ok().and_then(|file| file.current_context);
     let chosen = context.map(ToOwned::to_owned).or(current);
     chosen.unwrap_or_else(|| "cluster".to_owned())
+}
+
+/// The error of a listing that a command can't do without. `kinds` is a plural, such as `Services`.
+pub(crate) fn listing_error(kinds: &str, error: &kube::Error) -> anyhow::Error {
+    let is_forbidden = matches!(error, kube::Error::Api(status) if status.code == 403);
+    let advice = ". The plugin reads all namespaces, even for one Service. Ask an administrator to bind the \
+                  ClusterRole purelb:plugin to you (docs/kubectl.md#install)";
+    anyhow!(
+        "{kinds} cannot be read: {}{}",
+        describe_causes(error),
+        text_if(is_forbidden, advice)
+    )
 }
 
 /// The API server's clock.

@@ -20,7 +20,7 @@ use kube::{Resource, ResourceExt};
 
 use crate::network_plugins::NetworkPlugins;
 use crate::purelb_additions::PurelbAdditions;
-use crate::render::join_first;
+use crate::render::{describe_causes, join_first};
 
 /// Default namespace of the allocator and the agents.
 pub const DEFAULT_NAMESPACE: &str = "purelb";
@@ -130,7 +130,7 @@ pub struct FailedRead {
 impl FailedRead {
     pub(crate) fn new(resource: &str, error: &kube::Error) -> Self {
         let resource = resource.to_owned();
-        let reason = line(&error_message(error)).into_owned();
+        let reason = line(&describe_causes(error)).into_owned();
         Self { resource, reason }
     }
 }
@@ -261,14 +261,6 @@ pub(crate) fn tcp_ports(service: &Service) -> impl Iterator<Item = u16> {
     let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
     let tcp = ports.filter(|port| port.protocol.as_deref().is_none_or(|protocol| protocol == "TCP"));
     tcp.filter_map(|port| u16::try_from(port.port).ok())
-}
-
-/// The message of the API server, or that of the client.
-pub(crate) fn error_message(error: &kube::Error) -> String {
-    match error {
-        kube::Error::Api(status) => status.message.clone(),
-        other => other.to_string(),
-    }
 }
 
 /// A Lease may be overdue by this much, which allows for the time that the read takes.

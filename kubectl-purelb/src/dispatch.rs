@@ -56,8 +56,8 @@ struct ClusterConnection<'a> {
 }
 
 impl<'a> ClusterConnection<'a> {
-    async fn open(global: &'a GlobalOptions) -> Result<Self> {
-        let (client, namespace) = api_client::connect(global.kubeconfig.as_deref(), global.context.as_deref()).await?;
+    fn open(global: &'a GlobalOptions) -> Result<Self> {
+        let (client, namespace) = api_client::connect(global.kubeconfig.as_deref(), global.context.as_deref())?;
         Ok(Self {
             global,
             client,
@@ -113,22 +113,22 @@ pub async fn run_command(cli: Cli) -> Result<CommandOutcome> {
             Ok(CommandOutcome::Healthy)
         }
         Command::Import(options) => Box::pin(run_import(global, &options)).await,
-        Command::Drain { node, force, timeout } => Box::pin(run_drain(&session().await?, &node, force, timeout)).await,
-        Command::Undrain { node } => Box::pin(run_undrain(&session().await?, &node)).await,
-        Command::Move(options) => Box::pin(run_move(&session().await?, &options)).await,
+        Command::Drain { node, force, timeout } => Box::pin(run_drain(&session()?, &node, force, timeout)).await,
+        Command::Undrain { node } => Box::pin(run_undrain(&session()?, &node)).await,
+        Command::Move(options) => Box::pin(run_move(&session()?, &options)).await,
         Command::Ui { port, open } => {
-            let session = session().await?;
+            let session = session()?;
             let options = session.dashboard_options(port, REFRESH_INTERVAL);
             Box::pin(run_ui(session.client, options, open)).await
         }
         Command::Top { interval } => {
-            let session = session().await?;
+            let session = session()?;
             let options = session.dashboard_options(0, interval);
             Box::pin(top::run_top(session.client, options)).await?;
             Ok(CommandOutcome::Healthy)
         }
-        Command::Logs(options) => Box::pin(run_logs(&session().await?, options)).await,
-        Command::Report { file } => Box::pin(run_support_bundle(&session().await?, file.as_deref())).await,
+        Command::Logs(options) => Box::pin(run_logs(&session()?, options)).await,
+        Command::Report { file } => Box::pin(run_support_bundle(&session()?, file.as_deref())).await,
     }
 }
 
@@ -150,7 +150,7 @@ async fn run_show(global: &GlobalOptions, command: ShowCommand) -> Result<Comman
         _ => {}
     }
 
-    let session = ClusterConnection::open(global).await?;
+    let session = ClusterConnection::open(global)?;
     if let ShowCommand::Status {
         wait: Some(timeout), ..
     } = command
@@ -327,7 +327,7 @@ async fn run_import(global: &GlobalOptions, options: &cli::ImportArgs) -> Result
             ..cluster_reader::FetchedObjects::default()
         }
     } else {
-        let session = ClusterConnection::open(global).await?;
+        let session = ClusterConnection::open(global)?;
         Box::pin(cluster_reader::fetch_import_objects(&session.client)).await?
     };
     for failed in &sources.failed_reads {

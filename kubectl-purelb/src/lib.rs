@@ -24,6 +24,7 @@ pub mod foreign_balancers;
 pub mod import;
 pub mod input_files;
 mod install_namespace;
+mod kubeconfig;
 mod logs;
 pub mod manifest_check;
 mod migration_executor;

@@ -13,9 +13,9 @@ use kube::{Client, ResourceExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use crate::cluster_snapshot::{component_label, error_message, parse_service_key, pod_node};
+use crate::cluster_snapshot::{component_label, parse_service_key, pod_node};
 use crate::cluster_view::ClusterView;
-use crate::render::{join_first, print_stdout, sanitize};
+use crate::render::{describe_causes, join_first, print_stdout, sanitize};
 use crate::state_fetcher::pod_containers;
 
 /// How long a line waits for older ones of other programs.
@@ -195,7 +195,7 @@ async fn forward_log(
     let mut lines = match api.log_stream(&pod, &params).await {
         Ok(stream) => stream.lines(),
         Err(error) => {
-            let _ = sender.send((source, Err(error_message(&error)))).await;
+            let _ = sender.send((source, Err(describe_causes(&error)))).await;
             return;
         }
     };

@@ -25,7 +25,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use crate::api_client::{list_objects, patch_params};
+use crate::api_client::{list_objects, listing_error, patch_params};
 use crate::commands::migration_plan::{
     MeasuredOutage, MigratedServices, MigrationPlan, MigrationReport, MigrationStep, MigrationStrategy,
 };
@@ -121,7 +121,7 @@ fn longest_outage_in(attempts: &[(Instant, bool)]) -> Option<Duration> {
 /// If the API server rejects a request.
 pub(crate) async fn resume_interrupted(client: &Client) -> Result<Vec<ServiceKey>> {
     let services = list_objects::<Service>(Api::all(client.clone()), &ListParams::default()).await;
-    let services = services.context("Services cannot be read")?;
+    let services = services.map_err(|error| listing_error("Services", &error))?;
 
     let mut finished = Vec::new();
     for service in services.iter().filter(|service| !is_load_balancer(service)) {

@@ -26,12 +26,13 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::api_client::{
-    connect, get_object, list_by_field, list_newest_version, list_objects, list_parsed, object_key, read_kubeconfig,
+    connect, get_object, list_by_field, list_newest_version, list_objects, list_parsed, listing_error, object_key,
     server_time,
 };
 use crate::cluster_snapshot::{ClusterSnapshot, filter_by_namespace};
 use crate::foreign_balancers::read_foreign_objects;
 use crate::install_namespace::{ALLOCATOR_BINDING, bound_namespace, guess_install_namespace};
+use crate::kubeconfig::read_kubeconfig;
 use crate::network_plugins::read_network_plugins;
 use crate::purelb_additions::read_purelb_additions;
 use crate::state_fetcher;
@@ -147,7 +148,7 @@ async fn read_core_objects(client: &Client, cluster: &mut ClusterSnapshot) -> Re
     );
 
     let faults = &mut cluster.parse_faults;
-    let services = split_parse_faults(services, faults).context("Services cannot be read")?;
+    let services = split_parse_faults(services, faults).map_err(|error| listing_error("Services", &error))?;
     let groups = split_parse_faults(groups, faults);
     let agents = split_parse_faults(agents, faults);
     let lbnodes = split_parse_faults(lbnodes, faults);
@@ -156,7 +157,7 @@ async fn read_core_objects(client: &Client, cluster: &mut ClusterSnapshot) -> Re
 
     cluster.has_crds = !matches!(&groups, Err(kube::Error::Api(status)) if status.code == 404);
     if cluster.has_crds {
-        cluster.groups = groups.context("ServiceGroups cannot be read")?;
+        cluster.groups = groups.map_err(|error| listing_error("ServiceGroups", &error))?;
         cluster.agent_configs = cluster.or_record_failure("lbnodeagents", agents);
         cluster.lbnodes = cluster.or_record_failure("lbnodes", lbnodes);
     }
@@ -230,10 +231,7 @@ pub(crate) async fn read_all_contexts(
     install_namespace: Option<&str>,
     time_limit: Duration,
 ) -> Result<Vec<(String, Result<ClusterSnapshot>)>> {
-    let file = match kubeconfig {
-        Some(path) => read_kubeconfig(path)?,
-        None => Kubeconfig::read().context("no cluster: set KUBECONFIG or --kubeconfig")?,
-    };
+    let file = read_kubeconfig(kubeconfig).context("no cluster: set KUBECONFIG or --kubeconfig")?;
     let contexts = one_context_per_cluster(&file);
     ensure!(!contexts.is_empty(), "the kubeconfig has no context");
 
@@ -271,7 +269,7 @@ fn read_context_blocking(
         ..SnapshotOptions::default()
     };
     let read = async {
-        let (client, _) = connect(kubeconfig, Some(context)).await?;
+        let (client, _) = connect(kubeconfig, Some(context))?;
         Box::pin(read_snapshot(&client, install_namespace, extras)).await
     };
 

@@ -16,6 +16,7 @@ use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 
 use crate::cluster_snapshot::{StateResponses, component_label, pod_node};
+use crate::render::describe_causes;
 
 const MAX_CONCURRENT_REQUESTS: usize = 32;
 /// For all requests together.
@@ -92,10 +93,10 @@ async fn fetch_state(client: &Client, pod: &Pod) -> Result<Vec<u8>, String> {
         .body(Body::empty())
         .map_err(|error| error.to_string())?;
 
-    let response = client.send(request).await.map_err(|error| error.to_string())?;
+    let response = client.send(request).await.map_err(|error| describe_causes(&error))?;
     let status = response.status();
     let body = Limited::new(response.into_body(), MAX_STATE_BYTES).collect().await;
-    let body = body.map_err(|error| error.to_string())?.to_bytes();
+    let body = body.map_err(|error| describe_causes(&*error))?.to_bytes();
 
     if status.is_success() {
         return Ok(body.into());

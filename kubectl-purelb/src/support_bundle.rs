@@ -21,7 +21,7 @@ use serde_json::Value;
 use crate::cluster_snapshot::ClusterSnapshot;
 use crate::cluster_view::ClusterView;
 use crate::commands::{check, events, history, nodes, pools, status, version, vips};
-use crate::render::{OutputFormat, Report, TextStyle, render_as, sanitize, to_yaml};
+use crate::render::{OutputFormat, Report, TextStyle, describe_causes, render_as, sanitize, to_yaml};
 use crate::state_fetcher::pod_containers;
 
 /// Limits for each log. The last lines are read.
@@ -199,7 +199,7 @@ async fn read_log(client: &Client, pod: &Pod, container: &str, is_previous: bool
         ..LogParams::default()
     };
     let text = api.logs(&name, &params).await;
-    let text = text.unwrap_or_else(|error| format!("not read: {error}\n"));
+    let text = text.unwrap_or_else(|error| format!("not read: {}\n", describe_causes(&error)));
 
     let suffix = if is_previous { "-before" } else { "" };
     BundleFile::new(format!("logs/{name}-{container}{suffix}.log"), sanitize(&text))

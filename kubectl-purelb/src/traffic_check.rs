@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 use crate::cluster_snapshot::{pod_node, tcp_ports};
 use crate::cluster_view::{AnnouncementState, ClusterView};
 use crate::finding::{Finding, PLB436};
-use crate::render::{join_first, pluralize, print_stderr};
+use crate::render::{describe_causes, describe_error, join_first, pluralize, print_stderr};
 
 /// From the creation of a Job to the exit of its Pod.
 const JOB_TIMEOUT_SECONDS: u16 = 60;
@@ -87,7 +87,9 @@ pub async fn check_traffic(client: &Client, view: &ClusterView<'_>) -> TrafficRe
     for (source, result) in [(ProbeOrigin::Pod, pod), (ProbeOrigin::Node, node)] {
         match result {
             Ok((node, failures)) => traffic.add_results(source, &node, &failures, &targets),
-            Err(error) => traffic.skipped.push(format!("traffic from {source}: {error:#}")),
+            Err(error) => traffic
+                .skipped
+                .push(format!("traffic from {source}: {}", describe_error(&error))),
         }
     }
     traffic
@@ -153,8 +155,9 @@ async fn run_probe_job(
     let deleted = jobs.delete(&name, &DeleteParams::background()).await;
     if let Err(error) = deleted {
         print_stderr(format!(
-            "Job {namespace}/{name} could not be deleted, and expires in {} s: {error}",
-            JOB_TIMEOUT_SECONDS + JOB_TTL_SECONDS
+            "Job {namespace}/{name} could not be deleted, and expires in {} s: {}",
+            JOB_TIMEOUT_SECONDS + JOB_TTL_SECONDS,
+            describe_causes(&error)
         ));
     }
     result

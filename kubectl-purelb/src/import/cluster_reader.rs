@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use kube::Client;
 use kube::api::DynamicObject;
 use serde_json::Value;
 
 use super::input::{CUSTOM_KINDS, ImportInput, SourceBalancer, TrustedNamespaces};
 use super::{calico, kubevip};
-use crate::api_client::{list_newest_version, server_time};
+use crate::api_client::{list_newest_version, listing_error, server_time};
 use crate::cluster_snapshot::FailedRead;
 use crate::input_files::string_at;
 use crate::install_namespace::{ALLOCATOR_BINDING, bound_namespace};
@@ -82,7 +82,7 @@ impl FetchedObjects {
                     let objects = objects.into_iter().map(|object| with_type_meta(object, &version, kind));
                     self.objects.extend(objects);
                 }
-                Err(error) if kind == "Service" => return Err(error).context("Services cannot be read"),
+                Err(error) if kind == "Service" => return Err(listing_error("Services", &error)),
                 Err(error) => self.failed_reads.push(FailedRead::new(kind, &error)),
             }
         }

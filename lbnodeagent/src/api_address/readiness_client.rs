@@ -130,7 +130,7 @@ impl ReadinessClient {
             config.auth_info.client_certificate = Some(certificate.display().to_string());
             config.auth_info.client_key = Some(key.display().to_string());
         }
-        Ok(daemon::connect(config)?)
+        daemon::connect(config)
     }
 
     /// Keeps the client if it gets an answer.
