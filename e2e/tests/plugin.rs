@@ -255,7 +255,7 @@ async fn check_healthy_output(lab: &Lab) -> Result<()> {
 
     check_output(lab, &["events", "web"], &["AddressAssigned", "AnnouncingLocal"]).await?;
     check_output(lab, &["pin", "-n", "default"], &["purelb.io/addresses", &vip]).await?;
-    check_output(lab, &["bgp", "sessions"], &["no agent finds a routing daemon"]).await?;
+    check_output(lab, &["bgp", "sessions"], &["no agent reports a BGP session"]).await?;
     check_output(lab, &["version"], &["3 nodes", "v1."]).await?;
     check_output(lab, &["completion", "bash"], &["simulate-drain"]).await?;
     check_output(lab, &["status", "-o", "yaml"], &["kind: Status"]).await?;

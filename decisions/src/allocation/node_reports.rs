@@ -578,8 +578,11 @@ impl NodeReports {
 
         let contains_end =
             |net: &IpNet, pool: &Pool| net.contains(&pool.range.first()) || net.contains(&pool.range.last());
+        let is_in_subnet = |pool: &Pool| subnets.iter().any(|net| pool.range.is_inside(*net));
+        let stays_local = !group.pools().is_empty() && group.pools().iter().all(is_in_subnet);
         let message = match group.announce {
             Announce::Local => return None,
+            Announce::Remote if stays_local => return None,
             Announce::Remote => format!("its addresses are routed: they are on {DUMMY_INTERFACE} of every node, and"),
             Announce::Auto => {
                 let mut pools = group.pools().iter();

@@ -13,6 +13,9 @@ use crate::render::{Report, TextColor, TextStyle, TextTable, format_age, join_fi
 pub struct SessionsReport {
     pub(crate) sessions: Vec<SessionRow>,
     pub(crate) without_daemon: Vec<String>,
+    /// Nodes without a routed VIP, whose agents don't query a routing daemon.
+    #[serde(skip)]
+    idle_nodes: Vec<String>,
     #[serde(rename = "notAsked", skip_serializing_if = "Vec::is_empty")]
     pub(crate) failed_reads: Vec<String>,
 }
@@ -41,8 +44,14 @@ pub(crate) struct SessionRow {
 pub fn list_sessions(view: &ClusterView<'_>, node_prefix: Option<&str>) -> SessionsReport {
     let mut sessions = Vec::new();
     let mut without_daemon = Vec::new();
+    let mut idle_nodes = Vec::new();
     let prefix = node_prefix.unwrap_or_default();
     for (name, agent) in view.reporting_agents().filter(|(name, _)| name.starts_with(prefix)) {
+        let has_sessions = agent.routing_daemon().is_some_and(|daemon| !daemon.sessions.is_empty());
+        if !has_sessions && agent.status.is_some_and(|status| status.routed == 0) {
+            idle_nodes.push(name.to_owned());
+        }
+
         let Some(daemon) = agent.routing_daemon() else {
             without_daemon.push(name.to_owned());
             continue;
@@ -74,6 +83,7 @@ pub fn list_sessions(view: &ClusterView<'_>, node_prefix: Option<&str>) -> Sessi
     SessionsReport {
         sessions,
         without_daemon,
+        idle_nodes,
         failed_reads: view.cluster.failed_read_messages(),
     }
 }
@@ -104,13 +114,21 @@ impl Report for SessionsReport {
             table.add_colored_row(cells, (!session.established).then_some(TextColor::Red));
         }
 
-        if self.sessions.is_empty() {
-            return "no agent finds a routing daemon\n".to_owned();
-        }
+        let mut without_daemon = self.without_daemon.clone();
+        without_daemon.retain(|node| !self.idle_nodes.contains(node));
 
-        let mut text = table.to_text(style);
-        if !self.without_daemon.is_empty() {
-            let _ = writeln!(text, "no routing daemon: {}", join_first(&self.without_daemon, 8, ", "));
+        let mut text = if self.sessions.is_empty() {
+            "no agent reports a BGP session\n".to_owned()
+        } else {
+            table.to_text(style)
+        };
+        for (heading, nodes) in [
+            ("no routing daemon", &without_daemon),
+            ("not queried, because they have no routed VIP", &self.idle_nodes),
+        ] {
+            if !nodes.is_empty() {
+                let _ = writeln!(text, "{heading}: {}", join_first(nodes, 8, ", "));
+            }
         }
         text
     }

@@ -451,7 +451,7 @@ fn bgp_and_version_show_node_reports() {
     let mut cluster = healthy_cluster();
     assert_eq!(
         render_table(&bgp::list_sessions(&ClusterView::new(&cluster), None)),
-        "no agent finds a routing daemon\n"
+        "no agent reports a BGP session\nnot queried, because they have no routed VIP: a, b, c\n"
     );
 
     agent_status(&mut cluster, 0).routing_daemon = Some(
@@ -461,13 +461,15 @@ fn bgp_and_version_show_node_reports() {
         .unwrap(),
     );
     agent_status(&mut cluster, 0).routed = 1;
+    agent_status(&mut cluster, 1).routed = 1;
     let view = ClusterView::new(&cluster);
 
     assert_eq!(
         render_table(&bgp::list_sessions(&view, None)),
         "NODE  DAEMON  NEIGHBOUR  STATE   SINCE  PREFIXES  LAST ERROR
 a     BIRD    10.0.9.9   Active  –      –         –
-no routing daemon: b, c
+no routing daemon: b
+not queried, because they have no routed VIP: c
 "
     );
     assert!(render_table(&bgp::list_routes(&view, None)).contains("a     1       0"));

@@ -97,6 +97,20 @@ fn group_with_unexpected_routing_gets_warning() {
             "",
         ),
         (
+            "remote, in a subnet of nodes, and no daemon",
+            "remote: {v4pool: {pool: 10.0.0.0/28, subnet: 10.0.0.0/24}}",
+            vec![announcing_report(&[])],
+            "its range 10.0.0.0/28 has addresses of 10.0.0.0/24, a subnet of the nodes",
+            "",
+        ),
+        (
+            "remote, partly in a subnet of nodes, and no daemon",
+            "remote: {v4pool: {pool: 10.0.0.0/23, subnet: 10.0.0.0/23}}",
+            vec![announcing_report(&[])],
+            "its range 10.0.0.0/23 has addresses of 10.0.0.0/24, a subnet of the nodes",
+            "its addresses are routed",
+        ),
+        (
             "remote, around a subnet of nodes",
             "remote: {v4pool: {pool: 10.0.0.0/15, subnet: 10.0.0.0/15}}",
             vec![with_daemon()],
