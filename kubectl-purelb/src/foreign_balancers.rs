@@ -12,35 +12,43 @@ use crate::cluster_snapshot::{ClusterSnapshot, ForeignBalancer, KubeProxyConfig}
 use crate::network_plugins::{NetworkPlugins, read_network_plugins};
 
 /// Each entry has a substring of a workload's name or image, the load balancer's name, and advice on keeping it away
-/// from Bellwether's Services.
+/// from Bellwether's Services. The advice also appears during a migration, so it says when each step is safe.
 const KNOWN_BALANCERS: [(&str, &str, &str); 10] = [
-    (
-        "metallb",
-        "MetalLB",
-        "Start its controller and speakers with --lb-class=metallb.io/metallb, so that it handles only Services of \
-         that class, or remove it",
-    ),
-    ("svclb-", "K3s' servicelb", "Start K3s with --disable=servicelb"),
-    ("klipper-lb", "K3s' servicelb", "Start K3s with --disable=servicelb"),
-    (
-        "kube-vip",
-        "kube-vip",
-        "Set its variable lb_class_only to \"true\", or svc_enable to \"false\"",
-    ),
+    ("metallb", "MetalLB", METALLB_ADVICE),
+    ("svclb-", "K3s' servicelb", SERVICELB_ADVICE),
+    ("klipper-lb", "K3s' servicelb", SERVICELB_ADVICE),
+    ("kube-vip", "kube-vip", KUBE_VIP_ADVICE),
     ("openelb", "OpenELB", GENERIC_ADVICE),
     ("porter-manager", "OpenELB", GENERIC_ADVICE),
     ("purelb/purelb/", "PureLB", PURELB_ADVICE),
     ("purelb/purelb:", "PureLB", PURELB_ADVICE),
     ("purelb/purelb@", "PureLB", PURELB_ADVICE),
-    ("cloud-provider-kind", "cloud-provider-kind", "Stop it"),
+    ("cloud-provider-kind", "cloud-provider-kind", GENERIC_ADVICE),
 ];
 
-/// Advice that applies to any other load balancer.
-const GENERIC_ADVICE: &str = "Remove it, or set the chart's defaultAnnouncer to something other than PureLB: then \
-    only Services that were created with the class purelb.io/purelb are handled here";
+const METALLB_ADVICE: &str = "First take over its Services with kubectl purelb move, and its BGP sessions \
+    (docs/coming-from.md). Then remove it, or start its controller and speakers with --lb-class=metallb.io/metallb";
 
-const PURELB_ADVICE: &str =
-    "Install into its namespace, where its allocator and agents are replaced, or remove them. Its resources can stay";
+const KUBE_VIP_ADVICE: &str = "First take over its Services with kubectl purelb move, and its BGP sessions \
+    (docs/coming-from.md). Then remove its cloud provider, and set kube-vip's variable lb_class_only to \"true\", or \
+    svc_enable to \"false\"";
+
+const CILIUM_ADVICE: &str = "First take over its Services with kubectl purelb move, because Cilium clears their \
+    addresses when a pool is deleted. Then set defaultLBServiceIPAM: none, restart cilium-operator, and delete the \
+    pools (docs/coming-from.md)";
+
+/// `ServiceLB` must stop first, because it writes the status of every Service, whatever its class.
+const SERVICELB_ADVICE: &str = "Start all K3s servers with --disable=servicelb. Its Services keep the node IPs until \
+    you then run kubectl purelb move NAMESPACE/NAME";
+
+/// Advice that applies to any other load balancer.
+const GENERIC_ADVICE: &str = "First take over its Services with kubectl purelb move, and then remove it. To keep both, \
+    set the chart's defaultAnnouncer to something other than PureLB: then only Services that were created with the \
+    class purelb.io/purelb are handled here";
+
+const PURELB_ADVICE: &str = "Install into its namespace, where its allocator and agents are replaced \
+    (docs/coming-from.md#purelb). Don't remove them first, because its agents withdraw their addresses when they stop. \
+    Its resources can stay";
 
 const PURELB_SPEAKER_IMAGE: &str = "purelb/k8gobgp";
 
@@ -216,7 +224,7 @@ async fn detect_cilium(client: &Client) -> Option<ForeignBalancer> {
     Some(ForeignBalancer {
         name: "Cilium LB-IPAM",
         workload: format!("{kind} {}", pools.first()?.name_any()),
-        advice: "set defaultLBServiceIPAM: none, or take the pool out",
+        advice: CILIUM_ADVICE,
         class: None,
     })
 }

@@ -127,10 +127,13 @@ fn convert_objects(
         draft.add_failure(pool.origin, "it has no usable range, and is left out");
     }
 
-    calico::route_advertised_pools(input, &mut draft);
+    groups::localize_pools_in_subnets(&mut draft, &existing);
+    calico::route_advertised_pools(input, &existing.subnets, &mut draft);
     families::resolve_session_families(&mut draft, &existing);
     node_selectors::warn_of_control_plane(&mut draft, &existing);
     groups::report_routed_in_subnets(&mut draft, &existing);
+    groups::report_unused_sessions(&mut draft, &existing);
+    groups::report_node_ips_in_pools(&mut draft, &existing);
     groups::assign_group_names(&mut draft, &existing);
     let mut import = ImportResult {
         groups: groups::build_groups(&mut draft, &existing, namespace),

@@ -36,6 +36,8 @@ pub struct MigrationStep {
     pub addresses: BTreeSet<IpAddr>,
     /// A TCP port of each address, to measure the outage.
     pub ports: BTreeSet<(IpAddr, u16)>,
+    /// An address is routed, and no agent reports an established BGP session.
+    pub lacks_bgp_session: bool,
 }
 
 #[derive(Debug, Default)]
@@ -106,7 +108,7 @@ fn step_for_node_addresses(
     if !is_named {
         return Err(format!(
             "it uses the nodes' own addresses, which no ServiceGroup can contain, so it would get another one. To \
-             accept that: kubectl purelb move {key}"
+             accept that, stop the other load balancer (K3s: --disable=servicelb), and run kubectl purelb move {key}"
         ));
     }
 
@@ -115,6 +117,7 @@ fn step_for_node_addresses(
         services: BTreeMap::from([(key.clone(), annotations)]),
         addresses: BTreeSet::new(),
         ports: BTreeSet::new(),
+        lacks_bgp_session: false,
     })
 }
 
@@ -151,11 +154,16 @@ fn step_for_pool_addresses(
     };
     let port = tcp_ports(service).next();
 
+    let is_routed = current_ips.iter().any(|ip| view.ranked_candidates(*ip).is_empty());
+    let daemons = view.reporting_agents().filter_map(|(_, agent)| agent.routing_daemon());
+    let mut sessions = daemons.flat_map(|daemon| &daemon.sessions);
+
     Ok(MigrationStep {
         strategy,
         services: BTreeMap::from([(key.clone(), annotations)]),
         ports: current_ips.iter().filter_map(|ip| Some((*ip, port?))).collect(),
         addresses: current_ips.into_iter().collect(),
+        lacks_bgp_session: is_routed && !sessions.any(|session| session.state == "Established"),
     })
 }
 
@@ -169,6 +177,7 @@ fn merge_shared_steps(steps: Vec<MigrationStep>) -> Vec<MigrationStep> {
             step.services.extend(earlier.services);
             step.addresses.extend(earlier.addresses);
             step.ports.extend(earlier.ports);
+            step.lacks_bgp_session |= earlier.lacks_bgp_session;
         }
         merged.push(step);
     }
@@ -188,6 +197,11 @@ impl MigrationPlan {
             let line = match (step.strategy, step.addresses.is_empty()) {
                 (MigrationStrategy::Overlap, _) => format!(
                     "{services} keeps {addresses}. Both load balancers announce it until you remove the other one"
+                ),
+                (MigrationStrategy::Release, false) if step.lacks_bgp_session => format!(
+                    "{services} keeps {addresses} and gets the class {class}. The other load balancer withdraws its \
+                     route, so it is UNREACHABLE until a routing daemon advertises it. To avoid that, first add its \
+                     class to the chart's loadBalancerClasses"
                 ),
                 (MigrationStrategy::Release, false) => format!(
                     "{services} keeps {addresses} and gets the class {class}. It is unreachable for a moment, while \
@@ -274,7 +288,10 @@ impl Report for MigrationReport {
             let steps = pluralize(self.steps_left, "step");
             add_line!(text, "{steps} to do. Run the same command to continue");
         } else if self.overlapping {
-            text.push_str("the other load balancer still announces them. Remove it now\n");
+            text.push_str(
+                "the other load balancer still announces them. Remove it only after all its Services and BGP sessions \
+                 have moved: docs/coming-from.md\n",
+            );
         }
         text
     }

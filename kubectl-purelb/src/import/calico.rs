@@ -4,6 +4,7 @@ use crds::pool::AddressRange;
 use ipnet::IpNet;
 
 use super::draft::{ImportDraft, PoolMode, RemarkSeverity};
+use super::dual_announcement::is_on_node_link;
 use super::input::ImportInput;
 use super::tracked_field::InputField;
 use crate::render::{join_all, text_if};
@@ -12,7 +13,7 @@ use crate::render::{join_all, text_if};
 pub(super) const API_GROUP: &str = "crd.projectcalico.org";
 
 /// Makes the pools that only Calico advertises routed, and reports those that no program announces.
-pub(super) fn route_advertised_pools(input: &ImportInput, draft: &mut ImportDraft) {
+pub(super) fn route_advertised_pools(input: &ImportInput, node_subnets: &[IpNet], draft: &mut ImportDraft) {
     let networks = advertised_networks(input);
     let mut pools = std::mem::take(&mut draft.pools);
     for pool in &mut pools {
@@ -27,6 +28,13 @@ pub(super) fn route_advertised_pools(input: &ImportInput, draft: &mut ImportDraf
                 );
                 draft.add_warning(&pool.origin, message);
             }
+            continue;
+        }
+
+        if is_on_node_link(&pool.ranges, node_subnets) {
+            let message = "Calico advertises it (serviceLoadBalancerIPs) and will continue to. All its addresses are \
+                           in a node subnet, so its group is local: one node also answers ARP or NDP for each";
+            draft.add_note(&pool.origin, message);
             continue;
         }
 

@@ -70,18 +70,23 @@ struct NeighborAdverts {
 pub(super) fn read_objects(input: &ImportInput, existing: &ExistingObjects, draft: &mut ImportDraft) {
     let objects = input.objects.iter();
     let configs = objects.filter(|object| metallb::legacy_config_entry(object, BGP_CONFIG_MAP_KEY).is_some());
+    let objects_of_kind = |kind| filter_by_kind(&input.objects, API_GROUP, kind);
+    let pools = objects_of_kind("CiliumLoadBalancerIPPool");
     for object in TrustedNamespaces::for_balancer(input, SourceBalancer::Cilium).select_trusted(configs, draft) {
         metallb::read_config_map(object, BGP_CONFIG_MAP_KEY, draft);
+        if !pools.is_empty() {
+            let message = "the input also has CiliumLoadBalancerIPPools, and Cilium 1.17 and later ignore this \
+                           ConfigMap. If it is obsolete, delete it and import again";
+            draft.add_warning(object.title(), message);
+        }
     }
 
-    let objects_of_kind = |kind| filter_by_kind(&input.objects, API_GROUP, kind);
     let mut adverts: Vec<(&InputField, ServiceAdvert)> = Vec::new();
     for object in objects_of_kind("CiliumBGPAdvertisement") {
         let entries = object.list("spec.advertisements").iter();
         adverts.extend(entries.filter_map(|entry| Some((object, read_advert(object, entry, draft)?))));
     }
 
-    let pools = objects_of_kind("CiliumLoadBalancerIPPool");
     let configs = objects_of_kind("CiliumBGPPeerConfig");
     let mut clusters = objects_of_kind("CiliumBGPPeeringPolicy");
     clusters.extend(objects_of_kind("CiliumBGPClusterConfig"));
@@ -118,8 +123,10 @@ pub(super) fn read_objects(input: &ImportInput, existing: &ExistingObjects, draf
     for object in pools {
         read_pool(object, &l2, &neighbors, &existing.subnets, node_link.as_slice(), draft);
     }
-    let message = "Cilium assigns addresses as long as it has pools. Delete its CiliumLoadBalancerIPPools after you \
-                   create the ServiceGroups, or set defaultLBServiceIPAM: none";
+    let message = "keep its CiliumLoadBalancerIPPools until kubectl purelb move has taken over every Service. Cilium \
+                   clears a Service's address when its pool is deleted, and the Service would get a different one. \
+                   After the move, set defaultLBServiceIPAM: none, restart cilium-operator, and delete the pools and \
+                   L2 announcement policies (docs/coming-from.md)";
     draft.add_warning("Cilium", message);
 }
 
@@ -530,7 +537,7 @@ fn read_l2_policy(policy: &InputField, draft: &mut ImportDraft) -> Option<L2Poli
     let origin = policy.title();
     if policy.is_enabled("spec.externalIPs") {
         let message = "it announces spec.externalIPs, which Bellwether does not support. If a Service uses that field, \
-                       change its type to LoadBalancer and set purelb.io/addresses";
+                       change its type to LoadBalancer and set purelb.io/addresses before you delete this policy";
         draft.add_warning(&origin, message);
     }
     if !policy.is_enabled("spec.loadBalancerIPs") {

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crds::pool::AddressRange;
-use crds::servicegroup::{AddressPool, LocalPools, Pools, RemotePools};
+use crds::servicegroup::{AddressPool, Group, LocalPools, Pools, RemotePools};
 use crds::store::object_key;
-use crds::{Family, ServiceGroup, ServiceGroupSpec};
+use crds::{Announce, Family, ServiceGroup, ServiceGroupSpec};
 use decisions::allocation::group_validation::{GroupValidity, validate_groups};
 use decisions::placement::plan::is_plain_name;
 use ipnet::IpNet;
@@ -15,10 +15,11 @@ use ipnet::IpNet;
 use super::draft::{
     DEFAULT_GROUP, ForeignPool, ImportDraft, MAX_RANGES_PER_FAMILY, PoolMode, RangeWithText, RemarkSeverity,
 };
+use super::dual_announcement::is_on_node_link;
 use super::input::ExistingObjects;
 use super::node_selectors::merge_alternatives;
 use super::selectors::exact_name_regex;
-use crate::render::join_all;
+use crate::render::{join_all, join_first, text_if};
 
 /// The limit of `local.interface`.
 const MAX_INTERFACE_BYTES: usize = 256;
@@ -139,6 +140,65 @@ fn to_dns_name(text: &str) -> String {
     let name: String = name.to_ascii_lowercase().chars().take(63).collect();
     let name = name.trim_matches(['-', '.']);
     String::from(if name.is_empty() { "pool" } else { name })
+}
+
+/// Makes routed pools local if all their ranges are inside the nodes' subnets, where the agents use layer 2 anyway.
+pub(super) fn localize_pools_in_subnets(draft: &mut ImportDraft, existing: &ExistingObjects) {
+    let mut pools = std::mem::take(&mut draft.pools);
+    for pool in &mut pools {
+        if pool.mode == PoolMode::Local || !is_on_node_link(&pool.ranges, &existing.subnets) {
+            continue;
+        }
+        (pool.mode, pool.routes) = (PoolMode::Local, None);
+        pool.interfaces.clear();
+
+        let message = "it was advertised by BGP, but all its addresses are in a node subnet, so its group is local: \
+                       one node answers ARP or NDP for each. Remove the old advertisement after kubectl purelb move, \
+                       because its host routes would delay failovers. If you need BGP or ECMP, use a range outside the \
+                       nodes' subnets";
+        draft.add_note(&pool.origin, message);
+    }
+    draft.pools = pools;
+}
+
+/// Reports BGP sessions that would carry no routes.
+pub(super) fn report_unused_sessions(draft: &mut ImportDraft, existing: &ExistingObjects) {
+    let is_routed = |group: Group| {
+        let is_inside = |range: AddressRange| existing.subnets.iter().any(|net| range.is_inside(*net));
+        let stays_local = !group.pools().is_empty() && group.pools().iter().all(|pool| is_inside(pool.range));
+        group.announce != Announce::Local && !stays_local
+    };
+    let mut groups = existing.groups.iter().filter_map(|group| group.spec.parse().ok());
+    let needs_bgp = groups.any(is_routed) || draft.pools.iter().any(|pool| pool.mode != PoolMode::Local);
+
+    if !needs_bgp && !draft.pools.is_empty() && !draft.sessions.is_empty() {
+        let message = "all groups are local, so its sessions would carry no routes, and you need no routing daemon. \
+                       Skip step 3 of docs/coming-from.md";
+        draft.add_note("LBNodeAgent bgp", message);
+    }
+}
+
+/// Reports pools that contain node IPs, with a warning if a range has nothing else.
+pub(super) fn report_node_ips_in_pools(draft: &mut ImportDraft, existing: &ExistingObjects) {
+    for pool in draft.pools.clone() {
+        for RangeWithText { range, text } in &pool.ranges {
+            let ips: Vec<_> = existing.node_ips.range(range.first()..=range.last()).collect();
+            if ips.is_empty() {
+                continue;
+            }
+
+            let is_unusable = u64::try_from(ips.len()) == Ok(range.size());
+            let message = format!(
+                "its range {text} contains node IPs ({}), which Bellwether never assigns{}",
+                join_first(ips, 4, ", "),
+                text_if(
+                    is_unusable,
+                    ". No Service can get an address from this range: replace it with unused addresses"
+                )
+            );
+            draft.add_remark(RemarkSeverity::warning_if(is_unusable), &pool.origin, message);
+        }
+    }
 }
 
 /// Reports routed ranges with addresses of the nodes' subnets, which the agents announce as local ones.

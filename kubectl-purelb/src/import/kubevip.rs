@@ -219,8 +219,9 @@ fn read_speaker(workload: &InputField, speakers: &[&InputField], draft: &mut Imp
         return None;
     }
     if serves_api {
-        let message = "it also serves the control plane VIP, which is not converted. Keep kube-vip for that, with \
-                       svc_enable: \"false\", or replace it with `lbnodeagent api-address`";
+        let message = "it also serves the control plane VIP, which is not converted. Keep kube-vip for that, or \
+                       replace it with `lbnodeagent api-address`. Set svc_enable: \"false\" only after kubectl purelb \
+                       move has taken over every Service, because kube-vip then withdraws their addresses";
         draft.add_warning(&origin, message);
     }
 
@@ -263,7 +264,8 @@ fn read_announce_mode(
         read_sessions(origin, settings, &selectors, keeps_source, draft);
     } else if has_table {
         let message = "it writes routes into a table for your routing daemon (vip_routingtable). Configure that daemon \
-                       to advertise the addresses on kube-lb0 instead (docs/routing.md)";
+                       to also advertise the addresses on kube-lb0 (docs/routing.md). Keep advertising the table until \
+                       kubectl purelb move has taken over every Service";
         draft.add_warning(origin, message);
     }
 

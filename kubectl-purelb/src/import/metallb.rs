@@ -93,6 +93,11 @@ pub(super) fn read_objects(input: &ImportInput, node_subnets: &[IpNet], draft: &
     }
     for object in objects_of_kind("AddressPool") {
         reader.add_legacy_pool(object.title(), object.name(), spec_of(object), draft);
+        if !pools.is_empty() {
+            let message = "the input also has IPAddressPools, and MetalLB 0.14 and later use only those. If this pool \
+                           is obsolete, delete it and import again";
+            draft.add_warning(object.title(), message);
+        }
     }
 
     for advertisement in l2.iter().chain(&bgp) {
@@ -107,7 +112,14 @@ pub(super) fn read_objects(input: &ImportInput, node_subnets: &[IpNet], draft: &
     }
 
     for object in objects {
-        read_config_map(object, "config", draft);
+        if pools.is_empty() {
+            read_config_map(object, "config", draft);
+        } else if legacy_config_entry(object, "config").is_some() {
+            object.mark_read();
+            let message = "it is left out, because the input also has IPAddressPools, and MetalLB 0.13 and later \
+                           ignore the ConfigMap. If you run an older version, pass only the ConfigMap with -f";
+            draft.add_warning(object.title(), message);
+        }
     }
 }
 
@@ -224,6 +236,7 @@ impl PoolReader<'_> {
             let attributes = RouteAttributes {
                 communities: Some(communities).filter(|communities| !communities.is_empty()),
                 local_preference: advertisement.positive_number(self.field_names.local_preference),
+                prepend: advertisement.positive_number("asPathPrepend"),
                 ..RouteAttributes::default()
             };
             parsed.push((advertisement.texts("peers"), attributes));
@@ -239,18 +252,35 @@ impl PoolReader<'_> {
             [] => listed.into_iter().map(Some).chain([None]).collect(),
             known => known.iter().copied().map(Some).collect(),
         };
-        let learned: Vec<_> = neighbors.iter().map(|name| learned_routes(*name, &parsed)).collect();
+        let learned = neighbors
+            .iter()
+            .map(|name| learned_routes(origin, *name, &parsed, draft));
+        let learned: Vec<_> = learned.collect();
         pool.routes = route_entries(origin, &learned, draft);
     }
 }
 
 /// The routes that a neighbor learns from advertisements, each with the peers that it is for.
-fn learned_routes(neighbor: Option<&str>, advertisements: &[(Vec<&str>, RouteAttributes)]) -> NeighborRoutes {
+fn learned_routes(
+    origin: &str,
+    neighbor: Option<&str>,
+    advertisements: &[(Vec<&str>, RouteAttributes)],
+    draft: &mut ImportDraft,
+) -> NeighborRoutes {
     let applicable: Vec<&RouteAttributes> = advertisements
         .iter()
         .filter(|(peers, _)| peers.is_empty() || neighbor.is_some_and(|name| peers.contains(&name)))
         .map(|(_, attributes)| attributes)
         .collect();
+
+    let prepends: BTreeSet<Option<u8>> = applicable.iter().map(|attributes| attributes.prepend).collect();
+    if prepends.len() > 1 {
+        let message = "its advertisements to one peer differ in asPathPrepend, but spec.routes applies to all nodes \
+                       and Services of a group, so the shortest AS path is used. To keep the difference, use your own \
+                       routing daemon (docs/routing-reference.md)";
+        draft.add_warning(origin, message);
+    }
+
     NeighborRoutes {
         neighbor: neighbor.map(ToOwned::to_owned),
         attributes: (!applicable.is_empty()).then(|| merge_attributes(applicable)),

@@ -75,9 +75,11 @@ pub(super) fn route_entries(
     Some(entries)
 }
 
-/// The attributes of routes that several advertisements announce: all communities, and the highest local preference.
+/// The attributes of routes that several advertisements announce: all communities, the highest local preference, and
+/// the shortest AS path.
 pub(super) fn merge_attributes<'a>(advertised: impl IntoIterator<Item = &'a RouteAttributes>) -> RouteAttributes {
     let mut merged = RouteAttributes::default();
+    let mut prepends = Vec::new();
     for attributes in advertised {
         for community in attributes.communities.iter().flatten() {
             let communities = merged.communities.get_or_insert_default();
@@ -86,7 +88,9 @@ pub(super) fn merge_attributes<'a>(advertised: impl IntoIterator<Item = &'a Rout
             }
         }
         merged.local_preference = merged.local_preference.max(attributes.local_preference);
+        prepends.push(attributes.prepend);
     }
+    merged.prepend = prepends.into_iter().min().flatten();
     merged
 }
 

@@ -57,6 +57,7 @@ pub(super) fn annotate_services<'a>(
         if Granted::read(service).is_some() {
             continue;
         }
+        report_node_ips(service, existing, draft);
         let annotations = convert_annotations(service, draft, existing, options, &users);
         if !annotations.is_empty() {
             let metadata = &service.metadata;
@@ -139,6 +140,21 @@ fn address_users(services: &[Service], shares_by_request: bool) -> AddressUsers<
     users
 }
 
+/// Reports node IPs that a Service requests, or has from a pool. `ServiceLB`'s Services do neither.
+fn report_node_ips(service: &Service, existing: &ExistingObjects, draft: &mut ImportDraft) {
+    let mut ips = ingress(service);
+    ips.retain(|ip| find_pool(&draft.pools, *ip).is_some());
+    ips.extend(requested_addresses(service));
+
+    if let Some(ip) = ips.iter().find(|ip| existing.node_ips.contains(ip)) {
+        let message = format!(
+            "{ip} is a node's own IP, which Bellwether never assigns. The Service needs a different address, from a \
+             ServiceGroup with unused ones. If you have none, keep the old load balancer for this Service"
+        );
+        draft.add_warning(service_title(service), message);
+    }
+}
+
 /// Reports addresses that a Service without an address requests, and that no group contains.
 fn report_missing_group(service: &Service, existing: &ExistingObjects, draft: &mut ImportDraft) {
     let groups = existing.groups.iter().filter_map(|group| group.spec.parse().ok());
@@ -174,10 +190,20 @@ fn convert_annotations(
             } else {
                 key.to_string()
             };
+            let mut pools = current_ips.iter().filter_map(|ip| find_pool(&draft.pools, *ip));
+            let advice = if pools.any(|pool| pool.mode != PoolMode::Local) {
+                format!(
+                    "Add the class to the chart's loadBalancerClasses before you run kubectl purelb move {name}. \
+                     Otherwise move replaces the class, and the other load balancer withdraws the BGP route"
+                )
+            } else {
+                format!(
+                    "kubectl purelb move {name} replaces the class and keeps the address. To keep the class, add it to \
+                     the chart's loadBalancerClasses"
+                )
+            };
             let message = format!(
-                "its loadBalancerClass {class} belongs to another load balancer and cannot be edited. kubectl purelb \
-                 move {name} replaces the class and keeps the address. To keep the class, add it to the chart's \
-                 loadBalancerClasses"
+                "its loadBalancerClass {class} belongs to another load balancer and cannot be edited. {advice}"
             );
             draft.add_warning(object, message);
         }
@@ -221,8 +247,8 @@ fn convert_annotations(
             desired.insert(annotations::ALLOW_LOCAL, String::new());
         }
     } else if service.spec.as_ref().and_then(|spec| spec.load_balancer_ip.as_deref()) == Some("0.0.0.0") {
-        let message = "spec.loadBalancerIP 0.0.0.0 requests an address from DHCP, which Bellwether does not support: \
-                       remove the field";
+        let message = "spec.loadBalancerIP 0.0.0.0 requests an address from DHCP, which Bellwether does not support. \
+                       Remove the field when the Service can change its address";
         draft.add_warning(&object, message);
     }
 

@@ -15,8 +15,9 @@ pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
     let count = 1 + daemonsets.count();
     let message = format!(
         "it serves {count} Services (such as {}) on the nodes' own addresses, which a ServiceGroup cannot assign. \
-         Create the ServiceGroup default with a range of the nodes' subnet that DHCP does not use. Then start K3s with \
-         --disable=servicelb. These Services get new addresses",
+         Create the ServiceGroup default with a range of the nodes' subnet that DHCP does not use. Then start all K3s \
+         servers with --disable=servicelb. Each Service keeps the node IPs until you run kubectl purelb move \
+         NAMESPACE/NAME, which gives it a new address",
         daemonset.title()
     );
     draft.add_warning("K3s' servicelb", message);

@@ -292,8 +292,10 @@ pub(super) fn report_other_objects(objects: &[InputField], balancers: &[SourceBa
         .filter(|(_, owner, _)| balancers.iter().any(|balancer| balancer.name() == *owner));
     let annotations: Vec<(&str, &str)> = annotations.map(|(key, _, native_key)| (*key, *native_key)).collect();
     let chart_keys = CHART_KEYS.iter().filter(|(balancer, _)| balancers.contains(balancer));
-    let mut settings: Vec<String> = chart_keys.map(|(_, key)| (*key).to_owned()).collect();
-    settings.extend(custom_kinds(balancers).map(|(_, kind)| format!("kind: {kind}")));
+    let chart_keys: Vec<&str> = chart_keys.map(|(_, key)| *key).collect();
+    let kind_lines: Vec<String> = custom_kinds(balancers)
+        .map(|(_, kind)| format!("kind: {kind}"))
+        .collect();
 
     for object in objects.iter().filter(|object| object.state() == FieldReadState::Unread) {
         if KINDS_WITHOUT_EFFECT.contains(&object.kind()) {
@@ -311,12 +313,15 @@ pub(super) fn report_other_objects(objects: &[InputField], balancers: &[SourceBa
         if !found.is_empty() {
             let found = join_all(found, ", ");
             let message = format!(
-                "import converts annotations only on LoadBalancer Services. In this object, substitute {found}"
+                "import converts annotations only on LoadBalancer Services. In this object, add {found}. Keep the old \
+                 annotations until you remove the old load balancer"
             );
             draft.add_warning(object.title(), message);
         }
 
-        if let Some(setting) = settings.iter().find(|setting| contains_word(object, setting)) {
+        let key = chart_keys.iter().copied().find(|key| sets_key(object, key));
+        let kind_line = kind_lines.iter().find(|line| contains_word(object, line));
+        if let Some(setting) = key.or(kind_line.map(String::as_str)) {
             let message = format!(
                 "it contains load balancer settings ({setting}) that are not converted. Import from the cluster, or \
                  pass the output of helm template"
@@ -374,4 +379,28 @@ fn contains_word(field: &InputField, word: &str) -> bool {
             is_embedded || fields.contains_key(word) || fields.values().any(|part| contains_word(part, word))
         }
     }
+}
+
+/// Whether an object sets `key` at any depth. The names of files and objects often contain the same words, and don't
+/// count.
+fn sets_key(field: &InputField, key: &str) -> bool {
+    match field.content() {
+        FieldContent::Scalar(text) => text_sets_key(text, key),
+        FieldContent::List(items) => items.iter().any(|item| sets_key(item, key)),
+        FieldContent::Map(fields) => {
+            // An environment variable, or a Helm parameter in Argo CD.
+            let has_value = fields.contains_key("value") || fields.contains_key("valueFrom");
+            let is_variable = has_value && field.peek_text("name").is_some_and(|name| name.contains(key));
+            is_variable || fields.contains_key(key) || fields.values().any(|part| sets_key(part, key))
+        }
+    }
+}
+
+/// Whether embedded YAML or JSON, an assignment or a JSON patch sets `key`.
+fn text_sets_key(text: &str, key: &str) -> bool {
+    let is_patched = ["/spec/", "/data/"]
+        .iter()
+        .any(|parent| text.contains(&format!("{parent}{key}")));
+    let mut suffixes = text.split(key).skip(1);
+    is_patched || suffixes.any(|suffix| suffix.trim_start_matches(['"', '\'', ' ']).starts_with([':', '=', '[']))
 }

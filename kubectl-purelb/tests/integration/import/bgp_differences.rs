@@ -98,9 +98,9 @@ fn source_address_is_converted_or_reported() {
 }
 
 #[test]
-fn routed_pool_in_node_subnet_gets_remark() {
+fn routed_pool_partly_in_node_subnet_gets_remark() {
     for (addresses, expected) in [
-        ("10.0.1.0/24", true),
+        ("10.0.1.0/24", false),
         ("10.0.255.250-10.1.0.9", true),
         ("10.9.0.0/24, 'fd00::1:0/112'", true),
         ("10.9.0.0/24", false),
@@ -193,5 +193,30 @@ fn cilium_pool_is_announced_only_by_selectors_that_can_match() {
             None => "local",
         };
         assert_eq!(kind, expected, "{selectors:?}");
+    }
+}
+
+#[test]
+fn as_path_prepend_becomes_a_route_attribute() {
+    let peers = peer("a", "peerASN: 1, peerAddress: 10.0.0.1") + &peer("b", "peerASN: 2, peerAddress: 10.0.0.2");
+    let second = |spec| custom_resource("BGPAdvertisement", "second", spec);
+    for (first, second, routes, is_warned) in [
+        ("{asPathPrepend: 3}", String::new(), json!([{"prepend": 3}]), false),
+        (
+            "{asPathPrepend: 3, peers: [a]}",
+            second("{peers: [b]}"),
+            json!([{"neighbors": ["a"], "prepend": 3}, {"neighbors": ["b"]}]),
+            false,
+        ),
+        (
+            "{asPathPrepend: 3, nodeSelectors: [{matchLabels: {rack: a}}]}",
+            second("{asPathPrepend: 1, nodeSelectors: [{matchLabels: {rack: b}}]}"),
+            json!([{"prepend": 1}]),
+            true,
+        ),
+    ] {
+        let import = import_as_files(&(routed_pool("10.9.0.0/24", first) + &second + &peers));
+        assert_eq!(json!(import.groups[0].spec.routes), routes, "{first}");
+        assert_eq!(has_remark(&import, "", "asPathPrepend"), is_warned, "{first}");
     }
 }

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::fixtures::{
-    ExpectedRemarks, ROUTED_LAN, assert_groups, assert_remark, assert_remarks, custom_resource, describe_groups,
+    ExpectedRemarks, ROUTED_GROUP, assert_groups, assert_remark, assert_remarks, custom_resource, describe_groups,
     has_remark, import_text, routes_by_group,
 };
 
@@ -40,7 +40,7 @@ fn cilium_pools_become_groups() {
             ],
             vec![
                 ("CiliumLoadBalancerIPPool blue", "neither cidr nor start"),
-                ("Cilium", "as long as it has pools"),
+                ("Cilium", "until kubectl purelb move"),
             ],
         ),
         (
@@ -329,7 +329,7 @@ fn cilium_pool_mode_follows_policies() {
     let pool = custom_resource(
         "CiliumLoadBalancerIPPool",
         "default",
-        "{blocks: [{start: 10.0.1.10, stop: 10.0.1.20}]}",
+        "{blocks: [{start: 10.9.1.10, stop: 10.9.1.20}]}",
     );
     let entries = "{advertisementType: PodCIDR}, {advertisementType: Service, service: {addresses: [LoadBalancerIP, \
                    ClusterIP]}, selector: {}}";
@@ -341,7 +341,7 @@ fn cilium_pool_mode_follows_policies() {
 
     let import =
         import_text(&(pool + &routes + &custom_resource("CiliumL2AnnouncementPolicy", "l2", "{externalIPs: true}")));
-    assert_eq!(describe_groups(&import), [ROUTED_LAN]);
+    assert_eq!(describe_groups(&import), [ROUTED_GROUP]);
     assert_remark(&import, "Advertisement a", "(PodCIDR)");
     assert_remark(&import, "Advertisement a", "(ClusterIP)");
     assert!(!has_remark(&import, "", "and by BGP"), "{:#?}", import.remarks);

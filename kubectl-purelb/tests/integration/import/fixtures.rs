@@ -191,7 +191,12 @@ pub(crate) fn lan_pool() -> String {
 
 pub(crate) const LOCAL_LAN: &str = "default local: 10.0.1.10-10.0.1.20 in 10.0.0.0/16";
 
-pub(crate) const ROUTED_LAN: &str = "default remote: 10.0.1.10-10.0.1.20 in 10.0.0.0/16 as /32";
+/// Moves the range of [`lan_pool`] and [`kube_vip_range`] out of the node subnet, so that it can be routed.
+pub(crate) fn outside_node_subnet(text: &str) -> String {
+    text.replace("10.0.1.", "10.9.1.")
+}
+
+pub(crate) const ROUTED_GROUP: &str = "default remote: 10.9.1.10-10.9.1.20 in 10.9.1.0/24 as /32";
 
 pub(crate) fn import_as_files(text: &str) -> ImportResult {
     import_files(&parse_input(text).unwrap(), &default_options())

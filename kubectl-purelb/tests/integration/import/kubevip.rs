@@ -3,8 +3,8 @@
 use serde_json::json;
 
 use super::fixtures::{
-    LOCAL_LAN, ROUTED_LAN, assert_remark, assert_remarks, bgp_spec, describe_groups, has_remark, import_as_files,
-    import_text, kube_vip_daemonset, kube_vip_range, lan_pool, metallb_object, service_manifest,
+    LOCAL_LAN, ROUTED_GROUP, assert_remark, assert_remarks, bgp_spec, describe_groups, has_remark, import_as_files,
+    import_text, kube_vip_daemonset, kube_vip_range, lan_pool, metallb_object, outside_node_subnet, service_manifest,
 };
 
 #[test]
@@ -144,8 +144,8 @@ fn kube_vip_routers_keep_their_settings() {
             "svc_enable={enabled} bgp_enable={enabled} bgp_as=64600 bgp_peers={peers} bgp_peeraddress=10.0.0.2 \
              bgp_peeras=64602 bgp_hold_time=15"
         );
-        let import = import_text(&(kube_vip_range() + &kube_vip_daemonset(&variables, "")));
-        assert_eq!(describe_groups(&import), [ROUTED_LAN]);
+        let import = import_text(&(outside_node_subnet(&kube_vip_range()) + &kube_vip_daemonset(&variables, "")));
+        assert_eq!(describe_groups(&import), [ROUTED_GROUP]);
         assert_eq!(
             bgp_spec(&import),
             json!({"as": 64600, "bfd": {"interval": 500, "multiplier": 4}, "neighbors": [

@@ -1,8 +1,9 @@
 //! Which remarks are warnings.
 
 use super::fixtures::{
-    cilium_bgp, config_map, has_remark, has_warning, import_text, kube_vip_daemonset, lan_pool, metallb_object,
-    metallb_peer, metallb_pool,
+    LEGACY_BGP_PEER, LOCAL_LAN, bgp_spec, cilium_bgp, config_map, custom_resource, describe_groups, has_remark,
+    has_warning, import_as_files, import_text, kube_vip_daemonset, lan_pool, metallb_object, metallb_peer,
+    metallb_pool,
 };
 use serde_json::json;
 
@@ -71,5 +72,54 @@ fn limits_of_named_interfaces_are_reported() {
         let import = import_text(&(lan_pool() + &metallb_object("L2Advertisement", interfaces)));
         assert!(has_remark(&import, "IPAddressPool", "arp_ignore"));
         assert_eq!(has_warning(&import, "only one"), is_warned);
+    }
+}
+
+#[test]
+fn config_map_beside_address_pools_is_left_out() {
+    let text = metallb_pool("lan", "{addresses: [10.0.1.10-10.0.1.20]}") + LEGACY_BGP_PEER;
+    for import in [import_text(&text), import_as_files(&text)] {
+        assert_eq!(describe_groups(&import), [LOCAL_LAN]);
+        assert!(bgp_spec(&import).is_null() && import.failure.is_none());
+        assert!(has_warning(&import, "ConfigMap metallb-system/config: it is left out"));
+        assert!(!has_remark(&import, "", "not converted"), "{:#?}", import.remarks);
+    }
+}
+
+#[test]
+fn other_obsolete_pools_beside_current_ones_get_warning() {
+    let legacy = "address-pools: [{name: old, protocol: bgp, addresses: [10.90.0.0/22]}]";
+    for text in [
+        lan_pool() + &custom_resource("AddressPool", "old", "{protocol: bgp, addresses: [10.90.0.0/22]}"),
+        cilium_bgp("{cidr: 10.9.0.0/24}", "{}") + &config_map("bgp-config", &json!({"config.yaml": legacy})),
+    ] {
+        assert!(has_warning(&import_text(&text), "obsolete"), "{text}");
+    }
+}
+
+#[test]
+fn names_of_files_and_objects_are_not_settings() {
+    for (fields, is_setting) in [
+        (
+            "resources: [ip-address-pools.yaml, ./address-pools, ipAddressPools.yml]",
+            false,
+        ),
+        (
+            "spec: {path: ./metallb/address-pools, dependsOn: [{name: address-pools}]}",
+            false,
+        ),
+        ("spec: {values: {configInline: {address-pools: []}}}", true),
+        (r#"spec: {values: '{"address-pools": []}'}"#, true),
+        ("literals: [range-global=10.0.1.1-10.0.1.9]", true),
+        ("parameters: [{name: env.svc_enable, value: 'true'}]", true),
+        ("patch: [{op: add, path: /spec/ipAddressPools/-, value: lan}]", true),
+    ] {
+        let text = format!("{{apiVersion: example.org/v1, kind: Kustomization, metadata: {{name: a}}, {fields}}}");
+        let import = import_as_files(&(lan_pool() + &text));
+        assert_eq!(
+            has_remark(&import, "Kustomization", "not converted"),
+            is_setting,
+            "{fields}"
+        );
     }
 }

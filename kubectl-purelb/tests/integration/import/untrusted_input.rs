@@ -6,9 +6,9 @@ use kubectl_purelb::render::{OutputFormat, TextStyle, render_as};
 use serde_json::{Value, json};
 
 use super::fixtures::{
-    LOCAL_LAN, ROUTED_LAN, assert_remark, config_map, custom_resource, default_options, describe_groups, has_remark,
+    LOCAL_LAN, ROUTED_GROUP, assert_remark, config_map, custom_resource, default_options, describe_groups, has_remark,
     import_as_files, import_text, kube_vip_daemonset, kube_vip_range, lan_pool, metallb_object, metallb_pool,
-    parse_objects, service_manifest,
+    outside_node_subnet, parse_objects, service_manifest,
 };
 use crate::fixtures::is_sanitized;
 
@@ -211,17 +211,18 @@ fn files_may_use_one_namespace_or_none() {
         describe_groups(&import_as_files(&l2.replace("metallb-system", "metallb"))),
         [LOCAL_LAN]
     );
-    let elsewhere = (kube_vip_range() + &kube_vip_daemonset("svc_enable=true vip_routingtable=true", ""))
+    let elsewhere = (outside_node_subnet(&kube_vip_range())
+        + &kube_vip_daemonset("svc_enable=true vip_routingtable=true", ""))
         .replace("{name: kube-vip}", "{name: kube-vip, namespace: vip}")
         .replace(r#""name":"kubevip""#, r#""name":"kubevip","namespace":"vip""#);
-    assert_eq!(describe_groups(&import_as_files(&elsewhere)), [ROUTED_LAN]);
+    assert_eq!(describe_groups(&import_as_files(&elsewhere)), [ROUTED_GROUP]);
 
     let two =
         import_as_files(&(lan_pool().replace("metallb-system", "a") + &lan_pool().replace("metallb-system", "b")));
     assert!(two.groups.is_empty() && two.failure.is_some(), "{two:?}");
 
-    let without = lan_pool() + &custom_resource("BGPAdvertisement", "a", "{}");
-    assert_eq!(describe_groups(&import_as_files(&without)), [ROUTED_LAN]);
+    let without = outside_node_subnet(&lan_pool()) + &custom_resource("BGPAdvertisement", "a", "{}");
+    assert_eq!(describe_groups(&import_as_files(&without)), [ROUTED_GROUP]);
 
     let web = service_manifest("s", "{metallb.io/loadBalancerIPs: 10.0.1.11}", "", &[]).replace("namespace: web, ", "");
     let import = import_as_files(&(lan_pool() + &web));
@@ -280,8 +281,10 @@ fn unreadable_input_makes_import_incomplete() {
         assert!(import.failure.is_some() && !import.groups.is_empty(), "{text}");
     }
 
-    let quoted = import_text(&(lan_pool() + &metallb_object("BGPAdvertisement", "{aggregationLength: '30'}")));
-    assert_eq!(describe_groups(&quoted), [ROUTED_LAN.replace("/32", "/30")]);
+    let quoted = import_text(
+        &(outside_node_subnet(&lan_pool()) + &metallb_object("BGPAdvertisement", "{aggregationLength: '30'}")),
+    );
+    assert_eq!(describe_groups(&quoted), [ROUTED_GROUP.replace("/32", "/30")]);
     assert!(quoted.failure.is_none());
 }
 
