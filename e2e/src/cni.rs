@@ -35,6 +35,8 @@ pub enum CniPlugin {
     Cilium,
     /// Cilium with native routing, Maglev and DSR, for a lab without kube-proxy.
     CiliumDsr,
+    /// Cilium with VXLAN and L2 announcements, for a lab without kube-proxy.
+    CiliumL2,
     /// Flannel with VXLAN.
     Flannel,
 }
@@ -42,7 +44,7 @@ pub enum CniPlugin {
 impl CniPlugin {
     const fn name(self) -> &'static str {
         match self {
-            Self::Cilium | Self::CiliumDsr => "cilium",
+            Self::Cilium | Self::CiliumDsr | Self::CiliumL2 => "cilium",
             Self::Flannel => "flannel",
         }
     }
@@ -57,6 +59,7 @@ impl CniPlugin {
         match self {
             Self::Cilium => cilium::start(lab, &self.directory()?, cilium::VXLAN_VALUES).await,
             Self::CiliumDsr => cilium::start(lab, &self.directory()?, cilium::DSR_VALUES).await,
+            Self::CiliumL2 => cilium::start(lab, &self.directory()?, cilium::L2_VALUES).await,
             Self::Flannel => flannel::start(lab, &self.directory()?).await,
         }
     }
@@ -65,9 +68,14 @@ impl CniPlugin {
     pub async fn restart(self, lab: &Lab, ns: &str) -> Result<()> {
         let node = lab.node(ns)?;
         match self {
-            Self::Cilium | Self::CiliumDsr => cilium::restart(lab, node, &self.directory()?).await,
+            Self::Cilium | Self::CiliumDsr | Self::CiliumL2 => cilium::restart(lab, node, &self.directory()?).await,
             Self::Flannel => flannel::restart(lab, node, &self.directory()?).await,
         }
+    }
+
+    /// Changes a key of the `ConfigMap` `cilium-config`, and restarts Cilium's operator.
+    pub async fn restart_operator(self, lab: &Lab, key: &str, value: &str) -> Result<()> {
+        cilium::restart_operator(lab, &self.directory()?, key, value).await
     }
 
     /// Attaches the network namespace `ns` for a Pod, and returns its addresses. Retries like a kubelet.
@@ -90,7 +98,9 @@ impl CniPlugin {
     /// Runs the plugin as a container runtime does (CNI specification, section 2), and returns its output.
     async fn call(self, lab: &Lab, command: &str, node: &LabNode, ns: &str, pod: &Pod) -> Result<String> {
         let (plugin_dir, config) = match self {
-            Self::Cilium | Self::CiliumDsr => (self.directory()?.join("bin"), cilium::network_config()),
+            Self::Cilium | Self::CiliumDsr | Self::CiliumL2 => {
+                (self.directory()?.join("bin"), cilium::network_config())
+            }
             Self::Flannel => (REFERENCE_PLUGINS_DIR.into(), flannel::network_config(lab, node).await?),
         };
         let executable = plugin_dir.join(config["type"].as_str().context("a network without a type")?);

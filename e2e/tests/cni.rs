@@ -1,9 +1,10 @@
 //! The product beside real CNI plugins: `make cilium` and `make flannel`.
 //!
-//! A plugin takes minutes to start, so each lab runs many steps. A lab continues after a failed step, and prints a table
-//! of its measurements at the end.
+//! A plugin takes minutes to start, so each lab runs many steps. A lab continues after a failed step, and prints a
+//! table of its measurements at the end.
 
 mod cilium_features;
+mod cilium_migration;
 mod disruptions;
 mod machine_settings;
 mod reachability;
@@ -108,6 +109,18 @@ fn cilium_keeps_connections_without_preemption() -> Result<()> {
         let _product = lab.start_product().await?;
         crate::preemption::check_planned_changes(&lab).await
     })
+}
+
+#[test]
+#[ignore = "needs Cilium: make cilium"]
+fn cilium_migration_keeps_addresses() -> Result<()> {
+    let options = LabOptions {
+        nodes: 2,
+        pods: PodNetwork::Cni(CniPlugin::CiliumL2),
+        proxy: ProxyMode::None,
+        ..LabOptions::fresh_api_server()
+    };
+    Lab::run(options, async |lab| cilium_migration::check_migrations(&lab).await)
 }
 
 fn check_platform(title: &str, plugin: CniPlugin, proxy: ProxyMode) -> Result<()> {

@@ -25,6 +25,7 @@ const CHART_VALUES: &str = "ipam.mode=kubernetes,ipv6.enabled=true,bgpControlPla
                             hubble.enabled=false,envoy.enabled=false,l7Proxy=false";
 
 pub(super) const VXLAN_VALUES: &str = "routingMode=tunnel";
+pub(super) const L2_VALUES: &str = "routingMode=tunnel,l2announcements.enabled=true";
 pub(super) const DSR_VALUES: &str = "routingMode=native,autoDirectNodeRoutes=true,ipv4NativeRoutingCIDR=10.244.0.0/16,\
                                      ipv6NativeRoutingCIDR=fd00:10:244::/48,loadBalancer.algorithm=maglev,\
                                      loadBalancer.mode=dsr";
@@ -43,11 +44,7 @@ const RESTART_TIMEOUT: Duration = Duration::from_mins(3);
 
 pub(super) async fn start(lab: &Lab, directory: &Path, routing_values: &str) -> Result<()> {
     install_chart(lab, directory, routing_values).await?;
-
-    let first_node = lab.nodes().first().context("a lab has a node")?;
-    let executable = directory.join("bin/cilium-operator-generic");
-    let operator = daemon_program(lab, first_node, &executable, "cilium-operator").await?;
-    node_sandbox::start_daemon(lab, first_node, "cilium-operator", operator)?;
+    start_operator(lab, directory).await?;
 
     for node in lab.nodes() {
         copy_bpf_sources(lab, node, directory).await?;
@@ -77,6 +74,29 @@ pub(super) async fn restart(lab: &Lab, node: &LabNode, directory: &Path) -> Resu
     wait_until("Cilium is healthy again", RESTART_TIMEOUT, is_healthy)
         .await
         .map(drop)
+}
+
+pub(super) async fn restart_operator(lab: &Lab, directory: &Path, key: &str, value: &str) -> Result<()> {
+    let first_node = lab.nodes().first().context("a lab has a node")?;
+    node_sandbox::stop_daemon(lab, first_node, "cilium-operator").await?;
+    std::fs::write(lab.host_path(CONFIG_DIR).join(key), value)?;
+
+    // The new operator has started LB-IPAM once its log has one more of these lines.
+    let log = lab.log_dir().join(format!("cilium-operator-{}.log", first_node.ns));
+    let count_starts = || {
+        anyhow::Ok(
+            std::fs::read_to_string(&log)?
+                .matches("LB-IPAM done initializing")
+                .count(),
+        )
+    };
+    let earlier_starts = count_starts()?;
+    start_operator(lab, directory).await?;
+    wait_until("LB-IPAM runs again", RESTART_TIMEOUT, async || {
+        ensure!(count_starts()? > earlier_starts, "see {}", log.display());
+        Ok(())
+    })
+    .await
 }
 
 pub(super) fn network_config() -> Value {
@@ -120,6 +140,13 @@ async fn copy_bpf_sources(lab: &Lab, node: &LabNode, directory: &Path) -> Result
     let copy = r#"mkdir "$1"; cp -r "$0" "$1""#;
     let copy = CommandSpec::new(["sh", "-ec", copy, &sources.to_string_lossy(), LIB_DIR]);
     node_sandbox::run(lab, node, copy).await.map(drop)
+}
+
+async fn start_operator(lab: &Lab, directory: &Path) -> Result<()> {
+    let first_node = lab.nodes().first().context("a lab has a node")?;
+    let executable = directory.join("bin/cilium-operator-generic");
+    let operator = daemon_program(lab, first_node, &executable, "cilium-operator").await?;
+    node_sandbox::start_daemon(lab, first_node, "cilium-operator", operator)
 }
 
 async fn start_agent(lab: &Lab, node: &LabNode, directory: &Path) -> Result<()> {
