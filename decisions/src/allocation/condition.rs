@@ -43,18 +43,21 @@ pub(crate) const REASON_OVERWRITTEN: &str = "StatusOverwritten";
 const KNOWN_CONTROLLERS: [(&[&str], &str); 3] = [
     (
         &["cilium.io/IPAMRequestSatisfied", "io.cilium/lb-ipam-request-satisfied"],
-        "Cilium's LB-IPAM does so: set defaultLBServiceIPAM: none in its chart, or delete the CiliumLoadBalancerIPPool",
+        "Cilium's LB-IPAM does so: set defaultLBServiceIPAM: none in its chart, and restart cilium-operator. Delete a \
+         CiliumLoadBalancerIPPool only after kubectl purelb move has taken over its Services",
     ),
     (
         &[
             "metallb.io/ip-allocated-from-pool",
             "metallb.universe.tf/ip-allocated-from-pool",
         ],
-        "MetalLB does so: start it with --lb-class=metallb.io/metallb, or remove it",
+        "MetalLB does so: take over its other Services with kubectl purelb move. Then remove it, or start it with \
+         --lb-class=metallb.io/metallb",
     ),
     (
         &["kube-vip.io/vipHost"],
-        "kube-vip does so: set its variable lb_class_only to \"true\", or svc_enable to \"false\"",
+        "kube-vip does so: take over its other Services with kubectl purelb move. Then set its variable lb_class_only \
+         to \"true\", or svc_enable to \"false\"",
     ),
 ];
 /// Advice if no mark on the Service names the controller.

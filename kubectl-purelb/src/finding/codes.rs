@@ -56,8 +56,8 @@ codes! {
     PLB106 Warning "another load balancer is in the cluster"
         "Two controllers that handle the same Service overwrite each other's address."
         "The message names the workload by which the other load balancer was recognised."
-        "Limit the other load balancer to Services of its own class, or remove it. [Migrate](coming-from.md) says how \
-         to take its Services over.";
+        "First [take over its Services](coming-from.md), which would otherwise lose their addresses. Then remove the \
+         other load balancer, or limit it to Services of its own class.";
     PLB107 Error "the Kubernetes version is too old"
         "The CRDs require Kubernetes 1.31 or later."
         "`kubectl version`"

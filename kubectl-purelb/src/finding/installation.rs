@@ -70,8 +70,8 @@ pub(super) fn check_prerequisites(view: &ClusterView<'_>) -> Vec<Finding> {
         let mut classes = workloads.iter().filter_map(|balancer| balancer.class.as_ref());
         let message = match classes.find(|class| view.classes.serves(Some(class.as_str()))) {
             Some(class) => format!(
-                "{name} ({workload_names}) serves the class {class}, too, and only one controller can. Remove it, or \
-                 remove the class from loadBalancerClasses"
+                "{name} ({workload_names}) serves the class {class}, too, and only one controller can. To keep it, \
+                 remove the class from loadBalancerClasses. To replace it: {advice}"
             ),
             None => format!(
                 "{name} is in the cluster ({workload_names}) and may handle the same Services. Then both overwrite \
