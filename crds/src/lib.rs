@@ -12,7 +12,8 @@
 //! - the errors [`PoolError`], [`servicegroup::GroupError`], [`selector::SelectorError`] and [`annotations::Unread`]
 //!
 //! The structs of the resources gain optional fields with the API. Create them with `..Default::default()`, or
-//! deserialize those that have no default, such as [`bgp::BgpNeighbor`].
+//! deserialize those that have no default, such as [`bgp::BgpNeighbor`]. Create a [`servicegroup::Group`] with
+//! [`servicegroup::Group::new`].
 #![warn(missing_docs)]
 
 pub mod annotations;

@@ -717,7 +717,18 @@ impl ServiceGroupSpec {
 }
 
 impl Group {
-    fn new(announce: Announce, source: Source) -> Self {
+    /// A group whose other settings have their defaults. Releases add fields, so use this instead of a struct literal.
+    ///
+    /// ```
+    /// use crds::servicegroup::{Announce, Group, Source};
+    ///
+    /// let group = Group {
+    ///     multi_pool: true,
+    ///     ..Group::new(Announce::Local, Source::Pools(Vec::new()))
+    /// };
+    /// assert!(group.preempts && group.returns_directly);
+    /// ```
+    pub fn new(announce: Announce, source: Source) -> Self {
         Self {
             announce,
             source,
