@@ -28,6 +28,8 @@ pub const MOST_MOVES: usize = 50;
 pub const MOST_DEAD: usize = 1000;
 /// Limit of the listed addresses that the agent did not add to the node's interfaces.
 pub const MOST_ADDRESSES: usize = 64;
+/// Limit of the listed gateways.
+pub const MAX_GATEWAYS: usize = 8;
 /// How many bytes each text in it has at most.
 pub const MOST_TEXT: usize = 512;
 /// Limit of the joined problems of a node, in bytes.
@@ -144,6 +146,10 @@ pub struct LBNodeStatus {
     pub default_interface_v4: Option<String>,
     /// Interface of the node's default route for IPv6.
     pub default_interface_v6: Option<String>,
+    /// The node's default gateways, and those that ServiceGroups set for its interfaces. They are not assigned to
+    /// Services.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub gateways: Vec<String>,
     /// IPv6 prefixes of these interfaces that the router has deprecated. Pools do not follow them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub deprecated_prefixes: Vec<String>,
@@ -166,6 +172,9 @@ pub struct LBNodeStatus {
     /// Addresses that the node does not announce because another host has them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conflicts: Vec<Found>,
+    /// VIPs that the node announces although another host has them too.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub duplicates: Vec<Found>,
     /// Addresses that this node cannot announce. If no node can announce an address, one node lists it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unannounced: Vec<Unannounced>,

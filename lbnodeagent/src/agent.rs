@@ -657,6 +657,7 @@ impl Agent {
         let ctx = &self.ctx;
         let peer_view = &ctx.peer_view;
         self.reporter.record_local_addresses(ctx, &self.vips, kernel);
+        let duplicates = self.vips.conflicts.refresh_duplicates(ctx);
 
         let members = peer_view.live_members.keys().map(String::as_str);
         let members = members.filter(|member| *member == ctx.node_name() || !self.peers.gossip_rx.is_silent());
@@ -685,6 +686,8 @@ impl Agent {
             kernel,
             plan: &self.vips.plan,
             services: ctx.cluster.managed_services(),
+            groups: ctx.cluster.groups(),
+            duplicates: &duplicates,
             failed: &self.vips.kernel_errors(),
             unadvertised: &ctx.job_results.unadvertised,
             daemon: ctx.settings.routing_daemon.as_ref(),

@@ -56,7 +56,7 @@ impl OutOfRangeTracker {
             count => format!("{count} Services keep"),
         };
         Some(format!(
-            "{subject} addresses outside of its ranges: {}. They stay and keep working. To move a Service into the \
+            "{subject} addresses outside of its ranges: {}. They stay assigned. To move a Service into the \
              ranges: kubectl annotate service NAME purelb.io/re-evaluate=true; or put the range back",
             message_parts::join_limited(&ips, ", ")
         ))

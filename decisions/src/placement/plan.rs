@@ -490,7 +490,7 @@ fn group_ranking<'a>(input: &PlanInput<'a>, shared: &SharedVip<'_>) -> Option<&'
 }
 
 /// Whether no group contains an address of a Service: its group was deleted, is invalid, or has other pools now.
-pub(crate) fn is_ungrouped(groups: &GroupIndex, service: &ManagedService, ip: IpAddr) -> bool {
+pub fn is_ungrouped(groups: &GroupIndex, service: &ManagedService, ip: IpAddr) -> bool {
     let mut named = service.groups.iter().filter_map(|name| groups.get(name.as_str()));
     find_pool(groups, service, ip).is_none() && !named.any(Group::is_elsewhere)
 }

@@ -51,6 +51,8 @@ pub(super) struct ConflictTracker {
     pub(super) upcoming_probe_at: Option<Duration>,
     defenses: BTreeMap<IpAddr, RecentDefenses>,
     known_hosts: KnownHosts,
+    /// The hosts that have VIPs of this node too, as far as the LBNode reports them.
+    duplicates: BTreeMap<LinkAddress, Mac>,
     /// For each running probe, the nodes at its start. An agent that answers and then leaves the gossip is no longer
     /// known when the probe ends.
     nodes_at_probe_start: BTreeMap<LinkAddress, Arc<KnownNodes>>,
@@ -139,6 +141,25 @@ impl ConflictTracker {
         self.defenses.retain(|_, defenses| now < defenses.expires_at);
     }
 
+    /// The hosts that have VIPs of this node too. A node that has rejoined the gossip no longer counts, even before
+    /// the next probe.
+    pub(super) fn refresh_duplicates(&mut self, ctx: &Context) -> BTreeMap<LinkAddress, Mac> {
+        let metas = ctx.peer_view.live_members.values().map(|member| &member.meta);
+        let member_macs = metas.flat_map(|meta| meta.macs.values().chain(&meta.unnumbered_macs));
+        let member_macs: BTreeSet<&Mac> = member_macs.collect();
+        self.duplicates
+            .retain(|address, mac| self.detector.foreign_host(*address) == Some(*mac) && !member_macs.contains(&*mac));
+        self.duplicates.clone()
+    }
+
+    /// Records a host that has answered for an announced VIP, before the detector has that result. A node must answer
+    /// two probes in a row: after a split brain has healed, it has the VIP for a moment until it rejoins the gossip.
+    fn record_duplicate(&mut self, address: LinkAddress, (mac, kind): (Mac, HostKind)) {
+        if kind == HostKind::Foreign || self.detector.foreign_host(address) == Some(mac) {
+            self.duplicates.insert(address, mac);
+        }
+    }
+
     /// Probes addresses that were never announced, and periodically those that are.
     pub(super) fn probe_planned_vips(
         &mut self,
@@ -204,6 +225,10 @@ impl ConflictTracker {
 
         let mut decided = Vec::new();
         for &(link, ip) in probed {
+            if let Some(host) = hosts.get(&ip).filter(|_| announced.contains_key(&ip)) {
+                self.record_duplicate((link, ip), *host);
+            }
+
             let node = hosts.get(&ip).filter(|(_, kind)| *kind == HostKind::AgentlessNode);
             let is_retained = node.is_some_and(|(mac, _)| {
                 !announced.contains_key(&ip)
@@ -305,6 +330,7 @@ fn may_be_retained(ctx: &Context, ip: IpAddr) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::liveness::members::NodeMeta;
 
     fn is_defended(tracker: &mut ConflictTracker, millisecond: u64) -> bool {
         let target = AnnounceTarget {
@@ -338,6 +364,41 @@ mod tests {
             let host = AnsweringHost { mac, node_address };
             assert_eq!(nodes.identify(ip, &host), expected, "{ip} {host:?}");
         }
+    }
+
+    const ADDRESS: LinkAddress = (2, IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 9)));
+    const OTHER_MAC: Mac = [6; 6];
+
+    /// Records a probe of an announced VIP. Returns whether the LBNode then lists a duplicate.
+    fn record_probe(tracker: &mut ConflictTracker, ctx: &Context, answer: Option<HostKind>) -> bool {
+        let mut taken = BTreeMap::new();
+        if let Some(kind) = answer {
+            tracker.record_duplicate(ADDRESS, (OTHER_MAC, kind));
+            taken.insert(ADDRESS.1, OTHER_MAC);
+        }
+        tracker.detector.record_results(Duration::ZERO, &[ADDRESS], &taken);
+        !tracker.refresh_duplicates(ctx).is_empty()
+    }
+
+    #[test]
+    fn node_is_a_duplicate_from_its_second_answer_and_other_hosts_at_once() {
+        let (node, foreign) = (Some(HostKind::AgentlessNode), Some(HostKind::Foreign));
+        let (mut tracker, ctx) = (ConflictTracker::default(), Context::for_test());
+        let listed = [node, None, node, node, None, foreign, None].map(|it| record_probe(&mut tracker, &ctx, it));
+        assert_eq!(listed, [false, false, false, true, false, true, false]);
+    }
+
+    #[test]
+    fn duplicate_ends_when_its_host_joins_the_gossip() {
+        let (mut tracker, mut ctx) = (ConflictTracker::default(), Context::for_test());
+        assert!(record_probe(&mut tracker, &ctx, Some(HostKind::Foreign)));
+
+        let meta = NodeMeta {
+            unnumbered_macs: [OTHER_MAC].into(),
+            ..NodeMeta::default()
+        };
+        ctx.peer_view.live_members = [Member::for_test("b", "10.0.0.2", meta).into_entry()].into();
+        assert!(tracker.refresh_duplicates(&ctx).is_empty());
     }
 
     #[test]

@@ -93,6 +93,7 @@ impl NodeReporter {
         (status.local, status.routed) = (0, 0);
         status.announcing.clear();
         status.conflicts.clear();
+        status.duplicates.clear();
         status.unannounced.clear();
         status.unadvertised.clear();
         Some(Arc::new(status))

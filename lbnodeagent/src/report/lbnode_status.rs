@@ -11,15 +11,17 @@ use std::time::Duration;
 use crds::Family;
 use crds::event::cut;
 use crds::lbnode::{
-    Announcing, Found, Held, Interface, LBNodeStatus, MOST_ADDRESSES, MOST_DEAD, MOST_MOVES, MOST_PROBLEM, MOST_TEXT,
-    MOST_VIPS, Move, RoutingDaemon, Silence, Unannounced,
+    Announcing, Found, Held, Interface, LBNodeStatus, MAX_GATEWAYS, MOST_ADDRESSES, MOST_DEAD, MOST_MOVES,
+    MOST_PROBLEM, MOST_TEXT, MOST_VIPS, Move, RoutingDaemon, Silence, Unannounced,
 };
 use crds::problem::{NodeProblem, ProblemReason};
 use crds::state::MOST_PAST;
 use decisions::placement::config::{InterfaceSelector, NodeConfig};
 use decisions::placement::election;
 use decisions::placement::node_problem::{ServiceProxy, join_or_none};
-use decisions::placement::plan::{self, Placement, ServiceIndex, UnannouncedReason, VipPlan, misrouted_vips};
+use decisions::placement::plan::{
+    self, GroupIndex, LinkAddress, ManagedService, Placement, ServiceIndex, UnannouncedReason, VipPlan, misrouted_vips,
+};
 use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
@@ -28,7 +30,7 @@ pub use write::{StatusWriteScheduler, write_status};
 use crate::bgp::status::{DaemonSocket, UnadvertisedCause};
 use crate::dataplane::kube_proxy::KubeProxyFault;
 use crate::report::event_messages;
-use crate::vips::kernel::{IPVS_INTERFACE, KernelSnapshot};
+use crate::vips::kernel::{IPVS_INTERFACE, KernelAddress, KernelSnapshot};
 use crate::vips::neighbor::frame;
 
 /// Facts of an LBNode that the kernel does not have: times and moves.
@@ -109,6 +111,9 @@ pub struct StatusInput<'a> {
     pub plan: &'a VipPlan,
     /// The Services that the plan is based on.
     pub services: &'a ServiceIndex,
+    pub groups: &'a GroupIndex,
+    /// The other hosts that have announced VIPs too.
+    pub duplicates: &'a BTreeMap<LinkAddress, frame::Mac>,
     /// Addresses that the kernel refused, with the error.
     pub failed: &'a BTreeMap<IpAddr, String>,
     /// Routed addresses that no route is advertised to.
@@ -142,6 +147,7 @@ pub fn build_status(input: &StatusInput<'_>) -> LBNodeStatus {
         interfaces: list_interfaces(input, interfaces),
         default_interface_v4: default_interface(Family::V4),
         default_interface_v6: default_interface(Family::V6),
+        gateways: to_strings(list_gateways(input.kernel).into_iter().take(MAX_GATEWAYS)),
         addresses: to_strings(input.kernel.foreign_addresses().iter().take(MOST_ADDRESSES)),
         api_address: held_api_address(input),
         routing_daemon: input.routing.cloned(),
@@ -150,6 +156,14 @@ pub fn build_status(input: &StatusInput<'_>) -> LBNodeStatus {
     };
     add_vips(&mut status, input);
     status
+}
+
+/// The gateways that a pool could contain. Link-local IPv6 addresses are never assigned anyway.
+fn list_gateways(kernel: &KernelSnapshot) -> BTreeSet<IpAddr> {
+    let default = kernel.default_routes.iter().filter_map(|route| route.gateway);
+    let configured = kernel.group_ranges.iter().filter_map(|range| range.gateway);
+    let is_link_local = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    default.chain(configured).filter(|ip| !is_link_local(ip)).collect()
 }
 
 /// The interfaces with these addresses of the node, and those with unnumbered subnets.
@@ -201,6 +215,9 @@ fn add_vips(status: &mut LBNodeStatus, input: &StatusInput<'_>) {
         match placement {
             Placement::Local(placed) => {
                 status.local += 1;
+                if let Some(mac) = input.duplicates.get(&(placed.address.link, *ip)) {
+                    status.duplicates.push(conflict_entry(*ip, *mac, &placed.interface));
+                }
                 if listed < MOST_VIPS {
                     listed += 1;
                     let (ip, since) = (ip.to_string(), input.history.announced_since(*ip).map(Time));
@@ -214,11 +231,7 @@ fn add_vips(status: &mut LBNodeStatus, input: &StatusInput<'_>) {
                     status.unadvertised.push(entry);
                 }
             }
-            Placement::Conflict(placed, mac) => status.conflicts.push(Found {
-                ip: ip.to_string(),
-                mac: frame::format_mac(*mac),
-                interface: placed.interface.to_string(),
-            }),
+            Placement::Conflict(placed, mac) => status.conflicts.push(conflict_entry(*ip, *mac, &placed.interface)),
             Placement::Unannounced(reason) => status.unannounced.extend(explain_unannounced(input, *ip, *reason)),
             Placement::PendingProbe(_) | Placement::OtherNode(_) => {}
         }
@@ -232,8 +245,17 @@ fn add_vips(status: &mut LBNodeStatus, input: &StatusInput<'_>) {
         misrouted_vips(input.plan).map(|(ip, text)| unannounced_entry(ip, Silence::Misrouted.word(), &text));
     status.unannounced.extend(misrouted);
     status.conflicts.truncate(MOST_VIPS);
+    status.duplicates.truncate(MOST_VIPS);
     status.unannounced.truncate(MOST_VIPS);
     status.unadvertised.truncate(MOST_VIPS);
+}
+
+fn conflict_entry(ip: IpAddr, mac: frame::Mac, interface: &str) -> Found {
+    Found {
+        ip: ip.to_string(),
+        mac: frame::format_mac(mac),
+        interface: interface.to_owned(),
+    }
 }
 
 fn to_strings(items: impl IntoIterator<Item = impl ToString>) -> Vec<String> {
@@ -271,23 +293,7 @@ fn explain_unannounced(input: &StatusInput<'_>, ip: IpAddr, reason: UnannouncedR
     let (key, service) = input.services.services_with_vip(ip).next()?;
     let node = input.node;
     let (cause, message) = match reason {
-        UnannouncedReason::NoSubnet if input.is_withdrawn => (
-            Silence::NoSubnet,
-            format!(
-                "no node that may announce addresses has the subnet of {ip}. Node {node} is excluded, usually by the \
-                 label node.kubernetes.io/exclude-from-external-load-balancers: remove it, or set ignoreExcludeLabel \
-                 in the LBNodeAgent"
-            ),
-        ),
-        UnannouncedReason::NoSubnet => (
-            Silence::NoSubnet,
-            format!(
-                "no node has an interface for local addresses in the subnet of {ip}, and ServiceGroup {} is local. \
-                 Set spec.local.interface in the group to the nodes' interface in that network, or make the group \
-                 remote",
-                service.groups.join(", ")
-            ),
-        ),
+        UnannouncedReason::NoSubnet => (Silence::NoSubnet, explain_missing_subnet(input, ip, service)),
         UnannouncedReason::NotSelected => (Silence::NoSubnet, plan::not_selected_message(ip, service)),
         UnannouncedReason::NoEndpoint if service.needs_endpoints && !service.has_endpoints => (
             Silence::NoEndpoint,
@@ -334,6 +340,48 @@ fn explain_unannounced(input: &StatusInput<'_>, ip: IpAddr, reason: UnannouncedR
     let reporter = || election::elect_owner(input.members.iter().copied(), ip);
     let is_reporter = !cause.is_for_all() || reporter().is_none_or(|reporter| reporter == node);
     is_reporter.then(|| unannounced_entry(ip, cause.word(), &message))
+}
+
+/// Why no node has the subnet of a local VIP, with the fix.
+fn explain_missing_subnet(input: &StatusInput<'_>, ip: IpAddr, service: &ManagedService) -> String {
+    let mut subnets = input.kernel.addresses.iter().filter_map(KernelAddress::subnet);
+    let has_subnet = subnets.any(|subnet| subnet.contains(&ip) && subnet.prefix_len() < subnet.max_prefix_len())
+        || input.kernel.group_ranges.iter().any(|range| range.range.contains(ip));
+    if input.is_withdrawn && has_subnet {
+        return format!(
+            "no node that may announce addresses has the subnet of {ip}. Node {} is excluded, usually by the label \
+             node.kubernetes.io/exclude-from-external-load-balancers: remove it, or set ignoreExcludeLabel in the \
+             LBNodeAgent",
+            input.node
+        );
+    }
+
+    let cause = format!("no node has an interface for local addresses in the subnet of {ip}");
+    if !plan::is_ungrouped(input.groups, service, ip) {
+        // This node doesn't know the subnets of the other excluded nodes.
+        let exclusion = if input.is_withdrawn {
+            ". If a node in that subnet is excluded, remove its label \
+             node.kubernetes.io/exclude-from-external-load-balancers"
+        } else {
+            ""
+        };
+        return format!(
+            "{cause}, and ServiceGroup {} is local. Correct the pool, set spec.local.interface in the group to the \
+             nodes' interface in that network, or make the group remote{exclusion}",
+            service.groups.join(", ")
+        );
+    }
+
+    // A re-evaluation leaves a Service with its sharing partners.
+    let step = if input.services.services_with_vip(ip).nth(1).is_some() {
+        "give all Services that share it a new key in purelb.io/allow-shared-ip, together with"
+    } else {
+        "annotate the Service with"
+    };
+    format!(
+        "{cause}, and no pool contains it any more. To get a new address, {step} purelb.io/re-evaluate=true. If the \
+         address is a static IP, request another one instead"
+    )
 }
 
 /// Why a node with a configuration has no interface for local addresses.
@@ -390,13 +438,13 @@ fn unannounced_entry(ip: IpAddr, reason: &str, message: &str) -> Unannounced {
 
 #[cfg(test)]
 mod tests {
-    use crds::{Family, ServiceKey};
-    use decisions::placement::plan::{InterfaceVip, ManagedService};
+    use crds::{Family, ServiceGroupSpec, ServiceKey};
+    use decisions::placement::plan::InterfaceVip;
     use ipnet::IpNet;
     use serde_json::json;
 
     use super::*;
-    use crate::vips::kernel::{DefaultRoute, KernelAddress, Link, VipAddress};
+    use crate::vips::kernel::{DefaultRoute, Link, VipAddress};
 
     fn ip(text: &str) -> IpAddr {
         text.parse().unwrap()
@@ -499,6 +547,14 @@ mod tests {
         let unadvertised = BTreeMap::from([(ip("10.9.0.1"), UnadvertisedCause::NoSession(BTreeMap::new()))]);
         let daemon = "bird=/run/bird.ctl".parse().unwrap();
 
+        let spec = json!({"local": {"v4pool": {"pool": "10.0.0.0-10.9.255.255", "subnet": "10.0.0.0/8"}}});
+        let group = serde_json::from_value::<ServiceGroupSpec>(spec)
+            .unwrap()
+            .parse()
+            .unwrap();
+        let groups = GroupIndex::new([("segment".to_owned(), group)].into(), BTreeMap::new());
+        let duplicates = BTreeMap::from([((2, ip("10.0.0.7")), [2, 0, 0, 0, 0, 7])]);
+
         let mut input = StatusInput {
             node: "a",
             members: BTreeSet::from(["a", "b"]),
@@ -520,6 +576,8 @@ mod tests {
             kernel,
             plan: &plan,
             services: &services,
+            groups: &groups,
+            duplicates: &duplicates,
             failed: &failed,
             unadvertised: &unadvertised,
             daemon: Some(&daemon),
@@ -661,6 +719,49 @@ mod tests {
             "each node reports its own reasons"
         );
         assert!(unannounced_for(UnannouncedReason::Isolated).is_empty());
+    }
+
+    #[test]
+    fn missing_subnet_message_names_the_fix() {
+        for (subnet, is_withdrawn, expected) in [
+            ("10.1.0", false, "Correct the pool"),
+            ("10.1.0", true, "Correct the pool"),
+            ("10.0.0", true, "Node a is excluded"),
+            // The group's pool no longer has these.
+            ("192.168.1", false, "purelb.io/re-evaluate=true"),
+            ("192.168.1", true, "purelb.io/re-evaluate=true"),
+        ] {
+            let vips: Vec<String> = (100..120).map(|host| format!("{subnet}.{host}")).collect();
+            let placement = || Placement::Unannounced(UnannouncedReason::NoSubnet);
+            let placements: Vec<_> = vips.iter().map(|vip| (vip.as_str(), placement())).collect();
+            let status = status_with(&kernel(), false, None, &placements, &[], |input| {
+                input.is_withdrawn = is_withdrawn;
+            });
+
+            let message = &status.unannounced[0].message;
+            assert!(message.contains(expected) && message.len() < MOST_TEXT, "{message}");
+        }
+    }
+
+    #[test]
+    fn status_lists_gateways_that_a_pool_could_contain() {
+        let mut kernel = kernel();
+        kernel.default_routes[0].gateway = Some(ip("10.0.0.254"));
+        kernel.default_routes[1].gateway = Some(ip("fe80::1"));
+        let status = status_on_kernel(&kernel, false, None, &[], &[]);
+        assert_eq!(json!(status)["gateways"], json!(["10.0.0.254"]));
+    }
+
+    /// An allocator treats an entry in `conflicts` as not announced, and may replace the address.
+    #[test]
+    fn duplicate_vip_stays_announced_and_is_not_in_conflicts() {
+        let placements = ["10.0.0.1", "10.0.0.7"].map(|vip| (vip, Placement::Local(placed(vip, "eth0"))));
+        let status = status_for(None, &placements, &[]);
+        assert_eq!((status.announcing[0].addresses.len(), status.conflicts.len()), (2, 0));
+        assert_eq!(
+            json!(status)["duplicates"],
+            json!([{"ip": "10.0.0.7", "mac": "02:00:00:00:00:07", "interface": "eth0"}])
+        );
     }
 
     #[test]

@@ -84,7 +84,10 @@ impl Simulation {
             Effect::EmitEvent(_, notice) => {
                 notice.reason == Reason::AddressConflict && !self.names_long_absent_agent(node, &notice.message)
             }
-            Effect::StartJob(Job::WriteLbNode(_, status)) => !status.conflicts.is_empty(),
+            Effect::StartJob(Job::WriteLbNode(_, status)) => {
+                let mut duplicates = status.duplicates.iter();
+                !status.conflicts.is_empty() || duplicates.any(|host| !self.names_long_absent_agent(node, &host.mac))
+            }
             _ => false,
         };
         assert!(!is_conflict, "seed {}: node{node} reports {effect:?}", self.seed);
