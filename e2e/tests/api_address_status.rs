@@ -113,13 +113,13 @@ fn api_address_on_node_without_agent_is_not_announced() -> Result<()> {
         wait_for_ready_agent(&lab, "w12").await?;
         lab.apply(&dual_stack_group()).await?;
 
-        // A Service that requests an address reports the conflict. Another one gets the next address.
+        // A Service that requests an address reports the conflict. Another one gets the highest address.
         let services = ServiceClient::new(&lab, "default", WAIT_TIMEOUT);
         let pinned = [(annotations::ADDRESSES, API_ADDRESSES[0])];
         services.create("pinned", &pinned, json!({})).await?;
         services.create("six", &[], json!({"ipFamilies": ["IPv6"]})).await?;
         services.wait_for_event("pinned", "has it already").await?;
-        services.wait_for_ingress("six", &["fd00:10:31::c8:2"]).await?;
+        services.wait_for_ingress("six", &["fd00:10:31::c8:1e"]).await?;
         check_holder(&lab, "w11").await?;
 
         // The conflict is forgotten while no agent runs. The next agent finds the node again.

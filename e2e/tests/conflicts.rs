@@ -87,13 +87,13 @@ fn conflicting_address_is_replaced_unannounced() -> Result<()> {
             .addresses("10.31.200.9,fd00:10:31::c8:9");
         lab.apply(&join_manifests(&[&web_objects(), &pinned])).await?;
 
-        // The foreign host has the first address of both pools. The next ones are free.
+        // The foreign host has the first address of both pools. The highest ones are free.
         wait_until(
             "it has other addresses, and they are announced",
             WAIT_TIMEOUT,
             async || {
                 let ingress = service_field(&lab, "web", "{.status.loadBalancer.ingress[*].ip}").await?;
-                ensure!(ingress == "10.31.200.2 fd00:10:31::c8:2", "{ingress}");
+                ensure!(ingress == "10.31.200.30 fd00:10:31::c8:1e", "{ingress}");
                 for vip in ingress.split(' ') {
                     ensure!(eth0_holders(&lab, vip).await?.len() == 1, "{vip} is announced once");
                 }
@@ -533,7 +533,7 @@ fn next_free_addresses_are_probed_in_advance() -> Result<()> {
         );
 
         // The host does not announce the address. It only answers probes.
-        let [taken, free] = [host + 1, host + 2].map(|host| format!("10.31.200.{host}"));
+        let taken = format!("10.31.200.{}", host + 1);
         lab.exec(
             "client",
             ["ip", "address", "add", &format!("{taken}/16"), "dev", "eth0"],
@@ -543,7 +543,7 @@ fn next_free_addresses_are_probed_in_advance() -> Result<()> {
             .await?;
         wait_until("it has another address", WAIT_TIMEOUT, async || {
             let vip = service_field(&lab, "second", "{.status.loadBalancer.ingress[0].ip}").await?;
-            ensure!(vip == free, "{vip}");
+            ensure!(vip == "10.31.200.30", "{vip}");
             ensure!(eth0_holders(&lab, &vip).await?.len() == 1, "{vip} is announced");
             ensure!(eth0_holders(&lab, &taken).await?.is_empty(), "the host's is announced");
             Ok(())

@@ -79,6 +79,8 @@ impl NodeTracker {
 
         let addresses = report.as_ref().map(NodeReport::interface_addresses).unwrap_or_default();
         ctx.ledger.set_interface_addresses(now, node, addresses);
+        let gateways = report.as_ref().map(NodeReport::gateways).unwrap_or_default();
+        ctx.ledger.reserved_mut().set_gateways(node, gateways.to_vec());
         for ip in report.iter().flat_map(NodeReport::api_addresses) {
             // Its Service may have it from a provider, and then no pool changes.
             if ctx.ledger.reserved_mut().add_api_address(node, *ip) && ctx.ledger.holder_count(*ip) > 0 {

@@ -17,7 +17,8 @@ use crate::fixtures::{node_report, proptest_settings, report, service_key, servi
 const NODES: [&str; 2] = ["a", "b"];
 const POOL: &str = "10.0.0.1-10.0.0.9";
 const FIRST: &str = "10.0.0.1";
-const SECOND: &str = "10.0.0.2";
+/// Replaces [`FIRST`], because the next addresses often belong to other hosts too.
+const HIGHEST: &str = "10.0.0.9";
 
 /// The report of a node about the address [`FIRST`].
 #[derive(Clone, Copy, Debug)]
@@ -118,7 +119,7 @@ fn address_that_was_never_announced_is_replaced() {
             site.restart_allocator();
         }
         site.report(0, Report::Conflict, 1);
-        assert_eq!(site.address(), SECOND);
+        assert_eq!(site.address(), HIGHEST);
     }
 }
 
@@ -130,7 +131,7 @@ fn address_that_fails_its_first_check_is_replaced() {
         site.report(0, Report::Announced, 2);
         site.cluster.has_racing_writer = has_racing_writer;
         site.report(0, Report::Conflict, 10);
-        assert_eq!(site.address(), SECOND);
+        assert_eq!(site.address(), HIGHEST);
     }
 }
 
@@ -147,7 +148,7 @@ fn address_that_failed_its_first_check_is_replaced_when_another_is_free() {
 
         site.set_pool(POOL);
         site.wait(5);
-        assert_eq!(site.address(), SECOND);
+        assert_eq!(site.address(), HIGHEST);
     }
 }
 
@@ -177,7 +178,7 @@ fn address_is_new_for_its_next_service() {
 
     site.create_service();
     site.report(0, Report::Conflict, 1);
-    assert_eq!(site.address(), SECOND);
+    assert_eq!(site.address(), HIGHEST);
 }
 
 /// A report of a node, the seconds after it, and whether the allocator then restarts.

@@ -6,6 +6,7 @@ mod cluster_simulation;
 mod fake_cluster;
 mod fixtures;
 mod foreign_hosts;
+mod gateways;
 mod other_writers;
 mod provider_simulation;
 mod restore;

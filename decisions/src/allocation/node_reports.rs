@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::conflict::{self, Conflict, Mac};
-use crds::lbnode::{LBNodeStatus, MOST_ADDRESSES, MOST_DEAD, MOST_MOVES, MOST_VIPS, Silence};
+use crds::lbnode::{LBNodeStatus, MAX_GATEWAYS, MOST_ADDRESSES, MOST_DEAD, MOST_MOVES, MOST_VIPS, Silence};
 use crds::lbnodeagent::DUMMY_INTERFACE;
 use crds::legacy_text;
 use crds::problem::{NodeProblem, ProblemReason};
@@ -65,6 +65,7 @@ pub struct NodeReport {
     subnets: Vec<IpNet>,
     deprecated_prefixes: Vec<IpNet>,
     addresses: Vec<IpAddr>,
+    gateways: Vec<IpAddr>,
     api_addresses: Vec<IpAddr>,
     reports: Vec<(IpAddr, AddressReport)>,
     uid: Option<String>,
@@ -92,6 +93,7 @@ impl NodeReport {
             is_routing: status.routed > 0,
             subnets: parse_valid(subnets).take(MAX_SUBNETS).collect(),
             addresses: parse_addresses(status),
+            gateways: parse_gateways(status),
             api_addresses: status.api_addresses().map(|(ip, _)| ip).collect(),
             reports: parse_reports(status),
             uid: object.metadata.uid.clone(),
@@ -111,6 +113,10 @@ impl NodeReport {
     /// The addresses on the node's interfaces that its agent did not add.
     pub fn interface_addresses(&self) -> &[IpAddr] {
         &self.addresses
+    }
+
+    pub fn gateways(&self) -> &[IpAddr] {
+        &self.gateways
     }
 
     /// The addresses that `lbnodeagent api-address` holds on the node.
@@ -158,6 +164,11 @@ impl NodeReport {
 /// The valid addresses on a node's interfaces that its agent did not add.
 pub fn parse_addresses(status: &LBNodeStatus) -> Vec<IpAddr> {
     parse_valid(status.addresses.iter().take(MOST_ADDRESSES)).collect()
+}
+
+/// The valid gateways of a node.
+pub fn parse_gateways(status: &LBNodeStatus) -> Vec<IpAddr> {
+    parse_valid(status.gateways.iter().take(MAX_GATEWAYS)).collect()
 }
 
 /// The latest moves to a node. Malformed ones are skipped.

@@ -5,6 +5,7 @@
 //! multicast address) is revoked from a Service that holds it. All others are only withheld from new assignments:
 //!
 //! - networks that addresses *may* come from (that of Services, those of Pods),
+//! - addresses that an agent reports, on its node's interfaces or as its gateways,
 //! - addresses that the author of some Service claims for it (`spec.externalIPs`),
 //! - addresses that are special in a subnet or were reserved by an RFC and work all the same, such as the last one of a
 //!   subnet that is part of a larger network. Earlier releases gave them out, and their Services keep them.
@@ -55,6 +56,8 @@ pub enum ReservedReason {
     Interface(String),
     /// Like [`Self::ApiAddress`], but from a node without the control plane's label, which must not revoke addresses.
     UnconfirmedApiAddress,
+    /// A gateway of this Node, as its agent reports.
+    Gateway(String),
 }
 
 /// When a Node first listed an address.
@@ -83,6 +86,7 @@ impl fmt::Display for ReservedReason {
             Self::PodNetwork(net, node) => write!(f, "is in the network of Node {node}'s Pods, {net}"),
             Self::ExternalIp(service) => write!(f, "is in spec.externalIPs of Service {service}"),
             Self::Interface(node) => write!(f, "is on an interface of Node {node}"),
+            Self::Gateway(node) => write!(f, "is the gateway of Node {node}"),
         }
     }
 }
@@ -118,7 +122,8 @@ impl ReservedReason {
             | Self::PodNetwork(..)
             | Self::ExternalIp(_)
             | Self::Interface(_)
-            | Self::UnconfirmedApiAddress => false,
+            | Self::UnconfirmedApiAddress
+            | Self::Gateway(_) => false,
         }
     }
 }
@@ -199,6 +204,7 @@ pub struct ReservedAddresses {
     /// Addresses on interfaces that another load balancer added for a Service. The Service may keep them when it
     /// migrates.
     foreign_vips: BTreeSet<IpAddr>,
+    gateways: BTreeMap<String, Vec<IpAddr>>,
     /// The subnets of the local pools.
     subnets: Vec<IpNet>,
     /// Single reserved addresses, except those of Services and interfaces.
@@ -206,6 +212,7 @@ pub struct ReservedAddresses {
     /// Cluster IPs and external IPs.
     service_ips: BTreeMap<IpAddr, BTreeSet<ReservedReason>>,
     interface_ips: BTreeMap<IpAddr, ReservedReason>,
+    gateway_ips: BTreeMap<IpAddr, ReservedReason>,
     networks: ReservedNetworks,
     is_stale: bool,
 }
@@ -319,6 +326,11 @@ impl ReservedAddresses {
         self.is_stale |= set_or_remove(&mut self.service_networks, name, networks);
     }
 
+    /// Updates the gateways that a node's agent reports. An empty list removes them.
+    pub fn set_gateways(&mut self, node: &str, gateways: Vec<IpAddr>) {
+        self.is_stale |= set_or_remove(&mut self.gateways, node, gateways);
+    }
+
     /// Updates the addresses on a node's interfaces that its agent did not add. An address that left all interfaces
     /// stays reserved for [`MOVE_GRACE_PERIOD`].
     pub(crate) fn set_interfaces(&mut self, now: Duration, node: &str, addresses: Vec<IpAddr>) {
@@ -407,6 +419,7 @@ impl ReservedAddresses {
 
         self.single_addresses = index_by_priority(self.list_single_addresses());
         self.networks = ReservedNetworks::new(self.list_networks());
+        self.gateway_ips = index_by_priority(self.list_gateways());
 
         // Later entries win: a present address over a removed one, and the first node over others.
         let removed = self.recently_removed.iter().map(|(ip, (node, _))| (ip, node));
@@ -443,6 +456,16 @@ impl ReservedAddresses {
             }
         }
         addresses
+    }
+
+    /// Leaves out those in reserved networks, such as link-local ones.
+    fn list_gateways(&self) -> Vec<(IpAddr, ReservedReason)> {
+        let mut gateways = Vec::new();
+        for (node, ips) in &self.gateways {
+            let ips = ips.iter().filter(|ip| self.networks.reason_for(**ip).is_none());
+            gateways.extend(ips.map(|ip| (*ip, ReservedReason::Gateway(node.clone()))));
+        }
+        gateways
     }
 
     fn list_networks(&self) -> Vec<(IpNet, ReservedReason)> {
@@ -483,6 +506,7 @@ impl ReservedAddresses {
             .or_else(|| self.service_ips.get(&ip)?.iter().find(|reason| !is_own(reason)))
             .or_else(|| self.interface_ips.get(&ip))
             .or_else(|| self.networks.reason_for(ip))
+            .or_else(|| self.gateway_ips.get(&ip))
     }
 
     /// Whether an address is a node's own, or special in its subnet.
@@ -496,11 +520,11 @@ impl ReservedAddresses {
             .filter(|reason| reason.revokes_address())
     }
 
-    /// Reserved parts of a range, by address, each with its reason. The `spec.externalIPs` of one namespace, and the
-    /// interface addresses of one node, count only up to [`crate::allocation::foreign_hosts::quarantine_limit`].
-    /// So nobody can empty a pool by listing its addresses.
+    /// Reserved parts of a range, by address, each with its reason. The `spec.externalIPs` of one namespace, the
+    /// interface addresses of one node, and the gateways of one node each count only up to
+    /// [`crate::allocation::foreign_hosts::quarantine_limit`]. So nobody can empty a pool by listing its addresses.
     pub(crate) fn in_range(&self, range: &AddressRange) -> Vec<(AddressRange, &ReservedReason)> {
-        let mut claimed: BTreeMap<(bool, &str), u64> = BTreeMap::new();
+        let mut claimed: BTreeMap<(&str, &str), u64> = BTreeMap::new();
         let limit = crate::allocation::foreign_hosts::quarantine_limit(range.size());
         let bounds = range.first()..=range.last();
         let single = self.single_addresses.range(bounds.clone());
@@ -508,13 +532,15 @@ impl ReservedAddresses {
 
         let service_ips = self.service_ips.range(bounds.clone());
         let service_ips = service_ips.filter_map(|(ip, reasons)| Some((ip, reasons.first()?)));
-        let interface_ips = self.interface_ips.range(bounds);
-        let interface_ips = interface_ips.filter(|(ip, _)| !self.service_ips.contains_key(ip));
-        let others = service_ips.chain(interface_ips);
+        let interface_ips = self.interface_ips.range(bounds.clone());
+        let gateway_ips = self.gateway_ips.range(bounds);
+        let reported = interface_ips.chain(gateway_ips.filter(|(ip, _)| !self.interface_ips.contains_key(ip)));
+        let others = service_ips.chain(reported.filter(|(ip, _)| !self.service_ips.contains_key(ip)));
         for (ip, reason) in others.filter(|(ip, _)| !self.single_addresses.contains_key(ip)) {
             let claimant = match reason {
-                ReservedReason::ExternalIp(service) => Some((false, service.namespace.as_str())),
-                ReservedReason::Interface(node) => Some((true, node.as_str())),
+                ReservedReason::ExternalIp(service) => Some(("externalIPs", service.namespace.as_str())),
+                ReservedReason::Interface(node) => Some(("interfaces", node.as_str())),
+                ReservedReason::Gateway(node) => Some(("gateways", node.as_str())),
                 _ => None,
             };
             if let Some(claimant) = claimant {

@@ -318,7 +318,7 @@ fn foreign_host_quarantines_limited_pool_share() -> Result<()> {
         check_ingress_stays(&services, "s1", &["10.31.200.1"]).await?;
 
         // The pool has thirty addresses, of which one host can have four quarantined.
-        for (name, last) in names.into_iter().zip(7..11) {
+        for (name, last) in names.into_iter().zip((27..=30).rev()) {
             lab.report_conflict(name, Some(mac), node.trim()).await?;
             services.wait_for_ingress(name, &[&format!("10.31.200.{last}")]).await?;
         }
@@ -340,7 +340,7 @@ fn foreign_host_quarantines_limited_pool_share() -> Result<()> {
 
         // A new Service gets none of the host's addresses.
         services.apply("next", &[], json!({})).await?;
-        services.wait_for_ingress("next", &["10.31.200.11"]).await?;
+        services.wait_for_ingress("next", &["10.31.200.7"]).await?;
 
         for name in ["s5", "s6"] {
             lab.report_conflict(name, None, node.trim()).await?;

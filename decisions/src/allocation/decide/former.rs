@@ -28,8 +28,12 @@ impl AllocationContext<'_> {
 
     /// Pools fill from the bottom, so during a restore the lowest free address probably belongs to a Service that has
     /// not been created yet. Taking it would displace that Service, which would displace the next one.
+    ///
+    /// Hosts are numbered from the bottom too, so the address after a foreign host's probably belongs to another one.
     pub(super) fn search_order(&self) -> SearchOrder {
-        if self.former_addresses().next().is_some() {
+        let quarantined = self.ledger.foreign_hosts().by_address();
+        let held = self.ledger.addresses_of(&self.request.service);
+        if !self.request.former.is_empty() || held.iter().any(|ip| quarantined.contains_key(ip)) {
             SearchOrder::HighestFirst
         } else {
             SearchOrder::LowestFirst
