@@ -318,7 +318,7 @@ impl Controller {
             ParsedService::Request(request) => Some(request),
             _ => None,
         };
-        self.ctx.ledger.set_requested_addresses(key, request.as_ref());
+        self.ctx.should_retry_waiting |= self.ctx.ledger.set_requested_addresses(key, request.as_ref());
         conflicting
     }
 

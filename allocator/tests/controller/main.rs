@@ -13,4 +13,5 @@ mod restore;
 mod service_edits;
 mod step_effects;
 mod subnet_detection;
+mod swaps;
 mod waiting_order;

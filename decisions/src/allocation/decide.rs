@@ -379,9 +379,23 @@ impl<'a> AllocationContext<'a> {
             }
         }
 
-        ledger.check_claim(ip, &request.service, &request.claim)?;
+        self.check_pinned_claim(ip)?;
         let config = ledger.group(group);
         config.map_or(Ok(()), |config| check_group_enabled(group, config))
+    }
+
+    /// Like [`Ledger::check_claim`], but names a deadlock, for which the usual advice is wrong.
+    fn check_pinned_claim(&self, ip: IpAddr) -> Result<(), Refusal> {
+        let AddressRequest { service, claim, .. } = self.request;
+        match self.ledger.check_claim(ip, service, claim) {
+            Err(Refusal::Reserved { ip, reason }) => Err(Refusal::Reserved { ip, reason }),
+            Err(_) if self.ledger.is_deadlocked(ip, service, claim) => {
+                let holders =
+                    RedactedServices::visible_to(service, self.ledger.conflicting_services(ip, service, claim));
+                Err(Refusal::Deadlock { ip, holders })
+            }
+            result => result,
+        }
     }
 
     /// Only an external provider can assign an address that no pool contains.

@@ -33,6 +33,9 @@ use crate::allocation::request::AddressRequest;
 use crate::allocation::reserved::{ReservedAddresses, ReservedReason, ServiceSpecAddresses};
 use crate::allocation::unmet_requests::{UnmetRequest, UnmetRequests};
 
+/// Limits the search for a deadlock, because authors of Services control the length of a chain of requests.
+const MAX_DEADLOCK_ADDRESSES: usize = 16;
+
 /// The state of a valid group's pools.
 #[derive(Debug)]
 struct GroupPools {
@@ -316,19 +319,58 @@ impl Ledger {
         &self.unmet_requests
     }
 
-    /// Records the pinned and the former addresses of a Service, except those that it holds.
-    pub fn set_requested_addresses(&mut self, service: &ServiceKey, request: Option<&AddressRequest>) {
+    /// Records the pinned and the former addresses of a Service, except those that it holds. Returns whether that may
+    /// begin or end a deadlock.
+    pub fn set_requested_addresses(&mut self, service: &ServiceKey, request: Option<&AddressRequest>) -> bool {
         let mut unmet = request.map_or_else(UnmetRequest::default, |request| UnmetRequest {
             pinned: request.pinned.clone(),
             former: request.former.clone(),
             sharing_key: request.claim.sharing_key().map(ToOwned::to_owned),
+            outgoing: Vec::new(),
         });
 
         let held = self.addresses_of(service);
         let is_missing = |wanted: &IpAddr| !held.iter().any(|ip| ip == wanted || host_part(*ip) == *wanted);
         unmet.pinned.retain(is_missing);
         unmet.former.retain(is_missing);
-        self.unmet_requests.set(service, unmet);
+
+        let is_outgoing = |ip: &IpAddr| {
+            let is_pinned = request.is_some_and(|request| request.is_pinned(*ip));
+            !is_pinned && unmet.pinned.iter().any(|pin| Family::of(*pin) == Family::of(*ip))
+        };
+        unmet.outgoing = held.iter().copied().filter(is_outgoing).collect();
+        self.unmet_requests.set(service, unmet)
+    }
+
+    /// Whether the holders of `ip` would release it, but are waiting for an address of `service`, directly or through
+    /// other Services.
+    pub(crate) fn is_deadlocked(&self, ip: IpAddr, service: &ServiceKey, claim: &AddressClaim) -> bool {
+        let unmet = &self.unmet_requests;
+        let mut visited = BTreeSet::from([ip]);
+        let mut requests = vec![(ip, service, claim)];
+
+        while let Some((wanted, requester, claim)) = requests.pop() {
+            let blockers = || {
+                self.sharing_obstacles(wanted, requester, claim)
+                    .map(|(holder, _)| holder)
+            };
+            if !blockers().all(|holder| unmet.is_leaving(&holder.service, wanted)) {
+                continue;
+            }
+
+            for holder in blockers() {
+                if holder.service == *service {
+                    return true;
+                }
+                for pin in unmet.get(&holder.service).iter().flat_map(|request| &request.pinned) {
+                    let next = self.complete_host_part(*pin).unwrap_or(*pin);
+                    if visited.len() < MAX_DEADLOCK_ADDRESSES && visited.insert(next) {
+                        requests.push((next, &holder.service, &holder.claim));
+                    }
+                }
+            }
+        }
+        false
     }
 
     /// Whether another Service waits for a free address of a pool, may use its group, and has no key to share it.

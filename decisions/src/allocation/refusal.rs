@@ -122,6 +122,12 @@ pub enum Refusal {
         /// Whether the Service or a holder has a sharing key.
         has_key: bool,
     },
+    /// The holders of the address are waiting for an address of this Service, directly or through other Services.
+    #[error(
+        "deadlock: {ip} is in use by {holders}, and the Services are waiting for each other's addresses. To swap them, \
+         move one Service to a spare address first, and then request its final address"
+    )]
+    Deadlock { ip: IpAddr, holders: RedactedServices },
     /// A host outside the cluster has the address.
     #[error("{ip} is in use by {host}: remove it from that host, or request another address")]
     ForeignHost { ip: IpAddr, host: ForeignHost },
@@ -274,6 +280,7 @@ impl Refusal {
             Self::NotShared { .. }
             | Self::KeyBoundElsewhere { .. }
             | Self::OtherNamespace { .. }
+            | Self::Deadlock { .. }
             | Self::OtherEndpoints { .. } => "SharingKeyConflict",
             Self::ForeignHost { .. } => "AddressConflict",
             Self::Reserved { .. } => "AddressReserved",
@@ -374,6 +381,7 @@ impl Refusal {
             Self::NotShared { .. }
             | Self::KeyBoundElsewhere { .. }
             | Self::OtherNamespace { .. }
+            | Self::Deadlock { .. }
             | Self::OtherEndpoints { .. } => "sharing_key_conflict",
             Self::PortInUse { .. } => "port_conflict",
             Self::GroupClosed { .. } | Self::NamespaceConfined { .. } => "namespace_denied",

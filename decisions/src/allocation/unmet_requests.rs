@@ -11,11 +11,13 @@ use crds::prefix::host_part;
 const MAX_ADDRESSES_PER_SERVICE: usize = 16;
 
 /// What a Service wants and does not hold.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub struct UnmetRequest {
     pub pinned: Vec<IpAddr>,
     pub former: Vec<IpAddr>,
     pub sharing_key: Option<String>,
+    /// The addresses that it holds, and releases once it gets the pinned ones.
+    pub outgoing: Vec<IpAddr>,
 }
 
 /// Other Services get such an address only if their group has no other. So a request does not depend on the moment at
@@ -28,21 +30,28 @@ pub struct UnmetRequests {
 }
 
 impl UnmetRequests {
-    /// Replaces the request of a Service.
-    pub fn set(&mut self, service: &ServiceKey, mut request: UnmetRequest) {
-        if let Some(old) = self.by_service.remove(service) {
-            self.pinned.remove(service, &old.pinned);
-            self.former.remove(service, &old.former);
-        }
-        if request.pinned.is_empty() && request.former.is_empty() {
-            return;
-        }
-
+    /// Replaces the request of a Service. Returns whether that may begin or end a deadlock.
+    pub fn set(&mut self, service: &ServiceKey, mut request: UnmetRequest) -> bool {
         request.pinned.truncate(MAX_ADDRESSES_PER_SERVICE);
         request.former.truncate(MAX_ADDRESSES_PER_SERVICE);
-        self.pinned.insert(service, &request.pinned);
-        self.former.insert(service, &request.former);
-        self.by_service.insert(service.clone(), request);
+        request.outgoing.truncate(MAX_ADDRESSES_PER_SERVICE);
+
+        let old = self.by_service.remove(service).unwrap_or_default();
+        self.pinned.remove(service, &old.pinned);
+        self.former.remove(service, &old.former);
+        let affects_deadlocks = old != request && !(old.outgoing.is_empty() && request.outgoing.is_empty());
+
+        if !request.pinned.is_empty() || !request.former.is_empty() {
+            self.pinned.insert(service, &request.pinned);
+            self.former.insert(service, &request.former);
+            self.by_service.insert(service.clone(), request);
+        }
+        affects_deadlocks
+    }
+
+    /// Whether a Service releases an address once it gets those that it requests.
+    pub fn is_leaving(&self, service: &ServiceKey, ip: IpAddr) -> bool {
+        self.get(service).is_some_and(|request| request.outgoing.contains(&ip))
     }
 
     pub fn get(&self, service: &ServiceKey) -> Option<&UnmetRequest> {

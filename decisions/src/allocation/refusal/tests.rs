@@ -28,6 +28,7 @@ const fn kind_if_naming_services(refusal: &Refusal) -> Option<&'static str> {
     match refusal {
         Refusal::Exhausted { .. } => Some("full"),
         Refusal::NotShared { .. } => Some("key"),
+        Refusal::Deadlock { .. } => Some("deadlock"),
         Refusal::OtherNamespace { .. } => Some("namespace"),
         Refusal::OtherEndpoints { .. } => Some("endpoints"),
         Refusal::PortInUse { .. } => Some("port"),
@@ -158,7 +159,28 @@ fn provoke_refusals(namespace: &str) -> Vec<Refusal> {
         found.extend(contested.into_values().map(|conflict| conflict.refusal));
     }
 
+    found.push(provoke_deadlock(other));
     found
+}
+
+/// `default/web` and another Service request each other's addresses.
+fn provoke_deadlock(other: &ServiceKey) -> Refusal {
+    let mut ledger = Ledger::default();
+    ledger.set_groups(parse_groups(&GROUP_SPECS));
+    let mut hold_and_request = |service: &ServiceKey, held, wanted| {
+        let request = AddressRequest {
+            service: service.clone(),
+            pinned: vec![ip(wanted)],
+            ..request("web", "pool", &[Family::V4])
+        };
+        ledger.hold_addresses(service, &[ip(held)], &request.claim);
+        ledger.set_requested_addresses(service, Some(&request));
+        request
+    };
+
+    hold_and_request(other, "10.0.0.1", "10.0.0.2");
+    let request = hold_and_request(&ServiceKey::new("default", "web"), "10.0.0.2", "10.0.0.1");
+    decide_addresses(&ledger, &request, &[ip("10.0.0.2")]).unwrap_err()
 }
 
 /// Everything that an author reads of a refusal.
@@ -190,7 +212,16 @@ fn user_messages(refusal: &Refusal) -> String {
 
 #[test]
 fn refusals_hide_names_of_other_namespaces() {
-    let kinds = ["full", "key", "namespace", "endpoints", "port", "reserved", "provider"];
+    let kinds = [
+        "full",
+        "key",
+        "deadlock",
+        "namespace",
+        "endpoints",
+        "port",
+        "reserved",
+        "provider",
+    ];
     let mut seen = BTreeSet::new();
 
     for refusal in provoke_refusals("secret") {
