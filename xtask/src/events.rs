@@ -140,8 +140,9 @@ const SERVICE_EVENTS: EventSection = EventSection {
             Reason::AnnotationIgnored,
             EventSource::Allocator,
             "An annotation or class is misspelt, has an invalid value, is longer than 1,024 bytes, belongs to another \
-             load balancer, or is overridden by another setting. The message gives the fix. Also reported if a \
-             restored Service did not get its [former address](allocation-reference.md#former-addresses).",
+             load balancer, is under `labels`, or is overridden by another setting. The message gives the fix. Also \
+             reported if a restored Service did not get its \
+             [former address](allocation-reference.md#former-addresses).",
         ),
         normal_entry(
             Reason::AnnouncingLocal,

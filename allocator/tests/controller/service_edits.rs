@@ -46,6 +46,7 @@ const EDITS: &[(&str, &[(&str, Outcome)])] = &[
     ("service-group=routed ipFamilyPolicy=PreferDualStack ipFamilies=[IPv4,IPv6]",
         &[("service-group=edge", Keeps("re-evaluate"))]),
     ("", &[("labels={tier:edge}", Keeps("would use edge")), ("re-evaluate=true", Gets("10.7.0.1"))]),
+    ("", &[("labels={purelb.io/addresses:10.0.0.3}", Linted("set purelb.io/addresses under metadata.annotations"))]),
     ("labels={tier:edge}", &[("labels=", Keeps("would use default"))]),
     ("", &[("re-evaluate=true service-group=none", Keeps("unknown pool"))]),
 

@@ -10,6 +10,7 @@ use crds::service::annotation;
 use crds::slim_service::MAX_PORTS;
 use crds::{Announce, Classes};
 use k8s_openapi::api::core::v1::Service;
+use kube::ResourceExt;
 
 use crate::allocation::message_parts::join_limited;
 use crate::allocation::request::{has_too_many_ports, overridden_load_balancer_ip, requested_addresses};
@@ -20,7 +21,7 @@ const MAX_QUOTED_LEN: usize = 80;
 
 /// Event about annotations that have no effect; `None` if there are none.
 pub fn lint_annotations(service: &Service) -> Option<Notice> {
-    let annotations = service.metadata.annotations.as_ref()?;
+    let annotations = service.annotations();
     let has_sharing_key = annotations.contains_key(keys::ALLOW_SHARED_IP);
     let mut remarks: Vec<String> = Vec::new();
     for (key, value) in annotations {
@@ -41,6 +42,12 @@ pub fn lint_annotations(service: &Service) -> Option<Notice> {
         ));
     }
 
+    remarks.extend(
+        service
+            .labels()
+            .keys()
+            .filter_map(|key| misplaced_label_warning(service, key)),
+    );
     remarks.extend(overridden_settings(service));
 
     let more = remarks.len().saturating_sub(MAX_WARNINGS_PER_EVENT);
@@ -49,6 +56,18 @@ pub fn lint_annotations(service: &Service) -> Option<Notice> {
         remarks.push(format!("and {more} more"));
     }
     (!remarks.is_empty()).then(|| Notice::warning(Reason::AnnotationIgnored, remarks.join("; ")))
+}
+
+/// Remark on a label that was meant to be an annotation.
+fn misplaced_label_warning(service: &Service, label: &str) -> Option<String> {
+    // Stricter than for annotations: users invent labels of their own for a group's `serviceSelector`.
+    let is_similar = |key: &&str| label.starts_with("purelb") && strsim::osa_distance(truncate_quoted(label), key) <= 2;
+    let own = WRITTEN_BY_AUTHORS.into_iter().find(is_similar);
+    let foreign = keys::FOREIGN.into_iter().find(|(key, ..)| *key == label);
+    let meant = own.or_else(|| keys::known(foreign?.2))?;
+
+    let is_missing = annotation(service, meant).is_none();
+    is_missing.then(|| format!("{label} is a label and has no effect there: set {meant} under metadata.annotations"))
 }
 
 /// Remarks on valid settings that another setting of the Service overrides.

@@ -34,6 +34,25 @@ fn unknown_key_suggests_nearest_key() {
     }
 }
 
+#[test]
+fn setting_under_labels_is_reported() {
+    for (label, annotations, meant) in [
+        ("purelb.io/addresses", json!(null), Some(keys::ADDRESSES)),
+        ("purelb.io/address", json!({}), Some(keys::ADDRESSES)),
+        ("purelb.io/allow-shared-ip", json!({}), Some(keys::ALLOW_SHARED_IP)),
+        ("metallb.io/address-pool", json!({}), Some(keys::SERVICE_GROUP)),
+        ("purelb.io/service-group", json!({"purelb.io/service-group": "x"}), None),
+        ("purelb.io/pool", json!({}), None),
+        ("service-group", json!({}), None),
+    ] {
+        let metadata = json!({"labels": {label: "x"}, "annotations": annotations});
+        let service = serde_json::from_value(json!({"metadata": metadata})).unwrap();
+        let expected = meant
+            .map(|key| format!("{label} is a label and has no effect there: set {key} under metadata.annotations"));
+        assert_eq!(lint_annotations(&service).map(|event| event.message), expected);
+    }
+}
+
 /// A name with one mistake, of every kind and in every place.
 fn misspellings(name: &str) -> Vec<String> {
     let letters: Vec<char> = name.chars().collect();
