@@ -6,6 +6,7 @@ mod one_holder;
 mod reports;
 mod site;
 mod soak;
+mod two_nodes;
 mod unusual_nodes;
 
 use std::net::SocketAddr;

@@ -136,6 +136,8 @@ impl HealthController {
         }
 
         let mut missed_since = Vec::new();
+        // IPv4 subnets come first.
+        let mut has_lost_ipv4_route = false;
         for (subnet, monitor) in self.subnets.iter_mut().filter(|(net, _)| self.in_use.contains(net)) {
             // A node that is cut off for a moment must not demote itself before its peers would take over.
             if ctx.pauses.is_waiting_for_peer() || ctx.pauses.is_waiting_for_carrier(monitor.setup.link) {
@@ -147,6 +149,7 @@ impl HealthController {
             let host = self.hosts.entry(family).or_default();
             let mut facts = health_setup::subnet_facts(ctx, *subnet, &monitor.setup);
             facts.lacks_route = self.routes.lacks_router(ctx, host);
+            facts.is_half_enough = family == Family::V4 || has_lost_ipv4_route;
             let interface = monitor.setup.interface.clone();
             facts.is_forwarding = !readings.not_forwarding.contains(&(family, interface));
             facts.is_firewall_open = host.firewall.is_open();
@@ -154,6 +157,7 @@ impl HealthController {
 
             let before = monitor.failed_check();
             missed_since.extend(monitor.record_round(ctx.now.uptime, facts, readings));
+            has_lost_ipv4_route |= family == Family::V4 && monitor.has_lost_route();
             if monitor.failed_check() != before {
                 tracing::info!(%subnet, failed = ?monitor.failed_check(), "the health of this node has changed");
             }

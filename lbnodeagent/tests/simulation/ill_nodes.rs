@@ -31,6 +31,23 @@ fn healthy_node_serves_while_fault_lasts() {
     }
 }
 
+/// Half of the nodes lose their default routes, and then one of their agents restarts.
+#[test]
+fn restarted_agent_without_route_stays_demoted_in_small_clusters() {
+    let options_for_seed = |seed| SimOptions {
+        nodes: if seed % 4 == 3 { 4 } else { 2 },
+        ..options(Scenario::IllNodes(Illness::NoRoute), 2, 32)(seed)
+    };
+    simulate(8, options_for_seed, |sim| {
+        assert!(
+            sim.longest_outage < 6 * SECOND,
+            "seed {}: {:?}",
+            sim.seed,
+            sim.longest_outage
+        );
+    });
+}
+
 #[test]
 fn node_that_receives_nothing_draws_no_vip() {
     simulate(6, options(Scenario::IllNodes(Illness::ReceivesNothing), 3, 20), |sim| {

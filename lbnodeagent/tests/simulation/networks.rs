@@ -221,10 +221,11 @@ fn owner_reannounces_vips_that_a_detached_node_has_released() {
 
 #[test]
 fn unusual_nodes_keep_their_vips() {
-    for (setup, links) in [
-        (NodeSetup::RouteInOtherTable, 1),
-        (NodeSetup::Bastion, 1),
-        (NodeSetup::ManagementCard, 2),
+    // A pair with a bastion looks the same as one in which a node has lost its routes.
+    for (setup, links, least_nodes) in [
+        (NodeSetup::RouteInOtherTable, 1, 2),
+        (NodeSetup::Bastion, 1, 3),
+        (NodeSetup::ManagementCard, 2, 2),
     ] {
         let topology = Topology {
             links,
@@ -233,10 +234,32 @@ fn unusual_nodes_keep_their_vips() {
         };
         simulate(
             2,
-            |seed| options(2 + usize::from(seed % 2 == 1), topology, 15),
+            |seed| options(least_nodes + usize::from(seed % 2 == 1), topology, 15),
             assert_undisturbed,
         );
     }
+}
+
+#[test]
+fn bastion_of_three_nodes_demotes_nobody_while_a_node_is_down() {
+    const SCRIPT: &[(Duration, SimEvent)] = &[at(6, SimEvent::Crash(2))];
+    let topology = Topology {
+        setup: NodeSetup::Bastion,
+        script: SCRIPT,
+        ..Topology::PLAIN
+    };
+    simulate(
+        2,
+        |_| options(3, topology, 18),
+        |sim| {
+            assert_eq!(
+                (sim.wrong_takeovers, &sim.problems),
+                (0, &BTreeSet::new()),
+                "seed {}",
+                sim.seed
+            );
+        },
+    );
 }
 
 #[test]

@@ -244,11 +244,11 @@ fn check(networks: &[Network], sizes: &[usize], stride: u64) {
 fn failover_without_a_gateway_is_immediate() {
     let topology = Topology {
         preempt: false,
-        setup: NodeSetup::Bastion,
+        setup: NodeSetup::RouteInOtherTable,
         ..Network::Flat.topology()
     };
     let mut sim = Simulation::warmed_up(0, 2, topology);
-    fail_and_return(&mut sim, 0, Fault::Crash, 12 * SECOND);
+    fail_and_return(&mut sim, 1, Fault::Crash, 12 * SECOND);
     assert!(sim.longest_outage < 250 * MS, "{:?}", sim.longest_outage);
 }
 

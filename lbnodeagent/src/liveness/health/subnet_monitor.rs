@@ -58,6 +58,9 @@ pub(crate) struct SubnetFacts {
     pub(crate) retries_gateway: bool,
     /// No route leads to a router.
     pub(crate) lacks_route: bool,
+    /// A missing route is a fault even if only half of the nodes have a gateway. That is not so for IPv6 alone, because
+    /// some nodes often have an IPv6 default route by accident.
+    pub(crate) is_half_enough: bool,
     pub(crate) is_forwarding: bool,
     pub(crate) is_firewall_open: Option<bool>,
     /// Rounds in which every peer sends a beacon.
@@ -71,6 +74,8 @@ pub(crate) struct SubnetMonitor {
     /// Other nodes serve the subnet, so this one ranks behind them until its link has worked.
     is_on_probation: bool,
     rounds: u64,
+    /// The highest [`SubnetFacts::peer_count`] so far.
+    max_peer_count: usize,
     /// By [`HealthCheck`].
     checks: [Check; HealthCheck::VARIANTS.len()],
     loses_long_frames: bool,
@@ -207,6 +212,7 @@ impl SubnetMonitor {
             self.in_doubt_until = until;
         }
 
+        self.max_peer_count = self.max_peer_count.max(facts.peer_count);
         self.facts = facts;
         self.rounds += 1;
         self.record_traffic(now, readings);
@@ -265,12 +271,25 @@ impl SubnetMonitor {
         }
     }
 
-    /// A node without routes has a fault only if it had a gateway before, or if most nodes have one.
+    /// Whether enough nodes have a gateway that this one should have one too. A single node with a gateway doesn't
+    /// become half of the cluster because another node is down.
+    const fn is_gateway_usual(&self) -> bool {
+        let facts = &self.facts;
+        let is_majority = 2 * facts.gateway_witnesses > facts.peer_count + 1;
+        let is_half = 2 * facts.gateway_witnesses > self.max_peer_count;
+        is_majority || (is_half && facts.is_half_enough)
+    }
+
+    /// Whether the gateway check fails because no route leads to a router.
+    pub(crate) fn has_lost_route(&self) -> bool {
+        self.gateway().is_none() && self.check(HealthCheck::Gateway).is_failing()
+    }
+
+    /// A node without routes has a fault only if it had a gateway before, or if a gateway is usual.
     #[expect(clippy::option_option, reason = "see the caller")]
     fn sample_gateway(&mut self, now: Duration, readings: &HealthReadings) -> Option<Option<bool>> {
         let Some(gateway) = self.gateway() else {
-            let is_usual = 2 * self.facts.gateway_witnesses > self.facts.peer_count + 1;
-            let is_expected = is_usual || self.check(HealthCheck::Gateway).has_ever_passed;
+            let is_expected = self.is_gateway_usual() || self.check(HealthCheck::Gateway).has_ever_passed;
             return (self.facts.lacks_route && is_expected).then_some(Some(false));
         };
 
