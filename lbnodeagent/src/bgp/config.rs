@@ -202,6 +202,12 @@ impl BgpSession {
         self.multihop.is_some() || self.is_internal() && !self.is_on_link
     }
 
+    /// Whether the neighbor is behind a router, although the session is limited to one hop.
+    fn lacks_multihop(&self, node: &BgpNode) -> bool {
+        let is_remote = matches!(self.peer, SessionPeer::Address(ip, None) if !node.routes.is_connected(ip));
+        is_remote && !self.is_multihop()
+    }
+
     /// The next hop to configure for a family; `None` if the session's own address is right.
     fn next_hop(&self, family: Family) -> Option<IpAddr> {
         self.other_next_hop.filter(|ip| Family::of(*ip) == family)
@@ -323,6 +329,13 @@ fn apply_bgp_config(plan: &mut SessionPlan, agent: &str, bgp: &BgpConfig, node: 
             if let Err(error) = assign_addresses(&mut session, neighbor, node, &mut warn) {
                 warn(error);
                 continue;
+            }
+            if session.lacks_multihop(node) {
+                warn(format!(
+                    "the address is not in a subnet of node {}, so the eBGP session cannot start: use the router's \
+                     address in the node's subnet, set multihop (such as 2), or give the neighbor a nodeSelector",
+                    node.name
+                ));
             }
 
             match settings.sessions.iter_mut().find(|known| known.peer == session.peer) {
@@ -516,7 +529,7 @@ mod tests {
     }
 
     fn node() -> BgpNode {
-        BgpNode {
+        let mut node = BgpNode {
             name: "n1".into(),
             labels: BTreeMap::from([("rack".into(), "1".into())]),
             internal_ips: ["10.0.0.11", "fd00::11"].map(|ip| ip.parse().unwrap()).into(),
@@ -529,7 +542,9 @@ mod tests {
                 "00000000000000000000000000000000 00 0 0 fe800000000000000000000000000001 00000400 0 0 0 eth0\n\
                  fd560000000000000000000000000000 40 0 0 00000000000000000000000000000000 00000100 0 0 0 eth1\n",
             ),
-        }
+        };
+        node.routes.other_connected.push("fd00::/64".parse().unwrap());
+        node
     }
 
     fn group(name: &str, spec: &Value) -> ServiceGroup {
@@ -732,7 +747,7 @@ mod tests {
             {"address": "fd00::11", "as": 64515},
             {"address": "192.168.56.11", "as": 64515},
             {"address": "10.0.0.12", "as": 64515},
-            {"address": "10.1.0.1", "as": 64601, "nodeSelector": {"matchLabels": {"rack": "1"}}},
+            {"address": "192.168.56.1", "as": 64601, "nodeSelector": {"matchLabels": {"rack": "1"}}},
             {"address": "10.2.0.1", "as": 64602, "nodeSelector": {"matchLabels": {"rack": "2"}}},
         ]);
         let peers = |settings: &DaemonSettings| {
@@ -742,7 +757,7 @@ mod tests {
 
         assert_eq!(
             peers(&valid_config(&json!({"as": 64515, "neighbors": neighbors})).settings),
-            ["10.0.0.12", "10.1.0.1"]
+            ["10.0.0.12", "192.168.56.1"]
         );
 
         // Each node uses one object with `bgp`, and prefers one that selects it.
@@ -933,9 +948,9 @@ mod tests {
     fn source_address_selects_a_host_address_or_skips_the_session() {
         for (address, source, expected, warning) in [
             ("10.0.0.1", "10.0.0.10", "[Some(10.0.0.10)]", ""),
-            ("172.16.0.1", "192.168.0.0/16", "[Some(192.168.56.11)]", ""),
+            ("172.16.0.1", "192.168.0.0/16", "[Some(192.168.56.11)]", "multihop"),
             ("192.168.56.1", "0.0.0.0/0", "[Some(192.168.56.11)]", ""),
-            ("fd77::1", "fd56::/64", "[Some(fd56::11)]", ""),
+            ("fd77::1", "fd56::/64", "[Some(fd56::11)]", "multihop"),
             ("gateway", "10.0.0.10", "[Some(10.0.0.10), None]", ""),
             ("gateway", "fd56::11", "[Some(10.0.0.11), None]", "is ignored"),
             // An InternalIP that is on no interface.
@@ -956,7 +971,7 @@ mod tests {
             ("192.168.56.1", both, "{V4, V6} Some(fd56::11)", ""),
             ("fd56::1", both, "{V4, V6} Some(192.168.56.11)", ""),
             ("fd56::1", &["IPv4"], "{V4} Some(192.168.56.11)", ""),
-            ("172.16.0.1", both, "{V4, V6} Some(fd00::11)", ""),
+            ("172.16.0.1", both, "{V4, V6} Some(fd00::11)", "multihop"),
             ("10.0.0.1", both, "{V4} None", "node n1 has no IPv6 address"),
             ("10.0.0.1", &["IPv6"], "", "node n1 has no IPv6 address"),
             ("gateway", &["IPv4"], "{V4} None", ""),
@@ -966,6 +981,34 @@ mod tests {
             let describe = |session: &BgpSession| format!("{:?} {:?}", session.families, session.other_next_hop);
             let found: Vec<_> = sessions.iter().map(describe).collect();
             assert_eq!(found.join("; "), expected, "{address} with {families:?}");
+        }
+    }
+
+    #[test]
+    fn ebgp_neighbor_behind_a_router_needs_multihop() {
+        let mut node = node();
+        // A /32 address with a gateway on the link, a subnet, and the peer of a point-to-point link.
+        let routes = "eth0 00000000 01011FAC 3 0 0 0 00000000\neth1 0038A8C0 00000000 1 0 0 0 00FFFFFF\n\
+                      wg0 0100090A 00000000 5 0 0 0 FFFFFFFF\n";
+        node.routes = GatewaysAndSubnets::parse(routes, "");
+
+        for (neighbor, expected) in [
+            (json!({"address": "192.168.77.1", "as": 64512}), true),
+            (json!({"address": "fd77::1", "as": "external"}), true),
+            (json!({"address": "192.168.77.1", "as": 64512, "multihop": 2}), false),
+            (json!({"address": "192.168.77.1", "as": 64515}), false),
+            (json!({"address": "192.168.56.1", "as": 64512}), false),
+            (json!({"address": "10.9.0.1", "as": 64512}), false),
+            (json!({"address": "gateway", "as": 64512}), false),
+            (json!({"interface": "eth1", "as": 64512}), false),
+        ] {
+            let agents = [agent(
+                "default",
+                &json!({"bgp": {"as": 64515, "neighbors": [neighbor]}}),
+            )];
+            let plan = plan_for_node(&node, DaemonKind::Bird, &agents);
+            assert_eq!((plan.problems.len(), plan.settings.sessions.len()), (0, 1), "{plan:?}");
+            assert_eq!(plan.warnings.concat().contains("set multihop"), expected, "{neighbor}");
         }
     }
 

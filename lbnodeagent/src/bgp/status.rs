@@ -239,6 +239,15 @@ impl UnadvertisedCause {
         }
     }
 
+    /// Whether at most the states and errors differ.
+    fn is_like(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::NoAnswer(_), Self::NoAnswer(_)) => true,
+            (Self::NoSession(left), Self::NoSession(right)) => left.keys().eq(right.keys()),
+            _ => self == other,
+        }
+    }
+
     /// Explains to users why an address is unreachable.
     pub fn message(&self, daemon: &DaemonSocket, ip: IpAddr) -> String {
         let kind = daemon.kind;
@@ -318,7 +327,7 @@ pub struct UnadvertisedDebouncer {
 
 impl UnadvertisedDebouncer {
     /// Records the current causes, and returns the reported ones if they have changed. A cause keeps the details of its
-    /// first report, since sessions that are down cycle through their states.
+    /// first report until its neighbors change, since sessions that are down cycle through their states.
     pub fn update(
         &mut self,
         now: Duration,
@@ -331,7 +340,11 @@ impl UnadvertisedDebouncer {
 
         for (ip, cause) in current {
             let name = cause.as_ref().map(UnadvertisedCause::name);
-            if name == self.causes.get(&ip).map(UnadvertisedCause::name) {
+            let is_reported = match (&cause, self.causes.get(&ip)) {
+                (Some(cause), Some(reported)) => cause.is_like(reported),
+                (cause, reported) => cause.is_none() && reported.is_none(),
+            };
+            if is_reported {
                 self.pending.remove(&ip);
                 continue;
             }
@@ -596,6 +609,22 @@ mod tests {
             let reported = debouncer.update(Duration::from_secs(second), current);
             let reported = reported.map(|causes| causes.get(&ip).map_or("", UnadvertisedCause::name));
             assert_eq!(reported, expected, "after {second} s");
+        }
+    }
+
+    #[test]
+    fn cause_follows_a_change_of_neighbors() {
+        let vips = ips("10.0.0.1");
+        for exported in [Err("Idle"), Ok("")] {
+            let causes = |neighbor| unadvertised_causes(&vips, &Ok(vec![session(neighbor, Family::V4, exported)]));
+            let mut debouncer = UnadvertisedDebouncer::default();
+            for (step, neighbor) in (0..).zip(["old", "old", "new", "new"]) {
+                debouncer.update(step * REPORT_DELAY, causes(neighbor));
+            }
+            assert!(
+                debouncer.causes.values().eq(causes("new").values().flatten()),
+                "{debouncer:?}"
+            );
         }
     }
 

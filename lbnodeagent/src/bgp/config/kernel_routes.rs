@@ -11,6 +11,9 @@ pub struct GatewaysAndSubnets {
     pub(super) gateways: Vec<(IpAddr, String)>,
     /// The subnets that the node is in.
     subnets: Vec<IpNet>,
+    /// Everything else that needs no router: the peers of point-to-point links, and subnets without a route in the main
+    /// table.
+    pub(super) other_connected: Vec<IpNet>,
 }
 
 struct KernelRoute {
@@ -44,8 +47,20 @@ impl GatewaysAndSubnets {
                 route.gateway.is_unspecified() && length > 0 && length < route.prefix.max_prefix_len()
             });
             node_routes.subnets.extend(subnets.map(|route| route.prefix));
+
+            let direct = routes.iter().filter(|route| route.gateway.is_unspecified());
+            let hosts = direct
+                .map(|route| route.prefix)
+                .filter(|net| net.prefix_len() == net.max_prefix_len());
+            node_routes.other_connected.extend(hosts);
         }
         node_routes
+    }
+
+    /// Whether the node reaches an address without a router.
+    pub(super) fn is_connected(&self, ip: IpAddr) -> bool {
+        let mut connected = self.subnets.iter().chain(&self.other_connected);
+        connected.any(|net| net.contains(&ip)) || self.gateways.iter().any(|(gateway, _)| *gateway == ip)
     }
 
     /// The narrowest subnet of the node that contains this address.

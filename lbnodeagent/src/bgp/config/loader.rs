@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use crds::bgp::SecretKey;
 use crds::{LBNodeAgent, ServiceGroup};
-use decisions::placement::kernel::KernelSnapshot;
+use decisions::placement::kernel::{KernelAddress, KernelSnapshot};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use serde::{Deserialize, Serialize};
@@ -324,7 +324,10 @@ impl ConfigLoader {
     }
 }
 
-fn parse_node(object: &Node, routes: GatewaysAndSubnets, kernel: &KernelSnapshot) -> BgpNode {
+fn parse_node(object: &Node, mut routes: GatewaysAndSubnets, kernel: &KernelSnapshot) -> BgpNode {
+    let own = kernel.addresses.iter().filter(|address| !address.is_managed);
+    routes.other_connected.extend(own.filter_map(KernelAddress::subnet));
+
     let addresses = object.status.iter().flat_map(|status| &status.addresses).flatten();
     let internal = addresses.filter(|address| address.type_ == "InternalIP");
     BgpNode {
