@@ -11,6 +11,7 @@ use std::net::IpAddr;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec, ServiceStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::Resource;
 use serde::de::{DeserializeSeed, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -245,14 +246,19 @@ struct WirePort {
     #[serde(rename = "port")]
     number: i32,
     protocol: Option<String>,
+    #[serde(rename = "targetPort")]
+    target: Option<IntOrString>,
 }
 
 impl From<WirePort> for ServicePort {
     fn from(port: WirePort) -> Self {
+        // Only a name can fail to resolve.
+        let is_name = |target: &_| matches!(target, IntOrString::String(name) if name.len() <= MAX_PORT_NAME_BYTES);
         Self {
             name: port.name.filter(|name| name.len() <= MAX_PORT_NAME_BYTES),
             port: port.number,
             protocol: port.protocol,
+            target_port: port.target.filter(is_name),
             ..Self::default()
         }
     }

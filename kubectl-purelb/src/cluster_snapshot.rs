@@ -56,7 +56,7 @@ pub struct ClusterSnapshot {
     pub agent_daemonset: Option<DaemonSet>,
     /// The Lease of the allocators' leader election.
     pub lease: Option<Lease>,
-    /// The programs' events.
+    /// The programs' events, and those about agent Pods that the DaemonSet could not create.
     pub events: Vec<Event>,
     pub history: Vec<HistoryEntry>,
     pub foreign_balancers: Vec<ForeignBalancer>,

@@ -1,10 +1,12 @@
 //! Evaluates a snapshot of the cluster with the allocator's and the agents' own code.
 
+mod agent_scheduling;
 mod agents;
 mod api_address;
 mod election;
 mod pod_reachability;
 mod services;
+mod target_ports;
 
 pub use self::agents::{AgentLiveness, AgentView};
 pub use self::services::{AnnouncementState, AssignedVip, PendingReason, ServiceView};
@@ -22,7 +24,7 @@ use crds::{Classes, Pool, ServiceKey, annotations};
 use decisions::allocation::cluster_addresses::{from_node, from_service};
 use decisions::allocation::group_validation::{GroupKey, GroupValidity, validate_groups};
 use decisions::allocation::ledger::Ledger;
-use decisions::allocation::node_reports::parse_addresses;
+use decisions::allocation::node_reports::{parse_addresses, parse_gateways};
 use decisions::placement::api_cache::{ApiCache, WatchEvent};
 use decisions::placement::holders::HolderTable;
 use decisions::placement::plan::{ManagedService, UnannouncedReason, routing_nodes};
@@ -257,6 +259,8 @@ fn build_ledger(cluster: &ClusterSnapshot, groups: &BTreeMap<GroupKey, GroupVali
     for node in &cluster.lbnodes {
         let addresses = node.status.as_ref().map(parse_addresses);
         ledger.set_interface_addresses(Duration::ZERO, &node.name_any(), &addresses.unwrap_or_default());
+        let gateways = node.status.as_ref().map(parse_gateways).unwrap_or_default();
+        ledger.reserved_mut().set_gateways(&node.name_any(), gateways);
         for (ip, _) in node.status.iter().flat_map(LBNodeStatus::api_addresses) {
             ledger.reserved_mut().add_api_address(&node.name_any(), ip);
         }

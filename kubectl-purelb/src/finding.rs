@@ -42,6 +42,7 @@ pub fn preinstall_findings(view: &ClusterView<'_>) -> Vec<Finding> {
     let mut findings = installation::check_prerequisites(view);
     findings.extend(installation::check_purelb_additions(view.cluster));
     findings.extend(nodes::check_kube_proxy(view));
+    findings.extend(nodes::check_node_ips(view));
     findings.extend(distributions::collect_findings(view));
     findings.extend(distributions::check_prerequisites(view));
     findings.extend(network_plugins::collect_findings(view));

@@ -113,6 +113,11 @@ pub(crate) async fn read_snapshot(
     if let Some(events) = events {
         cluster.events = cluster.or_record_failure("events", events);
     }
+    if cluster.agent_daemonset.is_some() && cluster.component_pods("lbnodeagent").count() < cluster.nodes.len() {
+        // Without these events, `check` still says where to look.
+        let failures = read_daemonset_failures(client, &cluster.namespace).await;
+        cluster.events.extend(failures.unwrap_or_default());
+    }
     if let Some(foreign) = foreign {
         foreign.add_to_snapshot(&mut cluster);
     }
@@ -202,6 +207,11 @@ async fn read_events(client: &Client) -> kube::Result<Vec<Event>> {
     )?;
     events.extend(agent_events);
     Ok(events)
+}
+
+async fn read_daemonset_failures(client: &Client, namespace: &str) -> kube::Result<Vec<Event>> {
+    let params = ListParams::default().fields("regarding.kind=DaemonSet,reason=FailedCreate");
+    list_objects(Api::namespaced(client.clone(), namespace), &params).await
 }
 
 async fn read_history(client: &Client, namespace: &str) -> kube::Result<Vec<HistoryEntry>> {

@@ -1,17 +1,20 @@
 //! The nodes and their agents: configuration, liveness, and subnets.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crds::LBNodeAgent;
 use crds::lbnode::{ForwardingStatus, Interface, LBNodeStatus, RoutingDaemon};
 use decisions::placement::api_cache::ApiCache;
 use decisions::placement::config::{self, ConfigError, NodeConfig};
+use decisions::placement::conflict::RETAINED_ADDRESS_SECONDS;
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
+use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
+use super::agent_scheduling::daemonset_selects;
 use crate::cluster_snapshot::{ClusterSnapshot, filter_by_namespace, pod_node};
 
 /// An agent without a report for this long counts as gone. It writes its LBNode once a minute.
@@ -44,6 +47,8 @@ pub struct AgentView<'a> {
     pub is_excluded: bool,
     /// The DaemonSet wants an agent here.
     pub is_expected: bool,
+    /// The node had an agent, but the DaemonSet no longer selects it, and its Pod is gone.
+    pub is_removed: bool,
     /// The agent's Pod.
     pub pod: Option<&'a Pod>,
 }
@@ -52,6 +57,21 @@ impl AgentView<'_> {
     /// Whether it announces addresses, or would.
     pub(crate) fn can_announce(&self) -> bool {
         self.liveness == AgentLiveness::Reporting && !self.status.is_none_or(|status| status.withdrawn)
+    }
+
+    /// Whether the VIPs that a removed agent has left on its node may not have expired yet.
+    pub(crate) fn may_keep_vips(&self) -> bool {
+        // The last report can be a renewal older than the stop, and the standby needs a moment.
+        let limit = i64::from(RETAINED_ADDRESS_SECONDS) + AGENT_TIMEOUT_SECONDS.cast_signed();
+        let is_recent = matches!(self.liveness, AgentLiveness::Stale(seconds) if seconds <= limit);
+        self.is_removed && is_recent && !self.is_node_down()
+    }
+
+    /// Whether Kubernetes reports the node as down or unreachable.
+    pub(crate) fn is_node_down(&self) -> bool {
+        let status = self.node.and_then(|node| node.status.as_ref());
+        let mut conditions = status.into_iter().flat_map(|status| status.conditions.iter().flatten());
+        conditions.any(|condition| condition.type_ == "Ready" && condition.status != "True")
     }
 
     pub(crate) fn forwarding(&self) -> Option<&ForwardingStatus> {
@@ -122,15 +142,20 @@ pub(super) fn collect_agents<'a>(cluster: &'a ClusterSnapshot, cache: &ApiCache)
     for (name, (node, status)) in by_name {
         let is_excluded = cache.is_excluded(name);
         let (config, config_errors) = node.map(|node| select_config(cluster, node)).unwrap_or_default();
+        let liveness = agent_liveness(cluster, status, is_excluded);
+        let is_expected = node.is_some_and(|node| daemonset_selects(cluster, node));
+        let pod = pods.get(&Some(name)).copied();
+        let is_deselected = cluster.agent_daemonset.is_some() && node.is_some() && !is_expected && pod.is_none();
         let agent = AgentView {
             node,
             status,
-            liveness: agent_liveness(cluster, status, is_excluded),
+            liveness,
             config,
             config_errors,
             is_excluded,
-            is_expected: node.is_some_and(|node| daemonset_selects(cluster, node)),
-            pod: pods.get(&Some(name)).copied(),
+            is_expected,
+            is_removed: is_deselected && matches!(liveness, AgentLiveness::Stale(_) | AgentLiveness::Stopped),
+            pod,
         };
         agents.insert(name.to_owned(), agent);
     }
@@ -139,6 +164,7 @@ pub(super) fn collect_agents<'a>(cluster: &'a ClusterSnapshot, cache: &ApiCache)
 }
 
 /// Marks the last report under a node's former name as stale. Its Node is gone, or a later report has its addresses.
+/// Agents of ready Nodes that both reported while both Nodes existed are on different machines with the same addresses.
 fn mark_renamed_nodes(cluster: &ClusterSnapshot, agents: &mut BTreeMap<String, AgentView<'_>>) {
     let addresses_of =
         |agent: &AgentView<'_>| -> Vec<IpNet> { agent.numbered_subnets().iter().map(|(_, net)| *net).collect() };
@@ -147,11 +173,22 @@ fn mark_renamed_nodes(cluster: &ClusterSnapshot, agents: &mut BTreeMap<String, A
     let renewed_at = |agent: &AgentView<'_>| Some(agent.status?.renewed.as_ref()?.0);
     reporting.sort_by_key(|agent| Reverse(renewed_at(agent)));
 
-    let mut seen = BTreeSet::new();
+    // For each set of addresses, the creation time of the Node with the latest report.
+    let mut latest_created_at = BTreeMap::new();
     for agent in reporting {
         let addresses = addresses_of(agent);
         let is_deleted = agent.node.is_none() && cluster.was_read("nodes");
-        if is_deleted || (!addresses.is_empty() && !seen.insert(addresses)) {
+        let is_renamed = latest_created_at
+            .get(&addresses)
+            .is_some_and(|created_at: &Option<Timestamp>| {
+                agent.is_node_down() || created_at.is_none() || renewed_at(agent) < *created_at
+            });
+        if !is_deleted && !addresses.is_empty() {
+            let created_at = agent.node.and_then(|node| Some(node.creation_timestamp()?.0));
+            latest_created_at.entry(addresses).or_insert(created_at);
+        }
+
+        if is_deleted || is_renamed {
             let age = renewed_at(agent).map_or(0, |time| cluster.seconds_since(time));
             agent.liveness = AgentLiveness::Stale(age);
         }
@@ -186,31 +223,4 @@ fn agent_liveness(cluster: &ClusterSnapshot, status: Option<&LBNodeStatus>, is_e
     } else {
         AgentLiveness::Reporting
     }
-}
-
-/// Whether the DaemonSet's node selector and tolerations put an agent on a node.
-fn daemonset_selects(cluster: &ClusterSnapshot, node: &Node) -> bool {
-    let daemonset = cluster.agent_daemonset.as_ref();
-    let Some(spec) = daemonset.and_then(|daemonset| daemonset.spec.as_ref()?.template.spec.as_ref()) else {
-        return false;
-    };
-
-    let has_affinity = spec.affinity.iter().any(|affinity| affinity.node_affinity.is_some());
-    let mut selector = spec.node_selector.iter().flatten();
-    let is_selected = selector.all(|(key, value)| node.labels().get(key) == Some(value));
-
-    // The DaemonSet controller tolerates the taints of node conditions by itself.
-    let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
-    let mut taints =
-        taints.filter(|taint| taint.effect != "PreferNoSchedule" && !taint.key.starts_with("node.kubernetes.io/"));
-    let tolerations = spec.tolerations.as_deref().unwrap_or_default();
-    let is_tolerated = taints.all(|taint| tolerations.iter().any(|toleration| tolerates(toleration, taint)));
-    is_selected && is_tolerated && !has_affinity
-}
-
-fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
-    let allows = |wanted: Option<&str>, actual: &str| wanted.is_none_or(|wanted| wanted.is_empty() || wanted == actual);
-    allows(toleration.key.as_deref(), &taint.key)
-        && allows(toleration.effect.as_deref(), &taint.effect)
-        && (toleration.operator.as_deref() == Some("Exists") || toleration.value == taint.value)
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use crds::conflict::Mac;
 use crds::lbnode::MOST_VIPS;
 use crds::legacy_text::{self, AnnouncedEntry};
 use crds::record::{self, Granted};
@@ -68,6 +69,8 @@ pub struct AssignedVip {
     pub group: Option<String>,
     /// Announcing nodes.
     pub announcement: AnnouncementState,
+    /// Another host that has the address too, although a node announces it.
+    pub duplicate_host: Option<Mac>,
 }
 
 /// Nodes that announce an address, or the reason why none does.
@@ -214,6 +217,7 @@ pub(super) fn apply_node_reports(
     nodes.finish_initial_sync(|ip| ledger.holder_count(ip) > 0);
 
     let has_agents = cluster.has_agents();
+    let duplicates = collect_duplicates(agents);
     let mut conflicts = Vec::new();
     for (key, managed) in services {
         let granted = granted_addresses(managed, ledger, key);
@@ -239,6 +243,9 @@ pub(super) fn apply_node_reports(
             managed.vips.push(AssignedVip {
                 ip,
                 group,
+                duplicate_host: announcement
+                    .owner()
+                    .and_then(|owner| duplicates.get(&(ip, owner)).copied()),
                 announcement,
             });
         }
@@ -248,6 +255,42 @@ pub(super) fn apply_node_reports(
         if ledger.holder_count(ip) == 1 {
             let _ = ledger.quarantine(key, (ip, conflict.mac, &conflict.node), cluster.now);
         }
+    }
+}
+
+/// The other hosts that running agents have found with their VIPs, by VIP and node.
+fn collect_duplicates<'a>(agents: &'a BTreeMap<String, AgentView<'_>>) -> BTreeMap<(IpAddr, &'a str), Mac> {
+    let mut duplicates = BTreeMap::new();
+    for (node, agent) in agents
+        .iter()
+        .filter(|(_, agent)| agent.liveness == AgentLiveness::Reporting)
+    {
+        for entry in agent
+            .status
+            .iter()
+            .flat_map(|status| &status.duplicates)
+            .take(MOST_VIPS)
+        {
+            if let (Ok(ip), Ok(mac)) = (entry.ip.parse(), entry.mac.parse()) {
+                duplicates.insert((ip, node.as_str()), mac);
+            }
+        }
+    }
+    duplicates
+}
+
+/// Whether a Service requests a static IP that it will not get, not even after other Services have moved.
+fn has_blocked_static_ip(ledger: &Ledger, request: &AddressRequest) -> bool {
+    let unmet = ledger.unmet_requests();
+    let Some(missing) = unmet.get(&request.service).filter(|missing| !missing.pinned.is_empty()) else {
+        return false;
+    };
+
+    let is_being_vacated = |ip: &IpAddr| ledger.services_holding(*ip).any(|holder| unmet.is_leaving(holder, *ip));
+    match decide_addresses(ledger, request, ledger.addresses_of(&request.service)) {
+        Ok(_) => false,
+        Err(Refusal::Deadlock { .. }) => true,
+        Err(_) => !missing.pinned.iter().any(is_being_vacated),
     }
 }
 
@@ -264,7 +307,8 @@ pub(super) fn pending_reason(key: &ServiceKey, managed: &ServiceView<'_>, ledger
 
     let held = ledger.addresses_of(key);
     let is_assigned = condition.is_some_and(|condition| condition.status == "True" && condition.reason == "Assigned");
-    if is_assigned && !held.is_empty() {
+    // With `check -f`, the condition is older than the request.
+    if is_assigned && !held.is_empty() && !has_blocked_static_ip(ledger, request) {
         return None;
     }
 

@@ -155,7 +155,7 @@ fn passed_area_summaries(view: &ClusterView<'_>, findings: &[Finding]) -> Vec<(F
     add(Installation, &["workloads"], &["PLB106"], NO_FOREIGN_BALANCER);
 
     let text = format!("each agent receives gossip from all {reporting}");
-    add(Nodes, &["lbnodes"], &["PLB201", "PLB104"], &text);
+    add(Nodes, &["lbnodes"], &["PLB201", "PLB228", "PLB104"], &text);
     let text = "an LBNodeAgent applies to every node and names existing interfaces";
     let codes = ["PLB202", "PLB203", "PLB205", "PLB206", "PLB208"];
     add(Nodes, &["lbnodeagents", "nodes", "lbnodes"], &codes, text);

@@ -157,6 +157,7 @@ fn service_stages(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceVie
     };
 
     let announcements = managed.vips.iter().map(|vip| match &vip.announcement {
+        _ if vip.duplicate_host.is_some() => StageState::Failed,
         AnnouncementState::Routed { remark: Some(_) } | AnnouncementState::Unreported => StageState::Pending,
         announcement if announcement.is_announced() => StageState::Healthy,
         _ => StageState::Failed,
@@ -166,6 +167,7 @@ fn service_stages(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceVie
     let is_unreachable = |vip: &AssignedVip| view.unreachable_reason(key, vip.ip).is_some();
     let traffic = match view.announced_service(key) {
         _ if managed.vips.iter().any(is_unreachable) => StageState::Failed,
+        _ if !view.unresolved_target_ports(managed.service).is_empty() => StageState::Failed,
         Some(service) if service.has_endpoints || !service.endpoint_nodes.is_empty() => StageState::Healthy,
         _ => StageState::Pending,
     };
@@ -198,7 +200,8 @@ fn related_findings(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceV
         let group = finding.object.strip_prefix("ServiceGroup ");
         let group = group.and_then(|key| Some(key.split_once('/')?.1.to_owned()));
         let is_relevant = finding.severity != Severity::Note || finding.code == "PLB311";
-        matches!(finding.code, "PLB214" | "PLB223") && node.is_some_and(|node| owners.contains(&node))
+        matches!(finding.code, "PLB121" | "PLB214" | "PLB223") && node.is_some_and(|node| owners.contains(&node))
+            || finding.code == "PLB228"
             || is_relevant && group.is_some_and(|name| groups.contains(&name))
             || is_unserved && CLUSTER_WIDE_CODES.contains(&finding.code)
     });
@@ -227,13 +230,20 @@ fn build_headline(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceVie
         return format!("{key} has no address yet.");
     }
 
-    let unannounced = managed.vips.iter().find_map(|vip| match &vip.announcement {
+    let problem = managed.vips.iter().find_map(|vip| match &vip.announcement {
         AnnouncementState::Nobody { .. } => Some(format!("and no node announces {}", vip.ip)),
         AnnouncementState::Unreported => Some("and no node has reported yet that it announces it".to_owned()),
-        _ => None,
+        _ => vip
+            .duplicate_host
+            .map(|_| format!("but another host has {} too", vip.ip)),
     });
-    match unannounced {
+    let unresolved = view.unresolved_target_ports(managed.service).into_iter();
+    let unresolved = join_first(unresolved.map(|(port, _)| port), MAX_LISTED_PORTS, ", ");
+    match problem {
         Some(state) => format!("{key} has {ips}, {state}."),
+        None if !unresolved.is_empty() => {
+            format!("{key} has {ips}, but no Pod has the targetPort of port {unresolved}.")
+        }
         None if managed.has_unapplied_request() => format!("{key} keeps {ips}, but not all of its settings apply."),
         None if is_healthy && !view.cluster.has_agents() => {
             format!("{key} has {ips}, for another program to announce.")
@@ -466,7 +476,10 @@ fn describe_traffic(view: &ClusterView<'_>, managed: &ServiceView<'_>, announced
         _ => "Pods see a node's address",
     };
 
-    let endpoints = if !announced.endpoint_nodes.is_empty() {
+    let port_count = spec.and_then(|spec| spec.ports.as_ref()).map_or(0, Vec::len);
+    let endpoints = if port_count > 0 && view.unresolved_target_ports(managed.service).len() == port_count {
+        "no ready endpoint has the targetPort".to_owned()
+    } else if !announced.endpoint_nodes.is_empty() {
         format!("ready endpoints on {}", join_first(&announced.endpoint_nodes, 4, ", "))
     } else if announced.has_endpoints {
         "endpoints that are not on a cluster node".to_owned()

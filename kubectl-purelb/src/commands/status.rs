@@ -234,7 +234,9 @@ fn summarize_allocator(cluster: &ClusterSnapshot) -> AllocatorSummary {
 }
 
 fn summarize_agents(view: &ClusterView<'_>) -> AgentSummary {
-    let is_expected = |agent: &&AgentView<'_>| agent.node.is_some() && (agent.is_expected || agent.status.is_some());
+    let is_expected = |agent: &&AgentView<'_>| {
+        agent.node.is_some() && !agent.is_removed && (agent.is_expected || agent.status.is_some())
+    };
     let member_counts = view.agent_reports().map(|(_, status)| status.members);
     let drained = view.agents.iter().filter(|(_, agent)| agent.is_excluded);
     AgentSummary {

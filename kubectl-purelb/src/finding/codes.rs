@@ -48,7 +48,9 @@ codes! {
         "Each agent updates the LBNode of its node once a minute. This one never did, has stopped, or has missed an \
          update. If it is down, other nodes take over its addresses."
         "`kubectl get lbnodes -n purelb` and `kubectl get pods -n purelb -l component=lbnodeagent -o wide`"
-        "Check whether the node is up and reaches the API server, then look at the agent's Pod there.";
+        "Check whether the node is up and reaches the API server, then look at the agent's Pod there. If there is no \
+         Pod, `kubectl describe daemonset lbnodeagent -n purelb` says why. If Pod Security rejects it, give the \
+         namespace the label `pod-security.kubernetes.io/enforce=privileged`.";
     PLB105 Warning "agents of different versions are running"
         "This is normal for a few minutes during an upgrade."
         "`kubectl purelb version` and `kubectl rollout status daemonset/lbnodeagent -n purelb`"
@@ -94,6 +96,16 @@ codes! {
         "The field has no effect after an installation, and the API server rejects manifests that have it."
         "The message names the field. The reference lists [the missing ones](migration-reference.md#the-version-of-purelb)."
         "Remove the field from the object and from your manifests while PureLB still runs.";
+    PLB120 Note "a node no longer has an agent"
+        "The DaemonSet's `nodeSelector`, affinity or tolerations now leave the node out. Its LBNode remains, so the \
+         `PureLBAgentDown` alert fires."
+        "`kubectl get daemonset lbnodeagent -n purelb -o wide`"
+        "If that is intended, delete the LBNode. Otherwise, correct the node's labels or the chart's values.";
+    PLB121 Warning "a node keeps VIPs without an agent"
+        "The DaemonSet no longer selects the node. Its agent left the VIPs there, because a move would have broken \
+         connections. They work until they expire after 15 minutes, and then another node takes over."
+        "`kubectl purelb vips`"
+        "Wait, or select the node again and [drain it](maintenance.md#drain-a-node) before you remove its agent.";
     PLB201 Error "agents do not receive gossip from each other"
         "An agent that cannot reach any other agent announces every VIP it can, even if another node already does \
          (split brain). An agent that has just died is also reported, until its LBNode becomes stale."
@@ -162,8 +174,10 @@ codes! {
         "The node serves the connections that it receives, as with plain layer 2. Services still work, but their open \
          connections break if the node that owns their VIP dies."
         "`kubectl get lbnodes -n purelb -o wide`"
-        "Fix the cause given in the message; [this table](forwarding-reference.md#reasons) lists all causes. To run \
-         without DSR, set `directServerReturn: false` in the ServiceGroups.";
+        "Fix the cause given in the message; [this table](forwarding-reference.md#reasons) lists all causes. If \
+         [excluded nodes](forwarding-reference.md#excluded-nodes) can't reply to clients, give the ServiceGroups a \
+         `nodeSelector` that leaves them out. To run without DSR, set `directServerReturn: false` in the \
+         ServiceGroups.";
     PLB219 Warning "a node's own ports are exposed on VIPs"
         "The agent cannot restrict VIPs to their Services' ports, so NodePorts and host daemons such as SSH are \
          reachable on them. The Services still work."
@@ -207,6 +221,13 @@ codes! {
         "Some clusters of this distribution need a setting that the API does not show, such as a firewall rule."
         "The message names the setting."
         "Follow [the recipe](recipes.md) for your distribution.";
+    PLB228 Error "several nodes have the same IP"
+        "Agents reach each other at their nodes' first InternalIP. By default, the kubelet takes it from the default \
+         route's NIC, which has the same NAT address on every VirtualBox or Vagrant machine. Each agent then acts as \
+         if it were alone (split brain)."
+        "The `INTERNAL-IP` column of `kubectl get nodes -o wide`"
+        "Start each kubelet (or k3s) with `--node-ip` set to its address in the network that the nodes share. Then run \
+         `kubectl rollout restart daemonset/lbnodeagent -n purelb`.";
     PLB301 Error "no node has the subnet of a local group"
         "Addresses of a `local` group are announced on an interface in their subnet. No node has one, so the group's \
          addresses are not announced. Also reported while a pool that specifies only host parts is waiting for the \
@@ -221,8 +242,8 @@ codes! {
         "`kubectl describe servicegroup -n purelb NAME`"
         "Correct the field that the message names, or remove the overlapping addresses from one of the groups.";
     PLB303 Warning "a range contains reserved addresses"
-        "Node IPs, API server addresses and addresses in the Pod or Service CIDRs are never assigned. The group's \
-         other addresses remain usable."
+        "Node IPs, the nodes' gateways, API server addresses and addresses in the Pod or Service CIDRs are never \
+         assigned. The group's other addresses remain usable."
         "`kubectl purelb pools GROUP --map`"
         "Remove them from the range, so that it shows what is really available.";
     PLB304 Note "a ServiceGroup is full"
@@ -284,10 +305,10 @@ codes! {
         "Bellwether ignores the annotation."
         "`kubectl purelb explain SERVICE`"
         "The message names the equivalent annotation. Keep the old one only while the other load balancer runs.";
-    PLB403 Warning "the value of an annotation has no effect"
-        "The value is not allowed, or does not do what it appears to."
+    PLB403 Warning "an annotation has no effect"
+        "Its value is not allowed or does not do what it appears to, or it is under `labels`."
         "`kubectl purelb explain SERVICE`"
-        "The message lists the allowed values.";
+        "The message lists the allowed values, or says what to change.";
     PLB404 Error "the load-balancer class is misspelt"
         "`spec.loadBalancerClass` resembles `purelb.io/purelb`, and no controller handles this Service."
         "`kubectl get service -n NAMESPACE NAME -o jsonpath={.spec.loadBalancerClass}`"
@@ -318,7 +339,8 @@ codes! {
         "Another Service has the address, and it uses the same port, has a different sharing key, or is in a \
          namespace that is not allowed."
         "`kubectl purelb explain ADDRESS`"
-        "The rules for shared addresses are in [allocation](allocation-reference.md#shared-addresses).";
+        "The rules for shared addresses are in [allocation](allocation-reference.md#shared-addresses). If Services \
+         are waiting for each other's addresses, [swap them through a spare one](allocation.md#swap-two-static-ips).";
     PLB416 Error "the namespace cannot use the ServiceGroup"
         "The group accepts only other namespaces, or the namespace is bound to other groups (`enforceNamespaces`). \
          Or it is bound to several groups, and not exactly one has `namespaceDefault`."
@@ -377,9 +399,11 @@ codes! {
         "`kubectl purelb explain ADDRESS`"
         "The message has the nodes' reason. [Troubleshooting](troubleshooting.md) lists the usual ones.";
     PLB431 Error "another host uses a Service's address"
-        "A host outside the cluster answers for the address. The nodes do not announce it as long as that host answers."
+        "Another host answers ARP or NDP for the address. The nodes don't start announcing it while that host answers. \
+         If a node announces it already, some clients reach the wrong host."
         "`kubectl purelb explain ADDRESS` shows the host's MAC address."
-        "Give that host another address.";
+        "Give that host another address. If it used to be a node, \
+         [clean it up](maintenance.md#clean-up-a-removed-node).";
     PLB432 Error "no router learns a routed address"
         "No node's routing daemon advertises a route to it."
         "`kubectl purelb bgp routes`"
@@ -423,6 +447,11 @@ codes! {
          as `routes` or `interface`, may stop applying."
         "`kubectl get servicegroups -n purelb`"
         "Create the group again, or [move the Service](allocation.md#move-services-to-another-pool) to another one.";
+    PLB448 Warning "no Pod has a Service's named `targetPort`"
+        "The Pods are ready, but none has a container port with this name and protocol, so connections to the Service \
+         port are refused."
+        "The `PORTS` column of `kubectl get endpointslices -n NAMESPACE -l kubernetes.io/service-name=NAME`"
+        "Correct `targetPort`, or name the port in the Pod template.";
     PLB501 Error "the API server would reject an object"
         "An object in the files of `check -f` has an unknown field, a wrong type or an invalid value, or breaks a CRD \
          validation rule. The other checks skip it."

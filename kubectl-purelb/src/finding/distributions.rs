@@ -137,7 +137,7 @@ fn pools<'a>(view: &'a ClusterView<'_>) -> impl Iterator<Item = (&'a str, &'a Po
         .flat_map(|(name, group)| group.pools().iter().map(move |pool| (name, pool)))
 }
 
-fn internal_ips(node: &Node) -> impl Iterator<Item = IpAddr> {
+pub(super) fn internal_ips(node: &Node) -> impl Iterator<Item = IpAddr> {
     let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
     let internal = addresses.filter(|address| address.type_ == "InternalIP");
     internal.filter_map(|address| address.address.parse().ok())

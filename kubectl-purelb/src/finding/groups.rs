@@ -244,6 +244,7 @@ fn check_ranges(view: &ClusterView<'_>, name: &str, object: &str) -> Vec<Finding
         | ReservedReason::ApiServer
         | ReservedReason::ApiAddress
         | ReservedReason::UnconfirmedApiAddress
+        | ReservedReason::Gateway(_)
         | ReservedReason::ClusterIp(_)
         | ReservedReason::ServiceNetwork(_)
         | ReservedReason::PodNetwork(..) => Some(format!("{} {reason}", range.first())),

@@ -2,10 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use decisions::placement::conflict::RETAINED_ADDRESS_SECONDS;
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::events::v1::Event;
+use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
-use super::codes::{PLB101, PLB102, PLB103, PLB104, PLB105, PLB106, PLB107, PLB108, PLB110, PLB111, PLB112, PLB113};
+use super::codes::{
+    PLB101, PLB102, PLB103, PLB104, PLB105, PLB106, PLB107, PLB108, PLB110, PLB111, PLB112, PLB113, PLB120, PLB121,
+};
 use super::model::Finding;
 use crate::cluster_snapshot::{ClusterSnapshot, ForeignBalancer, parse_version};
 use crate::cluster_view::{AgentLiveness, AgentView, ClusterView};
@@ -32,7 +37,12 @@ pub(super) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
                        kubectl purelb check --traffic connects to them inside the cluster";
         findings.push(PLB111.finding(format!("Namespace {}", cluster.namespace), message));
     } else if cluster.was_read("lbnodes") {
-        findings.extend(view.agents.iter().filter_map(|(name, agent)| check_agent(name, agent)));
+        findings.extend(check_rejected_pods(view));
+        findings.extend(
+            view.agents
+                .iter()
+                .filter_map(|(name, agent)| check_agent(view, name, agent)),
+        );
     }
     findings.extend(check_versions(view));
     findings
@@ -166,14 +176,85 @@ fn check_pod(pod: &Pod) -> Option<Finding> {
     Some(PLB103.finding(format!("Pod {namespace}/{name}"), message))
 }
 
-fn check_agent(name: &str, agent: &AgentView<'_>) -> Option<Finding> {
+/// Why the API server rejects the agents' Pods, if a node lacks one.
+fn check_rejected_pods(view: &ClusterView<'_>) -> Option<Finding> {
+    let lacks_pod =
+        |agent: &AgentView<'_>| agent.is_expected && agent.pod.is_none() && agent.liveness != AgentLiveness::Reporting;
+    if !view.agents.values().any(lacks_pod) {
+        return None;
+    }
+
+    let daemonset = view.cluster.agent_daemonset.as_ref()?;
+    let is_failure = |event: &&Event| {
+        let is_about_agents = event
+            .regarding
+            .as_ref()
+            .is_some_and(|object| object.name == daemonset.metadata.name && object.uid == daemonset.metadata.uid);
+        is_about_agents && event.reason.as_deref() == Some("FailedCreate")
+    };
+    let failures = view.cluster.events.iter().filter(is_failure);
+    let error = failures.max_by_key(|event| last_seen(event))?.note.as_deref()?;
+
+    let (namespace, name) = (&view.cluster.namespace, daemonset.name_any());
+    let message = if error.contains("violates PodSecurity") {
+        format!(
+            "Pod Security rejects the agents' Pods, because they need the host network. Allow them: kubectl label \
+             namespace {namespace} pod-security.kubernetes.io/enforce=privileged --overwrite; kubectl rollout restart \
+             daemonset/{name} -n {namespace}"
+        )
+    } else {
+        format!("the API server rejects the agents' Pods: {error}")
+    };
+    Some(PLB104.finding(format!("DaemonSet {name}"), message))
+}
+
+/// The DaemonSet controller writes events of the core API, which have no `eventTime`.
+fn last_seen(event: &Event) -> Option<Timestamp> {
+    let last = event.deprecated_last_timestamp.as_ref().map(|time| time.0);
+    last.or_else(|| Some(event.event_time.as_ref()?.0))
+}
+
+/// Reports what is left of an agent that the DaemonSet has taken off its node.
+fn check_removed_agent(view: &ClusterView<'_>, name: &str, agent: &AgentView<'_>) -> Finding {
+    let object = format!("Node {name}");
+    let vips = view.services.values().flat_map(|managed| &managed.vips);
+    let kept = vips.filter(|vip| vip.announcement.owner() == Some(name));
+    let kept: BTreeSet<_> = kept.map(|vip| vip.ip).collect();
+    if agent.may_keep_vips() && !kept.is_empty() {
+        let message = format!(
+            "the DaemonSet lbnodeagent no longer selects this node, which keeps {} for up to {} minutes without an \
+             agent. Then another node takes over. To move the VIPs now, select the node again and run kubectl purelb \
+             drain {name} first",
+            join_first(kept, 4, ", "),
+            RETAINED_ADDRESS_SECONDS / 60
+        );
+        return PLB121.finding(object, message);
+    }
+
+    let message = format!(
+        "the DaemonSet lbnodeagent no longer selects this node. If that is intended, delete its last report: kubectl \
+         delete lbnode {name} -n {}",
+        view.cluster.namespace
+    );
+    PLB120.finding(object, message)
+}
+
+fn check_agent(view: &ClusterView<'_>, name: &str, agent: &AgentView<'_>) -> Option<Finding> {
+    if agent.is_removed {
+        return Some(check_removed_agent(view, name, agent));
+    }
+
     let pod = match agent.pod {
         Some(pod) => {
             let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
             let state = container_problem(pod).or_else(|| phase.map(ToOwned::to_owned));
             format!("its Pod {} is {}", pod.name_any(), state.unwrap_or_default())
         }
-        None => "the DaemonSet lbnodeagent has no Pod there".to_owned(),
+        None => format!(
+            "the DaemonSet lbnodeagent has no Pod there. Its events say why: kubectl describe daemonset lbnodeagent \
+             -n {}",
+            view.cluster.namespace
+        ),
     };
 
     let message = match agent.liveness {

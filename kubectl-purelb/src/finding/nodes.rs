@@ -1,6 +1,7 @@
 //! Findings about nodes: their gossip, their configuration, and the problems that they report.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use crds::problem::ProblemReason;
 use crds::{LBNodeAgent, LBNodeStatus};
@@ -9,16 +10,21 @@ use kube::ResourceExt;
 
 use super::codes::{
     PLB201, PLB202, PLB203, PLB204, PLB205, PLB206, PLB207, PLB208, PLB209, PLB210, PLB211, PLB212, PLB213, PLB214,
-    PLB215, PLB219, PLB220, PLB222, PLB223, PLB224,
+    PLB215, PLB219, PLB220, PLB222, PLB223, PLB224, PLB228,
 };
+use super::distributions::internal_ips;
 use super::model::Finding;
-use crate::cluster_view::{AgentView, ClusterView};
+use crate::cluster_view::{AgentLiveness, AgentView, ClusterView};
 use crate::render::join_first;
 
 const MAX_LISTED_NODES: usize = 4;
 
 pub(super) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
-    let mut findings = check_gossip(view);
+    // Agents with the same IP cannot reach each other, whatever the ports and keys are.
+    let mut findings = check_node_ips(view);
+    if findings.is_empty() {
+        findings = check_gossip(view);
+    }
     findings.extend(check_agent_configs(view));
     findings.extend(check_reported_problems(view));
     findings.extend(check_forwarding(view));
@@ -26,6 +32,33 @@ pub(super) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
     findings.extend(check_bgp_sessions(view));
     findings.extend(check_kube_proxy(view));
     findings
+}
+
+/// Finds running nodes with the same primary InternalIP, at which their agents would gossip.
+pub(super) fn check_node_ips(view: &ClusterView<'_>) -> Vec<Finding> {
+    let mut nodes_by_ip: BTreeMap<IpAddr, Vec<&str>> = BTreeMap::new();
+    for (name, agent) in &view.agents {
+        let has_agent = match agent.liveness {
+            AgentLiveness::Reporting => true,
+            AgentLiveness::Missing => agent.is_expected || view.cluster.agent_daemonset.is_none(),
+            AgentLiveness::Stale(_) | AgentLiveness::Stopped => false,
+        };
+        let ip = agent.node.and_then(|node| internal_ips(node).next());
+        if let Some(ip) = ip.filter(|_| has_agent && !agent.is_node_down()) {
+            nodes_by_ip.entry(ip).or_default().push(name);
+        }
+    }
+
+    let shared = nodes_by_ip.into_iter().filter(|(_, nodes)| nodes.len() > 1);
+    let findings = shared.map(|(ip, nodes)| {
+        let message = format!(
+            "these nodes have the same InternalIP, {ip}, so their agents cannot reach each other and may all announce \
+             the same VIPs. Start each kubelet with --node-ip set to its address in the network that the nodes share, \
+             and then restart the agents"
+        );
+        PLB228.finding(format!("Node {}", join_first(nodes, MAX_LISTED_NODES, ", ")), message)
+    });
+    findings.collect()
 }
 
 /// Finds agents that receive gossip from fewer agents than are running.
@@ -197,7 +230,21 @@ fn check_forwarding(view: &ClusterView<'_>) -> impl Iterator<Item = Finding> {
     let states = view.nodes_by_forwarding().into_iter();
     states.filter(|(status, _)| status.is_fault()).map(|(status, nodes)| {
         let nodes = join_first(nodes, MAX_LISTED_NODES, ", ");
-        PLB215.finding(format!("Node {nodes}"), &status.message)
+        let hint = excluded_nodes_hint(view).filter(|_| status.reason == "ConnectionsFail");
+        let message = format!("{}{}", status.message, hint.unwrap_or_default());
+        PLB215.finding(format!("Node {nodes}"), message)
+    })
+}
+
+/// An owner counts failed connections for all nodes together, so the node at fault may be one that announces nothing.
+fn excluded_nodes_hint(view: &ClusterView<'_>) -> Option<String> {
+    let excluded = view.reporting_agents().filter(|(_, agent)| agent.is_excluded);
+    let nodes = join_first(excluded.map(|(name, _)| name), MAX_LISTED_NODES, ", ");
+    (!nodes.is_empty()).then(|| {
+        format!(
+            ". Excluded nodes ({nodes}) also reply directly for their Pods. If they can't, give the ServiceGroups a \
+             nodeSelector that leaves them out"
+        )
     })
 }
 

@@ -15,11 +15,11 @@ use super::aggregation::check_aggregation;
 use super::codes::{
     PLB109, PLB401, PLB402, PLB403, PLB404, PLB410, PLB411, PLB412, PLB413, PLB414, PLB415, PLB416, PLB417, PLB418,
     PLB419, PLB420, PLB421, PLB422, PLB423, PLB424, PLB425, PLB426, PLB430, PLB431, PLB432, PLB433, PLB434, PLB435,
-    PLB439, PLB447,
+    PLB439, PLB447, PLB448,
 };
 use super::model::{Finding, FindingCode};
-use crate::cluster_view::{AnnouncementState, AssignedVip, ClusterView, ServiceView};
-use crate::render::{format_age, join_all};
+use crate::cluster_view::{AgentView, AnnouncementState, AssignedVip, ClusterView, ServiceView};
+use crate::render::{format_age, join_all, join_first};
 
 pub(super) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
     let mut findings = check_external_ips(view);
@@ -126,7 +126,9 @@ pub(crate) fn check_service(view: &ClusterView<'_>, key: &ServiceKey, managed: &
         managed.misrouted.iter().any(|(_, message)| remark.ends_with(message))
     };
     let vips = managed.vips.iter().filter(|vip| !is_misrouted(vip));
-    findings.extend(vips.filter_map(|vip| check_announcement(key, vip)));
+    findings.extend(vips.filter_map(|vip| check_announcement(view, key, vip)));
+    findings.extend(managed.vips.iter().filter_map(|vip| check_duplicate_host(key, vip)));
+    findings.extend(check_target_ports(view, key, managed.service));
     findings.extend(
         managed
             .vips
@@ -145,6 +147,30 @@ pub(crate) fn check_service(view: &ClusterView<'_>, key: &ServiceKey, managed: &
         findings.push(PLB435.finding(service_title(key), message));
     }
     findings
+}
+
+fn check_duplicate_host(key: &ServiceKey, vip: &AssignedVip) -> Option<Finding> {
+    let (owner, mac, ip) = (vip.announcement.owner()?, vip.duplicate_host?, vip.ip);
+    let message = format!(
+        "{owner} announces {ip}, but the host with MAC address {mac} has it too and gets some of the clients. If that \
+         machine was removed from the cluster, reboot it or delete {ip} there. If it is still a node, check its agent. \
+         Otherwise, give the host or the Service another address"
+    );
+    Some(PLB431.finding(service_title(key), message))
+}
+
+fn check_target_ports(view: &ClusterView<'_>, key: &ServiceKey, service: &Service) -> Option<Finding> {
+    let ports = view.unresolved_target_ports(service).into_iter();
+    let ports = join_first(ports.map(|(port, target)| format!("{target:?} (port {port})")), 4, ", ");
+    if ports.is_empty() {
+        return None;
+    }
+
+    let message = format!(
+        "no ready Pod has the targetPort {ports}, so these connections are refused. Give a container port this name \
+         and the Service port's protocol, or set targetPort to the number"
+    );
+    Some(PLB448.finding(service_title(key), message))
 }
 
 fn check_pods_reachable(view: &ClusterView<'_>, key: &ServiceKey, vip: &AssignedVip) -> Option<Finding> {
@@ -246,10 +272,14 @@ fn check_pending(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView
     Some(code_for_reason(&pending.reason).finding(service_title(key), message))
 }
 
-fn check_announcement(key: &ServiceKey, vip: &AssignedVip) -> Option<Finding> {
+fn check_announcement(view: &ClusterView<'_>, key: &ServiceKey, vip: &AssignedVip) -> Option<Finding> {
     let ip = vip.ip;
     let (code, message) = match &vip.announcement {
         AnnouncementState::Unreported | AnnouncementState::External => return None,
+        // PLB121 reports this.
+        AnnouncementState::Local { node, .. } if view.agents.get(node).is_some_and(AgentView::may_keep_vips) => {
+            return None;
+        }
         AnnouncementState::Local {
             node, stale_seconds, ..
         } => {

@@ -4,6 +4,7 @@
 mod api_address;
 mod check;
 mod commands;
+mod common_mistakes;
 mod dashboard;
 mod dashboard_server;
 mod distributions;
