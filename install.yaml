@@ -1056,6 +1056,22 @@ spec:
                   True if a label or taint excludes the node, for example after `kubectl purelb
                   drain`.
                 type: boolean
+              duplicates:
+                description: VIPs that the node announces although another host has them too.
+                items:
+                  description: An address in use by a host outside the cluster.
+                  properties:
+                    interface:
+                      description: The interface it was found on.
+                      type: string
+                    ip:
+                      description: The address.
+                      type: string
+                    mac:
+                      description: MAC address of the conflicting host, such as 02:00:00:00:00:01.
+                      type: string
+                  type: object
+                type: array
               forwarding:
                 description: State of direct server return (DSR) on this node.
                 properties:
@@ -1076,6 +1092,13 @@ spec:
                       `ConnectionsFail`.
                     type: string
                 type: object
+              gateways:
+                description: |-
+                  The node's default gateways, and those that ServiceGroups set for its interfaces. They are not assigned to
+                  Services.
+                items:
+                  type: string
+                type: array
               interfaces:
                 description: Interfaces on which the node can announce addresses.
                 items:
