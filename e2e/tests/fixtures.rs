@@ -14,7 +14,7 @@ pub(crate) use cluster::{
 };
 pub(crate) use kubectl::{
     KubectlQuery, annotate_service, apply_with_retries, exclude_node, get_field, include_node, merge_patch,
-    wait_for_announced_reason, wait_for_first_ingress, web_pod_on_node, web_service_json,
+    wait_for_announced_reason, wait_for_check_output, wait_for_first_ingress, web_pod_on_node, web_service_json,
 };
 pub(crate) use manifests::{
     KUBE_PROXY_CHAIN, dual_stack_group, in_group, local_group, routed_dual_stack_group, routed_group, segment_group,
