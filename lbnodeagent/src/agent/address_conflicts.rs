@@ -52,10 +52,19 @@ pub(super) struct ConflictTracker {
     defenses: BTreeMap<IpAddr, RecentDefenses>,
     known_hosts: KnownHosts,
     /// The hosts that have VIPs of this node too, as far as the LBNode reports them.
-    duplicates: BTreeMap<LinkAddress, Mac>,
+    duplicates: BTreeMap<LinkAddress, DuplicateHost>,
+    /// The running probes that only identify the sender of a claim.
+    claim_checks: BTreeSet<LinkAddress>,
     /// For each running probe, the nodes at its start. An agent that answers and then leaves the gossip is no longer
     /// known when the probe ends.
     nodes_at_probe_start: BTreeMap<LinkAddress, Arc<KnownNodes>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct DuplicateHost {
+    mac: Mac,
+    /// Some hosts only send gratuitous ARP, so an unanswered probe doesn't show that they are gone.
+    answers_probes: bool,
 }
 
 /// The kind of host that has answered a probe.
@@ -147,16 +156,28 @@ impl ConflictTracker {
         let metas = ctx.peer_view.live_members.values().map(|member| &member.meta);
         let member_macs = metas.flat_map(|meta| meta.macs.values().chain(&meta.unnumbered_macs));
         let member_macs: BTreeSet<&Mac> = member_macs.collect();
-        self.duplicates
-            .retain(|address, mac| self.detector.foreign_host(*address) == Some(*mac) && !member_macs.contains(&*mac));
-        self.duplicates.clone()
+        self.duplicates.retain(|address, host| {
+            self.detector.foreign_host(*address) == Some(host.mac) && !member_macs.contains(&host.mac)
+        });
+
+        let duplicates = self.duplicates.iter();
+        duplicates.map(|(address, host)| (*address, host.mac)).collect()
     }
 
-    /// Records a host that has answered for an announced VIP, before the detector has that result. A node must answer
+    /// Records which host has answered for an announced VIP, before the detector has that result. A node must answer
     /// two probes in a row: after a split brain has healed, it has the VIP for a moment until it rejoins the gossip.
-    fn record_duplicate(&mut self, address: LinkAddress, (mac, kind): (Mac, HostKind)) {
-        if kind == HostKind::Foreign || self.detector.foreign_host(address) == Some(mac) {
-            self.duplicates.insert(address, mac);
+    fn record_duplicate(&mut self, address: LinkAddress, answer: Option<(Mac, HostKind)>) {
+        let is_claim = self.claim_checks.remove(&address);
+        let has_answered_before = self.duplicates.get(&address).is_some_and(|host| host.answers_probes);
+
+        if let Some((mac, kind)) = answer {
+            if kind == HostKind::Foreign || self.detector.foreign_host(address) == Some(mac) {
+                let answers_probes = has_answered_before || !is_claim;
+                self.duplicates.insert(address, DuplicateHost { mac, answers_probes });
+            }
+        } else if has_answered_before {
+            // The detector remembers an IPv6 host for another minute, because its answers count as claims too.
+            self.duplicates.remove(&address);
         }
     }
 
@@ -225,9 +246,8 @@ impl ConflictTracker {
 
         let mut decided = Vec::new();
         for &(link, ip) in probed {
-            if let Some(host) = hosts.get(&ip).filter(|_| announced.contains_key(&ip)) {
-                self.record_duplicate((link, ip), *host);
-            }
+            let duplicate = hosts.get(&ip).filter(|_| announced.contains_key(&ip));
+            self.record_duplicate((link, ip), duplicate.copied());
 
             let node = hosts.get(&ip).filter(|(_, kind)| *kind == HostKind::AgentlessNode);
             let is_retained = node.is_some_and(|(mac, _)| {
@@ -271,6 +291,9 @@ impl ConflictTracker {
         let nodes = Arc::new(KnownNodes::new(ctx, Some(last_sync)));
         let starts = due.iter().map(|address| (*address, Arc::clone(&nodes)));
         self.nodes_at_probe_start.extend(starts);
+        if !claims.is_empty() {
+            self.claim_checks.extend(&due);
+        }
 
         let mut probe = last_sync.conflict_probe(&due);
         probe.claims = claims;
@@ -371,11 +394,8 @@ mod tests {
 
     /// Records a probe of an announced VIP. Returns whether the LBNode then lists a duplicate.
     fn record_probe(tracker: &mut ConflictTracker, ctx: &Context, answer: Option<HostKind>) -> bool {
-        let mut taken = BTreeMap::new();
-        if let Some(kind) = answer {
-            tracker.record_duplicate(ADDRESS, (OTHER_MAC, kind));
-            taken.insert(ADDRESS.1, OTHER_MAC);
-        }
+        tracker.record_duplicate(ADDRESS, answer.map(|kind| (OTHER_MAC, kind)));
+        let taken = answer.iter().map(|_| (ADDRESS.1, OTHER_MAC)).collect();
         tracker.detector.record_results(Duration::ZERO, &[ADDRESS], &taken);
         !tracker.refresh_duplicates(ctx).is_empty()
     }
@@ -386,6 +406,19 @@ mod tests {
         let (mut tracker, ctx) = (ConflictTracker::default(), Context::for_test());
         let listed = [node, None, node, node, None, foreign, None].map(|it| record_probe(&mut tracker, &ctx, it));
         assert_eq!(listed, [false, false, false, true, false, true, false]);
+    }
+
+    #[test]
+    fn unanswered_probe_ends_a_duplicate_unless_its_host_only_sends_claims() {
+        for only_claims in [false, true] {
+            let (mut tracker, ctx) = (ConflictTracker::default(), Context::for_test());
+            record_probe(&mut tracker, &ctx, None);
+            assert!(tracker.detector.record_foreign_claim(Duration::ZERO, ADDRESS));
+            tracker.claim_checks.extend(only_claims.then_some(ADDRESS));
+
+            assert!(record_probe(&mut tracker, &ctx, Some(HostKind::Foreign)));
+            assert_eq!(record_probe(&mut tracker, &ctx, None), only_claims);
+        }
     }
 
     #[test]
