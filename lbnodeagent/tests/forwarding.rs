@@ -845,9 +845,8 @@ fn auto_mode_needs_probe_and_completed_flow() {
             );
 
             assert_eq!(
-                node.exchange(tcp_syn(family, 1005).sent_by(PEER_MACS[1], 0)).await,
-                [(PEER_MACS[1], DSCP_HERE, SYN), (ROUTER_MAC, 0, RST | ACK)],
-                "it is served, by a Pod that has accepted no connection"
+                node.next_hop(tcp_syn(family, 1005).sent_by(PEER_MACS[1], 0)).await,
+                ROUTER_MAC
             );
             write_table(&table_with_pods(&[1]));
             node.count_next_hops([tcp_syn(family, 1006), tcp_ack(family, 1006)])

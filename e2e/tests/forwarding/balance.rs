@@ -111,6 +111,9 @@ fn check_hung_pod(proxy: ProxyMode, hang: Duration) -> Result<()> {
             ..Load::new(Clients::Single("client"), balanced.local, 40)
         });
 
+        // kube-proxy gives this client the other nodes' Pods, which answer.
+        loads.push(Load::new(Clients::Single("w12"), balanced.local, 5));
+
         let pod = PausedPod::new(&lab, "w12").await?;
         let traffic = try_join_all(loads.iter().map(|load| load.run(&lab, hang + POD_RECOVERY / 2)));
         let fault = async {

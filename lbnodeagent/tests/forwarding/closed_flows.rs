@@ -1,5 +1,8 @@
 //! The table forgets closed connections, and keeps those that only look closed.
 
+use std::io::Write;
+use std::process::Stdio;
+
 use lbnodeagent::dataplane::forwarding::sets::CLOSING_FLOW_TIMEOUT;
 
 use super::*;
@@ -81,5 +84,52 @@ fn half_closed_connection_is_claimed() {
             let answer = node.exchange(later.sent_by(PEER_MACS[0], DSCP_QUERY)).await;
             assert_eq!(answer, [(PEER_MACS[0], DSCP_HERE, ACK)]);
         }
+    });
+}
+
+/// The connection was idle for minutes, and its slot now belongs to another node.
+#[test]
+fn fin_of_open_connection_is_claimed() {
+    in_namespace(async || {
+        let node = TestNode::new();
+        let _listeners = ["10.200.0.1:80", "[fd00:200::1]:80"].map(|address| TcpListener::bind(address).unwrap());
+        write_table(&table_with_pods(&[0, 1]));
+        for family in FAMILIES {
+            let syn = tcp_syn(family, 1001).sent_by(PEER_MACS[0], 0);
+            let ack = syn.accepting(node.answer_sequence(syn).await);
+            node.send(ack).await;
+
+            let fin = ClientPacket { kind: FIN | ACK, ..ack };
+            let sent = node.exchange(fin.sent_by(PEER_MACS[0], DSCP_QUERY)).await;
+            assert!(sent.contains(&(PEER_MACS[0], DSCP_HERE, FIN | ACK)), "{sent:?}");
+        }
+    });
+}
+
+#[test]
+fn connection_keeps_its_peer_if_the_closing_map_is_full() {
+    in_namespace(async || {
+        let node = TestNode::new();
+        write_table(&table_with_pods(&[1]));
+        let connection = [SYN, ACK].map(|kind| segment(Family::V4, 1001, kind));
+        assert_eq!(node.count_next_hops(connection).await, [0, 2, 0]);
+
+        let element = |number: u32| {
+            let client = std::net::Ipv4Addr::from(0xac10_0000 + number);
+            format!("{client} . 1 . 10.200.0.1 . tcp . 80 timeout 10m : 0:1,\n")
+        };
+        let elements: String = (0..MAX_FLOWS).map(element).collect();
+        let mut nft = Command::new("nft")
+            .args(["-f", "-"])
+            .stdin(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let script = format!("add element ip purelb-flows closing {{ {elements} }}");
+        nft.stdin.take().unwrap().write_all(script.as_bytes()).unwrap();
+        assert!(nft.wait().unwrap().success());
+
+        write_table(&table_with_pods(&[2]));
+        let closing = [FIN | ACK, ACK].map(|kind| segment(Family::V4, 1001, kind));
+        assert_eq!(node.count_next_hops(closing).await, [0, 2, 0]);
     });
 }

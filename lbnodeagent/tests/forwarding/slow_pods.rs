@@ -68,6 +68,38 @@ fn peer_sends_receipts_until_its_pod_answers() {
 }
 
 #[test]
+fn answers_to_other_clients_hide_no_hung_pod() {
+    in_namespace(async || {
+        let node = TestNode::new();
+        let _servers = VIPS.map(HungServer::new);
+        let _healthy = VIPS.map(|vip| TcpListener::bind((address(vip), 81)).unwrap());
+        write_table(&table_with_pods(&[0, 1]).in_auto_mode());
+
+        for (family, vip) in FAMILIES.into_iter().zip(VIPS) {
+            assert_eq!(node.exchange(forwarded_syn(family, 1001)).await, []);
+            TcpStream::connect((address(vip), 81)).unwrap();
+            assert_eq!(node.exchange(forwarded_syn(family, 1002)).await, [RECEIPT]);
+        }
+    });
+}
+
+#[test]
+fn forced_forwarding_needs_no_receipts() {
+    in_namespace(async || {
+        let node = TestNode::new();
+        let _servers = VIPS.map(HungServer::new);
+        write_table(&table_with_pods(&[1]));
+        for family in FAMILIES {
+            for port in [1001, 1001, 1002] {
+                assert_eq!(node.exchange(forwarded_syn(family, port)).await, []);
+            }
+            assert_eq!(node.count_next_hops([tcp_syn(family, 1003); 3]).await, [0, 3, 0]);
+        }
+        assert!(!run_nft("list set ip purelb-flows fallbacks").contains("expires"));
+    });
+}
+
+#[test]
 fn peer_sends_no_receipt_for_its_own_fault() {
     in_namespace(async || {
         let node = TestNode::new();
@@ -183,21 +215,16 @@ fn clients_in_fallback_are_left_to_kube_proxy() {
 fn quic_relies_on_last_handshake_until_one_fails() {
     in_namespace(async || {
         let node = TestNode::new();
-        let listeners = ["10.200.0.1:80", "[fd00:200::1]:80"].map(|address| TcpListener::bind(address).unwrap());
         for family in FAMILIES {
             prove_first_peer(&node, family).await;
         }
         tokio::time::sleep(Duration::from_millis(5_200)).await;
 
-        // They stay open, so that the node sends no FIN.
-        let mut streams = Vec::new();
-        for (family, listener) in FAMILIES.into_iter().zip(&listeners) {
+        for family in FAMILIES {
             assert_eq!(node.next_hop(quic_datagram(family, 1001, 0xc3)).await, PEER_MACS[0]);
 
             let failing = tcp_syn(family, 1002).of_client(0x301);
             assert_eq!(node.count_next_hops([failing; 2]).await, [0, 2, 0]);
-            node.send(failing.accepting(node.answer_sequence(failing).await)).await;
-            streams.push(listener.accept().unwrap());
             assert_eq!(node.next_hop(quic_datagram(family, 1003, 0xc3)).await, ROUTER_MAC);
         }
     });

@@ -95,11 +95,11 @@ pub(super) enum Chain {
     CountRescued,
 
     // Slow Pods
-    /// Records that a Pod gets a SYN.
+    /// Records that a Pod gets a forwarded SYN.
     RecordPodSyn,
     /// Records that a Pod has answered one.
     RecordPodAnswer,
-    /// Tells the sender of a SYN that it has arrived, and that the Pod does not answer.
+    /// Backends. Tells the sender of a SYN that it has arrived, and that the Pod does not answer.
     SendReceipt,
     /// Takes the SYN out of the evidence against forwarding.
     AcceptReceipt,

@@ -384,8 +384,10 @@ impl<'a> ChainWriter<'a> {
         // A client may give up before its next repeat, so kube-proxy gets its new connections for a moment. If the
         // peer has just served this client, the SYN was only lost.
         rules! { self, ResendSyn;
-            self.forget_flow(PENDING_FLOWS_MAP);
-            self.is_peer_suspect(), self.table.load_source(KEY_REG), update_set(FALLBACK_CLIENTS_SET, None);
+            self.load_backends(), has_priority_bits(BackendsId::FORCED_FLAG, 0), self.lookup_flow(PENDING_FLOWS_MAP),
+                self.is_peer_suspect(), load_hop_key(), delete_from_set(TRUSTED_HOPS_SET, None),
+                self.table.load_source(KEY_REG), update_set(FALLBACK_CLIENTS_SET, None);
+            self.lookup_flow(PENDING_FLOWS_MAP), self.forget_flow(PENDING_FLOWS_MAP);
             self.remember_flow(REPEATED_FLOWS_MAP), is_live_peer(), forward_to_peer();
             go_to(HandleThirdSyn);
         }
@@ -411,23 +413,27 @@ impl<'a> ChainWriter<'a> {
         rules! { self, Input; is_tcp_with_syn(), go_to(RecordPodSyn); }
         rules! { self, Output; is_tcp_syn_ack(), go_to(RecordPodAnswer); }
 
-        let is_vip = sequence([
+        // The node's own clients prove nothing, because kube-proxy may give them a Pod on another node.
+        let load_watched_vip = sequence([
+            self.load_client_and_vip(),
+            is_in_set(WATCHED_CLIENTS_SET),
             load_original_destination(KEY_REG, self.table.family),
-            is_in_set(VIPS_SET),
         ]);
         rules! { self, RecordPodSyn;
-            has_ct_state(CT_NEW), is_vip.clone(), is_not_in_set(RESPONSIVE_VIPS_SET),
+            has_ct_state(CT_NEW), load_watched_vip.clone(), is_not_in_set(RESPONSIVE_VIPS_SET),
                 update_set(UNRESPONSIVE_VIPS_SET, None);
         }
         rules! { self, RecordPodAnswer;
-            has_ct_state(CT_ESTABLISHED), is_vip, update_set(RESPONSIVE_VIPS_SET, None),
+            has_ct_state(CT_ESTABLISHED), load_watched_vip, update_set(RESPONSIVE_VIPS_SET, None),
                 delete_from_set(UNRESPONSIVE_VIPS_SET, None);
         }
 
-        // Without a route to the client, a Pod in the host network cannot answer. That is a network fault.
         rules! { self, SendReceipt;
+            // These ports need no evidence, and may be used where a receipt would lose its DSCP and look like a new SYN.
+            has_backends_flag(BackendsId::FORCED_FLAG), return_to_caller();
             exceeds_packet_rate(MAX_RETURNED_PACKETS), return_to_caller();
             exceeds_byte_rate(MAX_RETURNED_BYTES, MAX_GRO_PACKET_BYTES), return_to_caller();
+            // Without a route to the client, a Pod in the host network cannot answer. That is a network fault.
             has_route_to_source(), load_sender(), self.set_signal(DscpSignal::Here), jump(CopyToPeer);
             self.has_any_signal(), self.set_signal(DscpSignal::None);
         }
@@ -573,7 +579,7 @@ impl<'a> ChainWriter<'a> {
         // The client of a contested flow may reuse its port, and then has to reset both nodes.
         rules! { self, CloseFlow;
             self.load_flow_key(), is_in_set(CONTESTED_FLOWS_SET), return_to_caller();
-            self.forget_flow(FLOWS_MAP), self.remember_flow(CLOSING_FLOWS_MAP);
+            self.remember_flow(CLOSING_FLOWS_MAP), self.forget_flow(FLOWS_MAP);
         }
 
         // SendToPeer returns if the peer is gone.
@@ -700,6 +706,8 @@ impl<'a> ChainWriter<'a> {
             is_ct_confirmed(), go_to(ServeLocally);
             has_backends_flag(BackendsId::REMOTE_ONLY_FLAG), go_to(ReturnToSender);
             // Some clients give up before they repeat their SYN.
+            is_tcp_with_syn(), self.table.load_destination(KEY_REG), is_not_in_set(RESPONSIVE_VIPS_SET),
+                self.load_client_and_vip(), update_set(WATCHED_CLIENTS_SET, None);
             is_tcp_with_syn(), self.table.load_destination(KEY_REG), is_in_set(UNRESPONSIVE_VIPS_SET),
                 jump(SendReceipt);
             set_priority(RETURNABLE_PRIORITY), accept_packet();
@@ -729,6 +737,8 @@ impl<'a> ChainWriter<'a> {
             is_protocol(IPPROTO_UDP), is_ct_confirmed(), go_to(ClaimFlow);
             has_ct_state(CT_ESTABLISHED | CT_RELATED), compare_ct_expiration(Greater, CLOSING_TIMEOUT_MS),
                 go_to(ClaimFlow);
+            // This very packet closes the connection.
+            has_ct_state(CT_ESTABLISHED), is_tcp_fin_or_reset(), go_to(ClaimFlow);
             // This very packet has restarted the timeout of a half-closed connection.
             has_ct_state(CT_ESTABLISHED), compare_ct_expiration(Greater, HALF_CLOSED_TIMEOUT_MS - 100),
                 compare_ct_expiration(AtMost, HALF_CLOSED_TIMEOUT_MS), go_to(ClaimFlow);
@@ -917,6 +927,12 @@ impl ChainWriter<'_> {
     fn load_client_key(&self) -> NftExpr {
         let vip_port = self.table.load_vip_port(KEY_REG + self.table.address_registers());
         sequence([self.table.load_source(KEY_REG), vip_port])
+    }
+
+    /// Works for packets in both directions, also after their translation.
+    fn load_client_and_vip(&self) -> NftExpr {
+        let vip = load_original_destination(KEY_REG + self.table.address_registers(), self.table.family);
+        sequence([load_original_source(KEY_REG, self.table.family), vip])
     }
 
     fn load_client_and_peer(&self) -> NftExpr {

@@ -58,9 +58,11 @@ pub(super) const REPEATED_FLOWS_MAP: &str = "repeats";
 pub(super) const CLOSING_FLOWS_MAP: &str = "closing";
 /// Connections whose peer has confirmed that its Pod got the SYN. Their delay is no evidence against forwarding.
 pub(super) const DELIVERED_FLOWS_SET: &str = "delivered";
-/// VIPs for which a Pod has answered a SYN through this node a moment ago.
+/// Clients and VIPs of forwarded SYNs whose answer this node looks out for.
+pub(super) const WATCHED_CLIENTS_SET: &str = "watched";
+/// VIPs for which a Pod has answered such a SYN a moment ago.
 pub(super) const RESPONSIVE_VIPS_SET: &str = "responsive";
-/// Other VIPs for which this node has since delivered a SYN to a Pod.
+/// Other VIPs for which this node has since delivered such a SYN to a Pod.
 pub(super) const UNRESPONSIVE_VIPS_SET: &str = "unresponsive";
 /// Connections that have a peer, and whose SYN this node has answered too.
 pub(super) const CONTESTED_FLOWS_SET: &str = "contests";
@@ -132,7 +134,7 @@ pub const LEASE_TIMEOUT: Duration = Duration::from_secs(8);
 const MAX_LEASE_ELEMENTS: u32 = 16;
 
 /// The elements of VIPs last for `vip_timeout`.
-pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 41] {
+pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 42] {
     use NftDataType as Type;
 
     // Numbers of peers and of backends have the type of the packet's priority, in which rules keep them.
@@ -142,6 +144,7 @@ pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 41]
     let flow = Type::concat(&[address, Type::PORT, address, Type::PROTOCOL, Type::PORT]);
     let client = Type::concat(&[address, address, Type::PROTOCOL, Type::PORT]);
     let client_and_peer = Type::concat(&[address, number]);
+    let client_and_vip = Type::concat(&[address, address]);
     let ack = Type::concat(&[address, Type::PORT, Type::MARK]);
     let echo = Type::concat(&[Type::INTERFACE_INDEX, number, Type::PORT]);
 
@@ -169,8 +172,9 @@ pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 41]
         dynamic_set(FLOWS_MAP, flow, Some(number), FLOW_TIMEOUT).with_dynamic_size(MAX_FLOWS),
         dynamic_set(PENDING_FLOWS_MAP, flow, Some(number), HANDSHAKE_TIMEOUT),
         dynamic_set(REPEATED_FLOWS_MAP, flow, Some(number), REPEATED_SYN_TIMEOUT),
-        dynamic_set(CLOSING_FLOWS_MAP, flow, Some(number), CLOSING_FLOW_TIMEOUT),
+        dynamic_set(CLOSING_FLOWS_MAP, flow, Some(number), CLOSING_FLOW_TIMEOUT).with_dynamic_size(MAX_FLOWS),
         dynamic_set(DELIVERED_FLOWS_SET, flow, None, DELIVERED_FLOW_TIMEOUT),
+        dynamic_set(WATCHED_CLIENTS_SET, client_and_vip, None, HANDSHAKE_TIMEOUT),
         dynamic_set(RESPONSIVE_VIPS_SET, address, None, RESPONSIVE_VIP_TIMEOUT),
         dynamic_set(UNRESPONSIVE_VIPS_SET, address, None, UNRESPONSIVE_VIP_TIMEOUT),
         dynamic_set(CONTESTED_FLOWS_SET, flow, None, CONTEST_TIMEOUT),

@@ -310,6 +310,14 @@ fn load_ct(to: Register, key: u32, direction: Option<u8>) -> NftExpr {
     NftExpr::new("ct", &attrs)
 }
 
+/// Loads the connection's source address before any translation.
+pub(crate) fn load_original_source(to: Register, family: Family) -> NftExpr {
+    match family {
+        Family::V4 => load_ct(to, NFT_CT_SRC_IP, Some(IP_CT_DIR_ORIGINAL)),
+        Family::V6 => load_ct(to, NFT_CT_SRC_IP6, Some(IP_CT_DIR_ORIGINAL)),
+    }
+}
+
 /// Loads the connection's destination address before any translation.
 pub(crate) fn load_original_destination(to: Register, family: Family) -> NftExpr {
     match family {
