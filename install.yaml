@@ -1088,8 +1088,8 @@ spec:
                     type: boolean
                   reason:
                     description: |-
-                      `On`, `Disabled`, `Idle`, `NoKubeProxy`, `KernelRefused`, `TableFull`, `PacketsDropped`, `StatefulFirewall`, `DscpRewritten` or
-                      `ConnectionsFail`.
+                      `On`, `FlowTableFull`, `Disabled`, `Idle`, `NoKubeProxy`, `KernelRefused`, `TableFull`, `PacketsDropped`,
+                      `StatefulFirewall`, `DscpRewritten` or `ConnectionsFail`.
                     type: string
                 type: object
               gateways:
