@@ -310,6 +310,7 @@ fn apply_bgp_config(plan: &mut SessionPlan, agent: &str, bgp: &BgpConfig, node: 
     let field = format!("LBNodeAgent {agent}: bgp.communities");
     settings.communities = parse_communities(bgp.communities.as_deref(), &field, problems);
 
+    let mut multihop_hints = Vec::new();
     for (index, neighbor) in bgp.neighbors.iter().flatten().enumerate() {
         let name = neighbor.address.as_deref().or(neighbor.interface.as_deref());
         let name = name.unwrap_or_default();
@@ -331,9 +332,10 @@ fn apply_bgp_config(plan: &mut SessionPlan, agent: &str, bgp: &BgpConfig, node: 
                 continue;
             }
             if session.lacks_multihop(node) {
-                warn(format!(
-                    "the address is not in a subnet of node {}, so the eBGP session cannot start: use the router's \
-                     address in the node's subnet, set multihop (such as 2), or give the neighbor a nodeSelector",
+                multihop_hints.push(format!(
+                    "{field}: the address is not in a subnet of node {}, so the eBGP session cannot start: use the \
+                     router's address in the node's subnet, set multihop (such as 2), or give the neighbor a \
+                     nodeSelector",
                     node.name
                 ));
             }
@@ -347,6 +349,11 @@ fn apply_bgp_config(plan: &mut SessionPlan, agent: &str, bgp: &BgpConfig, node: 
                 )),
             }
         }
+    }
+
+    // A list with the routers of all racks works, because each node reaches one of them.
+    if settings.sessions.iter().all(|session| session.lacks_multihop(node)) {
+        plan.warnings.extend(multihop_hints);
     }
 }
 
@@ -1010,6 +1017,14 @@ mod tests {
             assert_eq!((plan.problems.len(), plan.settings.sessions.len()), (0, 1), "{plan:?}");
             assert_eq!(plan.warnings.concat().contains("set multihop"), expected, "{neighbor}");
         }
+    }
+
+    #[test]
+    fn router_of_another_rack_is_no_problem() {
+        let neighbors = ["192.168.56.1", "192.168.77.1"].map(|address| json!({"address": address, "as": 64512}));
+        let agents = [agent("default", &json!({"bgp": {"as": 64515, "neighbors": neighbors}}))];
+        let plan = plan_for_node(&node(), DaemonKind::Bird, &agents);
+        assert_eq!((plan.warnings.len(), plan.settings.sessions.len()), (0, 2), "{plan:?}");
     }
 
     #[test]
