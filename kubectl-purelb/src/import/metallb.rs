@@ -17,7 +17,7 @@ use super::groups::has_outside_range;
 use super::input::{ImportInput, SourceBalancer, TrustedNamespaces};
 use super::node_selectors::join_alternatives;
 use super::ranges::{parse_ranges, routed_mode, without_buggy_ips};
-use super::route_attributes::{NeighborRoutes, merge_attributes, parse_community, route_entries};
+use super::route_attributes::{MAX_PREPEND_COUNT, NeighborRoutes, merge_attributes, parse_community, route_entries};
 use super::selectors::{exact_name_regex, selects_object, to_service_selector};
 use super::tracked_field::{InputField, filter_by_kind};
 use super::unread_fields;
@@ -233,10 +233,17 @@ impl PoolReader<'_> {
                     None => draft.add_warning(origin, format!("no Community defines {text}, so it is left out")),
                 }
             }
+            let prepend = advertisement.positive_number::<u64>("asPathPrepend");
+            if prepend.is_some_and(|count| count > MAX_PREPEND_COUNT) {
+                draft.add_warning(
+                    origin,
+                    format!("asPathPrepend is reduced to {MAX_PREPEND_COUNT}, the maximum"),
+                );
+            }
             let attributes = RouteAttributes {
                 communities: Some(communities).filter(|communities| !communities.is_empty()),
                 local_preference: advertisement.positive_number(self.field_names.local_preference),
-                prepend: advertisement.positive_number("asPathPrepend"),
+                prepend: prepend.and_then(|count| count.min(MAX_PREPEND_COUNT).try_into().ok()),
                 ..RouteAttributes::default()
             };
             parsed.push((advertisement.texts("peers"), attributes));

@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use super::bgp::{self, MAX_HOPS};
 use super::draft::{BgpSessionSettings, ImportDraft};
 use super::input::{ImportInput, SourceBalancer, TrustedNamespaces};
-use super::route_attributes::{MatchCoverage, NeighborRoutes, parse_community, route_entries};
+use super::route_attributes::{MAX_PREPEND_COUNT, MatchCoverage, NeighborRoutes, parse_community, route_entries};
 use super::tracked_field::{InputField, filter_by_kind};
 use crate::render::join_all;
 
@@ -437,9 +437,6 @@ fn apply_community_action(action: &InputField, is_large: bool, attributes: &mut 
     attributes.communities.take_if(|communities| communities.is_empty());
     lost
 }
-
-/// Repetitions of an AS number that `spec.routes` allows.
-const MAX_PREPEND_COUNT: u64 = 10;
 
 /// Routes in a net whose prefixes have some lengths.
 struct PrefixSetEntry {

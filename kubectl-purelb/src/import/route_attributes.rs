@@ -5,6 +5,9 @@ use crds::bgp::RouteAttributes;
 use super::bgp::truncate_name;
 use super::draft::ImportDraft;
 
+/// The highest `prepend` that a ServiceGroup accepts.
+pub(super) const MAX_PREPEND_COUNT: u64 = 10;
+
 /// Routes of a group that a neighbor learns.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct NeighborRoutes {

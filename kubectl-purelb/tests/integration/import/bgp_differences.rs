@@ -202,6 +202,7 @@ fn as_path_prepend_becomes_a_route_attribute() {
     let second = |spec| custom_resource("BGPAdvertisement", "second", spec);
     for (first, second, routes, is_warned) in [
         ("{asPathPrepend: 3}", String::new(), json!([{"prepend": 3}]), false),
+        ("{asPathPrepend: 20}", String::new(), json!([{"prepend": 10}]), true),
         (
             "{asPathPrepend: 3, peers: [a]}",
             second("{peers: [b]}"),
