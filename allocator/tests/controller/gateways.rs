@@ -65,3 +65,17 @@ fn one_node_cannot_empty_a_pool_with_gateways() {
         assert_eq!(create_service(&mut cluster, "web", json!({})), expected);
     }
 }
+
+#[test]
+fn vip_that_is_a_gateway_can_still_be_shared() {
+    let mut cluster = cluster_with_pool("10.0.0.1-10.0.0.254");
+    let annotations = json!({"purelb.io/addresses": "10.0.0.7", "purelb.io/allow-shared-ip": "key"});
+    assert_eq!(create_service(&mut cluster, "egress", annotations.clone()), "10.0.0.7");
+    report(&mut cluster, "b", json!({"members": 3, "gateways": ["10.0.0.7"]}));
+
+    let mut partner = service_manifest();
+    partner["metadata"]["annotations"] = annotations;
+    partner["spec"]["ports"] = json!([{"port": 5353, "protocol": "UDP"}]);
+    cluster.put_service(&service_key("partner"), partner);
+    assert_eq!(addresses_of(&mut cluster, "partner"), "10.0.0.7");
+}

@@ -608,12 +608,23 @@ impl Ledger {
         group.is_some_and(|group| group.announce == Announce::Local)
     }
 
+    /// Whether any group's `serviceSelector` uses a label.
+    pub fn selects_on_label(&self, label: &str) -> bool {
+        let groups = self.group_names().filter_map(|name| self.group(name));
+        let mut selectors = groups.filter_map(|group| Some(group.serves.selector.as_ref()?.to_string()));
+        selectors.any(|selector| selector.split([',', '=', '!', ' ']).any(|word| word == label))
+    }
+
     /// Whether `service` may hold `ip`: it is free, its own, or shared by the rules of sharing.
     ///
     /// # Errors
     /// The refusal. It names only Services in the namespace of `service`.
     pub fn check_claim(&self, ip: IpAddr, service: &ServiceKey, claim: &AddressClaim) -> Result<(), Refusal> {
-        if let Some(reason) = self.reserved.reason_to_refuse_claim(ip, service, claim) {
+        // Nodes may route through a Service's VIP, such as an egress gateway's. It can still be shared.
+        let is_vip_gateway = |reason: &_| matches!(reason, ReservedReason::Gateway(_)) && self.holder_count(ip) > 0;
+        if let Some(reason) = self.reserved.reason_to_refuse_claim(ip, service, claim)
+            && !is_vip_gateway(reason)
+        {
             let reason = reason.message_for(service);
             return Err(Refusal::Reserved { ip, reason });
         }

@@ -21,6 +21,11 @@ const MAX_QUOTED_LEN: usize = 80;
 
 /// Event about annotations that have no effect; `None` if there are none.
 pub fn lint_annotations(service: &Service) -> Option<Notice> {
+    lint_metadata(service, |_| false)
+}
+
+/// Like [`lint_annotations`], but accepts the labels that `is_selected_on`, because a group's selector uses them.
+pub fn lint_metadata(service: &Service, is_selected_on: impl Fn(&str) -> bool) -> Option<Notice> {
     let annotations = service.annotations();
     let has_sharing_key = annotations.contains_key(keys::ALLOW_SHARED_IP);
     let mut remarks: Vec<String> = Vec::new();
@@ -42,12 +47,13 @@ pub fn lint_annotations(service: &Service) -> Option<Notice> {
         ));
     }
 
-    remarks.extend(
-        service
-            .labels()
-            .keys()
-            .filter_map(|key| misplaced_label_warning(service, key)),
-    );
+    for label in service.labels().keys() {
+        if let Some(warning) = misplaced_label_warning(service, label)
+            && !is_selected_on(label)
+        {
+            remarks.push(warning);
+        }
+    }
     remarks.extend(overridden_settings(service));
 
     let more = remarks.len().saturating_sub(MAX_WARNINGS_PER_EVENT);

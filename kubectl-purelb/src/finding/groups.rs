@@ -239,7 +239,8 @@ fn check_ranges(view: &ClusterView<'_>, name: &str, object: &str) -> Vec<Finding
     let excluded = view.ledger.excluded_ranges(name);
     let reserved = excluded.filter_map(|(range, reason)| match reason {
         // The kubelet has taken a Service's address, and would take the next one. PLB222 has the correction.
-        ReservedReason::Node(..) if is_assigned(range.first()) => None,
+        // Nodes may also route through a VIP. If a router has the address too, PLB431 reports that.
+        ReservedReason::Node(..) | ReservedReason::Gateway(_) if is_assigned(range.first()) => None,
         ReservedReason::Node(..)
         | ReservedReason::ApiServer
         | ReservedReason::ApiAddress

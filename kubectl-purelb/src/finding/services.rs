@@ -85,7 +85,7 @@ fn service_title(key: &ServiceKey) -> String {
 
 pub(crate) fn check_service(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
-    if let Some(warning) = lint::lint_annotations(managed.service) {
+    if let Some(warning) = lint::lint_metadata(managed.service, |label| view.ledger.selects_on_label(label)) {
         let code = annotation_error_code(managed.service);
         findings.push(code.finding(service_title(key), warning.message));
     }

@@ -53,6 +53,26 @@ fn setting_under_labels_is_reported() {
     }
 }
 
+#[test]
+fn label_that_a_group_selects_on_is_accepted() {
+    let spec = json!({
+        "local": {"v4pool": {"pool": "10.0.0.0/28", "subnet": "10.0.0.0/24"}},
+        "serviceSelector": {"matchLabels": {"purelb.io/service-group": "dmz"}},
+    });
+    let group = serde_json::from_value::<crds::ServiceGroupSpec>(spec)
+        .unwrap()
+        .parse()
+        .unwrap();
+    let mut ledger = crate::allocation::ledger::Ledger::default();
+    ledger.set_groups([("dmz".to_owned(), group)].into());
+
+    for (label, is_reported) in [("purelb.io/service-group", false), ("purelb.io/addresses", true)] {
+        let service = serde_json::from_value(json!({"metadata": {"labels": {label: "dmz"}}})).unwrap();
+        let notice = super::lint_metadata(&service, |label| ledger.selects_on_label(label));
+        assert_eq!(notice.is_some(), is_reported, "{label}");
+    }
+}
+
 /// A name with one mistake, of every kind and in every place.
 fn misspellings(name: &str) -> Vec<String> {
     let letters: Vec<char> = name.chars().collect();
