@@ -74,6 +74,15 @@ fn captured_probe_is_answered_once_to_nodes() {
         }
         drop(capture);
 
+        // A child that another test has forked keeps a copy of the socket until it calls `exec`.
+        let is_bound = || {
+            let sockets = std::fs::read_to_string("/proc/thread-self/net/udp").unwrap();
+            sockets.contains(&format!("0300007F:{:04X}", node_address(3).port()))
+        };
+        while is_bound() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+
         let allowlist = PeerAllowlist::default();
         let _owner = start_detector(3, &allowlist);
         prober.set_targets(ProbeAssignment::new());

@@ -499,10 +499,9 @@ fn previous_owner_is_tried_while_reachable() {
     let changes: [fn(&mut PlannerFixture); 3] = [
         |fixture| fixture.update_vip(LOCAL_VIP, Placement::OtherNode("another".into()), &http_ports()),
         |fixture| {
-            fixture
-                .forwarder
-                .peers
-                .mark_dead(fixture.now, timeouts(Duration::ZERO), |_| true);
+            for now in [fixture.now, fixture.now + SECOND] {
+                fixture.forwarder.peers.mark_dead(now, timeouts(SECOND), |_| true);
+            }
         },
         |fixture| (0..3).for_each(|_| _ = fixture.run_check(Err(ProbeFault::Dropped), &[])),
     ];
