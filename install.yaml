@@ -4192,7 +4192,7 @@ spec:
             limits:
               memory: 100Mi
             requests:
-              cpu: 100m
+              cpu: 200m
           securityContext:
             allowPrivilegeEscalation: false
             capabilities:

@@ -198,7 +198,7 @@ lbnodeagent:
   metricsPort: 7472
   # Additional environment variables.
   extraEnv: []
-  # Container resource requests and limits. Unless you set a CPU request or limit, the container requests 100m, which keeps failover
+  # Container resource requests and limits. Unless you set a CPU request or limit, the container requests 200m, which keeps failover
   # fast on busy nodes. A CPU limit can delay a failover.
   resources:
     limits:

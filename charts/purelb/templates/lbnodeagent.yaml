@@ -144,7 +144,7 @@ spec:
           {{- end }}
           {{- with .Values.lbnodeagent.resources }}
           resources:
-            {{- include "purelb.resources" (dict "resources" . "cpu" "100m") | nindent 12 }}
+            {{- include "purelb.resources" (dict "resources" . "cpu" "200m") | nindent 12 }}
           {{- end }}
           {{- with .Values.lbnodeagent.containerSecurityContext }}
           securityContext:
