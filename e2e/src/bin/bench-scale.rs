@@ -32,6 +32,8 @@ const CONCURRENT_CLIENTS: usize = 12;
 const CHECKPOINT_SIZES: [usize; 2] = [1_000, 10_000];
 /// The peak memory that an optimised agent stays below, with up to this number of Services.
 const MAX_AGENT_MIB: f64 = 50.0;
+/// The same with local VIPs, where an agent also takes over those of the node that reboots.
+const MAX_LOCAL_AGENT_MIB: f64 = 70.0;
 const MEMORY_LIMIT_SERVICES: usize = 10_000;
 /// Turns on connection tracking, as kube-proxy does. Without it, the agent adds no address to `nf_tables`.
 const CONNTRACK_RULESET: &str = "add table inet tracking; add chain inet tracking seen { type filter hook prerouting \
@@ -133,7 +135,12 @@ async fn run_benchmark(lab: &Lab, flags: &Flags) -> Result<()> {
         .filter(|_| flags.services <= MEMORY_LIMIT_SERVICES)
     {
         let mib = agent.peak_memory_mib()?;
-        ensure!(mib < MAX_AGENT_MIB, "the agent of {node} took {mib:.1} MiB");
+        let limit = if flags.local {
+            MAX_LOCAL_AGENT_MIB
+        } else {
+            MAX_AGENT_MIB
+        };
+        ensure!(mib < limit, "the agent of {node} took {mib:.1} MiB");
     }
     Ok(())
 }
