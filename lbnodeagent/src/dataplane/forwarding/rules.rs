@@ -96,7 +96,7 @@ const ICMPV6_PKT_TOOBIG: u8 = 2;
 /// most that time (`nf_conntrack_tcp_timeout_time_wait`).
 const CLOSING_TIMEOUT_MS: u32 = 121_000;
 /// The kernel's default for a half-closed connection (`nf_conntrack_tcp_timeout_close_wait`). kube-proxy raises it to
-/// an hour, unless it is told to leave it alone.
+/// an hour, unless its `tcpCloseWaitTimeout` is 0.
 const HALF_CLOSED_TIMEOUT_MS: u32 = 60_000;
 
 /// Messages between the kernels of nodes, in the DSCP of a packet: code points of pool 2, for local use (RFC 2474
