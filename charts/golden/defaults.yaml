@@ -9,9 +9,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -32,9 +32,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: allocator
     app.kubernetes.io/component: allocator
 ---
@@ -48,9 +48,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 ---
@@ -63,9 +63,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -117,9 +117,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -145,9 +145,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -168,9 +168,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -192,9 +192,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -247,9 +247,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -268,9 +268,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -306,9 +306,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -330,9 +330,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -354,9 +354,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -378,9 +378,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -399,9 +399,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.6.0"
+        app.kubernetes.io/version: "0.7.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.6.0
+        helm.sh/chart: purelb-0.7.0
         component: lbnodeagent
         app.kubernetes.io/component: lbnodeagent
       annotations:
@@ -430,7 +430,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: lbnodeagent
-          image: "localhost/bellwether/lbnodeagent:0.6.0"
+          image: "localhost/bellwether/lbnodeagent:0.7.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: PURELB_NODE_NAME
@@ -526,9 +526,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -549,9 +549,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.6.0"
+        app.kubernetes.io/version: "0.7.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.6.0
+        helm.sh/chart: purelb-0.7.0
         component: allocator
         app.kubernetes.io/component: allocator
       annotations:
@@ -580,7 +580,7 @@ spec:
               app.kubernetes.io/component: allocator
       containers:
         - name: allocator
-          image: "localhost/bellwether/allocator:0.6.0"
+          image: "localhost/bellwether/allocator:0.7.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: PURELB_NAMESPACE
@@ -651,9 +651,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -682,9 +682,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -704,9 +704,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -734,9 +734,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -777,9 +777,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -848,9 +848,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -891,9 +891,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -924,9 +924,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -965,9 +965,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
 spec:
   policyName: purelb-authors
   validationActions: [Deny]
@@ -981,9 +981,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
 spec:
   policyName: purelb-allocator
   validationActions: [Deny]
@@ -997,9 +997,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
 spec:
   policyName: purelb-history
   validationActions: [Deny]
@@ -1013,9 +1013,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
 spec:
   policyName: purelb-secrets
   validationActions: [Deny]
@@ -1029,9 +1029,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
 spec:
   policyName: purelb-lbnodeagent
   validationActions: [Deny]
@@ -1046,9 +1046,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1065,9 +1065,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -1084,9 +1084,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -1112,9 +1112,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -1140,9 +1140,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1164,9 +1164,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1191,9 +1191,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1221,9 +1221,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1243,7 +1243,7 @@ spec:
       type: RuntimeDefault
   containers:
     - name: test
-      image: "localhost/bellwether/allocator:0.6.0"
+      image: "localhost/bellwether/allocator:0.7.0"
       imagePullPolicy: IfNotPresent
       args: ["reach-service","--service","purelb-test"]
       env:
@@ -1275,9 +1275,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -1293,9 +1293,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.6.0"
+        app.kubernetes.io/version: "0.7.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.6.0
+        helm.sh/chart: purelb-0.7.0
         component: crds
         app.kubernetes.io/component: crds
     spec:
@@ -1311,7 +1311,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: crds
-          image: "localhost/bellwether/allocator:0.6.0"
+          image: "localhost/bellwether/allocator:0.7.0"
           imagePullPolicy: IfNotPresent
           args: ["upgrade-crds"]
           env:

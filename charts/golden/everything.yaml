@@ -9,9 +9,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -32,9 +32,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: allocator
     app.kubernetes.io/component: allocator
 ---
@@ -48,9 +48,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 ---
@@ -64,9 +64,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
   annotations:
@@ -93,9 +93,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     grafana_dashboard: "1"
 data:
   purelb.json: |
@@ -739,9 +739,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -793,9 +793,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -821,9 +821,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -844,9 +844,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -868,9 +868,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -923,9 +923,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -944,9 +944,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -982,9 +982,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -1006,9 +1006,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -1030,9 +1030,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -1054,9 +1054,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -1080,9 +1080,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1106,9 +1106,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1127,9 +1127,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: lb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.6.0"
+        app.kubernetes.io/version: "0.7.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.6.0
+        helm.sh/chart: purelb-0.7.0
         component: lbnodeagent
         app.kubernetes.io/component: lbnodeagent
       annotations:
@@ -1260,9 +1260,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -1283,9 +1283,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: lb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.6.0"
+        app.kubernetes.io/version: "0.7.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.6.0
+        helm.sh/chart: purelb-0.7.0
         component: allocator
         app.kubernetes.io/component: allocator
       annotations:
@@ -1394,9 +1394,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1425,9 +1425,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1450,9 +1450,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -1475,9 +1475,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1502,9 +1502,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1530,9 +1530,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -1552,9 +1552,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1574,9 +1574,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
 spec:
   local:
     v4pool:
@@ -1594,9 +1594,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: allocator
     app.kubernetes.io/component: allocator
     release: prometheus
@@ -1620,9 +1620,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
     release: prometheus
@@ -1648,9 +1648,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -1691,9 +1691,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -1762,9 +1762,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -1805,9 +1805,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -1838,9 +1838,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -1879,9 +1879,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
 spec:
   policyName: purelb-authors
   validationActions: [Deny]
@@ -1895,9 +1895,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
 spec:
   policyName: purelb-allocator
   validationActions: [Deny]
@@ -1911,9 +1911,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
 spec:
   policyName: purelb-history
   validationActions: [Deny]
@@ -1927,9 +1927,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
 spec:
   policyName: purelb-secrets
   validationActions: [Deny]
@@ -1943,9 +1943,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
 spec:
   policyName: purelb-lbnodeagent
   validationActions: [Deny]
@@ -1960,9 +1960,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1979,9 +1979,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -1998,9 +1998,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -2026,9 +2026,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -2054,9 +2054,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2078,9 +2078,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2105,9 +2105,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2137,9 +2137,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2196,9 +2196,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.6.0"
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.6.0
+    helm.sh/chart: purelb-0.7.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -2214,9 +2214,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: lb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.6.0"
+        app.kubernetes.io/version: "0.7.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.6.0
+        helm.sh/chart: purelb-0.7.0
         component: crds
         app.kubernetes.io/component: crds
     spec:
