@@ -572,8 +572,14 @@ async fn check_forwarding(announcer: &NeighborAnnouncer, probes: Vec<HopProbe>) 
     for family in counters.keys() {
         forwarding::lease::renew(announcer, *family);
     }
+
+    // The kernel searches all of kube-proxy's chains for the mark, which is slow in a large cluster.
+    let families: Vec<_> = counters.keys().copied().collect();
+    let read_mark = |family| Some((family, kube_proxy::masquerade_mark(family)?));
+    let marks = spawn_blocking(move || families.into_iter().filter_map(read_mark).collect());
     ForwardingCheckResult {
         probes: result.unwrap_or_default(),
+        marks: marks.await.unwrap_or_default(),
         counters,
     }
 }

@@ -148,6 +148,7 @@ fn apply_table(desired: &DesiredTable, previous: Option<&DesiredTable>, timeout:
         added: difference(&current_vips, &previous_vips),
         removed: difference(&previous_vips, &current_vips),
         is_full_sync: previous.is_none(),
+        new_marks: [].into(),
         families: families(desired),
         previous_families: previous.map(families),
         nodes: Arc::new(desired.nodes.clone()),

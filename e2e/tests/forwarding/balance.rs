@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::product_launcher::ProductProcesses;
-use e2e::{Lab, LabOptions, ProxyMode, assert_stays};
+use e2e::{Lab, LabOptions, ProxyMode, assert_stays, wait_until};
 use futures::future::{try_join, try_join_all};
 use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -13,7 +13,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::networks::{LAN_PREFIXES, PODS, filter_script};
 use super::site::ForwardingFixture;
 use crate::fixtures::{
-    Clients, KubectlQuery, Load, PausedPod, add_crowd, options_with_nodes, options_with_proxy, wait_for_ready_agent,
+    Clients, KubectlQuery, Load, PausedPod, SHORT_TIMEOUT, add_crowd, options_with_nodes, options_with_proxy,
+    wait_for_ready_agent,
 };
 
 const PROXY: Clients = Clients::Single("outside");
@@ -21,6 +22,8 @@ const PROXY: Clients = Clients::Single("outside");
 const POD_RECOVERY: Duration = Duration::from_secs(15);
 /// The same after a short network fault.
 const NETWORK_RECOVERY: Duration = Duration::from_secs(30);
+/// A new agent has finished writing its table after this time.
+const STARTUP_WRITES: Duration = Duration::from_secs(6);
 
 /// A Pod on each node, named like the node, and Services whose VIPs are on w11.
 pub(super) struct BalancedSite<'a> {
@@ -91,6 +94,33 @@ fn ten_nodes_get_even_shares() -> Result<()> {
             shares.check_even(10, 0.15)?;
         }
         Ok(())
+    })
+}
+
+/// After a boot, kube-proxy writes its IPv4 and IPv6 rules independently, and the agent may run in between.
+#[test]
+fn late_ipv6_rules_of_kube_proxy_leave_shares_even() -> Result<()> {
+    Lab::run(options_with_proxy(ProxyMode::Iptables), async |lab| {
+        let balanced = BalancedSite::start(&lab).await?;
+        let site = &balanced.site;
+        let server = site.create_service("late", "fd00:10:31::200:22", json!({})).await?;
+        site.wait_for_pods(server, &PODS).await?;
+
+        balanced.product.agents.get("w12").context("no agent")?.kill().await?;
+        lab.kill_proxy("w12").await?;
+        let remove_rules = "ip6tables-save -t nat >/run/lab/nat6; nft delete table ip6 nat";
+        lab.exec("w12", ["sh", "-ec", remove_rules]).await?;
+        lab.start_agent("w12").await?;
+        wait_for_ready_agent(&lab, "w12").await?;
+        sleep(STARTUP_WRITES).await;
+        lab.exec("w12", ["ip6tables-restore", "/run/lab/nat6"]).await?;
+
+        let load = Load::new(Clients::Crowd, server, 150);
+        wait_until("the Pod of w12 has its share", SHORT_TIMEOUT, async || {
+            let shares = load.run(&lab, Duration::from_secs(2)).await?;
+            shares.check_even(PODS.len(), 0.25)
+        })
+        .await
     })
 }
 

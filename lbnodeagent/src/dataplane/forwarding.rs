@@ -76,6 +76,8 @@ pub struct TableUpdate {
     pub shapes: BTreeSet<u32>,
     /// The distinct numbers of local Pods that ports have.
     pub local_pod_counts: BTreeSet<usize>,
+    /// The families in which kube-proxy's mark has appeared or changed, so that the rules that use it are outdated.
+    pub new_marks: BTreeSet<Family>,
 }
 
 /// The state of the paths to peers, according to probes and connections.
@@ -105,6 +107,8 @@ pub struct ForwardingCheckResult {
     pub counters: BTreeMap<Family, CounterValues>,
     /// The probes that were run.
     pub probes: Vec<(HopProbe, Result<(), ProbeFault>)>,
+    /// kube-proxy's masquerade mark in each family that has a table and such a mark.
+    pub marks: BTreeMap<Family, u32>,
 }
 
 #[derive(Debug)]
@@ -136,6 +140,10 @@ pub struct ForwardingPlanner {
     rotate_targets_at: Duration,
     /// The counters at the last check.
     last_counters: Option<BTreeMap<Family, CounterValues>>,
+    /// kube-proxy's marks at the last check.
+    last_marks: BTreeMap<Family, u32>,
+    /// See [`TableUpdate::new_marks`].
+    new_marks: BTreeSet<Family>,
     /// Until when addresses with the policy Local follow their Pods, because a connection had a helper.
     helper_hold_until: Option<Duration>,
     /// Until when the flow table is reported as full.
@@ -263,6 +271,12 @@ impl ForwardingPlanner {
             self.health.record_probe(now, probe, result);
         }
 
+        // After a boot, kube-proxy may write a family's rules after the agent has written its table.
+        let marks = check.marks.iter();
+        let new_marks = marks.filter(|(family, mark)| self.last_marks.get(family) != Some(mark));
+        self.new_marks.extend(new_marks.map(|(family, _)| *family));
+        self.last_marks.clone_from(&check.marks);
+
         // The counters of a table that an earlier process wrote do not begin at 0.
         let previous = self.last_counters.as_ref().unwrap_or(&check.counters);
         let zero = CounterValues::default();
@@ -313,7 +327,8 @@ impl ForwardingPlanner {
         let is_full_sync = mode != WriteMode::Update;
         let slot_rewrite = std::mem::take(&mut self.slot_rewrite);
         self.are_peers_stale |= self.peers.take_changed() || slot_rewrite == SlotRewrite::Due;
-        if !is_full_sync && !std::mem::take(&mut self.are_peers_stale) && !self.vips.has_changed() {
+        let has_new_mark = !self.new_marks.is_empty();
+        if !is_full_sync && !std::mem::take(&mut self.are_peers_stale) && !self.vips.has_changed() && !has_new_mark {
             return None;
         }
 
@@ -359,6 +374,7 @@ impl ForwardingPlanner {
             nodes: Arc::new(nodes),
             paths,
             have_peers_changed,
+            new_marks: std::mem::take(&mut self.new_marks),
             ..self.vips.take_changes(is_full_sync, rewrites_slots)
         };
 
@@ -370,7 +386,7 @@ impl ForwardingPlanner {
 
         let has_vips = !update.added.is_empty() || !update.removed.is_empty();
         let has_backends = update.replaces_backends || !update.backends.is_empty();
-        (has_vips || has_backends || have_peers_changed).then_some(update)
+        (has_vips || has_backends || have_peers_changed || has_new_mark).then_some(update)
     }
 
     fn compute_paths(&mut self, nodes: &ForwardingNodes) -> PeerReachability {

@@ -237,7 +237,7 @@ fn write_elements(table: NftTable, update: &TableUpdate, mark: Option<u32>, is_f
     if is_full_sync || !update.backends.is_empty() {
         chains.write_slot_chain(&update.shapes);
     }
-    if is_full_sync || !update.added.is_empty() {
+    if is_full_sync || !update.added.is_empty() || update.new_marks.contains(&table.family) {
         chains.write_local_pods_chain(&update.local_pod_counts, mark);
         chains.write_untranslated_chain(mark.is_some());
     }

@@ -161,6 +161,7 @@ impl PlannerFixture {
         let check = ForwardingCheckResult {
             counters: [(Family::V4, counters.iter().copied().collect())].into(),
             probes: probes.iter().map(|probe| (*probe, result)).collect(),
+            marks: BTreeMap::new(),
         };
         self.forwarder.finish_check(self.now, &check);
         probes
@@ -669,4 +670,28 @@ fn new_agent_gives_early_retry_and_resets_the_kernels_evidence() {
         changes.extend(update.map(|update| (second, update.paths.has_failed, update.paths.client_retries)));
     }
     assert_eq!(changes, [(0, true, 0), (20, false, 1)]);
+}
+
+#[test]
+fn new_mark_of_kube_proxy_rewrites_its_rules_once() {
+    let mut fixture = PlannerFixture::new();
+    let rows: [(&[_], Option<Family>); 7] = [
+        (&[], None),
+        (&[(Family::V4, 0x4000)], Some(Family::V4)),
+        (&[(Family::V4, 0x4000), (Family::V6, 0x4000)], Some(Family::V6)),
+        (&[(Family::V4, 0x4000), (Family::V6, 0x4000)], None),
+        (&[], None),
+        (&[(Family::V4, 0x4000)], Some(Family::V4)),
+        (&[(Family::V4, 0x2000)], Some(Family::V4)),
+    ];
+
+    for (marks, family) in rows {
+        let check = ForwardingCheckResult {
+            marks: marks.iter().copied().collect(),
+            ..ForwardingCheckResult::default()
+        };
+        fixture.forwarder.finish_check(fixture.now, &check);
+        let rewritten = fixture.apply_next_update().map(|update| update.new_marks);
+        assert_eq!(rewritten, family.map(|family| [family].into()), "{marks:?}");
+    }
 }
