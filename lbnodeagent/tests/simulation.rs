@@ -24,6 +24,7 @@
 //! `SIMULATION_TIMES=20` runs twenty times as many seeds.
 //!
 //! Enumerated cases have names. `SIMULATION_CASES=<regex>` selects them, and `SIMULATION_TRACE=1` prints their events.
+//! `SIMULATION_FIRST_SEED=<number>` gives all scenarios and cases new seeds.
 //!
 //! `SIMULATION_DIGESTS=<file>` appends a digest of each run's trace to a file. If a refactoring has changed no
 //! behaviour, the sorted files from before and after it are equal.

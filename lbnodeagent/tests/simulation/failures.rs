@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use super::harness::scenario::{FAULT_WINDOW, Scenario, SimOptions};
-use super::harness::{SECOND, Simulation, simulate};
+use super::harness::{SECOND, Simulation, simulate, simulate_seeds};
 
-#[test]
-fn random_failures_converge_with_short_outages() {
-    let options = |seed: u64| SimOptions {
+/// Routine announcements take up to 4 s per VIP and family.
+const REFRESH_TIME_PER_VIP: Duration = Duration::from_secs(4);
+
+fn random_failures(seed: u64) -> SimOptions {
+    SimOptions {
         // In larger clusters not every node probes every other one.
         nodes: if seed % 16 == 15 {
             8
@@ -18,18 +20,25 @@ fn random_failures_converge_with_short_outages() {
         loss_percent: [0, 0, 1, 5][usize::try_from(seed / 4 % 4).unwrap()],
         scenario: Scenario::RandomFailures,
         duration: Duration::from_secs(16),
-    };
+    }
+}
 
-    let outages = simulate(120, options, |sim| {
-        sim.assert_converged();
-        // A single failed node is replaced in a tenth of a second. If several fail or freeze together, the outage takes
-        // up to a second: the next candidate waits until gossip has removed those before it.
-        assert!(
-            sim.longest_outage < 2 * SECOND,
-            "seed {}: nobody for {:?}",
-            sim.seed,
-            sim.longest_outage
-        );
+fn check_random_failures(sim: &Simulation) {
+    sim.assert_converged();
+    // A single failed node is replaced in a tenth of a second. If several fail or freeze together, the outage takes
+    // up to a second: the next candidate waits until gossip has removed those before it.
+    assert!(
+        sim.longest_outage < 2 * SECOND + sim.rules.unnoticed_downtime,
+        "seed {}: nobody for {:?}",
+        sim.seed,
+        sim.longest_outage
+    );
+}
+
+#[test]
+fn random_failures_converge_with_short_outages() {
+    let outages = simulate(120, random_failures, |sim| {
+        check_random_failures(sim);
         (sim.longest_outage, sim.seed)
     });
 
@@ -42,6 +51,28 @@ fn random_failures_converge_with_short_outages() {
         outages[outages.len() * 99 / 100].0,
         &outages[outages.len().saturating_sub(5)..]
     );
+}
+
+/// One of two nodes reboots while the other's agent restarts. It briefly takes the other node's only IPv6 VIP.
+#[test]
+fn agents_that_restart_together_recover_with_the_next_announcement() {
+    simulate_seeds(&[1_798_750_104], random_failures, |sim| {
+        check_random_failures(sim);
+        assert!(
+            !sim.rules.unnoticed_downtime.is_zero(),
+            "the seed no longer shows this outage"
+        );
+        assert!(sim.longest_outage < REFRESH_TIME_PER_VIP, "{:?}", sim.longest_outage);
+    });
+}
+
+/// One node crashes. Within a second, another one's agent stops without being able to gossip.
+#[test]
+fn two_silent_nodes_get_three_kernel_probes_each() {
+    simulate_seeds(&[1_798_750_082], random_failures, |sim| {
+        check_random_failures(sim);
+        assert_eq!(sim.rules.peak_kernel_probes, 2 * 3);
+    });
 }
 
 #[test]

@@ -3,63 +3,28 @@
 //! After healing, each VIP must have exactly one holder, which the router and the Service know. No node may report an
 //! address conflict, the only report for which the allocator changes a Service's address. A pair may interrupt a VIP
 //! for as long as its two faults may one after the other. The exceptions are listed in [`DOUBLE_FAULT_OUTAGES`].
+//! Harmless faults must move no VIP.
 
+mod exceptions;
+
+use std::collections::BTreeSet;
 use std::fmt;
+use std::sync::Mutex;
 use std::time::Duration;
 
-use super::harness::cases::{Fault, Network, run_cases};
+use self::exceptions::{DOUBLE_FAULT_OUTAGES, PINNED_CASES, matching_rows};
+use super::harness::cases::{Fault, Network, fixed_seed, is_fixed_run, run_cases};
 use super::harness::rng::Rng;
 use super::harness::topology::Topology;
-use super::harness::{MS, SECOND, Simulation};
+use super::harness::{MS, SECOND, Simulation, run_all};
 
 const NODES: usize = 3;
 const PREEMPT_VALUES: [bool; 2] = [true, false];
 /// A node that has failed a health check repeatedly ranks last for a while. Its VIPs are served meanwhile.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// The agent can't act, while its node keeps serving.
-const AGENT_AWAY: &[Fault] = &[Fault::Kill, Fault::Stop, Fault::Pause, Fault::BlockedAgent];
-/// The node stops serving some or all of its VIPs.
-const NODE_DOWN: &[Fault] = &[
-    Fault::Disconnect,
-    Fault::NoCarrier,
-    Fault::NoIpv4,
-    Fault::NoIpv6,
-    Fault::Crash,
-    Fault::NoRouter,
-    Fault::ReceivesNothing,
-];
-
-/// A fault from the left and one from the right, in either order, may extend an outage by this many seconds. The first
-/// matching row applies.
-const DOUBLE_FAULT_OUTAGES: &[(&[Fault], &[Fault], u32)] = &[
-    // In a split brain, the router's choice fails, and the other side can't notice that. Unlike a real router, the
-    // simulated one never asks again, so the outage lasts until the split has healed and the owners have announced.
-    (&[Fault::Isolation], &[Fault::Crash], 14),
-    (&[Fault::Isolation], NODE_DOWN, 10),
-    (&[Fault::PeerCut], &[Fault::Stop], 8),
-    (&[Fault::PeerCut], NODE_DOWN, 5),
-    (&[Fault::Isolation], AGENT_AWAY, 3),
-    // An agent that has restarted while cut off answers heartbeats before it is able to announce its VIPs.
-    (&[Fault::Kill], &[Fault::Disconnect, Fault::ReceivesNothing], 8),
-    // Only the slower kernel probes detect the failure, or the missing agent is the one that has to react.
-    (&[Fault::Pause], &[Fault::NoIpv4, Fault::ReceivesNothing], 5),
-    (AGENT_AWAY, NODE_DOWN, 3),
-    (&[Fault::BlockedDetector], &[Fault::NoIpv4, Fault::ReceivesNothing], 2),
-    // A restarted agent doesn't know the absent one, or a VIP is assigned to an agent that is away.
-    (&[Fault::Kill], &[Fault::Kill], 6),
-    (AGENT_AWAY, AGENT_AWAY, 2),
-    (&[Fault::Drain], &[Fault::Kill, Fault::Pause], 1),
-    // The successor of the drained node doesn't get the gossip, or can't serve.
-    (&[Fault::Drain], &[Fault::NoIpv4], 5),
-    (&[Fault::Drain], &[Fault::NoRouter], 1),
-    // The last healthy node can't tell that it isn't the one that is cut off.
-    (&[Fault::ReceivesNothing], &[Fault::Disconnect], 2),
-    // Without gossip, the peers learn of the node's state only from its IPv6 heartbeats.
-    (&[Fault::NoIpv4], &[Fault::NoCarrier, Fault::NoIpv6], 1),
-    // Without preemption, a node that has just returned waits for a peer that it still misses.
-    (&[Fault::Isolation], &[Fault::PeerCut], 1),
-];
+/// Peers take over the VIPs of an agent that has been away for this long.
+const AGENT_RESTART_GRACE: Duration = Duration::from_secs(30);
 /// An agent behind a firewall takes all VIPs after 30 s, and soon releases them because it is isolated. Their owners
 /// announce them again within this time.
 const LATE_RECLAIM_TIME: Duration = Duration::from_secs(10);
@@ -67,7 +32,7 @@ const LATE_RECLAIM_TIME: Duration = Duration::from_secs(10);
 /// The longest time for which one fault may interrupt a VIP.
 fn outage_limit(fault: Fault, length: Duration, network: Network) -> Duration {
     let detection = match fault {
-        Fault::BlockedAgent if length > 30 * SECOND => LATE_RECLAIM_TIME,
+        Fault::BlockedAgent if length > AGENT_RESTART_GRACE => LATE_RECLAIM_TIME,
         Fault::Stop | Fault::Drain | Fault::LaggingWatches | Fault::NoApi | Fault::Kill | Fault::Pause => {
             return Duration::ZERO;
         }
@@ -90,8 +55,24 @@ fn outage_limit(fault: Fault, length: Duration, network: Network) -> Duration {
     detection + network.topology().takeover_delay
 }
 
+/// Whether the node keeps serving, and its peers have no reason to doubt that.
+fn is_harmless(fault: Fault, length: Duration) -> bool {
+    match fault {
+        Fault::LaggingWatches | Fault::NoApi => true,
+        Fault::Kill | Fault::Pause => length < AGENT_RESTART_GRACE,
+        _ => false,
+    }
+}
+
+/// Where the second fault of a pair occurs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SecondNode {
+    Same,
+    Other,
+}
+
 /// When the second fault of a pair begins.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Timing {
     /// While the first fault is being detected. The second fault heals last, after the 5 s timers.
     Detection,
@@ -118,7 +99,7 @@ enum Faults {
     Pair {
         first: Fault,
         second: Fault,
-        is_same_node: bool,
+        second_node: SecondNode,
         timing: Timing,
     },
 }
@@ -137,72 +118,101 @@ impl fmt::Display for Case {
             Faults::Pair {
                 first,
                 second,
-                is_same_node,
+                second_node,
                 timing,
             } => {
-                let node = if is_same_node { "same" } else { "other" };
+                let node = format!("{second_node:?}").to_lowercase();
                 write!(f, "{first:?}/{second:?}/{node}/{timing:?}")
             }
         }
     }
 }
 
+/// The rows of [`DOUBLE_FAULT_OUTAGES`] without which a case would have failed.
+type NeededRows = Mutex<BTreeSet<usize>>;
+
+/// What a case's faults may cause, apart from the exceptions.
+struct Expectation {
+    outage_limit: Duration,
+    is_harmless: bool,
+}
+
 impl Case {
-    fn run(&self, seed: u64) -> Simulation {
+    fn run(&self, seed: u64, needed_rows: &NeededRows) -> Simulation {
         let topology = Topology {
             preempt: self.preempt,
             ..self.network.topology()
         };
         let mut sim = Simulation::warmed_up(seed, NODES, topology);
-        let mut rng = Rng(seed);
+        sim.redirects.clear();
+        let expected = self.apply_faults(&mut sim);
+
+        let mut rows = matching_rows(self.faults);
+        let allowance = rows.iter().map(|(_, allowance)| *allowance).max().unwrap_or_default();
+        sim.run_until_converged(CONVERGENCE_TIMEOUT.max(allowance));
+
+        let (outage, limit) = (sim.longest_outage, expected.outage_limit + allowance);
+        assert!(outage <= limit, "an outage of {outage:.1?} exceeds {limit:?}");
+        if expected.is_harmless {
+            let moves = (sim.takeovers, sim.redirects.len());
+            assert_eq!(moves, (0, 0), "harmless faults have moved VIPs: {:?}", sim.redirects);
+        }
+
+        rows.retain(|(_, allowance)| outage <= expected.outage_limit + *allowance);
+        if outage > expected.outage_limit
+            && let [(row, _)] = rows[..]
+        {
+            needed_rows.lock().unwrap().insert(row);
+        }
+        sim
+    }
+
+    /// Runs until the last fault has healed.
+    fn apply_faults(&self, sim: &mut Simulation) -> Expectation {
+        let mut rng = Rng(sim.seed);
         let vips = sim.vips();
         let node = sim.holders(vips[rng.index_below(vips.len())])[0];
 
-        let limit = match self.faults {
+        match self.faults {
             Faults::Single(fault, length) => {
                 sim.inject(fault, node, Duration::ZERO, length);
                 sim.run_for(length);
-                outage_limit(fault, length, self.network)
+                Expectation {
+                    outage_limit: outage_limit(fault, length, self.network),
+                    is_harmless: is_harmless(fault, length),
+                }
             }
             Faults::Pair {
                 first,
                 second,
-                is_same_node,
+                second_node,
                 timing,
             } => {
                 let [first_length, offset, second_length] = timing.choose(&mut rng);
-                let distance = if is_same_node {
-                    0
-                } else {
-                    1 + rng.index_below(NODES - 1)
+                let distance = match second_node {
+                    SecondNode::Same => 0,
+                    SecondNode::Other => 1 + rng.index_below(NODES - 1),
                 };
                 sim.inject(first, node, Duration::ZERO, first_length);
                 sim.inject(second, (node + distance) % NODES, offset, second_length);
                 sim.run_for(first_length.max(offset + second_length));
 
-                outage_limit(first, first_length, self.network)
-                    + outage_limit(second, second_length, self.network)
-                    + listed_outage(first, second)
+                // An agent that starts while it or a peer is unresponsive doesn't know all owners, and takes their VIPs.
+                let starts_blind = matches!(
+                    (first, second, second_node, timing),
+                    (Fault::Kill, Fault::Pause, _, Timing::Detection)
+                        | (Fault::Kill, Fault::Kill, SecondNode::Other, Timing::Detection)
+                );
+                Expectation {
+                    outage_limit: outage_limit(first, first_length, self.network)
+                        + outage_limit(second, second_length, self.network),
+                    is_harmless: is_harmless(first, first_length)
+                        && is_harmless(second, second_length)
+                        && !starts_blind,
+                }
             }
-        };
-
-        sim.run_until_converged(CONVERGENCE_TIMEOUT);
-        assert!(
-            sim.longest_outage <= limit,
-            "an outage of {:.1?} exceeds {limit:?}",
-            sim.longest_outage
-        );
-        sim
+        }
     }
-}
-
-fn listed_outage(first: Fault, second: Fault) -> Duration {
-    let row = DOUBLE_FAULT_OUTAGES.iter().find(|(left, right, _)| {
-        [(first, second), (second, first)]
-            .iter()
-            .any(|(one, other)| left.contains(one) && right.contains(other))
-    });
-    row.map_or(Duration::ZERO, |(_, _, seconds)| SECOND * *seconds)
 }
 
 fn singles() -> Vec<Faults> {
@@ -217,10 +227,10 @@ fn pairs() -> Vec<Faults> {
     for first in Fault::ALL {
         for second in Fault::ALL {
             for timing in [Timing::Detection, Timing::Recovery, Timing::Expiry] {
-                pairs.extend([true, false].map(|is_same_node| Faults::Pair {
+                pairs.extend([SecondNode::Same, SecondNode::Other].map(|second_node| Faults::Pair {
                     first,
                     second,
-                    is_same_node,
+                    second_node,
                     timing,
                 }));
             }
@@ -229,7 +239,7 @@ fn pairs() -> Vec<Faults> {
     pairs
 }
 
-fn check(networks: &[Network], faults: &[Faults], stride: u64) {
+fn cases(networks: &[Network], faults: &[Faults]) -> Vec<Case> {
     let mut cases = Vec::new();
     for &faults in faults {
         for &network in networks {
@@ -240,7 +250,56 @@ fn check(networks: &[Network], faults: &[Faults], stride: u64) {
             }));
         }
     }
-    run_cases(cases, stride, Case::run);
+    cases
+}
+
+/// Returns the rows that were needed.
+fn check(networks: &[Network], faults: &[Faults], stride: u64) -> BTreeSet<usize> {
+    let needed_rows = NeededRows::default();
+    run_cases(cases(networks, faults), stride, |case, seed| {
+        case.run(seed, &needed_rows)
+    });
+    needed_rows.into_inner().unwrap()
+}
+
+fn check_pinned_cases() -> BTreeSet<usize> {
+    let needed_rows = NeededRows::default();
+    let mut pinned = cases(&Network::ALL, &pairs());
+    let first_seeds = |case: &Case| {
+        let name = case.to_string();
+        PINNED_CASES
+            .iter()
+            .filter(move |(other, _)| *other == name)
+            .map(|(_, seed)| *seed)
+    };
+    pinned.retain(|case| first_seeds(case).next().is_some());
+    assert_eq!(
+        pinned.iter().flat_map(first_seeds).count(),
+        PINNED_CASES.len(),
+        "a pinned case doesn't exist"
+    );
+
+    run_all(&pinned, |case| {
+        for first_seed in first_seeds(case) {
+            case.run(fixed_seed(case) + first_seed, &needed_rows);
+        }
+    });
+    needed_rows.into_inner().unwrap()
+}
+
+#[test]
+fn pinned_pairs_stay_within_their_limits() {
+    check_pinned_cases();
+}
+
+#[test]
+fn harmless_faults_move_no_vip() {
+    let faults = [Fault::NoApi, Fault::LaggingWatches, Fault::Kill, Fault::Pause];
+    check(
+        &[Network::Flat],
+        &faults.map(|fault| Faults::Single(fault, 6 * SECOND)),
+        1,
+    );
 }
 
 #[test]
@@ -258,7 +317,7 @@ fn router_learns_the_owner_that_was_undrained_behind_a_cut() {
     let faults = Faults::Pair {
         first: Fault::Drain,
         second: Fault::PeerCut,
-        is_same_node: true,
+        second_node: SecondNode::Same,
         timing: Timing::Detection,
     };
     check(&[Network::Flat], &[faults], 1);
@@ -296,11 +355,17 @@ fn every_single_fault_heals() {
 #[test]
 #[ignore = "too slow without optimisation: make simulation runs it"]
 fn every_pair_heals() {
-    check(&[Network::Flat], &pairs(), 1);
-}
+    let mut needed_rows = check(&[Network::Flat], &pairs(), 1);
+    needed_rows.extend(check(
+        &[Network::TwoLinks, Network::Vlan, Network::Delayed],
+        &pairs(),
+        20,
+    ));
 
-#[test]
-#[ignore = "too slow without optimisation: make simulation runs it"]
-fn pairs_heal_on_other_networks() {
-    check(&[Network::TwoLinks, Network::Vlan, Network::Delayed], &pairs(), 20);
+    if is_fixed_run() {
+        needed_rows.extend(check_pinned_cases());
+        let rows = DOUBLE_FAULT_OUTAGES.iter().enumerate();
+        let unused: Vec<_> = rows.filter(|(index, _)| !needed_rows.contains(index)).collect();
+        assert!(unused.is_empty(), "no case needs these exceptions: {unused:?}");
+    }
 }

@@ -267,6 +267,7 @@ impl Simulation {
             }
             SimEvent::MembershipUpdate { at, about } => self.update_membership(at, about),
             SimEvent::MetaUpdate { at, about } => {
+                self.record_missed_undrain(at, about);
                 let meta = self.nodes[about].meta.clone();
                 if self.can_gossip(at, about)
                     && let Some(current) = self.nodes[at].live_members.get_mut(&about)
@@ -321,17 +322,27 @@ impl Simulation {
     }
 }
 
+fn number_from_env(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|text| text.parse().unwrap())
+}
+
+/// 0 selects the fixed seeds.
+fn first_seed() -> u64 {
+    number_from_env("SIMULATION_FIRST_SEED").unwrap_or(0)
+}
+
+/// The number of runs, relative to the usual one.
+fn percent_of_runs() -> u64 {
+    number_from_env("SIMULATION_PERCENT").unwrap_or(100) * number_from_env("SIMULATION_TIMES").unwrap_or(1)
+}
+
 /// `count` seeds from `SIMULATION_FIRST_SEED` on, or only `SIMULATION_SEED`. `SIMULATION_TIMES` and `SIMULATION_PERCENT`
 /// scale the count. At least four seeds stay, since tests choose the size of the cluster by the seed.
 pub(crate) fn seeds(count: u64) -> Vec<u64> {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let percent = number("SIMULATION_PERCENT").unwrap_or(100) * number("SIMULATION_TIMES").unwrap_or(1);
-    let count = (count * percent / 100).max(count.min(4));
-    let first = number("SIMULATION_FIRST_SEED").unwrap_or(0);
-
-    match number("SIMULATION_SEED") {
+    let count = (count * percent_of_runs() / 100).max(count.min(4));
+    match number_from_env("SIMULATION_SEED") {
         Some(seed) => vec![seed],
-        None => (first..first + count).collect(),
+        None => (first_seed()..first_seed() + count).collect(),
     }
 }
 

@@ -9,7 +9,7 @@ use super::event::SimEvent;
 use super::scenario::{Illness, Scenario, SimOptions};
 use super::topology::{ROUTER, Topology};
 use super::watches::ApiFault;
-use super::{MS, SECOND, Simulation, run_all};
+use super::{MS, SECOND, Simulation, first_seed, percent_of_runs, run_all};
 
 /// The first conflict probes and health checks are over by then, and no agent is a newcomer.
 const WARM_UP: Duration = Duration::from_secs(6);
@@ -170,22 +170,31 @@ impl Simulation {
     }
 }
 
-/// Runs one in `stride` cases, or all whose names match the regular expression in `SIMULATION_CASES`. A case's name
-/// determines its seed and whether it is in the sample, so adding cases changes no others.
+/// Runs one in `stride` cases, or all whose names match the regular expression in `SIMULATION_CASES`. A case's name and
+/// `SIMULATION_FIRST_SEED` determine its seed and whether it is in the sample, so adding cases changes no others.
+/// A `SIMULATION_PERCENT` above 100 enlarges the sample.
 pub(crate) fn run_cases<C: Display + Sync>(mut cases: Vec<C>, stride: u64, run: impl Fn(&C, u64) -> Simulation + Sync) {
+    let seed_of = |case: &C| fixed_seed(case) + first_seed();
     if let Ok(pattern) = std::env::var("SIMULATION_CASES") {
         let pattern = regex::Regex::new(&pattern).unwrap();
         cases.retain(|case| pattern.is_match(&case.to_string()));
     } else {
-        cases.retain(|case| seed_of(case).is_multiple_of(stride));
-        assert!(!cases.is_empty(), "the sample is empty");
+        let stride = (stride * 100).div_ceil(percent_of_runs().max(100));
+        // Usually 0, but no seed may leave the sample empty.
+        let remainder = cases.iter().map(|case| seed_of(case) % stride).min().unwrap();
+        cases.retain(|case| seed_of(case) % stride == remainder);
     }
 
     run_all(&cases, |case| run(case, seed_of(case)).write_digest(&case.to_string()));
 }
 
+/// Whether [`run_cases`] runs its usual cases with their usual seeds.
+pub(crate) fn is_fixed_run() -> bool {
+    first_seed() == 0 && percent_of_runs() <= 100 && std::env::var_os("SIMULATION_CASES").is_none()
+}
+
 /// The upper half of the name's FNV-1a hash.
-fn seed_of(case: &impl Display) -> u64 {
+pub(crate) fn fixed_seed(case: &impl Display) -> u64 {
     let bytes = case.to_string().into_bytes().into_iter().map(u64::from);
     bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ byte).wrapping_mul(0x0100_0000_01b3)

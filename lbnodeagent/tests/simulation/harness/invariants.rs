@@ -60,6 +60,18 @@ impl Simulation {
             self.wrong_takeovers += 1;
             self.trace(|| format!("node{taker} takes {vip} from node{owner}, which is there"));
         }
+
+        let is_restarting = |node: &SimNode| {
+            let process = node.process.as_ref();
+            process.is_none_or(|process| node.generation > 1 && self.now < process.started + MAX_SETTLE_TIME)
+        };
+        let is_restarting_owner = |index: &usize| *index != taker && is_restarting(&self.nodes[*index]);
+        if is_restarting(&self.nodes[taker])
+            && let Some(owner) = self.holders(vip).into_iter().find(is_restarting_owner)
+            && !self.nodes[owner].announces(vip)
+        {
+            self.rules.unnoticed_takeovers.insert(vip, owner);
+        }
     }
 
     /// A node whose agent has been away for too long still has the VIPs that others take over. That warning is true.
@@ -118,7 +130,9 @@ impl Simulation {
                 let since = *self.unowned_since.entry(vip).or_insert(self.now);
                 self.longest_outage = self.longest_outage.max(self.now.saturating_sub(since));
             } else if let Some(since) = self.unowned_since.remove(&vip) {
-                self.trace(|| format!("outage of {vip} ends after {:.2?}", self.now.saturating_sub(since)));
+                let outage = self.now.saturating_sub(since);
+                self.longest_outage = self.longest_outage.max(outage);
+                self.trace(|| format!("outage of {vip} ends after {outage:.2?}"));
             }
         }
     }

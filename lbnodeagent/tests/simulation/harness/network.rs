@@ -254,7 +254,11 @@ impl Simulation {
     fn count_kernel_probe(&mut self, by: usize, at: usize, ip: IpAddr) {
         self.trace(|| format!("node{by} probes the kernel of node{at} for {ip}"));
         let is_lost = |other: &usize| {
-            (*other != by && self.nodes[*other].is_firewalled)
+            // Without gossip, peers can't tell a stopped agent from a failed node, even if its other family works.
+            let has_left_silently =
+                self.nodes[*other].process.is_none() && !self.are_connected(by, *other, 0, Family::V4);
+            has_left_silently
+                || (*other != by && self.nodes[*other].is_firewalled)
                 || (0..self.topology().links).any(|link| !self.are_connected(by, *other, link, Family::of(ip)))
         };
         let is_mass_failure = is_lost(&at) && (0..self.nodes.len()).filter(is_lost).count() > 1;
@@ -325,6 +329,9 @@ impl Simulation {
         if self.neighbor_cache.insert(vip, by) != Some(by) {
             self.trace(|| format!("the router sends {vip} to node{by}"));
             self.redirects.push((self.now, vip, by));
+            if self.rules.unnoticed_takeovers.get(&vip) == Some(&by) {
+                self.rules.unnoticed_takeovers.remove(&vip);
+            }
         }
     }
 

@@ -34,7 +34,9 @@ pub(crate) struct RuleMonitor {
     pub(crate) peak_frames: usize,
     /// The kinds of all frames since the end of `FAULT_WINDOW`.
     pub(crate) frame_kinds: BTreeSet<&'static str>,
-    all_frames: BTreeMap<(usize, Family), VecDeque<Duration>>,
+    all_frames: BTreeMap<(usize, Family), VecDeque<(Duration, &'static str)>>,
+    /// The most kernel probes of a node in a second and family, including bursts.
+    pub(crate) peak_kernel_probes: usize,
     /// The last time at which a VIP has moved, or may have.
     pub(crate) moved_at: Duration,
     /// The last alert about each node. Every other node then probes its kernel.
@@ -45,11 +47,19 @@ pub(crate) struct RuleMonitor {
     pub(crate) heartbeat_lost_at: BTreeMap<usize, Duration>,
     /// When nodes have heard claims from outside their gossip.
     pub(crate) outside_claims: BTreeSet<(usize, Duration)>,
+    /// Pairs of nodes of which one still considers the other drained.
+    missed_undrains: BTreeSet<(usize, usize)>,
     /// By when two holders of a VIP must agree.
     shared_until: BTreeMap<(IpAddr, usize, usize), Duration>,
     /// For how long each VIP has not served clients behind the router.
     downtime: BTreeMap<IpAddr, Duration>,
     unserved: Vec<IpAddr>,
+    /// VIPs that a restarted agent has taken from a node whose own agent was restarting, each with that node. An entry
+    /// lasts until the router learns that node again.
+    pub(crate) unnoticed_takeovers: BTreeMap<IpAddr, usize>,
+    /// For how long any of them was down afterwards, although its owner was back.
+    pub(crate) unnoticed_downtime: Duration,
+    has_unnoticed_outage: bool,
     checked_at: Duration,
 }
 
@@ -58,8 +68,10 @@ impl Simulation {
     pub(crate) fn count_frame(&mut self, node: usize, family: Family, kind: &'static str, is_burst: bool) {
         let (now, seed) = (self.now, self.seed);
         let all = self.rules.all_frames.entry((node, family)).or_default();
-        all.retain(|at| now < *at + SECOND);
-        all.push_back(now);
+        all.retain(|(at, _)| now < *at + SECOND);
+        all.push_back((now, kind));
+        let kernel_probes = all.iter().filter(|(_, kind)| *kind == "kernel").count();
+        self.rules.peak_kernel_probes = self.rules.peak_kernel_probes.max(kernel_probes);
         if now >= FAULT_WINDOW.1 {
             self.rules.peak_frames = self.rules.peak_frames.max(all.len());
             self.rules.frame_kinds.insert(kind);
@@ -112,14 +124,42 @@ impl Simulation {
         link_of(vip) > 0 && !self.nodes[former].holds(vip) && (0..self.nodes.len()).any(is_uninformed_owner)
     }
 
+    /// Whether an owner has adopted a VIP without knowing that the router sends it elsewhere. Its paced announcements
+    /// end that too (docs/failover-reference.md).
+    fn is_unnoticed_outage(&self, vip: IpAddr) -> bool {
+        let owner = self.rules.unnoticed_takeovers.get(&vip);
+        owner.is_some_and(|owner| self.holders(vip) == [*owner] && self.nodes[*owner].announces(vip))
+            && !self.is_served(vip)
+    }
+
+    /// Heartbeats don't say that a drain has ended, so both nodes keep a VIP until they can gossip again.
+    pub(crate) fn record_missed_undrain(&mut self, at: usize, about: usize) {
+        let seems_drained = self.nodes[at]
+            .live_members
+            .get(&about)
+            .is_some_and(|meta| meta.is_drained);
+        if seems_drained && !self.nodes[about].meta.is_drained && !self.can_gossip(at, about) {
+            self.rules.missed_undrains.insert((at.min(about), at.max(about)));
+        }
+    }
+
     pub(crate) fn check_rules(&mut self) {
+        let mut missed_undrains = std::mem::take(&mut self.rules.missed_undrains);
+        missed_undrains.retain(|(first, second)| !self.can_gossip(*first, *second));
+        self.rules.missed_undrains = missed_undrains;
+
         let elapsed = self
             .now
             .saturating_sub(std::mem::replace(&mut self.rules.checked_at, self.now));
         for vip in &self.rules.unserved {
             *self.rules.downtime.entry(*vip).or_default() += elapsed;
         }
-        let is_down = |vip: &IpAddr| !self.is_served(*vip) && !self.awaits_refresh(*vip);
+        if self.rules.has_unnoticed_outage {
+            self.rules.unnoticed_downtime += elapsed;
+        }
+        self.rules.has_unnoticed_outage = self.vips.iter().any(|vip| self.is_unnoticed_outage(*vip));
+        let is_down =
+            |vip: &IpAddr| !self.is_served(*vip) && !self.awaits_refresh(*vip) && !self.is_unnoticed_outage(*vip);
         self.rules.unserved = self.vips().into_iter().filter(is_down).collect();
 
         let before = std::mem::take(&mut self.rules.shared_until);
@@ -166,7 +206,12 @@ impl Simulation {
                 || [first, second].iter().all(|node| self.nodes[*node].generation == 1)
                 || (probes(first, second) && probes(second, first))
         };
-        pairs.filter(is_connected).filter(know_each_other).collect()
+        let agree_on_drain = |&(_, first, second): &_| !self.rules.missed_undrains.contains(&(first, second));
+        pairs
+            .filter(is_connected)
+            .filter(know_each_other)
+            .filter(agree_on_drain)
+            .collect()
     }
 
     /// One holder needs no ranking by health. Cuts are exempt: without ranks, the sides of a split cannot agree.
