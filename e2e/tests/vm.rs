@@ -5,6 +5,7 @@
 //! minutes on a quiet machine.
 
 mod bond;
+mod hung_pod;
 
 use std::net::SocketAddr;
 use std::time::Duration;
