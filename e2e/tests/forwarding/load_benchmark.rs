@@ -30,7 +30,10 @@ function done(summary, latency)
   for pod, count in pairs(worker:get("pods")) do print("pod", pod, count) end
 end"#;
 /// The least share of plain layer 2's rate that the default must reach.
-const MIN_RATE_RATIO: f64 = 0.7;
+const MIN_CLUSTER_RATIO: f64 = 0.7;
+/// With `Local`, plain layer 2 uses only the owner's Pod and saves the hop. The other Pods add no capacity here, because
+/// all nodes share the same CPUs.
+const MIN_LOCAL_RATIO: f64 = 0.5;
 /// Entries of all sets, for each connection per second.
 const MAX_ENTRIES_PER_RATE: f64 = 15.0;
 
@@ -129,13 +132,17 @@ fn short_connections_from_wrk_to_nginx() -> Result<()> {
         BalancedSite::start(&lab).await?;
         start_nginx(&lab).await?;
         std::fs::write(lab.host_path(WRK_SCRIPT_PATH), WRK_SCRIPT)?;
+        // wrk closes first more often if the Pod is a hop away. Without reuse, TIME_WAIT would block many of the ports
+        // that hash to the owner's peers.
+        lab.exec("client", ["sysctl", "-qw", "net.ipv4.tcp_tw_reuse=1"]).await?;
+
         let w11 = json!({"matchLabels": {"kubernetes.io/hostname": lab.node("w11")?.name}});
         let plain = GroupManifest::local("plain", "10.31.201.0/24", "10.31.0.0/16")
             .field("directServerReturn", false)
             .field("preferredNodes", json!([{"weight": 1, "preference": w11}]));
         lab.apply(&plain).await?;
 
-        for (policy, host) in [("Cluster", 31), ("Local", 32)] {
+        for (policy, host, min_ratio) in [("Cluster", 31, MIN_CLUSTER_RATIO), ("Local", 32, MIN_LOCAL_RATIO)] {
             let default = create_service(&lab, "default", policy, &format!("10.31.200.{host}")).await?;
             let twin = create_service(&lab, "plain", policy, &format!("10.31.201.{host}")).await?;
             let (mut default_rounds, mut twin_rounds) = (Vec::new(), Vec::new());
@@ -151,7 +158,7 @@ fn short_connections_from_wrk_to_nginx() -> Result<()> {
             println!("{policy}: {ratio:.2} times the rate, {latency_ratio:.2} times the p99 latency");
 
             default.shares.check_even(PODS.len(), 0.1)?;
-            ensure!(ratio >= MIN_RATE_RATIO, "the default is much slower");
+            ensure!(ratio >= min_ratio, "the default is much slower");
             let is_small = f64::from(default.entries) < MAX_ENTRIES_PER_RATE * default.per_second;
             ensure!(is_small, "the table keeps closed connections");
         }
