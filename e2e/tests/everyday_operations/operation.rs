@@ -18,6 +18,7 @@ use crate::fixtures::{
     Clients, KubectlQuery, LONG_TIMEOUT, Load, PausedPod, VERY_LONG_TIMEOUT, apply_with_retries, exclude_node,
     get_field, wait_for_ready_agent,
 };
+use crate::routing::flows::MULTIPATH_HASH_SCRIPT;
 use crate::vlan::site::run_script;
 
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
@@ -122,6 +123,7 @@ impl<'a> Cluster<'a> {
             self.excluded_nodes.insert(control_plane);
         }
 
+        lab.exec("router", ["sh", "-ec", MULTIPATH_HASH_SCRIPT]).await?;
         lab.install().await?;
         self.allocator = Some(lab.start_allocator().await?);
         for node in lab.nodes() {

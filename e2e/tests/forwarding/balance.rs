@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::networks::{LAN_PREFIXES, PODS, filter_script};
 use super::site::ForwardingFixture;
 use crate::fixtures::{
-    Clients, KubectlQuery, Load, PausedPod, SHORT_TIMEOUT, add_crowd, options_with_nodes, options_with_proxy,
-    wait_for_ready_agent,
+    Clients, KubectlQuery, Load, PausedPod, PodShares, SHORT_TIMEOUT, add_crowd, options_with_nodes,
+    options_with_proxy, wait_for_ready_agent,
 };
 
 const PROXY: Clients = Clients::Single("outside");
@@ -88,7 +88,15 @@ fn ten_nodes_get_even_shares() -> Result<()> {
         for server in [site.cluster, site.local] {
             let load = Load::new(Clients::Crowd, server, 600);
             load.run(&lab, Duration::from_secs(2)).await?;
-            let shares = load.run(&lab, Duration::from_secs(25)).await?;
+            // A busy machine lowers the rate, and a smaller sample would exceed the tolerance by chance.
+            let mut shares = PodShares::default();
+            while shares.answered.values().sum::<u32>() < 12_000 {
+                let sample = load.run(&lab, Duration::from_secs(5)).await?;
+                ensure!(!sample.answered.is_empty(), "{server} does not respond");
+                for (pod, count) in sample.answered {
+                    *shares.answered.entry(pod).or_default() += count;
+                }
+            }
 
             println!("{server}: {:.2?}", shares.range(10));
             shares.check_even(10, 0.15)?;

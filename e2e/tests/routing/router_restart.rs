@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use e2e::{Lab, LabOptions, SpeakerKind, wait_until};
+use lbnodeagent::bgp::status::REPORT_DELAY;
 use serde_json::json;
 
 use super::daemon_site::{DaemonSite, restart_helper_config, wait_for_sessions};
@@ -25,6 +26,9 @@ fn daemons_reconnect_after_graceful_restart_of_router() -> Result<()> {
         let router = lab.start_speaker(SpeakerKind::Bird, "router", &config).await?;
         wait_for_sessions(&router, 4).await?;
         site.wait_for_routes(&["w11", "w12"]).await?;
+
+        // The first router may have sent a SYN. A sidecar opens port 179 if the session is down that long afterwards.
+        tokio::time::sleep(REPORT_DELAY.mul_f32(1.5)).await;
 
         router.run_cli("graceful restart").await?;
         wait_until("the router's daemon has ended", WAIT_TIMEOUT, async || {
