@@ -15,6 +15,7 @@ use std::time::Duration;
 use self::exceptions::{DOUBLE_FAULT_OUTAGES, PINNED_CASES, matching_rows};
 use super::harness::cases::{Fault, Network, fixed_seed, is_fixed_run, run_cases};
 use super::harness::rng::Rng;
+use super::harness::scenario::AGENT_RESTART_GRACE;
 use super::harness::topology::Topology;
 use super::harness::{MS, SECOND, Simulation, run_all};
 
@@ -23,8 +24,6 @@ const PREEMPT_VALUES: [bool; 2] = [true, false];
 /// A node that has failed a health check repeatedly ranks last for a while. Its VIPs are served meanwhile.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Peers take over the VIPs of an agent that has been away for this long.
-const AGENT_RESTART_GRACE: Duration = Duration::from_secs(30);
 /// An agent behind a firewall takes all VIPs after 30 s, and soon releases them because it is isolated. Their owners
 /// announce them again within this time.
 const LATE_RECLAIM_TIME: Duration = Duration::from_secs(10);
@@ -131,8 +130,8 @@ impl fmt::Display for Case {
 /// The rows of [`DOUBLE_FAULT_OUTAGES`] without which a case would have failed.
 type NeededRows = Mutex<BTreeSet<usize>>;
 
-/// What a case's faults may cause, apart from the exceptions.
-struct Expectation {
+/// The limits for a case, before any allowance from [`DOUBLE_FAULT_OUTAGES`] is added.
+struct CaseLimits {
     outage_limit: Duration,
     is_harmless: bool,
 }
@@ -168,7 +167,7 @@ impl Case {
     }
 
     /// Runs until the last fault has healed.
-    fn apply_faults(&self, sim: &mut Simulation) -> Expectation {
+    fn apply_faults(&self, sim: &mut Simulation) -> CaseLimits {
         let mut rng = Rng(sim.seed);
         let vips = sim.vips();
         let node = sim.holders(vips[rng.index_below(vips.len())])[0];
@@ -177,7 +176,7 @@ impl Case {
             Faults::Single(fault, length) => {
                 sim.inject(fault, node, Duration::ZERO, length);
                 sim.run_for(length);
-                Expectation {
+                CaseLimits {
                     outage_limit: outage_limit(fault, length, self.network),
                     is_harmless: is_harmless(fault, length),
                 }
@@ -198,17 +197,17 @@ impl Case {
                 sim.run_for(first_length.max(offset + second_length));
 
                 // An agent that starts while it or a peer is unresponsive doesn't know all owners, and takes their VIPs.
-                let starts_blind = matches!(
+                let misses_owners = matches!(
                     (first, second, second_node, timing),
                     (Fault::Kill, Fault::Pause, _, Timing::Detection)
                         | (Fault::Kill, Fault::Kill, SecondNode::Other, Timing::Detection)
                 );
-                Expectation {
+                CaseLimits {
                     outage_limit: outage_limit(first, first_length, self.network)
                         + outage_limit(second, second_length, self.network),
                     is_harmless: is_harmless(first, first_length)
                         && is_harmless(second, second_length)
-                        && !starts_blind,
+                        && !misses_owners,
                 }
             }
         }

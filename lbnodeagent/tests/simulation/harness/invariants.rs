@@ -9,13 +9,12 @@ use crds::event::Reason;
 use lbnodeagent::agent::{Effect, Job};
 
 use super::node::{DUMMY_LINK, SimNode, agent_time};
-use super::scenario::FAULT_WINDOW;
+use super::scenario::{AGENT_RESTART_GRACE, FAULT_WINDOW};
 use super::topology::ROUTED_VIP;
 use super::{MS, Simulation};
 
 /// Longest wait for peers of a node that has just started, or whose subnet is back.
 const MAX_SETTLE_TIME: Duration = Duration::from_secs(4);
-const AGENT_RESTART_GRACE: Duration = Duration::from_secs(30);
 /// A cluster has converged if nothing moves for this long. Conflict probes and the closed-port overrule take 5 s.
 const STABLE_TIME: Duration = Duration::from_secs(7);
 

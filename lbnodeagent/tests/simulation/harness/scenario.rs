@@ -7,6 +7,8 @@ use super::topology::Topology;
 /// Values of the label `place`. All but the last are selected, and the first is preferred.
 pub(crate) const TIERS: [&str; 3] = ["first", "second", "excluded"];
 pub(crate) const ALLOCATOR_DOWNTIME: Duration = Duration::from_secs(90);
+/// Peers take over the VIPs of an agent that has been away for this long.
+pub(crate) const AGENT_RESTART_GRACE: Duration = Duration::from_secs(30);
 /// Longer than a killed agent may be away.
 pub(crate) const IMAGE_PULL_TIME: Duration = Duration::from_mins(1);
 /// When faults begin. By its start, agents run and the VIPs have owners.
