@@ -1136,7 +1136,7 @@ spec:
         prometheus.io/port: '7473'
         prometheus.io/scrape: 'true'
         # Agents read the key from their environment, so a new key needs new Pods.
-        checksum/memberlist: 11da79fb37b4a07cfa312c7ee919807183806352e63237ba6ed4bef05af6e416
+        checksum/memberlist: 39951ff46118cb497363ac1437c4c7399cb1dab88565dbab0ef494fcdc4ceded
     spec:
       serviceAccountName: lbnodeagent
       imagePullSecrets:
