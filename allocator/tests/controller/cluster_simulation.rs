@@ -399,6 +399,16 @@ impl ClusterSimulation {
         None
     }
 
+    /// Whether another Service pins this address or waits to get it back.
+    fn is_wanted_by_other(&self, ip: IpAddr, key: &ServiceKey) -> bool {
+        self.services().iter().any(|(other, service)| {
+            let ParsedService::Request(request) = request::parse_service(service, &Classes::default()) else {
+                return false;
+            };
+            other != key && (request.pinned.contains(&ip) || request.former.contains(&ip))
+        })
+    }
+
     /// Checks that each new address is exclusive or validly shared, and comes from the right range.
     fn check_grant(&self, service: &Service, request: &AddressRequest, after: &Service) -> Result<(), TestCaseError> {
         let model = self.holders_by_address();
@@ -462,39 +472,62 @@ impl ClusterSimulation {
                 GROUP_NAMES.iter().find(contains_pin).copied()
             });
             let group = group.or(request.groups.first().map(String::as_str)).unwrap();
-            let ranges = self.group_ranges(group, family).unwrap_or_default();
+            self.check_search_order(request, group, ip)?;
+        }
+        Ok(())
+    }
 
+    /// Checks that `ip` is the free address that the group must assign next.
+    fn check_search_order(&self, request: &AddressRequest, group: &str, ip: IpAddr) -> Result<(), TestCaseError> {
+        let model = self.holders_by_address();
+        let mut ranges = self.group_ranges(group, Family::of(ip)).unwrap_or_default();
+        if request.former.contains(&ip) {
+            prop_assert!(ranges.concat().contains(&ip), "the former {ip} is not in {group}");
+            return Ok(());
+        }
+
+        // A Service that has lost its former address searches from the top, and avoids the subnet's own address.
+        let is_from_top = !request.former.is_empty();
+        if is_from_top {
+            ranges.reverse();
+            for range in &mut ranges {
+                range.reverse();
+            }
+        }
+        let is_skipped = |other: &IpAddr| {
+            let is_avoided = is_from_top && [ipv4_address(0), ipv6_address(0)].contains(other);
+            *other != ip && (is_avoided || self.is_wanted_by_other(*other, &request.service))
+        };
+        let is_available = |ip: &IpAddr| !model.contains_key(ip) && !is_skipped(ip);
+
+        let spec = &self.cluster.groups[&("purelb".into(), group.into())].spec;
+        let pools = &spec.remote.as_ref().unwrap().pools;
+        if request.multi_pool.unwrap_or(pools.multi_pool == Some(true)) && request.pinned.is_empty() {
             // A Service's own addresses count as free when it moves: it could have kept them.
             let is_free = |ip: &&IpAddr| {
-                model
-                    .get(*ip)
-                    .is_none_or(|holders| holders.iter().all(|h| h.key == holder.key))
+                let mut holders = model.get(*ip).into_iter().flatten();
+                holders.all(|holder| holder.key == request.service) && !is_skipped(ip)
             };
-            let free: Vec<Option<IpAddr>> = ranges.iter().map(|range| range.iter().find(is_free).copied()).collect();
-            let is_allocated = |ip: &IpAddr| model.contains_key(ip);
-
-            let mode = &self.cluster.groups[&("purelb".into(), group.into())]
-                .spec
-                .remote
-                .as_ref()
-                .unwrap();
-            let is_multi_pool = request.multi_pool.unwrap_or(mode.pools.multi_pool == Some(true));
-            if is_multi_pool && request.pinned.is_empty() {
-                prop_assert!(
-                    free.contains(&Some(ip)),
-                    "{ip} is not the first free of any range: {free:?}"
-                );
-            } else if mode.pools.balance_pools == Some(true) {
-                let used = |range: &&Vec<IpAddr>| range.iter().filter(|ip| is_allocated(ip)).count();
-                let emptiest = ranges.iter().filter(|range| used(range) < range.len()).min_by_key(used);
-                prop_assert!(
-                    emptiest.is_some_and(|range| range.contains(&ip)),
-                    "{ip} is not of {emptiest:?}"
-                );
+            let free: Vec<_> = ranges.iter().map(|range| range.iter().find(is_free)).collect();
+            prop_assert!(
+                free.contains(&Some(&ip)),
+                "{ip} is not the first free of any range: {free:?}"
+            );
+        } else if pools.balance_pools == Some(true) {
+            let used = |range: &&Vec<IpAddr>| range.iter().filter(|ip| model.contains_key(ip)).count();
+            let candidates = ranges.iter().filter(|range| range.iter().any(is_available));
+            let emptiest = if is_from_top {
+                candidates.max_by_key(|range| range.len() - used(range))
             } else {
-                let first = ranges.iter().flatten().find(|ip| !is_allocated(ip));
-                prop_assert_eq!(first, Some(&ip), "not the first free address of {}", group);
-            }
+                candidates.min_by_key(used)
+            };
+            prop_assert!(
+                emptiest.is_some_and(|range| range.contains(&ip)),
+                "{ip} is not of {emptiest:?}"
+            );
+        } else {
+            let first = ranges.iter().flatten().find(|ip| is_available(ip));
+            prop_assert_eq!(first, Some(&ip), "not the first free address of {}", group);
         }
         Ok(())
     }
@@ -548,7 +581,9 @@ impl ClusterSimulation {
         for (ip, holders) in &model {
             for (i, holder) in holders.iter().enumerate() {
                 for other in &holders[i + 1..] {
-                    if holder.may_share(other) {
+                    // A conflict between two Services of another class is left to their controller.
+                    let is_foreign = |holder: &ExpectedHolder| is_of_another_class(&self.services()[&holder.key]);
+                    if holder.may_share(other) || (is_foreign(holder) && is_foreign(other)) {
                         continue;
                     }
                     // If a Service changed its sharing key and no other address is free, it may stay as long as no
@@ -925,6 +960,80 @@ fn sharing_partner_ends_waiting_reevaluation() -> Result<(), TestCaseError> {
 
     simulation.run_action(&put_service(1, 1, 2, 2), IMMEDIATE)?;
     prop_assert!(!ClusterSimulation::is_waiting(&simulation.services()[&numbered_key(0)]));
+    Ok(())
+}
+
+const fn put_ipv6_service(index: u8, sharing_key: u8, ports: u8, pin: Option<u8>) -> ClusterAction {
+    let spec = ServiceParams {
+        group: 0,
+        families: 1,
+        sharing_key,
+        ports,
+        pin,
+        multi_pool: false,
+    };
+    ClusterAction::PutService { index, spec }
+}
+
+#[test]
+fn conflict_between_services_of_another_class_is_left_alone() -> Result<(), TestCaseError> {
+    let mut simulation = ClusterSimulation::with_default_group();
+    for action in [
+        put_ipv6_service(0, 3, 1, None),
+        put_ipv6_service(1, 3, 2, None),
+        ClusterAction::ChangeClass { index: 1 },
+        ClusterAction::LoseWrites {
+            is_response_lost: false,
+        },
+        put_ipv6_service(0, 0, 1, None),
+        ClusterAction::ChangeClass { index: 0 },
+        ClusterAction::Recover,
+    ] {
+        simulation.run_action(&action, IMMEDIATE)?;
+    }
+
+    let addresses = [0, 1].map(|index| ingress(&simulation.services()[&numbered_key(index)]));
+    prop_assert_eq!(addresses, [[ipv6_address(0)]; 2]);
+    Ok(())
+}
+
+#[test]
+fn service_that_lost_its_address_gets_the_highest_free_one() -> Result<(), TestCaseError> {
+    let pools = GroupParams {
+        v4: Vec::new(),
+        v6: Some((0, 3)),
+        mode: 0,
+    };
+    let mut simulation = ClusterSimulation::with_default_group();
+    for action in [
+        put_ipv6_service(0, 3, 1, None),
+        put_ipv6_service(1, 3, 2, None),
+        ClusterAction::DeleteGroup { name: 0 },
+        put_ipv6_service(1, 0, 1, None),
+        ClusterAction::PutGroup { name: 0, pools },
+    ] {
+        simulation.run_action(&action, IMMEDIATE)?;
+    }
+
+    prop_assert_eq!(ingress(&simulation.services()[&numbered_key(1)]), [ipv6_address(3)]);
+    Ok(())
+}
+
+/// A Service that returns from another class releases its address and needs a new one in the same step.
+#[test]
+fn released_address_goes_to_the_service_that_pins_it() -> Result<(), TestCaseError> {
+    let mut simulation = ClusterSimulation::with_default_group();
+    for action in [
+        put_ipv6_service(2, 0, 1, None),
+        ClusterAction::ChangeClass { index: 2 },
+        put_ipv6_service(0, 0, 1, Some(0)),
+        ClusterAction::ChangeClass { index: 2 },
+    ] {
+        simulation.run_action(&action, IMMEDIATE)?;
+    }
+
+    let addresses = [0, 2].map(|index| ingress(&simulation.services()[&numbered_key(index)]));
+    prop_assert_eq!(addresses, [[ipv6_address(0)], [ipv6_address(1)]]);
     Ok(())
 }
 
