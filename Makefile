@@ -398,8 +398,8 @@ slow-tests: needs-test kubernetes ## Test the upgrade from 0.1, and the log of `
 new-seeds: first_seed := $(or $(SEED),$(shell date +%s))
 new-seeds: needs-compile needs-rust ## Run property tests with a new seed, and the simulations with five times as many new ones (SEED=1 repeats a run)
 	export SIMULATION_FIRST_SEED=$(first_seed) PROPTEST_RNG_SEED=$(first_seed) SIMULATION_PERCENT=500; status=0; \
-	$(cargo_test) --quiet --no-fail-fast --lib --test controller || status=1; \
-	cargo test $(optimised) || status=1; \
+	$(cargo_test) --quiet --no-fail-fast --lib || status=1; \
+	cargo test $(optimised) --no-fail-fast --test controller || status=1; \
 	exit $$status
 
 fuzz: needs-compile ## Fuzz the parsers of untrusted input (SECONDS=20 for each, TARGET=pool for one)
