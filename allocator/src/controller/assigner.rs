@@ -299,6 +299,7 @@ impl StatusPatchBuilder<'_> {
         let key = &self.service.key;
         if self.ctx.ledger.hold_addresses(key, &retained, &request.claim) {
             self.ctx.free_addresses_changed();
+            retry_partners(self.ctx, self.unapplied, key, &request.claim);
         }
         self.apply_refusal(refusal, retained)
     }

@@ -1019,6 +1019,39 @@ fn service_that_lost_its_address_gets_the_highest_free_one() -> Result<(), TestC
     Ok(())
 }
 
+/// The sharing key arrives during a write that fails, and the Service's new request is refused.
+#[test]
+fn partner_learns_of_a_sharing_key_that_was_set_during_a_failed_write() -> Result<(), TestCaseError> {
+    let spec = ServiceParams {
+        group: 1,
+        families: 0,
+        sharing_key: 3,
+        ports: 1,
+        pin: None,
+        multi_pool: false,
+    };
+    let mut simulation = ClusterSimulation::with_default_group();
+    for (action, delivery) in [
+        (put_ipv6_service(1, 0, 1, None), IMMEDIATE),
+        (put_ipv6_service(0, 3, 1, None), IMMEDIATE),
+        (
+            ClusterAction::LoseWrites {
+                is_response_lost: false,
+            },
+            IMMEDIATE,
+        ),
+        (ClusterAction::ReEvaluate { index: 1 }, WatchDelivery::Delayed),
+        (ClusterAction::PutService { index: 1, spec }, IMMEDIATE),
+        (ClusterAction::Recover, IMMEDIATE),
+    ] {
+        simulation.run_action(&action, delivery)?;
+    }
+
+    let condition = condition::allocated_condition(&simulation.services()[&numbered_key(0)]).unwrap();
+    prop_assert!(condition.message.contains("sharing key"), "{condition:?}");
+    Ok(())
+}
+
 /// A Service that returns from another class releases its address and needs a new one in the same step.
 #[test]
 fn released_address_goes_to_the_service_that_pins_it() -> Result<(), TestCaseError> {
