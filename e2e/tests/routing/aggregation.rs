@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use e2e::routing_daemon_pods::node_path;
 use e2e::{
     BgpSpeaker, GroupManifest, Lab, Process, ProxyMode, ServiceManifest, Signal, SpeakerKind, assert_stays, wait_until,
 };
@@ -110,6 +111,17 @@ async fn wait_for_address(lab: &Lab, address: &str) -> Result<()> {
     .await
 }
 
+/// FRR 10 can lose the host route of a VIP that was aggregated. The sidecar prevents that for prefixes that it has seen.
+async fn wait_until_frr_sidecar_has_seen(lab: &Lab, prefixes: &str) -> Result<()> {
+    let file = lab.host_path(&node_path(lab.node("w12")?, "/empty/configuration/seen-subnets.json"));
+    wait_until(&format!("the sidecar has seen {prefixes}"), LONG_TIMEOUT, async || {
+        let seen = std::fs::read_to_string(&file)?;
+        ensure!(prefixes.split(' ').all(|prefix| seen.contains(prefix)), "{seen}");
+        Ok(())
+    })
+    .await
+}
+
 /// Reads BIRD's counters, which also show a route that was withdrawn again.
 async fn check_no_update_received(bird: &BgpSpeaker) -> Result<()> {
     let output = bird.run_cli("show protocols all \"bgp*\"").await?;
@@ -145,6 +157,7 @@ fn aggregation_edit_leaks_no_route_to_excluded_neighbor() -> Result<()> {
         for sidecar in &sidecars {
             sidecar.signal(Signal::SIGCONT);
         }
+        wait_until_frr_sidecar_has_seen(&lab, NARROW_ROUTES).await?;
 
         for (ipv4, ipv6, expected) in [("/32", "/128", HOST_ROUTES), ("default", "default", SUBNET_ROUTES)] {
             lab.apply(&restricted(ipv4, ipv6)).await?;
