@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::Family;
-use decisions::placement::plan::CandidateNode;
+use decisions::placement::plan::{CandidateNode, DepartureAge, MemberState};
 use lbnodeagent::liveness::detector::packet::node_id;
 use lbnodeagent::liveness::detector::{
     DETECTOR_PORT, FailureDetector, IncomingProbe, OutgoingMessage, PeerState, PeerStates, ProbeAssignment, ProbeMode,
@@ -99,18 +99,19 @@ impl LargeSegment {
         let (probers, others): (Vec<_>, Vec<_>) = assigned.into_iter().partition(is_prober);
         assert_eq!(probers.len(), PROBERS_PER_TARGET.min(names.len()));
 
-        // These take over from it.
-        let successors = others.into_iter().take(MAX_SUCCESSORS).map(|assignment| {
-            let dead_targets = assignment.keys().filter(|target| target.node == DEAD_NODE);
-            let dead = dead_targets.map(|target| (target.clone(), None)).collect();
-            probe_assignment::add_owner_targets(&assignment, &dead)
-        });
-
+        let successors = others.iter().take(MAX_SUCCESSORS).map(as_successor);
         let sampled = probers.into_iter().chain(successors);
         let (probers, sent): (Vec<SimProber>, Vec<usize>) = sampled.map(|assignment| warm_up(&assignment)).unzip();
         let packets_per_node = sent.iter().sum::<usize>() / probers.len();
         (probers, packets_per_node)
     }
+}
+
+/// The targets of a node that takes over VIPs from [`DEAD_NODE`].
+fn as_successor(assignment: &ProbeAssignment) -> ProbeAssignment {
+    let dead_targets = assignment.keys().filter(|target| target.node == DEAD_NODE);
+    let dead = dead_targets.map(|target| (target.clone(), None)).collect();
+    probe_assignment::add_owner_targets(assignment, &dead)
 }
 
 /// A failure detector, and the agents that it probes.
@@ -319,5 +320,49 @@ fn rack_failure_is_detected_in_waves() {
         println!("{row} of 12 nodes: missed after {median:?} at the median, {worst:?} at worst");
         let reassignments = u32::try_from((row - 1).div_ceil(PROBERS_PER_TARGET)).unwrap();
         assert!(worst < 160 * MS * (1 + reassignments), "{row} nodes: {worst:?}");
+    }
+}
+
+/// A cable loses contact briefly, and then for good. The first alert has used up the standby's kernel probes, so its
+/// check after the second one is inconclusive. The gossip then drops the node, which must not postpone the next check.
+#[test]
+fn death_just_after_an_alert_is_detected_at_every_ring_position() {
+    let member = LargeSegment::new(30);
+    let mut departed = LargeSegment::new(30);
+    departed.candidates.get_mut(DEAD_NODE).unwrap().state = MemberState::Departed(DepartureAge::JustNow);
+    departed.live_members.remove(DEAD_NODE);
+
+    let detection_time = |standby: &str, first_cut: u32, death: u32, departure: u32| {
+        let (mut prober, _) = warm_up(&as_successor(&member.assign(standby, &PeerStates::new())));
+        let detected_at = (0..20_000).find(|&millisecond| {
+            let now = WARMUP_TIME + MS * millisecond;
+            if [0, death + 75].contains(&millisecond) {
+                prober.detector.handle_alert(now, &node_id(DEAD_NODE), 75 * MS);
+            }
+            if millisecond == death + departure {
+                let assignment = as_successor(&departed.assign(standby, &PeerStates::new()));
+                prober.detector.set_targets(now, &assignment);
+            }
+
+            let is_connected = (first_cut..death).contains(&millisecond);
+            for sequence in prober.poll(now, |name| is_connected || name != DEAD_NODE).1 {
+                prober.detector.handle_agent_answer(now, sequence, 0);
+            }
+            millisecond > death && prober.detector.last_seen().any(|(target, _)| target.node == DEAD_NODE)
+        });
+        MS * (detected_at.expect("the node never counts as dead") - death)
+    };
+
+    for standby in member.ring().into_iter().skip(1).step_by(6) {
+        // In the first case, the second alert comes so soon that it is ignored.
+        for (first_cut, death) in [(8, 20), (8, 200), (18, 200), (28, 200)] {
+            for departure in [90, 500, 700, 950] {
+                let time = detection_time(standby, first_cut, death, departure);
+                assert!(
+                    time < 1600 * MS,
+                    "{standby}, {first_cut}/{death}/{departure} ms: {time:?}"
+                );
+            }
+        }
     }
 }

@@ -113,7 +113,7 @@ impl FailureDetector {
                 }
                 None => TargetMonitor::new(start_times.next().unwrap_or(now), *config),
             };
-            monitor.configure(now, *config);
+            monitor.configure(now, *config, self.kernel_probes.is_paced);
             self.monitors.push((target.clone(), monitor));
         }
 

@@ -19,6 +19,8 @@ const ALERT_LEAD_TIME: Duration = Duration::from_millis(25);
 pub const ALERT_STAGGER: Duration = Duration::from_millis(5);
 /// Least time between an answer and the next alert.
 const ALERT_COOLDOWN: Duration = Duration::from_millis(100);
+/// If the gossip drops a node within this time after an alert, its kernel is probed without waiting for a turn.
+const ALERT_MEMORY: Duration = Duration::from_secs(5);
 /// Interval at which a recovered node is notified that its VIPs were taken over.
 const TAKEOVER_NOTICE_INTERVAL: Duration = Duration::from_millis(100);
 /// Answers in a row that end a silence.
@@ -178,7 +180,7 @@ impl TargetMonitor {
         }
     }
 
-    pub(super) fn configure(&mut self, now: Duration, config: ProbeConfig) {
+    pub(super) fn configure(&mut self, now: Duration, config: ProbeConfig, is_paced: bool) {
         let previous_mode = std::mem::replace(&mut self.config, config).mode;
         if previous_mode == ProbeMode::OnAlert {
             self.penalty = 0;
@@ -208,7 +210,12 @@ impl TargetMonitor {
             }
         }
         if previous_mode == ProbeMode::OnAlert && config.mode == ProbeMode::Slow && is_answering {
-            self.await_turn(now);
+            // An agent that restarts causes no alert. After one, the node may be dead: the check can have run out of
+            // kernel probes, or the next alert can have come during the cooldown.
+            let was_alerted = self.check_started_at.is_some() || is_recent(self.alert_refuted_at, now, ALERT_MEMORY);
+            if is_paced || !was_alerted {
+                self.await_turn(now);
+            }
             self.start_alert_check(now, Duration::ZERO, config.alert_delay);
         }
     }
