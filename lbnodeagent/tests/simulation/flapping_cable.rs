@@ -8,7 +8,7 @@ use super::harness::event::SimEvent;
 use super::harness::rng::Rng;
 use super::harness::scenario::{Scenario, SimOptions};
 use super::harness::topology::Topology;
-use super::harness::{MS, SECOND, Simulation, simulate};
+use super::harness::{MS, SECOND, Simulation, simulate, simulate_seeds};
 
 /// The first probes of all addresses are over by then.
 const FIRST_CUT_AT: Duration = Duration::from_secs(6);
@@ -41,15 +41,30 @@ fn former_owner_that_is_cut_during_a_probe_is_no_foreign_host() {
     simulate(48, sweep, Simulation::assert_converged);
 }
 
+fn early_cut(seed: u64) -> SimOptions {
+    let mut rng = Rng(seed);
+    let cut_at = rng.between(300 * MS, 1900 * MS);
+    options(&[cut_at, cut_at + rng.between(100 * MS, 2 * SECOND)])
+}
+
 /// No Service records an owner yet, so every new owner probes before it announces.
 #[test]
 fn cut_during_the_first_probes_causes_no_conflict() {
-    let sweep = |seed: u64| {
-        let mut rng = Rng(seed);
-        let cut_at = rng.between(300 * MS, 1900 * MS);
-        options(&[cut_at, cut_at + rng.between(100 * MS, 2 * SECOND)])
-    };
-    simulate(12, sweep, Simulation::assert_converged);
+    simulate(12, early_cut, Simulation::assert_converged);
+}
+
+/// The node is cut off before it has met one of its peers. It returns, takes that peer's VIPs and warns about a second
+/// host, but reports no conflict that would cost the Service its address.
+#[test]
+fn nodes_that_have_not_met_share_vips_only_until_they_gossip() {
+    simulate_seeds(&[1_798_794_312], early_cut, |sim| {
+        sim.assert_converged();
+        assert!(
+            (SECOND..3 * SECOND).contains(&sim.longest_overlap),
+            "{:?}",
+            sim.longest_overlap
+        );
+    });
 }
 
 /// After the first cut the node ranks last and releases its VIPs. Its demotion ends during the second cut, so its peers

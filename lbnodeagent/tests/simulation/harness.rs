@@ -97,6 +97,11 @@ pub(crate) struct Simulation {
     /// Since when no client could reach an owner of a VIP.
     unowned_since: BTreeMap<IpAddr, Duration>,
     pub(crate) longest_outage: Duration,
+    /// The same without the time in which a node could serve the VIP, but the router had an outdated MAC address.
+    vacant_since: BTreeMap<IpAddr, Duration>,
+    pub(crate) longest_vacancy: Duration,
+    /// The number of faults in [`Scenario::RandomFailures`].
+    pub(crate) random_faults: u64,
     /// Since when two nodes have announced a VIP.
     overlap_since: BTreeMap<IpAddr, Duration>,
     pub(crate) longest_overlap: Duration,
@@ -154,6 +159,9 @@ impl Simulation {
             wrong_takeovers: 0,
             unowned_since: BTreeMap::new(),
             longest_outage: Duration::ZERO,
+            vacant_since: BTreeMap::new(),
+            longest_vacancy: Duration::ZERO,
+            random_faults: 0,
             overlap_since: BTreeMap::new(),
             longest_overlap: Duration::ZERO,
             misordered_effects: 0,
@@ -360,17 +368,28 @@ pub(crate) fn simulate_seeds<T: Send>(
     options: impl Fn(u64) -> SimOptions + Sync,
     check: impl Fn(&Simulation) -> T + Sync,
 ) -> Vec<T> {
+    simulate_twins(seeds, options, |sim, unranked| {
+        assert_eq!(sim.find_cost_of_ranking(unranked), None, "seed {}", sim.seed);
+        check(sim)
+    })
+}
+
+/// Passes each run to `check`, together with its twin that doesn't rank by health.
+pub(crate) fn simulate_twins<T: Send>(
+    seeds: &[u64],
+    options: impl Fn(u64) -> SimOptions + Sync,
+    check: impl Fn(&mut Simulation, &Simulation) -> T + Sync,
+) -> Vec<T> {
     let test = std::thread::current().name().unwrap_or_default().to_owned();
     let run = |seed: &u64| {
-        let [sim, unranked] = [true, false].map(|ranks_by_health| {
+        let [mut sim, unranked] = [true, false].map(|ranks_by_health| {
             let mut sim = Simulation::new(*seed, options(*seed), ranks_by_health);
             sim.run_for(sim.options.duration);
             sim.write_digest(&format!("{test}/seed={seed}/ranked={ranks_by_health}"));
             sim
         });
-        sim.assert_no_worse_than(&unranked);
         unranked.assert_one_holder_like(&sim);
-        check(&sim)
+        check(&mut sim, &unranked)
     };
 
     run_all(seeds, run)

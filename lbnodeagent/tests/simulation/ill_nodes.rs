@@ -1,7 +1,10 @@
 //! Nodes that live, but cannot serve. An address on such a node counts as an outage.
 
+use std::time::Duration;
+
+use super::harness::cases::{Fault, Network};
 use super::harness::scenario::{Illness, Scenario, SimOptions};
-use super::harness::{SECOND, simulate};
+use super::harness::{SECOND, Simulation, run_all, seeds, simulate, simulate_seeds};
 
 const HOST_FAULTS: [Illness; 4] = [
     Illness::NoRouter,
@@ -22,13 +25,57 @@ fn options(scenario: Scenario, least_nodes: usize, seconds: u32) -> impl Fn(u64)
 
 #[test]
 fn healthy_node_serves_while_fault_lasts() {
-    let limits = HOST_FAULTS.map(|illness| (illness, 6)).into_iter();
-    for (illness, seconds) in limits.chain([(Illness::PacketLoss, 15)]) {
+    for illness in HOST_FAULTS {
         simulate(6, options(Scenario::IllNodes(illness), 2, 28), |sim| {
             let outage = sim.longest_outage;
-            assert!(outage < seconds * SECOND, "seed {}: {illness:?}: {outage:?}", sim.seed);
+            assert!(outage < 6 * SECOND, "seed {}: {illness:?}: {outage:?}", sim.seed);
         });
     }
+}
+
+/// In a pair, the gateway has to miss requests too. It gets few of them, so that takes longer in some runs.
+#[test]
+fn healthy_node_serves_while_packets_are_lost() {
+    let is_slow = simulate(6, options(Scenario::IllNodes(Illness::PacketLoss), 2, 28), |sim| {
+        let is_slow = sim.longest_outage >= 15 * SECOND;
+        assert!(!is_slow || sim.nodes.len() == 2, "{:?}", sim.longest_outage);
+        is_slow
+    });
+    assert!(
+        is_slow.iter().filter(|it| **it).count() <= is_slow.len() / 10,
+        "{is_slow:?}"
+    );
+}
+
+/// The node is demoted before its agent is stopped, 16 s after the fault began.
+#[test]
+fn pair_detects_packet_loss_although_the_gateway_keeps_answering() {
+    simulate_seeds(
+        &[1_798_794_291],
+        options(Scenario::IllNodes(Illness::PacketLoss), 2, 28),
+        |sim| {
+            assert!(
+                (15 * SECOND..16 * SECOND).contains(&sim.longest_outage),
+                "{:?}",
+                sim.longest_outage
+            );
+        },
+    );
+}
+
+#[test]
+fn pair_detects_packet_loss_within_a_minute() {
+    let mut outages = run_all(&seeds(4), |seed| {
+        let mut sim = Simulation::warmed_up(*seed, 2, Network::Flat.topology());
+        sim.inject(Fault::PacketLoss, 0, Duration::ZERO, 90 * SECOND);
+        while !sim.vips().iter().all(|vip| sim.holders(*vip) == [1]) {
+            sim.run_for(SECOND);
+            assert!(sim.longest_outage < 60 * SECOND, "seed {seed}");
+        }
+        sim.longest_outage
+    });
+    outages.sort();
+    println!("{outages:.1?}");
 }
 
 /// Half of the nodes lose their default routes, and then one of their agents restarts.

@@ -6,7 +6,7 @@ use super::harness::event::SimEvent;
 use super::harness::rng::Rng;
 use super::harness::scenario::{Scenario, SimOptions};
 use super::harness::topology::Topology;
-use super::harness::{MS, SECOND, Simulation, simulate};
+use super::harness::{MS, SECOND, Simulation, simulate, simulate_seeds};
 
 const DELAY: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_secs(8);
@@ -99,16 +99,28 @@ fn flaps_then_pause(down: Duration, up: Duration, loses_carrier: bool) -> Vec<(D
     script
 }
 
+fn flaps(seed: u64) -> SimOptions {
+    let patterns = [(4000, 1000), (1000, 4000), (5000, 7000), (500, 500)];
+    let (down, up) = patterns[usize::try_from(seed % 4).unwrap()];
+    let script = flaps_then_pause(down * MS, up * MS, seed.is_multiple_of(2) == (seed % 8 < 4));
+    small_options(seed, &script)
+}
+
+/// The link fails again 0.1 s after the node has taken a VIP back.
+#[test]
+fn interrupted_failback_ends_with_the_next_announcement() {
+    simulate_seeds(&[1_798_794_273], flaps, |sim| {
+        assert!(
+            (2 * SECOND..4 * SECOND).contains(&sim.longest_outage),
+            "{:?}",
+            sim.longest_outage
+        );
+    });
+}
+
 /// Clients notice the first flaps. The long outage at the end must no longer reach them.
 #[test]
 fn flapping_link_fails_over() {
-    let flaps = |seed: u64| {
-        let patterns = [(4000, 1000), (1000, 4000), (5000, 7000), (500, 500)];
-        let (down, up) = patterns[usize::try_from(seed % 4).unwrap()];
-        let script = flaps_then_pause(down * MS, up * MS, seed.is_multiple_of(2) == (seed % 8 < 4));
-        small_options(seed, &script)
-    };
-
     simulate(4, flaps, |sim| {
         let outage = sim.longest_outage;
         assert!(outage < 6 * SECOND, "seed {}: {outage:?}", sim.seed);

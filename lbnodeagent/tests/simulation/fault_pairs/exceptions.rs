@@ -55,7 +55,7 @@ pub(super) const DOUBLE_FAULT_OUTAGES: &[Exception] = &[
     (&[Stop], &[BlockedAgent], Other, Recovery, 1),
     // The router misses all announcements of a move, in a cut too short for the gateway check. The owner repeats them
     // after two minutes.
-    (&[NoRouter], &[Drain], Other, Detection, 130),
+    (&[NoRouter], &[Drain, NoIpv6], Other, Detection, 130),
     // In a split brain, the router's choice fails, and the other side can't notice that. Unlike a real router, the
     // simulated one never asks again, so the outage lasts until the split has healed and the owners have announced.
     (&[Isolation], DOWN, Same, Detection, 7),
@@ -98,6 +98,7 @@ pub(super) const PINNED_CASES: &[(&str, u64)] = &[
     ("Flat/preempt=false/NoCarrier/Isolation/other/Expiry", 1000),
     ("Flat/preempt=false/NoIpv4/Drain/other/Expiry", 1000),
     ("Flat/preempt=false/NoRouter/Drain/other/Detection", 2000),
+    ("Flat/preempt=false/NoRouter/NoIpv6/other/Detection", 1_798_794_264),
     ("Flat/preempt=false/PeerCut/NoCarrier/same/Recovery", 1000),
     ("Flat/preempt=true/Disconnect/Pause/same/Recovery", 1000),
     ("Flat/preempt=true/Disconnect/Stop/same/Expiry", 2000),

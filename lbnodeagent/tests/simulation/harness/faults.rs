@@ -21,7 +21,8 @@ impl Simulation {
                 }
             }
             Scenario::RandomFailures => {
-                for _ in 0..=self.rng.below(4) {
+                self.random_faults = 1 + self.rng.below(4);
+                for _ in 0..self.random_faults {
                     self.schedule_random_failure();
                 }
             }

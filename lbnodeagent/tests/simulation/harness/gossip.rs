@@ -82,9 +82,17 @@ impl Simulation {
             self.rules.moved_at = self.now;
         }
         let is_changed = if is_alive {
+            self.rules.unmet_peers.remove(&(at, about));
             live_members.insert(about, meta.clone()) != Some(meta)
         } else {
-            live_members.remove(&about).is_some()
+            let last_meta = live_members.remove(&about);
+            if last_meta
+                .as_ref()
+                .is_some_and(|it| it.generation == 0 || it.is_starting)
+            {
+                self.rules.unmet_peers.insert((at, about));
+            }
+            last_meta.is_some()
         };
 
         if is_changed && !is_alive {

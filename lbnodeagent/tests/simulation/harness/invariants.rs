@@ -59,26 +59,16 @@ impl Simulation {
             self.wrong_takeovers += 1;
             self.trace(|| format!("node{taker} takes {vip} from node{owner}, which is there"));
         }
-
-        let is_restarting = |node: &SimNode| {
-            let process = node.process.as_ref();
-            process.is_none_or(|process| node.generation > 1 && self.now < process.started + MAX_SETTLE_TIME)
-        };
-        let is_restarting_owner = |index: &usize| *index != taker && is_restarting(&self.nodes[*index]);
-        if is_restarting(&self.nodes[taker])
-            && let Some(owner) = self.holders(vip).into_iter().find(is_restarting_owner)
-            && !self.nodes[owner].announces(vip)
-        {
-            self.rules.unnoticed_takeovers.insert(vip, owner);
-        }
     }
 
     /// A node whose agent has been away for too long still has the VIPs that others take over. That warning is true.
     fn names_long_absent_agent(&self, reporter: usize, message: &str) -> bool {
         let node = &self.nodes[reporter];
-        // So does a node that the reporter hasn't met in the gossip since one of their agents restarted.
+        // So does a node that the reporter hasn't met in the gossip since one of their agents started.
         let is_unknown = |peer: usize| {
-            node.generation.max(self.nodes[peer].generation) > 1 && !node.live_members.contains_key(&peer)
+            let has_restarted = node.generation.max(self.nodes[peer].generation) > 1;
+            (has_restarted || self.rules.unmet_peers.contains(&(reporter, peer)))
+                && !node.live_members.contains_key(&peer)
         };
         let is_long_absent = |peer| {
             node.departed_at
@@ -120,6 +110,15 @@ impl Simulation {
                 self.longest_overlap = self.longest_overlap.max(self.now.saturating_sub(since));
             } else {
                 self.overlap_since.remove(&vip);
+            }
+
+            if let Some(since) = self.vacant_since.get(&vip) {
+                self.longest_vacancy = self.longest_vacancy.max(self.now.saturating_sub(*since));
+            }
+            if is_outage && !(0..self.nodes.len()).any(|node| self.can_serve(node, vip)) {
+                self.vacant_since.entry(vip).or_insert(self.now);
+            } else {
+                self.vacant_since.remove(&vip);
             }
 
             if is_outage {
@@ -178,7 +177,7 @@ impl Simulation {
     }
 
     /// Describes a VIP on whose owner the kernels, the agents, the router and the Service do not all agree.
-    fn find_divergence(&self) -> Option<String> {
+    pub(crate) fn find_divergence(&self) -> Option<String> {
         let names = |matches: &dyn Fn(&SimNode) -> bool| -> Vec<&str> {
             self.nodes
                 .iter()

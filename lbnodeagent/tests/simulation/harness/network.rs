@@ -261,7 +261,12 @@ impl Simulation {
                 || (*other != by && self.nodes[*other].is_firewalled)
                 || (0..self.topology().links).any(|link| !self.are_connected(by, *other, link, Family::of(ip)))
         };
-        let is_mass_failure = is_lost(&at) && (0..self.nodes.len()).filter(is_lost).count() > 1;
+        // The budget is per peer, so a failure adds to the probes that another silent peer got in the same second.
+        let follows_other_peer = (0..self.nodes.len()).filter(|other| *other != at).any(|other| {
+            let probe = self.rules.kernel_probes.get(&(by, other, Family::of(ip)));
+            probe.is_some_and(|(time, _)| self.now < *time + SECOND) && (is_lost(&at) || is_lost(&other))
+        });
+        let is_mass_failure = follows_other_peer || (is_lost(&at) && (0..self.nodes.len()).filter(is_lost).count() > 1);
 
         let key = (by, at, Family::of(ip));
         let previous = self.rules.kernel_probes.get(&key);
@@ -329,9 +334,6 @@ impl Simulation {
         if self.neighbor_cache.insert(vip, by) != Some(by) {
             self.trace(|| format!("the router sends {vip} to node{by}"));
             self.redirects.push((self.now, vip, by));
-            if self.rules.unnoticed_takeovers.get(&vip) == Some(&by) {
-                self.rules.unnoticed_takeovers.remove(&vip);
-            }
         }
     }
 

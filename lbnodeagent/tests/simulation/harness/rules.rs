@@ -23,6 +23,8 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 const LATE_RECLAIM: Range<Duration> = Duration::from_secs(10)..Duration::from_secs(12);
 /// Announcements and conflict probes may follow a move for this long.
 const MOVE_TIME: Duration = Duration::from_secs(4);
+/// Peers learn of a change in a node's metadata within this time.
+const GOSSIP_DELAY: Duration = Duration::from_millis(200);
 /// By so much the outages of two runs differ by chance.
 const OUTAGE_TOLERANCE: Duration = Duration::from_secs(2);
 
@@ -54,12 +56,8 @@ pub(crate) struct RuleMonitor {
     /// For how long each VIP has not served clients behind the router.
     downtime: BTreeMap<IpAddr, Duration>,
     unserved: Vec<IpAddr>,
-    /// VIPs that a restarted agent has taken from a node whose own agent was restarting, each with that node. An entry
-    /// lasts until the router learns that node again.
-    pub(crate) unnoticed_takeovers: BTreeMap<IpAddr, usize>,
-    /// For how long any of them was down afterwards, although its owner was back.
-    pub(crate) unnoticed_downtime: Duration,
-    has_unnoticed_outage: bool,
+    /// Nodes, each with a peer that it lost from the gossip while that peer's agent was still starting.
+    pub(crate) unmet_peers: BTreeSet<(usize, usize)>,
     checked_at: Duration,
 }
 
@@ -99,14 +97,19 @@ impl Simulation {
 
     /// Whether clients behind the router get answers from a VIP.
     pub(crate) fn is_served(&self, vip: IpAddr) -> bool {
-        self.neighbor_cache.get(&vip).is_some_and(|index| {
-            let node = &self.nodes[*index];
-            node.illnesses.is_empty()
-                && node.is_reachable_by(Family::of(vip))
-                && node.holds(vip)
-                && self.reaches_router(*index, vip)
-                && (node.has_proxy_rules || self.options.scenario.lacks_kube_proxy())
-        })
+        self.neighbor_cache
+            .get(&vip)
+            .is_some_and(|index| self.can_serve(*index, vip))
+    }
+
+    /// Whether they would if the router sent the VIP to this node.
+    pub(crate) fn can_serve(&self, index: usize, vip: IpAddr) -> bool {
+        let node = &self.nodes[index];
+        node.illnesses.is_empty()
+            && node.is_reachable_by(Family::of(vip))
+            && node.holds(vip)
+            && self.reaches_router(index, vip)
+            && (node.has_proxy_rules || self.options.scenario.lacks_kube_proxy())
     }
 
     /// Whether the router sends to a node that has released a VIP, and is cut off from its owner on both links. Only the
@@ -124,12 +127,13 @@ impl Simulation {
         link_of(vip) > 0 && !self.nodes[former].holds(vip) && (0..self.nodes.len()).any(is_uninformed_owner)
     }
 
-    /// Whether an owner has adopted a VIP without knowing that the router sends it elsewhere. Its paced announcements
-    /// end that too (docs/failover-reference.md).
-    fn is_unnoticed_outage(&self, vip: IpAddr) -> bool {
-        let owner = self.rules.unnoticed_takeovers.get(&vip);
-        owner.is_some_and(|owner| self.holders(vip) == [*owner] && self.nodes[*owner].announces(vip))
-            && !self.is_served(vip)
+    /// Whether a node was cut off just after taking a VIP, before the previous owner learned of the move. That owner's
+    /// paced announcements end this outage too (docs/failover-reference.md).
+    fn is_interrupted_handover(&self, vip: IpAddr) -> bool {
+        let times = self.overlap_since.get(&vip).zip(self.unowned_since.get(&vip));
+        let next_hop = self.neighbor_cache.get(&vip);
+        times.is_some_and(|(taken_at, down_at)| taken_at < down_at && *down_at < *taken_at + GOSSIP_DELAY)
+            && next_hop.is_some_and(|node| self.nodes[*node].is_disconnected)
     }
 
     /// Heartbeats don't say that a drain has ended, so both nodes keep a VIP until they can gossip again.
@@ -154,12 +158,8 @@ impl Simulation {
         for vip in &self.rules.unserved {
             *self.rules.downtime.entry(*vip).or_default() += elapsed;
         }
-        if self.rules.has_unnoticed_outage {
-            self.rules.unnoticed_downtime += elapsed;
-        }
-        self.rules.has_unnoticed_outage = self.vips.iter().any(|vip| self.is_unnoticed_outage(*vip));
         let is_down =
-            |vip: &IpAddr| !self.is_served(*vip) && !self.awaits_refresh(*vip) && !self.is_unnoticed_outage(*vip);
+            |vip: &IpAddr| !self.is_served(*vip) && !self.awaits_refresh(*vip) && !self.is_interrupted_handover(*vip);
         self.rules.unserved = self.vips().into_iter().filter(is_down).collect();
 
         let before = std::mem::take(&mut self.rules.shared_until);
@@ -196,14 +196,18 @@ impl Simulation {
         let is_connected =
             |&(_, first, second): &_| first < second && self.passes_ip(first, second, link_of(vip), Family::of(vip));
 
-        // After a restart, an agent learns only from the gossip whom to probe.
+        // After a restart, or once an address is back, an agent learns only from the gossip whom to probe.
+        let is_unchanged = |index: usize| {
+            let node = &self.nodes[index];
+            node.generation == 1 && (vip.is_ipv4() || !node.regained_at.contains_key(&Family::V6))
+        };
         let probes = |by: usize, at: usize| {
             let mut targets = self.nodes[by].detector.peer_states().into_keys();
             targets.any(|it| it.node == self.nodes[at].name && Family::of(it.address) == Family::of(vip))
         };
         let know_each_other = |&(_, first, second): &_| {
             self.can_gossip(first, second)
-                || [first, second].iter().all(|node| self.nodes[*node].generation == 1)
+                || (is_unchanged(first) && is_unchanged(second))
                 || (probes(first, second) && probes(second, first))
         };
         let agree_on_drain = |&(_, first, second): &_| !self.rules.missed_undrains.contains(&(first, second));
@@ -228,15 +232,12 @@ impl Simulation {
         }
     }
 
-    /// No VIP serves less than in the same run without the ranking by health.
-    pub(crate) fn assert_no_worse_than(&self, unranked: &Self) {
-        for vip in self.vips() {
-            let [ranked, plain] = [self, unranked].map(|sim| sim.rules.downtime.get(&vip).copied().unwrap_or_default());
-            assert!(
-                ranked <= plain + OUTAGE_TOLERANCE && (self.is_served(vip) || !unranked.is_served(vip)),
-                "seed {}: {vip} was down for {ranked:?}, and for {plain:?} without the ranking",
-                self.seed
-            );
-        }
+    /// Describes a VIP that has served less than in the same run without the ranking by health.
+    pub(crate) fn find_cost_of_ranking(&self, unranked: &Self) -> Option<String> {
+        self.vips.iter().find_map(|vip| {
+            let [ranked, plain] = [self, unranked].map(|sim| sim.rules.downtime.get(vip).copied().unwrap_or_default());
+            let is_worse = ranked > plain + OUTAGE_TOLERANCE || (!self.is_served(*vip) && unranked.is_served(*vip));
+            is_worse.then(|| format!("{vip} was down for {ranked:?}, and for {plain:?} without the ranking"))
+        })
     }
 }
