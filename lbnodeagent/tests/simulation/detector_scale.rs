@@ -59,6 +59,14 @@ impl LargeSegment {
         }
     }
 
+    /// The gossip has just dropped [`DEAD_NODE`].
+    fn after_departure(size: usize) -> Self {
+        let mut segment = Self::new(size);
+        segment.candidates.get_mut(DEAD_NODE).unwrap().state = MemberState::Departed(DepartureAge::JustNow);
+        segment.live_members.remove(DEAD_NODE);
+        segment
+    }
+
     /// The targets of a node, given these states.
     fn assign(&self, local_node: &str, peer_states: &PeerStates) -> ProbeAssignment {
         let addresses = &self.candidates[local_node].addresses;
@@ -328,9 +336,7 @@ fn rack_failure_is_detected_in_waves() {
 #[test]
 fn death_just_after_an_alert_is_detected_at_every_ring_position() {
     let member = LargeSegment::new(30);
-    let mut departed = LargeSegment::new(30);
-    departed.candidates.get_mut(DEAD_NODE).unwrap().state = MemberState::Departed(DepartureAge::JustNow);
-    departed.live_members.remove(DEAD_NODE);
+    let departed = LargeSegment::after_departure(30);
 
     let detection_time = |standby: &str, first_cut: u32, death: u32, departure: u32| {
         let (mut prober, _) = warm_up(&as_successor(&member.assign(standby, &PeerStates::new())));
@@ -362,6 +368,34 @@ fn death_just_after_an_alert_is_detected_at_every_ring_position() {
                     time < 1600 * MS,
                     "{standby}, {first_cut}/{death}/{departure} ms: {time:?}"
                 );
+            }
+        }
+    }
+}
+
+/// An alert turns out to be false, and the agent then restarts twice. The last node in the ring never gets its turn.
+#[test]
+fn peers_take_turns_when_an_agent_restarts_repeatedly() {
+    let (member, departed) = (LargeSegment::new(30), LargeSegment::after_departure(30));
+    let last = member.ring()[1];
+    let assign = |segment: &LargeSegment| as_successor(&segment.assign(last, &PeerStates::new()));
+    let (mut prober, _) = warm_up(&assign(&member));
+    prober.detector.handle_alert(WARMUP_TIME, &node_id(DEAD_NODE), 75 * MS);
+
+    for second in 0..4 {
+        let is_running = second % 2 == 0;
+        let start = WARMUP_TIME + SECOND * second;
+        prober
+            .detector
+            .set_targets(start, &assign(if is_running { &member } else { &departed }));
+        for now in (0..1000).map(|millisecond| start + MS * millisecond) {
+            let (sent, answers) = prober.poll(now, |name| is_running || name != DEAD_NODE);
+            assert!(
+                !sent.iter().any(|it| matches!(it, OutgoingMessage::KernelProbe { .. })),
+                "{now:?}"
+            );
+            for sequence in answers {
+                prober.detector.handle_agent_answer(now, sequence, 0);
             }
         }
     }

@@ -162,9 +162,11 @@ impl FailureDetector {
         self.discount_lag(now);
         self.update_alert_timeout();
         for index in self.indexes_by_node.get(node).into_iter().flatten() {
-            if let Some((_, monitor)) = self.monitors.get_mut(*index)
-                && monitor.start_alert_check(now, silence, monitor.config.alert_delay)
-            {
+            let Some((_, monitor)) = self.monitors.get_mut(*index) else {
+                continue;
+            };
+            monitor.unanswered_alert_at = Some(now);
+            if monitor.start_alert_check(now, silence, monitor.config.alert_delay) {
                 if self.kernel_probes.is_paced {
                     monitor.await_turn(now);
                 } else {
@@ -236,6 +238,7 @@ impl FailureDetector {
             let is_shared = target.address.is_ipv4() == ip.is_ipv4() && !monitor.awaits_kernel(now);
             if is_shared || Some(&*target) == answered.as_ref() {
                 monitor.extend_kernel_life(now + ttl);
+                monitor.unanswered_alert_at = None;
                 monitor.unanswered_kernel_probes = 0;
             }
         }

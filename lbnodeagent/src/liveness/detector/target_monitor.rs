@@ -19,7 +19,7 @@ const ALERT_LEAD_TIME: Duration = Duration::from_millis(25);
 pub const ALERT_STAGGER: Duration = Duration::from_millis(5);
 /// Least time between an answer and the next alert.
 const ALERT_COOLDOWN: Duration = Duration::from_millis(100);
-/// If the gossip drops a node within this time after an alert, its kernel is probed without waiting for a turn.
+/// If the gossip drops a node within this time after an unanswered alert, its kernel is probed at once.
 const ALERT_MEMORY: Duration = Duration::from_secs(5);
 /// Interval at which a recovered node is notified that its VIPs were taken over.
 const TAKEOVER_NOTICE_INTERVAL: Duration = Duration::from_millis(100);
@@ -119,6 +119,8 @@ pub(super) struct TargetMonitor {
     silence_at_check: Duration,
     /// When the target last answered after an alert.
     alert_refuted_at: Option<Duration>,
+    /// The last alert about the target, unless its agent or kernel has answered since.
+    pub(super) unanswered_alert_at: Option<Duration>,
     /// Alerts sent since the target's last answer.
     alerts_sent: u8,
     pub(super) kernel_probed_at: Option<Duration>,
@@ -159,6 +161,7 @@ impl TargetMonitor {
             check_started_at: None,
             silence_at_check: Duration::ZERO,
             alert_refuted_at: None,
+            unanswered_alert_at: None,
             alerts_sent: 0,
             kernel_probed_at: None,
             unanswered_kernel_probes: 0,
@@ -210,10 +213,9 @@ impl TargetMonitor {
             }
         }
         if previous_mode == ProbeMode::OnAlert && config.mode == ProbeMode::Slow && is_answering {
-            // An agent that restarts causes no alert. After one, the node may be dead: the check can have run out of
-            // kernel probes, or the next alert can have come during the cooldown.
-            let was_alerted = self.check_started_at.is_some() || is_recent(self.alert_refuted_at, now, ALERT_MEMORY);
-            if is_paced || !was_alerted {
+            // A node that hasn't answered since an alert is probably dead. It still counts as alive if the check ran
+            // out of kernel probes, or if the alert came during the cooldown.
+            if is_paced || !is_recent(self.unanswered_alert_at, now, ALERT_MEMORY) {
                 self.await_turn(now);
             }
             self.start_alert_check(now, Duration::ZERO, config.alert_delay);
@@ -333,6 +335,7 @@ impl TargetMonitor {
         self.agent_seen_at = Some(now);
         self.kernel_seen_at = self.kernel_seen_at.max(Some(now));
         self.unanswered_kernel_probes = 0;
+        self.unanswered_alert_at = None;
         if self.check_started_at.take().is_some() {
             self.alert_refuted_at = Some(now);
         }
