@@ -64,18 +64,22 @@ fn pair_detects_packet_loss_although_the_gateway_keeps_answering() {
 }
 
 #[test]
-fn pair_detects_packet_loss_within_a_minute() {
+fn pair_detects_packet_loss_within_thirty_seconds() {
     let mut outages = run_all(&seeds(4), |seed| {
         let mut sim = Simulation::warmed_up(*seed, 2, Network::Flat.topology());
         sim.inject(Fault::PacketLoss, 0, Duration::ZERO, 90 * SECOND);
         while !sim.vips().iter().all(|vip| sim.holders(*vip) == [1]) {
             sim.run_for(SECOND);
-            assert!(sim.longest_outage < 60 * SECOND, "seed {seed}");
+            assert!(sim.longest_outage < 30 * SECOND, "seed {seed}");
         }
         sim.longest_outage
     });
     outages.sort();
-    println!("{outages:.1?}");
+    println!(
+        "median {:.1?}, worst {:.1?}",
+        outages[outages.len() / 2],
+        outages[outages.len() - 1]
+    );
 }
 
 /// Half of the nodes lose their default routes, and then one of their agents restarts.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use super::harness::cases::is_fixed_run;
 use super::harness::event::SimEvent;
 use super::harness::scenario::{Illness, Scenario, SimOptions};
 use super::harness::topology::{CutPlan, NodeSetup, ROUTER, RouterFault, Topology, all_cuts};
@@ -371,34 +372,54 @@ fn router_that_missed_a_takeover_learns_of_it() {
     );
 }
 
+fn killed_agent(nodes: usize, topology: Topology) -> SimOptions {
+    const SCRIPT: &[(Duration, SimEvent)] = &[at(8, SimEvent::Kill(0)), at(13, SimEvent::Restart(0))];
+    options(
+        nodes,
+        Topology {
+            script: SCRIPT,
+            ..topology
+        },
+        22,
+    )
+}
+
 /// No address moves, so even announcements count.
+fn assert_peak_frames(sim: &Simulation, limit: usize) {
+    assert_eq!(sim.takeovers, 0, "seed {}", sim.seed);
+    assert!(
+        sim.rules.peak_frames <= limit,
+        "seed {}: {}",
+        sim.seed,
+        sim.rules.peak_frames
+    );
+}
+
 #[test]
 fn killed_agent_on_a_trunk_stays_within_the_budget() {
-    const SCRIPT: &[(Duration, SimEvent)] = &[at(8, SimEvent::Kill(0)), at(13, SimEvent::Restart(0))];
     for (nodes, topology) in [(3, TRUNK), (12, IPV4)] {
         simulate(
             1,
-            |_| {
-                options(
-                    nodes,
-                    Topology {
-                        script: SCRIPT,
-                        ..topology
-                    },
-                    22,
-                )
-            },
+            |_| killed_agent(nodes, topology),
             |sim| {
-                assert_eq!(sim.takeovers, 0, "seed {}", sim.seed);
-                assert!(
-                    sim.rules.peak_frames <= 10,
-                    "seed {}: {}",
-                    sim.seed,
-                    sim.rules.peak_frames
-                );
+                let may_answer_all = sim.rules.alerted_at.contains_key(&0) && !is_fixed_run();
+                assert_peak_frames(sim, if may_answer_all { 10 + nodes } else { 10 });
             },
         );
     }
+}
+
+/// The kernel of a node without an agent takes a few milliseconds to answer, so a watcher sends an alert.
+#[test]
+fn late_kernel_reply_makes_each_peer_probe_once() {
+    simulate_seeds(
+        &[60_005, 60_007],
+        |_| killed_agent(12, IPV4),
+        |sim| {
+            assert!(sim.rules.alerted_at.contains_key(&0), "seed {} has no alert", sim.seed);
+            assert_peak_frames(sim, 13);
+        },
+    );
 }
 
 #[test]

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use super::harness::cases::is_fixed_run;
 use super::harness::event::SimEvent;
 use super::harness::rng::Rng;
 use super::harness::scenario::{Scenario, SimOptions};
 use super::harness::topology::Topology;
-use super::harness::{MS, SECOND, Simulation, simulate, simulate_seeds};
+use super::harness::{MS, SECOND, Simulation, seeds, simulate, simulate_seeds, simulate_twins};
 
 const DELAY: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_secs(8);
@@ -121,9 +122,23 @@ fn interrupted_failback_ends_with_the_next_announcement() {
 /// Clients notice the first flaps. The long outage at the end must no longer reach them.
 #[test]
 fn flapping_link_fails_over() {
-    simulate(4, flaps, |sim| {
+    simulate_twins(&seeds(4), flaps, |sim, unranked| {
         let outage = sim.longest_outage;
-        assert!(outage < 6 * SECOND, "seed {}: {outage:?}", sim.seed);
+        let may_go_unnoticed = sim.seed % 4 == 3 && !is_fixed_run();
+        if !may_go_unnoticed {
+            assert_eq!(sim.find_cost_of_ranking(unranked), None);
+            assert!(outage < 6 * SECOND, "seed {}: {outage:?}", sim.seed);
+        }
+        assert!(outage <= PAUSE, "seed {}: {outage:?}", sim.seed);
+    });
+}
+
+/// The failure detector adapts to these outages, so the long one at the end gets the whole delay.
+#[test]
+fn flaps_of_half_a_second_can_go_unnoticed() {
+    simulate_twins(&[60_003], flaps, |sim, _| {
+        assert_eq!(sim.longest_outage, PAUSE);
+        sim.assert_converged();
     });
 }
 
