@@ -114,8 +114,9 @@ impl Lab {
             "qemu-system-x86_64",
             "-accel",
             "tcg",
+            // Vector extensions and five-level paging are slow to emulate.
             "-cpu",
-            "max",
+            "qemu64",
             // With two emulated processors, the kernel sometimes locks up on both.
             "-smp",
             "1",
@@ -287,7 +288,8 @@ fn proxy_config() -> serde_json::Value {
         "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
         "kind": "KubeProxyConfiguration",
         "mode": "ipvs",
-        "ipvs": {"strictARP": true, "scheduler": "rr", "minSyncPeriod": "100ms", "syncPeriod": "30s"},
+        // A sync can take the emulated CPU half a minute, so periodic ones would never end.
+        "ipvs": {"strictARP": true, "scheduler": "rr", "minSyncPeriod": "100ms", "syncPeriod": "1h"},
         "hostnameOverride": NAME,
         "clientConnection": {"kubeconfig": "/opt/kube-proxy.kubeconfig"},
         "clusterCIDR": "10.244.0.0/16,fd00:10:244::/48",

@@ -10,10 +10,8 @@ use e2e::{GroupManifest, Lab, assert_stays, join_manifests};
 use futures::future::{try_join, try_join_all};
 use serde_json::json;
 
-use super::{pinned_service, wait_for_guest_address};
-use crate::fixtures::{
-    Clients, KubectlQuery, Load, PausedPod, VERY_LONG_TIMEOUT, add_crowd, options_with_nodes, wait_for_http,
-};
+use super::{pinned_service, wait_for_guest_address, wait_for_only_pod};
+use crate::fixtures::{Clients, KubectlQuery, Load, PausedPod, VERY_LONG_TIMEOUT, add_crowd, options_with_nodes};
 use crate::forwarding::site::ForwardingFixture;
 
 const PODS: [&str; 2] = ["healthy", "hung"];
@@ -64,10 +62,12 @@ fn hung_pod_leaves_forwarding_on_with_ipvs() -> Result<()> {
         wait_for_guest_address(&guest, "eth0", &format!("{}/64", GUEST_VIPS[1])).await?;
         let reasons = KubectlQuery::field(&lab, NAMESPACE, "lbnodes", "{.items[*].status.forwarding.reason}");
         reasons.wait_for_value("On On", VERY_LONG_TIMEOUT).await?;
+
+        // The guest's kube-proxy must finish its first sync before the load takes the emulated CPU.
         let mut loads = Vec::new();
         for vip in [GUEST_VIPS, HOST_VIPS].concat() {
-            wait_for_http(&lab, "outside", vip, VERY_LONG_TIMEOUT).await?;
-            loads.push(Load::new(Clients::Crowd, SocketAddr::new(vip.parse()?, 80), 10));
+            wait_for_only_pod(&lab, "outside", vip, "").await?;
+            loads.push(Load::new(Clients::Crowd, SocketAddr::new(vip.parse()?, 80), 5));
         }
 
         let run_loads = |duration| {
@@ -84,7 +84,7 @@ fn hung_pod_leaves_forwarding_on_with_ipvs() -> Result<()> {
         check_receipts(&lab).await?;
 
         pod.resume(&lab).await?;
-        let (results, ()) = run_loads(Duration::from_secs(15)).await?;
+        let (results, ()) = run_loads(Duration::from_secs(30)).await?;
         for (load, shares) in loads.iter().zip(results) {
             ensure!(shares.failed == 0, "{load:?}: {shares:?}");
             shares.check_even(PODS.len(), 0.4).context(format!("{load:?}"))?;
