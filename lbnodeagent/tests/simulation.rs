@@ -43,6 +43,7 @@ mod simulation {
     mod pauses;
     mod placement;
     mod preemption;
+    mod random_cuts;
     mod service_changes;
     mod split_brain;
     mod upgrades;

@@ -7,9 +7,9 @@ use super::harness::scenario::{FAULT_WINDOW, Scenario, SimOptions};
 use super::harness::{SECOND, Simulation, seeds, simulate, simulate_seeds, simulate_twins};
 
 /// Routine announcements take up to 4 s per VIP and family.
-const REFRESH_TIME_PER_VIP: Duration = Duration::from_secs(4);
+pub(super) const REFRESH_TIME_PER_VIP: Duration = Duration::from_secs(4);
 /// An owner that has no reason to doubt the router's entries announces its VIPs again after this time.
-const REFRESH_INTERVAL: Duration = Duration::from_mins(2);
+pub(super) const REFRESH_INTERVAL: Duration = Duration::from_mins(2);
 /// A single failed node is replaced in a tenth of a second. If several fail or freeze together, the next candidate waits
 /// until gossip has removed those before it.
 const USUAL_OUTAGE: Duration = Duration::from_secs(2);

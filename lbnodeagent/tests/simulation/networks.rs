@@ -13,14 +13,14 @@ const IPV4: Topology = Topology {
     has_ipv6: false,
     ..Topology::PLAIN
 };
-const TWO_LINKS: Topology = Topology { links: 2, ..IPV4 };
+pub(super) const TWO_LINKS: Topology = Topology { links: 2, ..IPV4 };
 const TRUNK: Topology = Topology { links: 9, ..IPV4 };
 
 const fn at(seconds: u64, event: SimEvent) -> (Duration, SimEvent) {
     (Duration::from_secs(seconds), event)
 }
 
-fn options(nodes: usize, topology: Topology, seconds: u32) -> SimOptions {
+pub(super) fn options(nodes: usize, topology: Topology, seconds: u32) -> SimOptions {
     SimOptions {
         nodes,
         vips: if topology.links > 2 { 27 } else { 6 },
@@ -110,33 +110,6 @@ fn every_cut_of_three_nodes_on_one_link() {
 #[ignore = "too slow without optimisation: make simulation runs it"]
 fn every_cut_of_three_nodes_on_two_links() {
     check_cuts(3, 2, &cut_masks(3, 2));
-}
-
-#[test]
-fn random_cuts_keep_the_rules() {
-    let topology = Topology {
-        cuts: CutPlan::Random,
-        ..TWO_LINKS
-    };
-    simulate(
-        8,
-        |seed| options([4, 5, 6, 9][usize::try_from(seed % 4).unwrap()], topology, 15),
-        |_| (),
-    );
-}
-
-#[test]
-#[ignore = "too slow without optimisation: make simulation runs it"]
-fn random_cuts_of_fifty_nodes_keep_the_rules() {
-    let topology = Topology {
-        cuts: CutPlan::Random,
-        ..TWO_LINKS
-    };
-    simulate(
-        6,
-        |seed| options([20, 50][usize::from(seed % 2 == 1)], topology, 15),
-        |_| (),
-    );
 }
 
 #[test]

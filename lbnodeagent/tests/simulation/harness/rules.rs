@@ -114,7 +114,7 @@ impl Simulation {
 
     /// Whether the router sends to a node that has released a VIP, and is cut off from its owner on both links. Only the
     /// owner's paced announcements end that (docs/failover-reference.md). The VIP must still be served at the end.
-    fn awaits_refresh(&self, vip: IpAddr) -> bool {
+    pub(crate) fn awaits_refresh(&self, vip: IpAddr) -> bool {
         let Some(&former) = self.neighbor_cache.get(&vip) else {
             return false;
         };
@@ -232,12 +232,22 @@ impl Simulation {
         }
     }
 
-    /// Describes a VIP that has served less than in the same run without the ranking by health.
+    pub(crate) fn downtime(&self, vip: IpAddr) -> Duration {
+        self.rules.downtime.get(&vip).copied().unwrap_or_default()
+    }
+
+    /// Whether a VIP has served less than in the same run without the ranking by health.
+    pub(crate) fn has_served_less(&self, unranked: &Self, vip: IpAddr) -> bool {
+        self.downtime(vip) > unranked.downtime(vip) + OUTAGE_TOLERANCE
+            || (!self.is_served(vip) && unranked.is_served(vip))
+    }
+
+    /// Describes the first VIP that has served less.
     pub(crate) fn find_cost_of_ranking(&self, unranked: &Self) -> Option<String> {
-        self.vips.iter().find_map(|vip| {
-            let [ranked, plain] = [self, unranked].map(|sim| sim.rules.downtime.get(vip).copied().unwrap_or_default());
-            let is_worse = ranked > plain + OUTAGE_TOLERANCE || (!self.is_served(*vip) && unranked.is_served(*vip));
-            is_worse.then(|| format!("{vip} was down for {ranked:?}, and for {plain:?} without the ranking"))
-        })
+        let vip = self.vips.iter().find(|vip| self.has_served_less(unranked, **vip))?;
+        let [ranked, plain] = [self, unranked].map(|sim| sim.downtime(*vip));
+        Some(format!(
+            "{vip} was down for {ranked:?}, and for {plain:?} without the ranking"
+        ))
     }
 }
