@@ -86,6 +86,8 @@ fn connect_with_timeouts(config: Config, timeouts: ClientTimeouts) -> anyhow::Re
     tcp.enforce_http(false);
     tcp.set_keepalive(Some(KEEPALIVE_IDLE_TIME));
     tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
+    // The plugin also runs on macOS and Windows, which lack this socket option.
+    #[cfg(target_os = "linux")]
     tcp.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
     tcp.set_connect_timeout(Some(TCP_USER_TIMEOUT));
 

@@ -27,7 +27,6 @@ use anyhow::Context;
 use clap::{Args, ValueEnum};
 use kube::config::Kubeconfig;
 use kube::{Client, Config};
-use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::layer::{Identity, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry};
@@ -156,7 +155,10 @@ fn load_kubeconfig(path: &Path) -> anyhow::Result<Config> {
 ///
 /// # Errors
 /// When no handler can be installed for them.
+#[cfg(unix)]
 pub async fn shutdown_signal() -> std::io::Result<&'static str> {
+    use tokio::signal::unix::{SignalKind, signal};
+
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut quit = signal(SignalKind::quit())?;
