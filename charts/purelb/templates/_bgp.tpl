@@ -232,10 +232,8 @@ spec:
             exec:
               command: [/bin/sh, -c, {{ .readiness | quote }}]
             periodSeconds: 2
-          {{- with $values.resources }}
           resources:
-            {{- include "purelb.resources" (dict "resources" . "cpu" "50m") | nindent 12 }}
-          {{- end }}
+            {{- include "purelb.resources" (dict "resources" $values.resources "cpu" "50m") | nindent 12 }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -276,10 +274,8 @@ spec:
               value: {{ .daemon }}={{ .directory }}/{{ eq .daemon "bird" | ternary "bird.ctl" "bgpd.vty" }}
             - name: PURELB_DAEMON_SET
               value: {{ $name }}
-          {{- with $values.resources }}
           resources:
-            {{- include "purelb.resources" (dict "resources" . "cpu" "10m") | nindent 12 }}
-          {{- end }}
+            {{- include "purelb.resources" (dict "resources" $values.resources "cpu" "10m") | nindent 12 }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -23,9 +23,14 @@ A container's resources, with a CPU request unless they mention the CPU. The req
 with a user's CPU limit, and Kubernetes rejects a request above the limit.
 */}}
 {{- define "purelb.resources" -}}
-{{- $resources := deepCopy .resources -}}
+{{- $resources := deepCopy (.resources | default dict) -}}
+{{- $limits := $resources.limits | default dict -}}
+{{- /* Helm keeps a null that overrides no default, and Kubernetes would read it as a limit of 0. */ -}}
+{{- if kindIs "invalid" $limits.cpu -}}
+{{- $_ := unset $limits "cpu" -}}
+{{- end -}}
 {{- $requests := $resources.requests | default dict -}}
-{{- if not (or (hasKey $requests "cpu") (hasKey ($resources.limits | default dict) "cpu")) -}}
+{{- if not (or (hasKey $requests "cpu") (hasKey $limits "cpu")) -}}
 {{- $_ := set $resources "requests" (set $requests "cpu" .cpu) -}}
 {{- end -}}
 {{- toYaml $resources -}}
@@ -214,10 +219,8 @@ containers:
             fieldPath: metadata.namespace
       - name: PURELB_LOG_LEVEL
         value: {{ .root.Values.logLevel | quote }}
-    {{- with .root.Values.allocator.resources }}
     resources:
-      {{- include "purelb.resources" (dict "resources" . "cpu" "20m") | nindent 6 }}
-    {{- end }}
+      {{- include "purelb.resources" (dict "resources" .root.Values.allocator.resources "cpu" "20m") | nindent 6 }}
     {{- with .root.Values.allocator.containerSecurityContext }}
     securityContext:
       {{- toYaml . | nindent 6 }}

@@ -133,10 +133,8 @@ spec:
             - name: ipam
               mountPath: /var/run/purelb
           {{- end }}
-          {{- with .Values.allocator.resources }}
           resources:
-            {{- include "purelb.resources" (dict "resources" . "cpu" "20m") | nindent 12 }}
-          {{- end }}
+            {{- include "purelb.resources" (dict "resources" .Values.allocator.resources "cpu" "20m") | nindent 12 }}
           {{- with .Values.allocator.containerSecurityContext }}
           securityContext:
             {{- toYaml . | nindent 12 }}

@@ -142,10 +142,8 @@ spec:
           {{- with include "purelb.probes" (dict "root" . "host" "127.0.0.1") }}
           {{- . | nindent 10 }}
           {{- end }}
-          {{- with .Values.lbnodeagent.resources }}
           resources:
-            {{- include "purelb.resources" (dict "resources" . "cpu" "200m") | nindent 12 }}
-          {{- end }}
+            {{- include "purelb.resources" (dict "resources" .Values.lbnodeagent.resources "cpu" "200m") | nindent 12 }}
           {{- with .Values.lbnodeagent.containerSecurityContext }}
           securityContext:
             {{- toYaml . | nindent 12 }}
