@@ -12,6 +12,8 @@ use serde_json::Value;
 use tokio::time::timeout;
 use tower::BoxError;
 
+use crate::error_chain::describe_causes;
+
 /// Longer than the 34 seconds after which the API server ends a write itself. The server drops a write if its client
 /// disconnects, so with a shorter timeout a slow write would never succeed. The kernel closes dead connections sooner.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
@@ -112,7 +114,7 @@ pub async fn send_request<T: DeserializeOwned>(
 
     let cause = match timeout(REQUEST_TIMEOUT, exchange).await {
         Ok(Ok(response)) => return response,
-        Ok(Err(error)) => error.to_string(),
+        Ok(Err(error)) => describe_causes(&*error),
         Err(_) => format!("no answer within {} seconds", REQUEST_TIMEOUT.as_secs()),
     };
     Err(ApiError::Unreachable(cause))

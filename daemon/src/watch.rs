@@ -13,8 +13,10 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
+use self::interruptions::{report_interruptions, signal_accepted_watches};
 use crate::api_request::ApiError;
 use crate::backoff::{Backoff, MAX_BACKOFF};
+use crate::error_chain::describe_causes;
 use crate::event_recorder::EventRecorder;
 use crate::paging::MIN_PAGE_LIMIT;
 use crate::parse_faults::ParseFaultLog;
@@ -216,7 +218,7 @@ fn to_api_error(error: &watcher::Error) -> ApiError {
             retry_after: None,
         },
         InitialListFailed(cause) | WatchStartFailed(cause) | WatchFailed(cause) => {
-            ApiError::Unreachable(cause.to_string())
+            ApiError::Unreachable(describe_causes(cause))
         }
         watcher::Error::NoResourceVersion => ApiError::Unreachable(error.to_string()),
     }
