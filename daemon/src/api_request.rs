@@ -65,6 +65,11 @@ impl ApiError {
         }
     }
 
+    /// Whether no API server is running. A proxy in front of it, or k3s while it starts, answers 502 or 503 instead.
+    pub(crate) fn is_server_down(&self) -> bool {
+        matches!(self.code(), None | Some(502 | 503)) && self.is_outage()
+    }
+
     /// Delay that the server demands before the next request.
     pub const fn retry_after(&self) -> Option<Duration> {
         match self {

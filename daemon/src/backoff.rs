@@ -3,7 +3,10 @@
 //! The delay doubles from [`MIN_BACKOFF`] on. Jitter takes up to half of it, so that a thousand agents that failed
 //! together do not retry together. It grows to [`MAX_BACKOFF`] for an overloaded server, and to
 //! [`MAX_UNREACHABLE_BACKOFF`] for an unreachable one, which attempts do not burden. `Retry-After` (RFC 9110) is
-//! honored. Only a success resets the delay.
+//! honored.
+//!
+//! Each HTTP status has its own failure count, because a starting server may answer 403, 429 and 410 in turn. Only a
+//! rejection that repeats causes a long delay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -18,15 +21,18 @@ pub(crate) const MAX_CONCURRENT_WRITES: usize = 16;
 pub(crate) const MIN_BACKOFF: Duration = Duration::from_millis(500);
 /// `Retry-After` can exceed it.
 pub(crate) const MAX_BACKOFF: Duration = Duration::from_mins(1);
-pub(crate) const MAX_UNREACHABLE_BACKOFF: Duration = Duration::from_secs(10);
+/// Leaves time to list again within 10 s of the server's return.
+pub(crate) const MAX_UNREACHABLE_BACKOFF: Duration = Duration::from_secs(5);
 const MAX_RETRY_AFTER: Duration = Duration::from_mins(10);
 
 /// Exponential backoff with jitter.
 #[derive(Clone, Debug)]
 pub struct Backoff {
     failures: u32,
-    /// HTTP status of the last failure, or 0 if the server was unreachable. Each cause is logged once.
-    logged_status: Option<u16>,
+    /// Failures by HTTP status, since the last success or since the server was last down.
+    rejections: BTreeMap<u16, u32>,
+    /// The last failure's HTTP status, or its text if it has none. A cause that repeats is logged once.
+    logged_cause: Option<String>,
     rng_state: u64,
 }
 
@@ -50,7 +56,8 @@ impl Backoff {
     pub const fn new(seed: u64) -> Self {
         Self {
             failures: 0,
-            logged_status: None,
+            rejections: BTreeMap::new(),
+            logged_cause: None,
             rng_state: seed,
         }
     }
@@ -60,14 +67,23 @@ impl Backoff {
     }
 
     pub fn record_failure(&mut self, error: &ApiError) -> RetryDelay {
-        let max_delay = error.code().map_or(MAX_UNREACHABLE_BACKOFF, |_| MAX_BACKOFF);
-        let ceiling = MIN_BACKOFF.saturating_mul(1 << self.failures.min(10)).min(max_delay);
+        let (repeats, max_delay) = match error.code() {
+            Some(code) if !error.is_server_down() => {
+                let count = self.rejections.entry(code).or_default();
+                (std::mem::replace(count, count.saturating_add(1)), MAX_BACKOFF)
+            }
+            _ => {
+                self.rejections.clear();
+                (self.failures, MAX_UNREACHABLE_BACKOFF)
+            }
+        };
+        let ceiling = MIN_BACKOFF.saturating_mul(1 << repeats.min(10)).min(max_delay);
         self.failures = self.failures.saturating_add(1);
 
         let jittered = ceiling / 2 + (ceiling / 2).mul_f64(self.next_random());
         let retry_after = error.retry_after().unwrap_or_default().min(MAX_RETRY_AFTER);
-        let cause = error.code().unwrap_or_default();
-        let is_new_cause = self.logged_status.replace(cause) != Some(cause);
+        let cause = error.code().map_or_else(|| error.to_string(), |code| code.to_string());
+        let is_new_cause = self.logged_cause.replace(cause) != self.logged_cause;
 
         // Add jitter to `Retry-After` too, since many clients get the same value.
         let delay = if retry_after > jittered {
@@ -80,7 +96,8 @@ impl Backoff {
 
     /// Resets the backoff. Returns the number of failures before.
     pub fn record_success(&mut self) -> u32 {
-        self.logged_status = None;
+        self.logged_cause = None;
+        self.rejections.clear();
         std::mem::take(&mut self.failures)
     }
 
@@ -230,6 +247,41 @@ mod tests {
         }
     }
 
+    fn rejected(code: u16) -> ApiError {
+        ApiError::Rejected {
+            code,
+            message: String::new(),
+            retry_after: None,
+        }
+    }
+
+    #[test]
+    fn restarted_server_is_retried_within_ten_seconds() {
+        for (seed, outage) in (0..300).zip([unreachable(), rejected(502), rejected(503)].iter().cycle()) {
+            let mut backoff = Backoff::new(seed);
+            for error in [&rejected(429), outage] {
+                for _ in 0..20 {
+                    backoff.record_failure(error);
+                }
+            }
+
+            let mut waited = backoff.record_failure(outage).delay;
+            for code in [403, 403, 429, 429, 410] {
+                waited += backoff.record_failure(&rejected(code)).delay;
+            }
+            assert!(waited < Duration::from_secs(10), "{outage}: {waited:?}");
+        }
+    }
+
+    #[test]
+    fn alternating_rejections_reach_the_long_delay() {
+        let mut backoff = Backoff::new(1);
+        for code in [403, 410, 429].repeat(10) {
+            backoff.record_failure(&rejected(code));
+        }
+        assert!(backoff.record_failure(&rejected(410)).delay >= MAX_BACKOFF / 2);
+    }
+
     #[test]
     fn retries_are_sparse_and_jittered() {
         let mut attempts = 0;
@@ -275,6 +327,16 @@ mod tests {
         );
         backoff.record_success();
         assert!(backoff.record_failure(&too_many_requests(None)).is_new_cause);
+    }
+
+    #[test]
+    fn different_connection_error_is_logged() {
+        let mut backoff = Backoff::default();
+        backoff.record_failure(&unreachable());
+
+        let certificate = ApiError::Unreachable("invalid peer certificate: UnknownIssuer".into());
+        assert!(backoff.record_failure(&certificate).is_new_cause);
+        assert!(!backoff.record_failure(&certificate).is_new_cause);
     }
 
     /// Begins a write if the limiter allows it.
