@@ -1170,7 +1170,7 @@ spec:
                     reason:
                       description: |-
                         `Configuration`, `Bgp`, `Ipvs`, `KubeProxy`, `PodNetwork`, `CannotServe`, `Calico`, `NodeAddress`, `ClosedPort`,
-                        `OpenPorts` or `ReplyRouting`.
+                        `OpenPorts`, `ReplyRouting` or `WatchInterrupted`.
                       type: string
                   type: object
                 type: array

@@ -9,7 +9,7 @@ use strum::{Display, EnumIter, EnumString};
 #[serde(default)]
 pub struct NodeProblem {
     /// `Configuration`, `Bgp`, `Ipvs`, `KubeProxy`, `PodNetwork`, `CannotServe`, `Calico`, `NodeAddress`, `ClosedPort`,
-    /// `OpenPorts` or `ReplyRouting`.
+    /// `OpenPorts`, `ReplyRouting` or `WatchInterrupted`.
     pub reason: String,
     /// The problem, its impact and a fix.
     pub message: String,
@@ -40,6 +40,8 @@ pub enum ProblemReason {
     OpenPorts,
     /// Answers cannot leave by the link or the gateway of a range.
     ReplyRouting,
+    /// The agent cannot follow the Services or EndpointSlices, so its Pod list may be outdated.
+    WatchInterrupted,
 }
 
 impl NodeProblem {
@@ -68,6 +70,7 @@ impl ProblemReason {
             Self::PodNetwork | Self::Calico | Self::NodeAddress => "pod-network",
             Self::ClosedPort => "closed-port",
             Self::OpenPorts => "open-ports",
+            Self::WatchInterrupted => "watch-interrupted",
         }
     }
 }

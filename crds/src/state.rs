@@ -40,6 +40,8 @@ pub struct AgentState {
     pub withdrawn: bool,
     /// Problems on the node, each with a suggested fix.
     pub problems: Vec<String>,
+    /// Why the agent's view of Services and Pods may be outdated. Absent while its watches work.
+    pub watch_problem: Option<String>,
     /// Gossip members, including this agent.
     pub members: Vec<Member>,
     /// Nodes that this agent considers dead.

@@ -20,6 +20,7 @@ use hyper_util::client::legacy::{Client as HttpClient, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
 use kube::client::{Body, ConfigExt, retry::RetryPolicy};
 use kube::{Client, Config};
+use serde_json::json;
 use tokio::time::{Instant, timeout};
 use tower::retry::RetryLayer;
 use tower::{BoxError, ServiceBuilder};
@@ -61,14 +62,8 @@ impl ClientTimeouts {
 
 /// A watch that ends sooner without an event has failed.
 const MIN_WATCH_DURATION: Duration = Duration::from_secs(1);
-/// The API server's event that makes a watcher list again. The first line break ends an unfinished event.
-const WATCH_EXPIRED_EVENT: &[u8] = concat!(
-    "\n",
-    r#"{"type":"ERROR","object":{"kind":"Status","status":"Failure","reason":"Expired","code":410,"#,
-    r#""message":"the watch was silent for too long"}}"#,
-    "\n",
-)
-.as_bytes();
+/// Distinguishes the end of an idle watch from an expiry that the API server reports.
+pub(crate) const IDLE_WATCH_MESSAGE: &str = "the watch was silent for too long";
 
 /// Creates a client with keepalive and timeouts, whose responses are valid text.
 ///
@@ -134,7 +129,7 @@ pub(crate) fn wrap_for_watches(client: Client, timeouts: ClientTimeouts) -> Clie
         let pager = pager.clone();
         async move {
             let is_page = AdaptivePager::is_paged_listing(request.uri());
-            let is_watch = request.uri().query().is_some_and(|query| query.contains("watch=true"));
+            let is_watch = is_watch_request(&request);
 
             let response = if is_page {
                 timeouts.limit_response_time(pager.fetch_page(&client, request)).await?
@@ -173,10 +168,21 @@ fn with_idle_timeout(body: Body, idle_timeout: Duration) -> UnsyncBoxBody<Bytes,
             Ok(None) if has_event || started_at.elapsed() >= MIN_WATCH_DURATION => Ok(None),
             // Without an error the watcher would restart in a tight loop.
             Ok(None) => Err(BoxError::from("the API server closed a watch immediately")),
-            Err(_) => Ok(Some((Frame::data(Bytes::from_static(WATCH_EXPIRED_EVENT)), None))),
+            Err(_) => Ok(Some((Frame::data(idle_watch_event()), None))),
         }
     });
     StreamBody::new(frames).boxed_unsync()
+}
+
+/// Imitates the API server's event that makes a watcher list again. The first line break ends an unfinished event.
+fn idle_watch_event() -> Bytes {
+    let status = json!({"kind": "Status", "status": "Failure", "reason": "Expired", "code": 410,
+        "message": IDLE_WATCH_MESSAGE});
+    format!("\n{}\n", json!({"type": "ERROR", "object": status})).into()
+}
+
+pub(crate) fn is_watch_request(request: &Request<Body>) -> bool {
+    request.uri().query().is_some_and(|query| query.contains("watch=true"))
 }
 
 /// Each event of a watch is one line.

@@ -43,7 +43,9 @@ pub use kubeconfig::config_for_context;
 pub use now::Now;
 pub use state_request::{StateRequest, StateRequestReceiver};
 pub use timers::Timers;
-pub use watch::{WatchSelector, WatchedKind, spawn_watch, spawn_watch_with_events};
+pub use watch::{
+    WatchSelector, WatchStatus, WatchedKind, spawn_watch, spawn_watch_with_events, spawn_watch_with_status,
+};
 
 /// Flags of both programs.
 #[derive(Args, Clone, Debug)]

@@ -1,14 +1,16 @@
 //! Watches of the API server.
 
+mod interruptions;
+
 use std::fmt::Debug;
 use std::task::{Poll, ready};
 
 use crds::event::{Notice, Reason};
 use crds::parsed::{ParseFault, Parsed};
 use futures::{Stream, StreamExt, TryStreamExt, stream};
-use kube::Resource;
 use kube::api::Api;
 use kube::runtime::watcher;
+use kube::{Client, Resource};
 use serde::de::DeserializeOwned;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
@@ -72,7 +74,13 @@ pub fn spawn_watch<K: WatchedKind, Input: Send + 'static>(
     inputs: &mpsc::UnboundedSender<Input>,
     wrap: fn(watcher::Event<K>) -> Input,
 ) {
-    spawn_watcher(api, selector, inputs, wrap, |_, _| {});
+    spawn_forwarder(
+        plural_name(&api),
+        relisting_watcher(api, selector),
+        inputs,
+        wrap,
+        |_, _| {},
+    );
 }
 
 /// Like [`spawn_watch`], and emits an event for each object with an unreadable field.
@@ -83,24 +91,71 @@ pub fn spawn_watch_with_events<K: WatchedKind<DynamicType = ()>, Input: Send + '
     inputs: &mpsc::UnboundedSender<Input>,
     wrap: fn(watcher::Event<K>) -> Input,
 ) {
-    let recorder = recorder.clone();
-    spawn_watcher(api, selector, inputs, wrap, move |object, fault| {
-        recorder.emit_event(object, &Notice::warning(Reason::FieldUnreadable, fault.to_string()));
-    });
+    let report = fault_reporter(Some(recorder.clone()));
+    spawn_forwarder(
+        plural_name(&api),
+        relisting_watcher(api, selector),
+        inputs,
+        wrap,
+        report,
+    );
 }
 
-fn spawn_watcher<K: WatchedKind, Input: Send + 'static>(
-    api: Api<Parsed<K>>,
+/// Whether a watch follows the API server. A routine renewal or an idle timeout is no interruption.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WatchStatus {
+    /// The plural name of the kind, such as `services`.
+    pub resource: String,
+    /// Why the watch is interrupted. `None` once it has resumed.
+    pub error: Option<ApiError>,
+}
+
+/// Like [`spawn_watch`] for all namespaces, and sends a [`WatchStatus`] whenever the watch fails or resumes. With a
+/// `recorder`, unreadable fields cause events.
+pub fn spawn_watch_with_status<K: WatchedKind<DynamicType = ()>, Input: Send + 'static>(
+    client: Client,
     selector: WatchSelector,
+    recorder: Option<&EventRecorder>,
+    inputs: &mpsc::UnboundedSender<Input>,
+    wrap: fn(watcher::Event<K>) -> Input,
+    wrap_status: fn(WatchStatus) -> Input,
+) {
+    let (client, accepted) = signal_accepted_watches(client);
+    let api = Api::<Parsed<K>>::all(client);
+    let resource = plural_name(&api);
+
+    let (name, sender) = (resource.clone(), inputs.clone());
+    let events = report_interruptions(relisting_watcher(api, selector), accepted, move |error| {
+        let status = WatchStatus {
+            resource: name.clone(),
+            error: error.map(to_api_error),
+        };
+        _ = sender.send(wrap_status(status));
+    });
+    spawn_forwarder(resource, events, inputs, wrap, fault_reporter(recorder.cloned()));
+}
+
+fn plural_name<K: Resource>(api: &Api<K>) -> String {
+    api.resource_url().rsplit('/').next().unwrap_or_default().to_owned()
+}
+
+fn fault_reporter<K: WatchedKind<DynamicType = ()>>(recorder: Option<EventRecorder>) -> impl Fn(&K, &ParseFault) {
+    move |object, fault| {
+        if let Some(recorder) = &recorder {
+            recorder.emit_event(object, &Notice::warning(Reason::FieldUnreadable, fault.to_string()));
+        }
+    }
+}
+
+fn spawn_forwarder<K: WatchedKind, Input: Send + 'static>(
+    resource: String,
+    events: impl Stream<Item = Result<watcher::Event<Parsed<K>>, watcher::Error>> + Send + 'static,
     inputs: &mpsc::UnboundedSender<Input>,
     wrap: fn(watcher::Event<K>) -> Input,
     report: impl Fn(&K, &ParseFault) + Send + 'static,
 ) {
-    // The plural name of the kind, such as `services`.
-    let resource = api.resource_url().rsplit('/').next().unwrap_or_default().to_owned();
-
     let mut faults = ParseFaultLog::new(resource.clone());
-    let events = relisting_watcher(api, selector).map_ok(move |event| faults.apply_event(event, &report));
+    let events = events.map_ok(move |event| faults.apply_event(event, &report));
 
     let inputs = inputs.clone();
     tokio::spawn(async move {
@@ -301,14 +356,10 @@ mod tests {
         }
     }
 
-    /// Runs a watcher against `respond(is_watch, request_number)`. Returns its events, and the numbers of listings and
-    /// watches.
-    fn watch_fake_server(
+    /// A client of a server that answers with `respond(is_watch, request_number)`, and its numbers of listings and watches.
+    fn fake_server(
         respond: impl Fn(bool, usize) -> FakeResponse + Send + Sync + 'static,
-    ) -> (
-        mpsc::UnboundedReceiver<watcher::Event<ConfigMap>>,
-        Arc<[AtomicUsize; 2]>,
-    ) {
+    ) -> (Client, Arc<[AtomicUsize; 2]>) {
         let requests: Arc<[AtomicUsize; 2]> = Arc::default();
         let (respond, counters) = (Arc::new(respond), requests.clone());
         let client = kube::Client::new(
@@ -335,14 +386,26 @@ mod tests {
             "default",
         );
 
+        // Long enough for a busy machine to answer itself.
+        let timeouts = ClientTimeouts {
+            response: Duration::from_secs(1),
+            watch_idle: Duration::from_secs(1),
+        };
+        (wrap_for_watches(client, timeouts), requests)
+    }
+
+    /// Runs a watcher against `respond(is_watch, request_number)`. Returns its events, and the numbers of listings and
+    /// watches.
+    fn watch_fake_server(
+        respond: impl Fn(bool, usize) -> FakeResponse + Send + Sync + 'static,
+    ) -> (
+        mpsc::UnboundedReceiver<watcher::Event<ConfigMap>>,
+        Arc<[AtomicUsize; 2]>,
+    ) {
+        let (client, requests) = fake_server(respond);
         let (sender, events) = mpsc::unbounded_channel();
         tokio::spawn(async move {
-            // Long enough for a busy machine to answer itself.
-            let timeouts = ClientTimeouts {
-                response: Duration::from_secs(1),
-                watch_idle: Duration::from_secs(1),
-            };
-            let api = Api::all(wrap_for_watches(client, timeouts));
+            let api = Api::all(client);
             let listing_lock = Semaphore::new(1);
             forward_events(
                 "services",
@@ -509,5 +572,62 @@ mod tests {
         }
 
         assert_eq!(versions.first(), Some(&900));
+    }
+
+    #[tokio::test]
+    async fn connection_error_names_its_cause() {
+        let closed_port = std::net::TcpListener::bind("127.0.0.1:0")
+            .unwrap()
+            .local_addr()
+            .unwrap();
+        let config = kube::Config::new(format!("http://{closed_port}").parse().unwrap());
+        let client = wrap_for_watches(crate::connect(config).unwrap(), ClientTimeouts::DEFAULT);
+
+        let events = relisting_watcher(Api::<ConfigMap>::all(client.clone()), WatchSelector::default());
+        let watch_error = to_api_error(&events.try_collect::<Vec<_>>().await.unwrap_err());
+        let request = http::Request::get("/api").body(Vec::new()).unwrap();
+        let request_error = crate::send_request::<()>(&client, Ok(request)).await.unwrap_err();
+
+        for error in [watch_error, request_error] {
+            assert!(error.to_string().contains("Connection refused"), "{error}");
+        }
+    }
+
+    /// The reported HTTP status of each interruption, or `None` for a resumption, until so many watches have started.
+    async fn watch_statuses(watch_count: usize, respond: fn(usize) -> FakeResponse) -> Vec<Option<u16>> {
+        let (client, requests) =
+            fake_server(move |is_watch, number| if is_watch { respond(number) } else { list_response(1) });
+        let (sender, mut inputs) = mpsc::unbounded_channel();
+        spawn_watch_with_status::<ConfigMap, _>(client, WatchSelector::default(), None, &sender, |_| None, Some);
+
+        while requests[1].load(Ordering::Relaxed) < watch_count {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        std::iter::from_fn(|| inputs.try_recv().ok())
+            .flatten()
+            .map(|status| status.error.map(|error| error.code().unwrap()))
+            .collect()
+    }
+
+    #[tokio::test]
+    async fn interruption_lasts_until_a_watch_stays_open() {
+        let statuses = watch_statuses(5, |number| match number {
+            0 => FakeResponse::new(403, "starting"),
+            1 => FakeResponse::new(200, "{\"type\":\"ERROR\",\"object\":{\"code\":410}}\n"),
+            _ => silent_response(),
+        });
+        assert_eq!(statuses.await, [Some(403), Some(410), None]);
+    }
+
+    #[tokio::test]
+    async fn renewal_and_idle_timeout_are_no_interruptions() {
+        let statuses = watch_statuses(3, |number| {
+            let event = serde_json::json!({"type": "ADDED", "object": config_map("b", 2)});
+            match number {
+                0 => FakeResponse::new(200, &format!("{event}\n")),
+                _ => silent_response(),
+            }
+        });
+        assert_eq!(statuses.await, []);
     }
 }

@@ -219,6 +219,7 @@ const fn read_options_for(command: &ShowCommand) -> SnapshotOptions {
             command,
             ShowCommand::Events { .. } | ShowCommand::Explain { .. } | ShowCommand::Nodes { .. } | ShowCommand::Vips(_)
         ),
+        reachable_states: matches!(command, ShowCommand::Check { pre: false, .. }),
     }
 }
 
@@ -510,6 +511,7 @@ async fn run_support_bundle(session: &ClusterConnection<'_>, file: Option<&Path>
         network_plugins: false,
         purelb_additions: false,
         program_states: true,
+        reachable_states: false,
     };
     let cluster = session.read_snapshot(extras).await?;
     let mut files = support_bundle::collect_files(&ClusterView::new(&cluster), &session.namespace)?;

@@ -54,6 +54,8 @@ pub(crate) struct SnapshotOptions {
     /// Objects and fields of PureLB that Bellwether lacks.
     pub(crate) purelb_additions: bool,
     pub(crate) program_states: bool,
+    /// Like `program_states`, but programs that are slow or unreachable are left out without a remark.
+    pub(crate) reachable_states: bool,
 }
 
 /// Reads a cluster. Without `install_namespace`, the namespace of the programs is detected.
@@ -131,6 +133,8 @@ pub(crate) async fn read_snapshot(
     }
     if extras.program_states {
         cluster.program_states = state_fetcher::fetch_states(client, &cluster.pods).await;
+    } else if extras.reachable_states {
+        cluster.program_states = state_fetcher::fetch_reachable_states(client, &cluster.pods).await;
     }
     Ok(cluster)
 }

@@ -21,6 +21,8 @@ use crate::render::describe_causes;
 const MAX_CONCURRENT_REQUESTS: usize = 32;
 /// For all requests together.
 const STATE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A firewall that drops the requests delays a command by this time.
+const SHORT_STATE_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_STATE_BYTES: usize = 16 * 1024 * 1024;
 /// Used if the Pod's environment sets no port.
 const DEFAULT_METRICS_PORT: &str = "7472";
@@ -40,7 +42,17 @@ fn env_value<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
 
 /// Fetches the state of all running programs.
 pub(crate) async fn fetch_states(client: &Client, pods: &[Pod]) -> StateResponses {
-    let deadline = Instant::now() + STATE_TIMEOUT;
+    fetch_states_until(client, pods, Instant::now() + STATE_TIMEOUT).await
+}
+
+/// Fetches the state of the programs that respond quickly, and ignores the others.
+pub(crate) async fn fetch_reachable_states(client: &Client, pods: &[Pod]) -> StateResponses {
+    let mut programs = fetch_states_until(client, pods, Instant::now() + SHORT_STATE_TIMEOUT).await;
+    programs.failures.clear();
+    programs
+}
+
+async fn fetch_states_until(client: &Client, pods: &[Pod], deadline: Instant) -> StateResponses {
     let requests: Vec<_> = pods
         .iter()
         .filter(|pod| is_running_program(pod))

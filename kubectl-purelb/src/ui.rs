@@ -86,6 +86,7 @@ const DASHBOARD_READ_OPTIONS: SnapshotOptions = SnapshotOptions {
     foreign_balancers: true,
     purelb_additions: false,
     program_states: false,
+    reachable_states: false,
 };
 
 /// Evaluates a snapshot on another thread, so that the server keeps responding.

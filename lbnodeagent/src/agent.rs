@@ -27,6 +27,7 @@ mod health_setup;
 mod holder_controller;
 mod host_operations;
 mod identity_guard;
+mod interrupted_watches;
 mod isolated_vips;
 mod job;
 mod job_scheduler;
@@ -49,6 +50,7 @@ use std::time::Duration;
 use crds::Family;
 use crds::lbnode::LBNodeStatus;
 pub use daemon::Now;
+use daemon::WatchStatus;
 use decisions::placement::api_cache::WatchEvent;
 use decisions::placement::config::NodeConfig;
 use decisions::placement::plan;
@@ -100,6 +102,8 @@ pub enum AgentInput {
     Watch(WatchEvent),
     /// The same for a Service that is not of type LoadBalancer.
     OtherService(watcher::Event<ExternalIpService>),
+    /// The watch of LoadBalancer Services or of EndpointSlices has failed or resumed.
+    WatchStatus(WatchStatus),
     /// The result of [`Effect::ProbeConflicts`]: the probed addresses, and the hosts that use some of them.
     ConflictProbeDone(Vec<LinkAddress>, io::Result<BTreeMap<IpAddr, AnsweringHost>>),
     /// Another host has announced a VIP of this node.
@@ -195,6 +199,11 @@ impl Agent {
                 }
             }
             AgentInput::OtherService(event) => self.port_filter.apply_non_lb_event(ctx, &event, effects),
+            AgentInput::WatchStatus(status) => {
+                if ctx.interrupted_watches.update(status) {
+                    effects.requeue_all(uptime);
+                }
+            }
             AgentInput::TakenOver => {
                 self.vips.holders.handle_takeover_notice(uptime);
                 self.vips.announcements.handle_takeover_notice(effects);
@@ -678,6 +687,7 @@ impl Agent {
             closed_port_problem: self.peers.blocked_peers.problem(),
             open_ports_problem: self.port_filter.problem.clone(),
             reply_routing_problem: self.replies.problem(ctx, self.vips.announcements.local_vips(), proxy),
+            watch_problem: ctx.interrupted_watches.problem(),
             answers_arp_for_all: config.is_some_and(|config| {
                 let mut offered = plan::subnets_by_interface(kernel, config).into_keys();
                 offered.any(|interface| peer_view.arp_flux_interfaces.contains(&interface))

@@ -9,7 +9,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::Context;
 use crds::event::LBNODEAGENT;
 use crds::state::AgentState;
-use daemon::{EventRecorder, Readiness, StateRequest, StateRequestReceiver, WatchSelector, spawn_watch};
+use daemon::{
+    EventRecorder, Readiness, StateRequest, StateRequestReceiver, WatchSelector, spawn_watch, spawn_watch_with_status,
+};
 use decisions::placement::api_cache::{self, WatchEvent};
 use futures::future::{FutureExt, LocalBoxFuture, OptionFuture};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -399,19 +401,27 @@ impl LinuxHost<'_> {
         let namespace = self.settings.namespace.as_str();
         let client = || self.client.clone();
         let all = WatchSelector::default();
+        let to_status = AgentInput::WatchStatus;
 
         // First, so that the port filter is ready before the agent adds addresses.
         let other_services = WatchSelector::OTHER_SERVICES;
         spawn_watch(Api::all(client()), other_services, inputs, AgentInput::OtherService);
         let to_input = |event| AgentInput::Watch(WatchEvent::Service(event));
-        spawn_watch(Api::all(client()), WatchSelector::LOAD_BALANCERS, inputs, to_input);
+        spawn_watch_with_status(
+            client(),
+            WatchSelector::LOAD_BALANCERS,
+            None,
+            inputs,
+            to_input,
+            to_status,
+        );
         let to_input = |event| AgentInput::Watch(WatchEvent::Node(event));
         spawn_watch(Api::all(client()), all, inputs, to_input);
 
         let labels = Some(api_cache::SLICE_LABEL_SELECTOR);
         let slices = WatchSelector { labels, ..all };
         let to_input = |event| AgentInput::Watch(WatchEvent::Slice(event));
-        daemon::spawn_watch_with_events(Api::all(client()), slices, &self.recorder, inputs, to_input);
+        spawn_watch_with_status(client(), slices, Some(&self.recorder), inputs, to_input, to_status);
 
         let to_input = |event| AgentInput::Watch(WatchEvent::Group(event));
         spawn_watch(Api::namespaced(client(), namespace), all, inputs, to_input);

@@ -200,7 +200,8 @@ fn related_findings(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceV
         let group = finding.object.strip_prefix("ServiceGroup ");
         let group = group.and_then(|key| Some(key.split_once('/')?.1.to_owned()));
         let is_relevant = finding.severity != Severity::Note || finding.code == "PLB311";
-        matches!(finding.code, "PLB121" | "PLB214" | "PLB223") && node.is_some_and(|node| owners.contains(&node))
+        matches!(finding.code, "PLB121" | "PLB122" | "PLB214" | "PLB223")
+            && node.is_some_and(|node| owners.contains(&node))
             || finding.code == "PLB228"
             || is_relevant && group.is_some_and(|name| groups.contains(&name))
             || is_unserved && CLUSTER_WIDE_CODES.contains(&finding.code)

@@ -106,6 +106,11 @@ codes! {
          connections. They work until they expire after 15 minutes, and then another node takes over."
         "`kubectl purelb vips`"
         "Wait, or select the node again and [drain it](maintenance.md#drain-a-node) before you remove its agent.";
+    PLB122 Warning "an agent's view of the cluster is outdated"
+        "The agent's watch of Services or EndpointSlices is interrupted. kube-proxy chooses the Pods on that node, and \
+         VIPs don't follow changes. This is normal for about ten seconds after an API server restart."
+        "`kubectl purelb logs`"
+        "Fix the error in the message. If the agent's ServiceAccount was recreated, restart the agent.";
     PLB201 Error "agents do not receive gossip from each other"
         "An agent that cannot reach any other agent announces every VIP it can, even if another node already does \
          (split brain). An agent that has just died is also reported, until its LBNode becomes stale."

@@ -9,8 +9,8 @@ use decisions::placement::config::{ConfigError, namespaced_name};
 use kube::ResourceExt;
 
 use super::codes::{
-    PLB201, PLB202, PLB203, PLB204, PLB205, PLB206, PLB207, PLB208, PLB209, PLB210, PLB211, PLB212, PLB213, PLB214,
-    PLB215, PLB216, PLB219, PLB220, PLB222, PLB223, PLB224, PLB228,
+    PLB122, PLB201, PLB202, PLB203, PLB204, PLB205, PLB206, PLB207, PLB208, PLB209, PLB210, PLB211, PLB212, PLB213,
+    PLB214, PLB215, PLB216, PLB219, PLB220, PLB222, PLB223, PLB224, PLB228,
 };
 use super::distributions::internal_ips;
 use super::model::Finding;
@@ -27,6 +27,7 @@ pub(super) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
     }
     findings.extend(check_agent_configs(view));
     findings.extend(check_reported_problems(view));
+    findings.extend(check_watches(view));
     findings.extend(check_forwarding(view));
     findings.extend(check_api_address_holders(view));
     findings.extend(check_bgp_sessions(view));
@@ -208,6 +209,7 @@ fn check_reported_problems(view: &ClusterView<'_>) -> Vec<Finding> {
                 Some(ProblemReason::Calico | ProblemReason::NodeAddress) => &PLB222,
                 Some(ProblemReason::OpenPorts) => &PLB219,
                 Some(ProblemReason::ReplyRouting) => &PLB223,
+                Some(ProblemReason::WatchInterrupted) => continue,
                 // PLB205 and PLB203 report these.
                 Some(ProblemReason::Configuration) if has_invalid_config => continue,
                 _ if agent.is_excluded || agent.config.is_none() => continue,
@@ -223,6 +225,29 @@ fn check_reported_problems(view: &ClusterView<'_>) -> Vec<Finding> {
         findings.push(PLB208.finding("Nodes", message));
     }
     findings
+}
+
+/// Finds agents with an interrupted watch. Their own state comes first, because they often can't write their LBNodes.
+fn check_watches(view: &ClusterView<'_>) -> impl Iterator<Item = Finding> {
+    let mut nodes_by_message: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for (name, agent) in &view.agents {
+        let message = match (view.cluster.program_states.agents.get(name), agent.status) {
+            (Some(state), _) => state.watch_problem.clone(),
+            (None, Some(status)) if agent.liveness == AgentLiveness::Reporting => status
+                .read_problems()
+                .into_iter()
+                .find(|problem| problem.known_reason() == Some(ProblemReason::WatchInterrupted))
+                .map(|problem| problem.message),
+            (None, _) => None,
+        };
+        if let Some(message) = message {
+            nodes_by_message.entry(message).or_default().push(name);
+        }
+    }
+
+    nodes_by_message
+        .into_iter()
+        .map(|(message, nodes)| PLB122.finding(format!("Node {}", join_first(nodes, MAX_LISTED_NODES, ", ")), message))
 }
 
 /// One finding for each cause, with the message of its first node.

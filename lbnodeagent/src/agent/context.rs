@@ -11,6 +11,7 @@ use decisions::placement::reconcile_scope::LinkAddress;
 
 use super::effect::Effect;
 use super::effect_queue::EffectQueue;
+use super::interrupted_watches::InterruptedWatches;
 use crate::bgp::status::{DaemonSocket, UnadvertisedCause};
 use crate::dataplane::kube_proxy::{KubeProxyFault, ProxyProbeResult};
 use crate::dataplane::reply_routing::RoutingSettings;
@@ -101,6 +102,7 @@ pub(super) struct Context {
     pub(super) metrics: AgentMetrics,
     pub(super) now: Now,
     pub(super) cluster: ApiCache,
+    pub(super) interrupted_watches: InterruptedWatches,
     /// The other Nodes of the cluster.
     pub(super) peers: PeerAddresses,
     /// Derived once in each full sync: see [`PeerTracker::derive_view`](super::peer_tracker::PeerTracker::derive_view).
@@ -118,6 +120,7 @@ impl Context {
         Self {
             now: Now::START,
             cluster: ApiCache::new(&settings.node, &settings.namespace),
+            interrupted_watches: InterruptedWatches::default(),
             pauses: PauseFilter::new(settings.takeover_delay),
             settings,
             metrics,

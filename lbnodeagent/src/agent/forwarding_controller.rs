@@ -425,6 +425,13 @@ impl<'a> PortBackendFinder<'a> {
                 break;
             }
         }
+
+        // kube-proxy may know newer Pods. The slots stay, because a node without a Pod returns a connection.
+        if !self.ctx.interrupted_watches.is_empty() {
+            for port in &mut served {
+                port.local_pods.clear();
+            }
+        }
         served
     }
 

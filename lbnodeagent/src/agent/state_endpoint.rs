@@ -36,6 +36,7 @@ impl Agent {
             configuration: self.config_selector.agent_name.clone(),
             withdrawn: ctx.cluster.is_excluded(ctx.node_name()) || status.is_some_and(|status| status.withdrawn),
             problems: problems.map(|problem| problem.message.clone()).collect(),
+            watch_problem: ctx.interrupted_watches.problem(),
             members: members.take(MOST).collect(),
             dead_nodes: self.bypass.dead_nodes().take(MOST).map(ToOwned::to_owned).collect(),
             interfaces: self.last_sync.as_ref().map_or_else(Vec::new, interface_states),

@@ -102,6 +102,8 @@ pub struct StatusInput<'a> {
     pub open_ports_problem: Option<String>,
     /// Why answers do not leave by the link or the gateway of a range.
     pub reply_routing_problem: Option<String>,
+    /// Why the cached Services or EndpointSlices may be outdated.
+    pub watch_problem: Option<String>,
     /// The kernel answers ARP on each interface for the addresses of all others (`arp_ignore` is 0).
     pub answers_arp_for_all: bool,
     /// How it announces; `None` where no LBNodeAgent applies.
@@ -276,6 +278,7 @@ fn collect_problems(input: &StatusInput<'_>) -> Vec<NodeProblem> {
         (ProblemReason::ClosedPort, input.closed_port_problem.clone()),
         (ProblemReason::OpenPorts, input.open_ports_problem.clone()),
         (ProblemReason::ReplyRouting, input.reply_routing_problem.clone()),
+        (ProblemReason::WatchInterrupted, input.watch_problem.clone()),
     ]);
     let not_ready = input.not_ready_problem.iter().filter(|_| !input.is_withdrawn);
     for (reason, message) in input.identity_problem.iter().chain(not_ready) {
@@ -571,6 +574,7 @@ mod tests {
             closed_port_problem: None,
             open_ports_problem: None,
             reply_routing_problem: None,
+            watch_problem: None,
             answers_arp_for_all,
             config,
             kernel,
