@@ -435,7 +435,8 @@ impl<'a> PortBackendFinder<'a> {
         served
     }
 
-    /// The healthiest nodes that the group selects: those with the VIP's subnet, or all if it is routed.
+    /// The healthiest nodes that the group selects, among this node and the peers that it can forward to: in the VIP's
+    /// subnet, or in any subnet of its family if it is routed.
     fn eligible_nodes(
         &mut self,
         peers: &PeerList,
@@ -457,10 +458,14 @@ impl<'a> PortBackendFinder<'a> {
         self.eligible.entry(key).or_insert_with(|| {
             let has_vip = |subnet: &IpNet| is_routed || subnet.contains(&vip);
             let local_node = Some(&peers.local().node).filter(|_| local_subnets().any(has_vip));
-            let peers_with_subnet = peers.iter().filter(|peer| peer.subnets.iter().any(has_vip));
+            let has_hop = |peer: &&ForwardingPeer| {
+                local_subnets()
+                    .filter(|subnet| has_vip(subnet) && Family::of(subnet.addr()) == Family::of(vip))
+                    .any(|subnet| peer.is_next_hop_in(subnet))
+            };
             let ranking = group.and_then(|group| groups.ranking(group));
 
-            let nodes = peers_with_subnet.map(|peer| &peer.node).chain(local_node);
+            let nodes = peers.iter().filter(has_hop).map(|peer| &peer.node).chain(local_node);
             let selected = nodes.filter(|node| groups.admits(ranking, selector, &node.name));
             let mut selected: Vec<&BackendNode> = selected.collect();
 

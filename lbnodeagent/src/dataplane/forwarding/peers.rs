@@ -113,6 +113,11 @@ pub struct ForwardingPeer {
 }
 
 impl ForwardingPeer {
+    /// Whether packets can be forwarded to it in one of this node's subnets. Both must have the same netmask there.
+    pub(crate) fn is_next_hop_in(&self, subnet: &IpNet) -> bool {
+        self.has_table && self.subnets.iter().any(|own| own.trunc() == subnet.trunc())
+    }
+
     pub fn answers_on(&self, link: u32, family: Family) -> bool {
         !self.seems_dead && !self.dead_hops.contains(&(link, family))
     }
@@ -200,6 +205,12 @@ impl PeerList {
             // An interface is down, or its kube-proxy does not work. It still tracks its connections.
             if let Some(entry) = self.entries.get_mut(name) {
                 self.has_changed |= std::mem::take(&mut entry.peer.node.is_serving);
+
+                // If it still has its address, only a netmask has changed, and kube-proxy reaches its Pods.
+                let is_known = |subnet: &IpNet| entry.peer.addresses.values().any(|ip| *ip == subnet.addr());
+                if peer.subnets.iter().any(is_known) {
+                    entry.peer.subnets = peer.subnets;
+                }
             }
             return false;
         }
