@@ -372,7 +372,7 @@ const TABLE_FULL_MESSAGE: &str = "the kernel's table has no room for all nodes a
     See docs/forwarding-reference.md#limits";
 const CONNECTIONS_FAIL_MESSAGE: &str = "forwarded connections completed significantly less often than those that this \
     node served. Check that every node can reply to clients directly: its routes, rp_filter, and rules that mark or \
-    filter outgoing packets";
+    filter outgoing packets. NetworkPolicies must allow the client source IPs";
 
 /// The exclusion label alone does not announce maintenance: control plane nodes have it all the time.
 fn draining_nodes(ctx: &Context) -> BTreeSet<NodeNameHash> {
