@@ -1156,6 +1156,11 @@ spec:
                       type: string
                   type: object
                 type: array
+              podAffinity:
+                description: |-
+                  Whether a VIP with `externalTrafficPolicy: Local` needs a node with a Pod: `Preferred`, or `Required` while DSR
+                  fails on this node and for ten minutes afterwards. Absent if the agent is too old to prefer such nodes.
+                type: string
               problem:
                 description: The node's problems, each with its impact and a fix.
                 type: string

@@ -184,6 +184,22 @@ tests:
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertname="PureLBFlapping"}[30m])', eval_time: 30m, exp_samples: []}
 
+  - name: VIPs follow their Pods on two nodes, one of which also flaps
+    interval: 1m
+    input_series:
+      - {series: 'purelb_lbnodeagent_election_losses_total{instance="w1"}', values: '0+5x30'}
+      - {series: 'purelb_lbnodeagent_election_pod_moves_total{instance="w1"}', values: '0+5x30'}
+      - {series: 'purelb_lbnodeagent_election_losses_total{instance="w2"}', values: '0+5x30'}
+      - {series: 'purelb_lbnodeagent_election_pod_moves_total{instance="w2"}', values: '0x9 5x9 10x10'}
+    alert_rule_test:
+      - eval_time: 25m
+        alertname: PureLBFlapping
+        exp_alerts:
+          - exp_labels: {severity: warning, namespace: purelb, instance: w2}
+            exp_annotations:
+              summary: 'w2 keeps losing addresses to other nodes'
+              description: 'Check the network connection of this node and of the nodes next to it.'
+
   - name: an upgrade of twenty nodes, each of which takes some addresses back
     interval: 1m
     input_series:

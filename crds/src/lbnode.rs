@@ -40,6 +40,10 @@ const MAX_PROBLEMS: usize = 32;
 pub const RENEW_SECONDS: u64 = 60;
 /// Reason of the problem that the allocator adds if the agent is down. The agent's next write removes it.
 pub const AGENT_DOWN: &str = "AgentDown";
+/// The usual value of [`LBNodeStatus::pod_affinity`].
+pub const POD_AFFINITY_PREFERRED: &str = "Preferred";
+/// The value of [`LBNodeStatus::pod_affinity`] during and after a DSR failure.
+pub const POD_AFFINITY_REQUIRED: &str = "Required";
 /// The field manager of the status (server-side apply, KEP-555).
 pub const FIELD_MANAGER: &str = "purelb-lbnodeagent";
 
@@ -185,6 +189,9 @@ pub struct LBNodeStatus {
     pub routing_daemon: Option<RoutingDaemon>,
     /// State of direct server return (DSR) on this node.
     pub forwarding: Option<ForwardingStatus>,
+    /// Whether a VIP with `externalTrafficPolicy: Local` needs a node with a Pod: `Preferred`, or `Required` while DSR
+    /// fails on this node and for ten minutes afterwards. Absent if the agent is too old to prefer such nodes.
+    pub pod_affinity: Option<String>,
     /// Recent VIP moves to this node, newest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub moves: Vec<Move>,

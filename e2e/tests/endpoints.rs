@@ -48,8 +48,9 @@ fn vips_follow_endpoints() -> Result<()> {
         lab.apply(&objects_yaml()).await?;
         lab.wait_for_ready_pods("default", "app=web", 1).await?;
 
-        // By the election alone m has .1 and w11 has .2 and .4. It decides about .1, since all nodes forward packets to
-        // the Pod.
+        // By the hash alone, m has .1 and w11 has .2 and .4.
+        wait_until_only_on(&lab, POLICY_LOCAL_VIP, "w12").await?;
+        merge_patch(&lab, "sg/default", r#"{"spec":{"directServerReturn":true}}"#).await?;
         wait_until_only_on(&lab, POLICY_LOCAL_VIP, "m").await?;
 
         let no_forwarding = r#"{"spec":{"directServerReturn":false}}"#;

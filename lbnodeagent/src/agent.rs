@@ -709,6 +709,7 @@ impl Agent {
         let status = LBNodeStatus {
             demoted_subnets: demoted.map(ToString::to_string).collect(),
             forwarding: Some(self.forwarding.status(ctx)),
+            pod_affinity: Some(self.forwarding.pod_affinity().to_owned()),
             ..lbnode_status::build_status(&input)
         };
         ctx.metrics.set_problems(&status.problems);

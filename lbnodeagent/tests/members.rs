@@ -107,6 +107,7 @@ fn members_exchange_metadata() {
             advertises_all: true,
             accepts_long_probes: true,
             reports_held_vips: true,
+            prefers_pod_nodes: true,
             health: std::collections::BTreeMap::new(),
             is_leaving: true,
             keeps_addresses: true,

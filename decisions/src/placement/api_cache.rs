@@ -119,6 +119,8 @@ pub struct ApiCache {
     dirty_scope: ReconcileScope,
     /// Pending changes for [`Self::take_changed_services`].
     changed_services: BTreeSet<ServiceKey>,
+    /// See [`Self::have_pods_moved`].
+    vips_with_moved_pods: BTreeSet<IpAddr>,
 }
 
 /// Deleted nodes, and Services that lost their managed addresses. State about them can be dropped.
@@ -316,7 +318,13 @@ impl ApiCache {
     /// Returns and clears the Services whose ports or endpoints may have changed. Some may have lost their managed
     /// addresses.
     pub fn take_changed_services(&mut self) -> BTreeSet<ServiceKey> {
+        self.vips_with_moved_pods.clear();
         std::mem::take(&mut self.changed_services)
+    }
+
+    /// Whether a VIP follows Pods whose nodes have changed since the last [`Self::take_changed_services`].
+    pub fn have_pods_moved(&self, vip: IpAddr) -> bool {
+        self.vips_with_moved_pods.contains(&vip)
     }
 
     /// Where the endpoints of a Service are, slice by slice.
@@ -381,6 +389,7 @@ impl ApiCache {
             self.track_new_vips(&service);
             self.changed_services.insert(key.clone());
             let service = self.with_endpoints(&key, service);
+            self.track_moved_pods(&key, &service);
             self.managed.insert(key, service)
         } else if self.managed.get(&key).is_some() {
             self.changed_services.insert(key.clone());
@@ -405,6 +414,16 @@ impl ApiCache {
             } else if may_be_new && !self.managed.has_vip(ip) {
                 self.new_vips.insert(ip);
             }
+        }
+    }
+
+    /// Must be called before the index has this version of the Service.
+    fn track_moved_pods(&mut self, key: &ServiceKey, service: &ManagedService) {
+        if (service.is_traffic_local || service.prefers_endpoint_nodes)
+            && let Some(before) = self.managed.get(key)
+            && (before.endpoint_nodes != service.endpoint_nodes || before.unready_nodes != service.unready_nodes)
+        {
+            self.vips_with_moved_pods.extend(&service.vips);
         }
     }
 
@@ -517,12 +536,25 @@ impl ApiCache {
     fn with_endpoints(&self, key: &ServiceKey, service: ManagedService) -> ManagedService {
         let has_endpoints = self.endpoints(key).any(|slice| slice.has_usable);
         let is_nodeless = |slice: &SliceEndpoints| slice.ready.is_empty() && slice.serving.is_empty();
+        let unready_nodes = if has_endpoints {
+            BTreeSet::new()
+        } else {
+            self.unready_nodes(key)
+        };
         ManagedService {
             endpoint_nodes: self.endpoint_nodes(key).into_iter().collect(),
+            unready_nodes: unready_nodes.into_iter().collect(),
             has_endpoints,
             are_endpoints_nodeless: has_endpoints && self.endpoints(key).all(is_nodeless),
             ..service
         }
+    }
+
+    fn unready_nodes(&self, key: &ServiceKey) -> BTreeSet<SmolStr> {
+        self.endpoints(key)
+            .flat_map(|slice| &slice.draining)
+            .filter_map(|id| self.node_names.get(id).cloned())
+            .collect()
     }
 
     /// Nodes with a ready endpoint. Where there is none at all, those with one that still serves while it terminates:

@@ -110,6 +110,12 @@ fn filter_between_nodes_causes_fallback() -> Result<()> {
         lab.exec("w11", ["nft", "delete table netdev test"]).await?;
         site.wait_for_state("On").await?;
 
+        // The hold-down keeps the pinned VIP with its Pod. Both the election and the event say why.
+        let explanation = lab.run_plugin(["explain", "local"]).await?.stdout;
+        for reason in ["required because DSR failed recently", "elected: DSR failed recently"] {
+            ensure!(explanation.contains(reason), "{explanation}");
+        }
+
         // Forwarded connections continue when the node stops forwarding new ones.
         let mut sessions = site.wait_for_pods(services.cluster[0], &PODS).await?;
         filter_on_switch(

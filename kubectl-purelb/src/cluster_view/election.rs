@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crds::lbnode::{ESTABLISHED, ForwardingStatus};
+use crds::lbnode::{ESTABLISHED, ForwardingStatus, POD_AFFINITY_REQUIRED};
 use crds::lbnodeagent::LocalConfig;
 use decisions::placement::config::NodeConfig;
 use decisions::placement::conflict::ConflictDetector;
@@ -39,6 +39,12 @@ impl ClusterView<'_> {
     pub(crate) fn always_preempting_nodes(&self) -> impl Iterator<Item = &str> {
         let agents = self.active_agents();
         agents.filter_map(|(name, agent)| always_preempts(agent).then_some(name))
+    }
+
+    /// While there is such a node, VIPs with the policy Local need a node with a Pod.
+    pub(crate) fn nodes_with_dsr_failure(&self) -> impl Iterator<Item = &str> {
+        self.active_agents()
+            .filter_map(|(name, agent)| has_dsr_failed(agent).then_some(name))
     }
 
     /// Whether `preempt: false` is in effect for a VIP.
@@ -162,6 +168,12 @@ fn always_preempts(agent: &AgentView<'_>) -> bool {
     version.is_some_and(|version| version < PREEMPT_FIELD_VERSION)
 }
 
+/// Whether DSR fails on a node, or is in the hold-down after a failure.
+fn has_dsr_failed(agent: &AgentView<'_>) -> bool {
+    let affinity = agent.status.and_then(|status| status.pod_affinity.as_deref());
+    affinity == Some(POD_AFFINITY_REQUIRED) || agent.forwarding().is_some_and(ForwardingStatus::is_fault)
+}
+
 fn has_bgp_session(agent: &AgentView<'_>) -> bool {
     let mut sessions = agent.routing_daemon().into_iter().flat_map(|daemon| &daemon.sessions);
     sessions.any(|session| session.state == ESTABLISHED)
@@ -196,7 +208,8 @@ pub(super) fn to_candidate(agent: &AgentView<'_>, needs_daemon: bool) -> Candida
         unnumbered_subnets: agent.unnumbered_subnets().iter().map(|(_, net)| *net).collect(),
         lacks_forwarding: agent.forwarding().is_some_and(cannot_forward),
         always_preempts: always_preempts(agent),
-        lacks_evidence: agent.forwarding().is_some_and(ForwardingStatus::is_fault),
+        ignores_pod_nodes: agent.status.is_some_and(|status| status.pod_affinity.is_none()),
+        lacks_evidence: has_dsr_failed(agent),
         ..CandidateNode::default()
     }
 }

@@ -11,7 +11,7 @@ use decisions::allocation::decide::decide_addresses;
 use decisions::allocation::ingress_ownership::IngressOwnership;
 use decisions::allocation::request::ParsedService;
 use decisions::placement::endpoint_slice::UDP;
-use decisions::placement::plan::{ForwardingMode, ManagedService, UnannouncedReason};
+use decisions::placement::plan::{ForwardingMode, ManagedService, UnannouncedReason, prefers_pod_node};
 use ipnet::IpNet;
 use serde::Serialize;
 
@@ -386,13 +386,10 @@ fn add_election_facts(facts: &mut FactList, view: &ClusterView<'_>, ip: IpAddr) 
     };
 
     let order = view.ranked_candidates(ip);
-    let skips_first = order.first().is_some_and(|first| *first != owner);
-    let rule = if view.stays_with_holder(ip) {
-        " (preempt: false)"
-    } else {
-        " (by endpoints or labels)"
+    let reason = match order.first() {
+        Some(first) if *first != owner => format!(" ({})", explain_owner(view, ip, &owner, first)),
+        _ => String::new(),
     };
-    let reason = text_if(skips_first, rule);
     let order = join_first(order, 6, " < ");
     facts.add("election", format!("{order} → {owner}{reason}{standby}"));
 
@@ -401,6 +398,30 @@ fn add_election_facts(facts: &mut FactList, view: &ClusterView<'_>, ip: IpAddr) 
     let ineligible = join_first(ineligible, 4, ", ");
     if !ineligible.is_empty() {
         facts.add("no part", ineligible);
+    }
+}
+
+/// Why the owner wins although another node is `first` by health, preferences and the hash.
+fn explain_owner(view: &ClusterView<'_>, ip: IpAddr, owner: &str, first: &str) -> String {
+    let has_more_pods = view
+        .api_cache
+        .managed_services()
+        .services_with_vip(ip)
+        .any(|(_, service)| {
+            prefers_pod_node(view.api_cache.groups(), service)
+                && service.has_pod_on(owner)
+                && !service.has_pod_on(first)
+        });
+    let failed = join_first(view.nodes_with_dsr_failure(), 4, ", ");
+
+    if has_more_pods && !failed.is_empty() {
+        format!("it has a Pod, which is required because DSR failed recently on {failed}")
+    } else if view.stays_with_holder(ip) {
+        "preempt: false".to_owned()
+    } else if has_more_pods {
+        "it has a Pod".to_owned()
+    } else {
+        "by endpoints or labels".to_owned()
     }
 }
 

@@ -57,6 +57,33 @@ fn pod_node_is_elected_without_forwarding() {
 }
 
 #[test]
+fn explain_agrees_with_old_and_new_agents() {
+    const PIN: &str = ", preferredNodes: [{weight: 1, preference: {matchExpressions: [{key: storage, operator: \
+                       DoesNotExist}]}}]";
+    const HELD_DOWN: &str = "→ b (it has a Pod, which is required because DSR failed recently on a)";
+
+    for (affinity_of_a, group_fields, expected) in [
+        (Some("Preferred"), "", "→ b (it has a Pod)"),
+        (None, "", "→ a;"),
+        (Some("Preferred"), ", directServerReturn: true", "→ a;"),
+        (Some("Preferred"), PIN, "→ a;"),
+        (Some("Required"), PIN, HELD_DOWN),
+    ] {
+        let mut cluster = local_cluster(&ForwardingStatus::active(), group_fields);
+        label_pod_node(&mut cluster, "storage");
+        for (index, affinity) in [affinity_of_a, Some("Preferred"), Some("Preferred")]
+            .into_iter()
+            .enumerate()
+        {
+            agent_status(&mut cluster, index).pod_affinity = affinity.map(ToOwned::to_owned);
+        }
+
+        let output = render_table(&explain::explain_target(&ClusterView::new(&cluster), "web", "default").unwrap());
+        assert!(output.contains(expected), "{affinity_of_a:?}{group_fields}: {output}");
+    }
+}
+
+#[test]
 fn drain_of_pod_node_is_an_outage_without_forwarding() {
     for (state, forwards) in forwarding_states() {
         for (group_fields, forwards) in [("", forwards), (", directServerReturn: false", false)] {

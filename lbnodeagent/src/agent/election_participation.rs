@@ -136,6 +136,7 @@ impl ElectionParticipation {
                 reads_recorded_selectors: true,
                 accepts_long_probes: true,
                 reports_held_vips: true,
+                prefers_pod_nodes: true,
                 ranks_by_health,
                 ..NodeMeta::default()
             },

@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crds::lbnode::{ForwardingReason, ForwardingStatus, QUERIES_OFF_CAUSE};
+use crds::lbnode::{
+    ForwardingReason, ForwardingStatus, POD_AFFINITY_PREFERRED, POD_AFFINITY_REQUIRED, QUERIES_OFF_CAUSE,
+};
 use crds::{Family, ServiceKey};
 use decisions::placement::config::NodeConfig;
 use decisions::placement::endpoint_slice::{NodeNameHash, SliceEndpoints};
@@ -71,6 +73,15 @@ impl ForwardingController {
             reaches_pods: sees_packets && forwarder.has_room() && !forwarder.has_recent_ct_helper(),
             has_forwarding_failed: forwarder.has_recent_failure(),
             ..meta
+        }
+    }
+
+    /// The LBNode's counterpart of [`NodeMeta::has_forwarding_failed`].
+    pub(super) fn pod_affinity(&self) -> &'static str {
+        if self.forwarder.has_recent_failure() {
+            POD_AFFINITY_REQUIRED
+        } else {
+            POD_AFFINITY_PREFERRED
         }
     }
 

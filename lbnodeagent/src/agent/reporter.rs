@@ -356,6 +356,7 @@ pub(super) fn emit_announcing_events(
 
     let reason = decision.takeovers.get(&ip).map(|takeover| TakeoverDetails {
         cause: takeover.cause,
+        election: takeover.election,
         silence: takeover.owner_silent_for(ctx),
     });
     for notice in event_messages::announcing_local(node, ip, interface, previous_owner.map(|owner| (owner, reason))) {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use decisions::placement::plan::{CandidateNode, MemberState, Placement, VipPlan};
+use decisions::placement::plan::{CandidateNode, MemberState, Placement, VipPlan, prefers_pod_node};
 use decisions::placement::reconcile_scope::{LinkAddress, ReconcileScope};
 use k8s_openapi::jiff::SignedDuration;
 
@@ -12,6 +12,7 @@ use super::context::Context;
 use super::effect_queue::EffectQueue;
 use crate::liveness::detector::{PeerState, ProbeTarget};
 use crate::liveness::members::NodeMeta;
+use crate::report::event_messages::ElectionReason;
 use crate::report::lbnode_status::AnnouncementHistory;
 use crate::report::metrics::TakeoverCause;
 
@@ -26,6 +27,7 @@ pub(super) struct Takeover {
     /// The address at which that node is silent.
     target: Option<ProbeTarget>,
     pub(super) cause: TakeoverCause,
+    pub(super) election: ElectionReason,
 }
 
 impl Takeover {
@@ -44,6 +46,7 @@ impl Takeover {
             previous_owner: previous_owner.to_owned(),
             target,
             cause,
+            election: election_reason(ctx, previous_owner, address.1),
         }
     }
 
@@ -51,6 +54,34 @@ impl Takeover {
     pub(super) fn owner_silent_for(&self, ctx: &Context) -> Option<Duration> {
         let target = self.target.as_ref().filter(|_| self.cause == TakeoverCause::Silent)?;
         Some(ctx.now.uptime.saturating_sub(*ctx.peer_view.last_seen.get(target)?))
+    }
+}
+
+fn election_reason(ctx: &Context, previous_owner: &str, vip: IpAddr) -> ElectionReason {
+    if ctx.cluster.have_pods_moved(vip) {
+        return ElectionReason::PodsMoved;
+    }
+
+    let gains_pod = ctx
+        .cluster
+        .managed_services()
+        .services_with_vip(vip)
+        .any(|(_, service)| {
+            prefers_pod_node(ctx.cluster.groups(), service)
+                && service.has_pod_on(ctx.node_name())
+                && !service.has_pod_on(previous_owner)
+        });
+    if !gains_pod {
+        ElectionReason::Rank
+    } else if ctx
+        .peer_view
+        .live_members
+        .values()
+        .any(|member| member.meta.has_forwarding_failed)
+    {
+        ElectionReason::NeedsPod
+    } else {
+        ElectionReason::HasPod
     }
 }
 

@@ -576,7 +576,10 @@ impl VipPlanner {
         for (ip, placement) in &plan.placements {
             match placement {
                 Placement::Local(_) if !self.announced.contains_key(ip) => _ = ctx.metrics.wins.inc(),
-                Placement::OtherNode(_) if self.announced.contains_key(ip) => _ = ctx.metrics.losses.inc(),
+                Placement::OtherNode(_) if self.announced.contains_key(ip) => {
+                    ctx.metrics.losses.inc();
+                    ctx.metrics.pod_moves.inc_by(ctx.cluster.have_pods_moved(*ip).into());
+                }
                 _ => {}
             }
         }

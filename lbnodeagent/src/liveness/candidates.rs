@@ -111,6 +111,7 @@ impl MemberHistory {
                 ignores_selectors: !record.meta.reads_selectors,
                 ignores_recorded_selectors: !record.meta.reads_recorded_selectors,
                 always_preempts: !record.meta.reports_held_vips,
+                ignores_pod_nodes: !record.meta.prefers_pod_nodes,
                 lacks_forwarding: !(local_forwards && can_forward(&record.meta)),
                 ignores_evidence: !record.meta.answers_probes,
                 lacks_evidence: local_forwarding_failed || record.meta.has_forwarding_failed,

@@ -10,10 +10,34 @@ use decisions::placement::plan::{ReservedBy, UnreachableReason};
 
 use crate::report::metrics::TakeoverCause;
 
+/// Why this node has won a VIP from a live node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ElectionReason {
+    Rank,
+    PodsMoved,
+    /// The previous owner has no Pod.
+    HasPod,
+    /// The previous owner has no Pod, and DSR has failed.
+    NeedsPod,
+}
+
+impl ElectionReason {
+    const fn description(self) -> &'static str {
+        match self {
+            Self::Rank => "this node is first in the election again",
+            Self::PodsMoved => "the VIP follows the Service's Pods",
+            Self::HasPod => "this node has one of the Service's Pods",
+            Self::NeedsPod => "DSR failed recently, so the VIP needs a node with one of the Service's Pods",
+        }
+    }
+}
+
 /// How an address moved here from another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TakeoverDetails {
     pub cause: TakeoverCause,
+    /// Applies to [`TakeoverCause::Elected`].
+    pub election: ElectionReason,
     /// How long the other node had been silent, if that is known.
     pub silence: Option<Duration>,
 }
@@ -25,7 +49,7 @@ impl fmt::Display for TakeoverDetails {
             (TakeoverCause::Silent, None) => f.write_str("silent"),
             (TakeoverCause::Departed, _) => f.write_str("agent left the gossip"),
             (TakeoverCause::HandedOver, _) => f.write_str("handed over"),
-            (TakeoverCause::Elected, _) => f.write_str("elected: this node is first in the election again"),
+            (TakeoverCause::Elected, _) => write!(f, "elected: {}", self.election.description()),
         }
     }
 }
@@ -136,7 +160,13 @@ mod tests {
         let ip = "10.0.0.1".parse().unwrap();
         let pattern = serde_json::from_str(r#"{"localInterface": "eth("}"#).unwrap();
         let unreadable = NodeConfig::from_spec(&pattern).unwrap_err();
-        let takeover = |cause, silence| Some(TakeoverDetails { cause, silence });
+        let takeover = |cause, silence| {
+            Some(TakeoverDetails {
+                cause,
+                election: ElectionReason::Rank,
+                silence,
+            })
+        };
         let stolen = announcing_local("w11", ip, "bond0", Some(("m", None)));
 
         for (takeover, detail) in [

@@ -111,6 +111,8 @@ pub struct AgentMetrics {
     /// VIPs that this node began to announce by election.
     pub wins: Counter,
     pub losses: Counter,
+    /// The losses that followed a change of the Pods.
+    pub pod_moves: Counter,
     /// 1 while this node is a member of the gossip, or the only node.
     pub is_member: Gauge,
     /// Members, this node included.
@@ -201,6 +203,7 @@ impl AgentMetrics {
             "address_renewal_errors", self.renewal_errors, "Failed address lifetime renewals";
             "election_wins", self.wins, "Addresses this node began to announce by election";
             "election_losses", self.losses, "Addresses this node lost to another";
+            "election_pod_moves", self.pod_moves, "Addresses this node lost because they followed their Pods";
             "announce_slot_steal", self.steals,
                 "Addresses that were announced by another node according to their Service";
 

@@ -4,7 +4,7 @@ use super::harness::scenario::{FAULT_WINDOW, MAX_OVERLAP, Scenario, SimOptions};
 use super::harness::{SECOND, simulate};
 
 #[test]
-fn vip_follows_pods_only_without_forwarding() {
+fn vip_follows_pods_with_and_without_forwarding() {
     let options = |seed: u64| SimOptions {
         nodes: 3 + usize::try_from(seed / 2 % 4).unwrap(),
         vips: 4,
@@ -22,13 +22,10 @@ fn vip_follows_pods_only_without_forwarding() {
         (sim.seed % 2 == 1, changes.count())
     });
 
-    for (cannot_forward, changes) in &moved {
-        assert!(*cannot_forward || *changes == 0, "{moved:?}");
+    for cannot_forward in [false, true] {
+        let follows = moved.iter().any(|(it, changes)| *it == cannot_forward && *changes > 0);
+        assert!(follows || moved.len() == 1, "{moved:?}");
     }
-    let follows = moved
-        .iter()
-        .any(|(cannot_forward, changes)| *cannot_forward && *changes > 0);
-    assert!(follows || moved.len() == 1, "{moved:?}");
 }
 
 /// A node that receives one of two changes later than the others takes a VIP for a moment, and the neighbours send

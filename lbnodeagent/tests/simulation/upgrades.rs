@@ -94,7 +94,7 @@ fn agent_is_unready_until_allocator_adopts() {
     }
 }
 
-/// Only new agents read which nodes a group selects, and leave an address where it is when its Pods move.
+/// Only new agents read which nodes a group selects, and let a node without Pods own a VIP.
 #[test]
 fn mixed_releases_agree_on_one_owner() {
     for scenario in [Scenario::SelectorUpgrade, Scenario::SelectorRollback] {

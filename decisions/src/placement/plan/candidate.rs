@@ -36,6 +36,8 @@ pub struct CandidateNode {
     pub ignores_recorded_selectors: bool,
     /// Its agent is of a release that ignores `preempt: false`.
     pub always_preempts: bool,
+    /// Its agent is of a release that doesn't prefer nodes with a Pod for VIPs with the policy Local.
+    pub ignores_pod_nodes: bool,
     /// This node or that one does not forward all packets to nodes with Pods.
     pub lacks_forwarding: bool,
     /// Its agent is of a release that forwards without evidence.

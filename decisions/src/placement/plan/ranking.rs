@@ -2,15 +2,16 @@
 
 use smol_str::SmolStr;
 
+use super::pod_preference::PodPreference;
 use super::{
     CandidateNode, ManagedService, PlanInput, SharedVip, fits_forwarding_table, group_ranking, recorded_selector,
 };
 use crate::placement::election;
 
 /// The healthy ones of [`ranked_candidates`], and then the others by their penalty. These are ranked only if needed.
-pub(super) fn rank_by_health<'a>(
+pub(super) fn rank_by_health<'a: 's, 's>(
     input: &'a PlanInput<'_>,
-    shared: &SharedVip<'_>,
+    shared: &'s SharedVip<'_>,
 ) -> impl Iterator<Item = (&'a str, &'a CandidateNode)> {
     let healthy = ranked_candidates(input, shared).filter(|(_, node)| node.penalty(shared.ip) == 0);
     let demoted = std::iter::once_with(|| {
@@ -24,11 +25,11 @@ pub(super) fn rank_by_health<'a>(
 
 /// The nodes that may announce a VIP, in their order. If the traffic policy is Local and nodes do not forward its
 /// packets, only nodes with an endpoint are eligible, as long as there is one: others would drop the traffic. The order
-/// is by the Service's labels, then by the group's preferences, then by the hash.
-fn ranked_candidates<'a>(
+/// is by the Service's labels, then by the group's preferences, then by the [`PodPreference`], then by the hash.
+fn ranked_candidates<'a: 's, 's>(
     input: &'a PlanInput<'_>,
-    shared: &SharedVip<'_>,
-) -> Box<dyn Iterator<Item = (&'a str, &'a CandidateNode)> + 'a> {
+    shared: &'s SharedVip<'_>,
+) -> Box<dyn Iterator<Item = (&'a str, &'a CandidateNode)> + 's> {
     let vip = shared.ip;
     // An affinity is ignored if the address is shared.
     let is_unshared = shared.services.len() == 1;
@@ -49,40 +50,75 @@ fn ranked_candidates<'a>(
 
     let ranking = shared.uses_selectors.then(|| group_ranking(input, shared)).flatten();
     let tier = move |name: &str| ranking.map_or(Some(0), |ranking| ranking.tier_of(name));
-    let labels = shared.preferred_labels().to_vec();
+    let labels = shared.preferred_labels();
+    let pods = PodPreference::for_vip(input, shared);
+    let mut favored = pods.nodes();
+
+    let rank = move |name: &str| (!is_preferred(input, name, labels), tier(name), pods.count_missing(name));
+    let is_selected = move |node: &(&str, &CandidateNode)| is_eligible(node) && tier(node.0).is_some();
+    let sort = |nodes: &mut [(&str, &CandidateNode)]| {
+        election::sort_by_rank(nodes, |(name, _)| name, vip);
+        // The order by the hash stays among equals.
+        nodes.sort_by_cached_key(|(name, _)| rank(name));
+    };
 
     if shared.services.iter().any(|service| wants_endpoint_node(service)) {
         let nodes = input.candidates.iter().map(|(name, node)| (name.as_str(), node));
-        let mut served: Vec<_> = nodes.filter(is_eligible).collect();
-        served.retain(|(name, _)| tier(name).is_some());
+        let mut served: Vec<_> = nodes.filter(is_selected).collect();
         shared.retain_endpoint_nodes(&mut served, |(name, _)| name, wants_endpoint_node);
-        election::sort_by_rank(&mut served, |(name, _)| name, vip);
-        // The order by the hash stays among equals.
-        served.sort_by_key(|(name, _)| (!is_preferred(input, name, &labels), tier(name)));
+        sort(&mut served);
         return Box::new(served.into_iter());
     }
 
-    let with_candidate = |name| Some((name, input.candidates.get(name)?));
-    let nodes: Box<dyn Iterator<Item = &str>> = match ranking {
+    let with_candidate = |name: &str| {
+        input
+            .candidates
+            .get_key_value(name)
+            .map(|(name, node)| (name.as_str(), node))
+    };
+    let cached_order: Box<dyn Iterator<Item = &str>> = match ranking {
         Some(ranking) => Box::new(ranking.ranked_nodes(vip)),
         None => Box::new(input.election.ranked_nodes(vip)),
     };
+    let nodes = cached_order.filter_map(with_candidate).filter(is_eligible);
 
-    if labels.is_empty() {
-        return Box::new(nodes.filter_map(with_candidate).filter(is_eligible));
+    // Only nodes with the labels or with Pods need hashes. All others keep their cached order.
+    if !labels.is_empty() {
+        favored.extend(input.groups.nodes_with_labels(labels));
     }
+    if favored.is_empty() {
+        return Box::new(nodes);
+    }
+    let mut sorted: Vec<_> = favored
+        .iter()
+        .copied()
+        .filter_map(with_candidate)
+        .filter(is_selected)
+        .collect();
+    sort(&mut sorted);
 
-    let mut preferred: Vec<&str> = input.groups.nodes_with_labels(&labels).collect();
-    preferred.retain(|name| tier(name).is_some());
-    election::sort_by_rank(&mut preferred, |name| name, vip);
-    preferred.sort_by_key(|name| tier(name));
-    let others = nodes.filter(move |name| !is_preferred(input, name, &labels));
-    let nodes = preferred.into_iter().chain(others);
-    Box::new(nodes.filter_map(with_candidate).filter(is_eligible))
+    let others = nodes.filter(move |(name, _)| !favored.contains(name));
+    if ranking.is_none() {
+        return Box::new(sorted.into_iter().chain(others));
+    }
+    Box::new(merge_by_key(sorted.into_iter(), others, move |(name, _)| rank(name)))
 }
 
-/// The part of a node's rank that doesn't come from the hash: health, then the Service's labels, then the group's
-/// preferences. Lower is better.
+/// Merges two sequences that are sorted by `key`.
+fn merge_by_key<T, K: Ord>(
+    left: impl Iterator<Item = T>,
+    right: impl Iterator<Item = T>,
+    key: impl Fn(&T) -> K,
+) -> impl Iterator<Item = T> {
+    let (mut left, mut right) = (left.peekable(), right.peekable());
+    std::iter::from_fn(move || {
+        left.next_if(|first| right.peek().is_none_or(|other| key(first) <= key(other)))
+            .or_else(|| right.next())
+    })
+}
+
+/// The part of a node's rank that doesn't come from Pods or the hash: health, then the Service's labels, then the
+/// group's preferences. Lower is better.
 pub(super) fn explicit_rank(
     input: &PlanInput<'_>,
     shared: &SharedVip<'_>,

@@ -37,6 +37,8 @@ pub struct ManagedService {
     /// Nodes with an endpoint that is ready; where there is none, with one that serves while it terminates. In order,
     /// each once.
     pub endpoint_nodes: Box<[SmolStr]>,
+    /// If `endpoint_nodes` is empty, the nodes with an endpoint that doesn't serve. In order, each once.
+    pub unready_nodes: Box<[SmolStr]>,
     /// Its own addresses in the cluster.
     pub cluster_ips: Box<[IpAddr]>,
     /// Announcing node of each address, from the status. In the order of the addresses, each once.
@@ -62,6 +64,22 @@ impl ManagedService {
     /// Whether its traffic policy is Local, and only other nodes than this one have endpoints.
     pub(super) fn is_served_only_elsewhere(&self, node: &str) -> bool {
         self.is_traffic_local && !self.endpoint_nodes.is_empty() && !self.has_endpoint_on(node)
+    }
+
+    /// The nodes with a Pod, in order. Pods that don't serve count only if none does, so that a crash loop changes nothing.
+    pub(crate) fn pod_nodes(&self) -> &[SmolStr] {
+        if self.endpoint_nodes.is_empty() {
+            &self.unready_nodes
+        } else {
+            &self.endpoint_nodes
+        }
+    }
+
+    /// Whether a node has a Pod that serves, or any Pod if none does.
+    pub fn has_pod_on(&self, node: &str) -> bool {
+        self.pod_nodes()
+            .binary_search_by(|name| name.as_str().cmp(node))
+            .is_ok()
     }
 
     /// Whether a node has one of the endpoints that count.

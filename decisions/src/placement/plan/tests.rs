@@ -1,4 +1,5 @@
 mod holders;
+mod pod_preference;
 
 use std::sync::Arc;
 
@@ -648,24 +649,24 @@ fn local_policy_routes_only_on_endpoint_nodes() {
 
 #[test]
 fn local_policy_needs_endpoint_unless_forwarded() {
+    // The Service is pinned to w11, so only a requirement moves it to its Pod.
+    let pinned = || cluster_with_node_rules(WORKER_11, "preempt: true");
     let mut service = ManagedService {
         vips: ["10.31.188.64".parse().unwrap()].into(),
-        groups: ["v1".into()].into(),
+        groups: ["local".into()].into(),
+        preferred_labels: [("name".into(), WORKER_11.into())].into(),
         is_traffic_local: true,
         ..ManagedService::default()
     };
     let (here, elsewhere) = ("local 10.31.188.64/16 eth0", format!("other {}", NODES[0]));
 
-    assert_eq!(
-        describe(&PlannedCluster::new().without_forwarding().place_service(&service)),
-        here
-    );
+    assert_eq!(describe(&pinned().without_forwarding().place_service(&service)), here);
     service.endpoint_nodes = [NODES[0].into()].into();
     assert_eq!(
-        describe(&PlannedCluster::new().without_forwarding().place_service(&service)),
+        describe(&pinned().without_forwarding().place_service(&service)),
         elsewhere
     );
-    assert_eq!(describe(&PlannedCluster::new().place_service(&service)), here);
+    assert_eq!(describe(&pinned().place_service(&service)), here);
 
     let port = |protocol| endpoint_slice::NamedPort {
         name: "p".into(),
@@ -681,11 +682,7 @@ fn local_policy_needs_endpoint_unless_forwarded() {
             ports: [port(endpoint_slice::TCP), port(protocol)].into(),
             ..service.clone()
         };
-        assert_eq!(
-            describe(&PlannedCluster::new().place_service(&service)),
-            expected,
-            "{protocol}"
-        );
+        assert_eq!(describe(&pinned().place_service(&service)), expected, "{protocol}");
     }
 
     for (count, expected) in [(1_000, here), (1_001, &*elsewhere)] {
@@ -693,17 +690,10 @@ fn local_policy_needs_endpoint_unless_forwarded() {
             ports: vec![port(endpoint_slice::TCP); count].into(),
             ..service.clone()
         };
-        assert_eq!(
-            describe(&PlannedCluster::new().place_service(&service)),
-            expected,
-            "{count} ports"
-        );
+        assert_eq!(describe(&pinned().place_service(&service)), expected, "{count} ports");
     }
 
-    let mut cluster = PlannedCluster::new();
-    let spec = "{directServerReturn: false, local: {v4pool: {pool: 10.31.188.64/26, subnet: 10.31.188.64/26}}}";
-    let group = parse_group(spec);
-    cluster.groups = GroupIndex::new([("v1".to_owned(), group)].into(), BTreeMap::new());
+    let cluster = cluster_with_node_rules(WORKER_11, "directServerReturn: false");
     assert_eq!(
         describe(&cluster.place_service(&service)),
         elsewhere,
@@ -715,7 +705,7 @@ fn local_policy_needs_endpoint_unless_forwarded() {
         (MemberState::Departed(LongAgo), false, here),
         (MemberState::Member, true, here),
     ] {
-        let mut cluster = PlannedCluster::new();
+        let mut cluster = pinned();
         let old = CandidateNode {
             addresses: ["10.31.188.99/16".parse().unwrap()].into(),
             lacks_forwarding: true,

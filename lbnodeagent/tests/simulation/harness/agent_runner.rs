@@ -321,6 +321,7 @@ impl Simulation {
 
             Effect::UpdateMeta(mut meta) => {
                 meta.reports_held_vips &= !self.nodes[node].is_old_release;
+                meta.prefers_pod_nodes &= !self.nodes[node].is_old_release;
                 meta.reads_selectors &= !self.nodes[node].is_old_release;
                 meta.reaches_pods &= !self.nodes[node].is_old_release;
                 self.trace(|| format!("node{node} says {meta:?}"));

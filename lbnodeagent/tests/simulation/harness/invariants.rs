@@ -22,6 +22,10 @@ impl Simulation {
     /// Ranks these nodes for a VIP, assuming that all agents are of one release.
     fn ranking<'a>(&self, names: impl IntoIterator<Item = &'a str>, vip: IpAddr) -> Vec<&'a str> {
         let mut order = decisions::placement::election::rank_nodes(names, vip);
+        let has_pods = |name: &&str| self.pods.iter().any(|node| self.nodes[*node].name == *name);
+        if self.options.scenario.is_traffic_local() {
+            order.sort_by_key(|name| !has_pods(name));
+        }
 
         let is_selecting = self.options.scenario.has_selectors() && self.nodes.iter().all(|node| !node.is_old_release);
         if is_selecting {
@@ -31,7 +35,6 @@ impl Simulation {
         }
 
         let follows_pods = self.nodes.iter().any(|node| node.is_old_release || node.cannot_forward);
-        let has_pods = |name: &&str| self.pods.iter().any(|node| self.nodes[*node].name == *name);
         if self.options.scenario.is_traffic_local() && follows_pods && order.iter().any(has_pods) {
             order.retain(has_pods);
         }
