@@ -192,19 +192,22 @@ struct ElectionLoop {
 impl ElectionLoop {
     async fn run(self, mut resign_rx: oneshot::Receiver<()>) {
         let mut observed = None;
-        let mut is_failing = false;
+        let mut logged_cause = None;
 
         loop {
             let attempt = async {
-                let result = self.acquire_or_renew(&mut observed).await;
-                let was_failing = std::mem::replace(&mut is_failing, result.is_err());
-                let Err(error) = result else { return };
+                let Err(error) = self.acquire_or_renew(&mut observed).await else {
+                    logged_cause = None;
+                    return;
+                };
 
-                // One line per interruption. After a conflict the next round finds out who has the Lease.
-                if was_failing || is_conflict(&error) {
-                    tracing::debug!(%error, lease = LEASE, "request about the Lease failed again");
+                // One line per cause. After a conflict the next round finds out who has the Lease.
+                let cause = daemon::describe_causes(&*error);
+                if logged_cause.as_ref() == Some(&cause) || is_conflict(&error) {
+                    tracing::debug!(error = %cause, lease = LEASE, "request about the Lease failed again");
                 } else {
-                    tracing::warn!(%error, lease = LEASE, "request about the Lease failed, will retry");
+                    tracing::warn!(error = %cause, lease = LEASE, "request about the Lease failed, will retry");
+                    logged_cause = Some(cause);
                 }
                 sleep(self.timing.retry_delay()).await;
             };

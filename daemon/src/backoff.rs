@@ -24,6 +24,8 @@ pub(crate) const MAX_BACKOFF: Duration = Duration::from_mins(1);
 /// Leaves time to list again within 10 s of the server's return.
 pub(crate) const MAX_UNREACHABLE_BACKOFF: Duration = Duration::from_secs(5);
 const MAX_RETRY_AFTER: Duration = Duration::from_mins(10);
+/// A host that is down causes several errors in turn, such as timeouts and `No route to host`.
+const MAX_LOGGED_CAUSES: usize = 16;
 
 /// Exponential backoff with jitter.
 #[derive(Clone, Debug)]
@@ -31,8 +33,8 @@ pub struct Backoff {
     failures: u32,
     /// Failures by HTTP status, since the last success or since the server was last down.
     rejections: BTreeMap<u16, u32>,
-    /// The last failure's HTTP status, or its text if it has none. A cause that repeats is logged once.
-    logged_cause: Option<String>,
+    /// The causes since the last success: each failure's HTTP status, or its text if it has none.
+    logged_causes: BTreeSet<String>,
     rng_state: u64,
 }
 
@@ -40,7 +42,7 @@ pub struct Backoff {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetryDelay {
     pub delay: Duration,
-    /// The cause differs from the previous one, and should be logged.
+    /// The cause is new since the last success, and should be logged.
     pub is_new_cause: bool,
 }
 
@@ -57,7 +59,7 @@ impl Backoff {
         Self {
             failures: 0,
             rejections: BTreeMap::new(),
-            logged_cause: None,
+            logged_causes: BTreeSet::new(),
             rng_state: seed,
         }
     }
@@ -83,7 +85,10 @@ impl Backoff {
         let jittered = ceiling / 2 + (ceiling / 2).mul_f64(self.next_random());
         let retry_after = error.retry_after().unwrap_or_default().min(MAX_RETRY_AFTER);
         let cause = error.code().map_or_else(|| error.to_string(), |code| code.to_string());
-        let is_new_cause = self.logged_cause.replace(cause) != self.logged_cause;
+        if self.logged_causes.len() >= MAX_LOGGED_CAUSES {
+            self.logged_causes.clear();
+        }
+        let is_new_cause = self.logged_causes.insert(cause);
 
         // Add jitter to `Retry-After` too, since many clients get the same value.
         let delay = if retry_after > jittered {
@@ -96,7 +101,7 @@ impl Backoff {
 
     /// Resets the backoff. Returns the number of failures before.
     pub fn record_success(&mut self) -> u32 {
-        self.logged_cause = None;
+        self.logged_causes.clear();
         self.rejections.clear();
         std::mem::take(&mut self.failures)
     }
@@ -337,6 +342,7 @@ mod tests {
         let certificate = ApiError::Unreachable("invalid peer certificate: UnknownIssuer".into());
         assert!(backoff.record_failure(&certificate).is_new_cause);
         assert!(!backoff.record_failure(&certificate).is_new_cause);
+        assert!(!backoff.record_failure(&unreachable()).is_new_cause);
     }
 
     /// Begins a write if the limiter allows it.
