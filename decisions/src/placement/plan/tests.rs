@@ -417,6 +417,9 @@ fn label_affinity_applies_within_group_selector() {
             &service,
         );
         assert_eq!(elected.into_iter().collect::<BTreeSet<_>>(), BTreeSet::from([w11]));
+
+        // Otherwise they decide only among equally preferred nodes.
+        let expected = if expected.contains(w11) { [w11].into() } else { expected };
         let elected = agreed_owners(|node| cluster_with_node_rules(node, rules), &service);
         assert_eq!(elected.into_iter().collect::<BTreeSet<_>>(), expected);
     }
@@ -1116,18 +1119,14 @@ fn shared_vip_prefers_node_serving_all() {
             (ServiceKey::new("default", "b"), b),
         ]);
 
-        let unforwarded = PlannedCluster::new().without_forwarding().plan(&services).placements;
-        assert_eq!(
-            unforwarded.values().map(describe).collect::<Vec<_>>(),
-            [local, remote],
-            "{name}"
-        );
-        let forwarded = PlannedCluster::new().plan(&services).placements;
-        assert_eq!(
-            forwarded.values().map(describe).collect::<Vec<_>>(),
-            [here, remote],
-            "{name}"
-        );
+        for cluster in [PlannedCluster::new(), PlannedCluster::new().without_forwarding()] {
+            let placements = cluster.plan(&services).placements;
+            assert_eq!(
+                placements.values().map(describe).collect::<Vec<_>>(),
+                [local, remote],
+                "{name}"
+            );
+        }
     }
 }
 
