@@ -11,10 +11,12 @@
 //!
 //! `release` cuts the cable with the agents of the last release and with these in turn, and prints the ratio of the
 //! medians. It fails above 1.1. `RELEASE=COMMIT` selects another release, which `e2e/released/build COMMIT` builds.
+//! `release-local` does the same for a node with 200 `Local` VIPs, and measures the last one.
 //!
 //!     bench-failover [rounds] [scenario…]
 //!
-//! The default is 20 rounds of: cut release keepalived-0.1 keepalived-1 stop upgrade kill exclude many full
+//! The default is 20 rounds of: cut release keepalived-0.1 keepalived-1 stop upgrade kill exclude many
+//! release-local full
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr};
@@ -98,8 +100,8 @@ impl ResultTable {
     }
 
     /// The median outage with these agents, divided by that with the release.
-    fn release_ratio(&self) -> Option<f64> {
-        let [released, current] = RELEASE_SCENARIOS.map(|scenario| self.median_outage(scenario));
+    fn release_ratio(&self, scenarios: [&str; 2]) -> Option<f64> {
+        let [released, current] = scenarios.map(|scenario| self.median_outage(scenario));
         Some(current?.div_duration_f64(released?))
     }
 
@@ -158,6 +160,7 @@ fn format_lost_of_sent(rounds: &[RoundResult], select: fn(&RoundResult) -> Optio
 
 const UNPLUG_SCENARIO: &str = "cable of the owner cut";
 const RELEASE_SCENARIOS: [&str; 2] = ["in turn: agents of the release", "in turn: these agents"];
+const LOCAL_RELEASE_SCENARIOS: [&str; 2] = ["200 Local VIPs: the release", "200 Local VIPs: these agents"];
 
 fn main() -> Result<()> {
     let mut arguments = std::env::args().skip(1);
@@ -218,7 +221,9 @@ fn main() -> Result<()> {
         }
 
         if is_selected("release") {
-            bench.compare_with_release(rounds, &mut table).await?;
+            bench
+                .compare_with_release(RELEASE_SCENARIOS, VIP, rounds, &mut table)
+                .await?;
         }
         if is_selected("many") {
             measure_many_vips(&lab, &bench.fixture, rounds.min(5), &mut table).await?;
@@ -228,13 +233,22 @@ fn main() -> Result<()> {
                 bench.measure_keepalived(interval, rounds, &mut table).await?;
             }
         }
+        if is_selected("release-local") {
+            let last_vip = create_local_services(&lab).await?;
+            bench
+                .compare_with_release(LOCAL_RELEASE_SCENARIOS, last_vip, rounds, &mut table)
+                .await?;
+        }
 
         Ok(table)
     })?;
 
     print!("{}", table.render()?);
-    if let Some(ratio) = table.release_ratio() {
-        println!("median of these agents to that of the release: {ratio:.2}");
+    for scenarios @ [_, current] in [RELEASE_SCENARIOS, LOCAL_RELEASE_SCENARIOS] {
+        let Some(ratio) = table.release_ratio(scenarios) else {
+            continue;
+        };
+        println!("{current}, median relative to the release: {ratio:.2}");
         ensure!(
             ratio <= MAX_RELEASE_RATIO,
             "a failover takes longer than with the release"
@@ -273,16 +287,22 @@ impl FailoverBench<'_> {
     }
 
     /// Measures at least `rounds` cuts with each version. The agents under test run afterwards.
-    async fn compare_with_release(&mut self, rounds: usize, table: &mut ResultTable) -> Result<()> {
+    async fn compare_with_release(
+        &mut self,
+        scenarios: [&str; 2],
+        vip: Ipv4Addr,
+        rounds: usize,
+        table: &mut ResultTable,
+    ) -> Result<()> {
         let released =
             ProductVersion::released(None)?.context("this clone lacks the release: git fetch --unshallow")?;
         let versions = [released, ProductVersion::current()?];
 
         for _ in 0..rounds.div_ceil(CUTS_PER_TURN.try_into()?) {
-            for (scenario, version) in RELEASE_SCENARIOS.into_iter().zip(&versions) {
+            for (scenario, version) in scenarios.into_iter().zip(&versions) {
                 self.replace_agents(version).await?;
                 tokio::time::sleep(AGENT_SETTLE_TIME).await;
-                self.measure_spread_cuts(scenario, table).await?;
+                self.measure_spread_cuts(scenario, vip, table).await?;
             }
         }
         Ok(())
@@ -290,10 +310,10 @@ impl FailoverBench<'_> {
 
     /// A cut just before a heartbeat is detected 50 ms sooner than one just after it. So the cuts of a turn are spread
     /// evenly over that interval: at random moments, the medians of equal programs would differ by a tenth.
-    async fn measure_spread_cuts(&self, scenario: &str, table: &mut ResultTable) -> Result<()> {
+    async fn measure_spread_cuts(&self, scenario: &str, vip: Ipv4Addr, table: &mut ResultTable) -> Result<()> {
         let origin = tokio::time::Instant::now();
         for cut in 0..CUTS_PER_TURN {
-            let probes = RoundProbes::start(self.lab, VIP, false).await?;
+            let probes = RoundProbes::start(self.lab, vip, false).await?;
             let intervals = origin.elapsed().as_millis() / HEARTBEAT_INTERVAL.as_millis() + 1;
             let phase = HEARTBEAT_INTERVAL * cut / CUTS_PER_TURN;
             tokio::time::sleep_until(origin + HEARTBEAT_INTERVAL * intervals.try_into()? + phase).await;
@@ -449,6 +469,7 @@ async fn measure_many_vips(
     let addresses = vips_owned_by_w11(lab, MANY_VIP_COUNT);
     let services = collect_manifests(addresses.iter().enumerate().map(|(index, address)| {
         ServiceManifest::web(&format!("many-{index}"))
+            .label("scenario", "many")
             .group("many")
             .addresses(&address.to_string())
             .without_node_ports()
@@ -501,6 +522,35 @@ async fn measure_many_vips(
         wait_for_many_vips(lab, "w11", &addresses).await?;
     }
     fixture.wait_for_owner("w11").await
+}
+
+/// Gives w11 [`MANY_VIP_COUNT`] `Local` VIPs whose Pods are on all nodes, and returns the last one. Only that one has a UDP
+/// port for the probe, because a UDP port changes how a VIP is placed.
+async fn create_local_services(lab: &Lab) -> Result<Ipv4Addr> {
+    lab.kubectl(["delete", "services", "--selector=scenario=many", "--wait=false"])
+        .await?;
+    let pods = collect_manifests(lab.nodes().iter().map(|node| {
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": node.ns, "labels": {"app": "local"}},
+            "spec": {"nodeName": node.name, "containers": [{"name": "web", "image": "web"}]}})
+    }));
+    lab.apply(&pods).await?;
+    lab.wait_for_ready_pods("default", "app=local", lab.nodes().len())
+        .await?;
+
+    let addresses = vips_owned_by_w11(lab, MANY_VIP_COUNT);
+    let last = *addresses.last().context("no addresses")?;
+    let services = collect_manifests(addresses.iter().enumerate().map(|(index, address)| {
+        ServiceManifest::new(&format!("local-{index}"))
+            .app("local")
+            .group("many")
+            .addresses(&address.to_string())
+            .policy_local()
+            .without_node_ports()
+            .ports(json!([{"protocol": if *address == last { "UDP" } else { "TCP" }, "port": 80}]))
+    }));
+    lab.apply(&join_manifests(&[&large_group(), &services])).await?;
+    wait_for_many_vips(lab, "w11", &addresses).await?;
+    Ok(last)
 }
 
 /// Waits until `owner` has all of the addresses, and no other node has any.
