@@ -125,12 +125,7 @@ pub(crate) async fn start(lab: &Lab, proxy: ProxyMode) -> Result<ClusterAccess> 
         )?;
     }
 
-    wait_until("the API server is ready", Duration::from_mins(3), async || {
-        lab.check_processes()?;
-        let request = get_request("/readyz")?;
-        access.client.request_text(request).await.map_err(anyhow::Error::from)
-    })
-    .await?;
+    wait_for_api_server(lab, &access.client).await?;
     if let Some(mut server) = shared.take() {
         server.record_baseline(lab).await?;
         lab.set_api_server(server);
@@ -160,6 +155,43 @@ pub(crate) async fn start(lab: &Lab, proxy: ProxyMode) -> Result<ClusterAccess> 
     start_proxies(lab, proxy).await?;
     lab.record_phase("kube-proxies");
     Ok(access)
+}
+
+async fn wait_for_api_server(lab: &Lab, client: &Client) -> Result<()> {
+    wait_until("the API server is ready", Duration::from_mins(3), async || {
+        lab.check_processes()?;
+        let request = get_request("/readyz")?;
+        client.request_text(request).await.map_err(anyhow::Error::from)
+    })
+    .await?;
+    Ok(())
+}
+
+impl Lab {
+    /// Kills the API server, the controllers and all kube-proxies, as when k3s stops. Needs `dedicated_api_server`.
+    pub async fn stop_control_plane(&self) -> Result<()> {
+        for name in ["kube-controller-manager", "kube-apiserver"] {
+            let process = self.take_required_process(name, |_| true);
+            process
+                .with_context(|| format!("the lab has no {name} of its own"))?
+                .kill()
+                .await?;
+        }
+        for node in self.nodes() {
+            self.kill_proxy(&node.ns).await?;
+        }
+        Ok(())
+    }
+
+    /// Reverses [`Lab::stop_control_plane`], and waits until the API server and the kube-proxies are ready.
+    pub async fn start_control_plane(&self) -> Result<()> {
+        let ns = &self.nodes().first().context("a lab needs a node")?.ns;
+        self.start_required(ns, "kube-apiserver", &api_server_program(self, &self.audit_log()))?;
+        wait_for_api_server(self, &self.client()).await?;
+
+        self.start_required(ns, "kube-controller-manager", &controller_manager_program(self))?;
+        start_proxies(self, self.proxy_mode()).await
+    }
 }
 
 /// Writes the certificates, keys and kubeconfigs of a lab.

@@ -68,6 +68,11 @@ impl FaultProxy {
         self.is_cut.send_replace(false);
     }
 
+    /// Cuts the client off now, until [`FaultProxy::arm`].
+    pub fn cut(&self) {
+        self.is_cut.send_replace(true);
+    }
+
     /// Waits until the client has been cut off.
     pub async fn wait_for_cut(&self) {
         let _ = self.is_cut.subscribe().wait_for(|is_cut| *is_cut).await;

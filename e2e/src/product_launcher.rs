@@ -304,8 +304,18 @@ impl Lab {
 
     /// Starts the node agent of a version.
     pub async fn start_agent_version(&self, version: &ProductVersion, node: &str) -> Result<Process> {
+        self.start_agent_version_with_env(version, node, &[]).await
+    }
+
+    /// Like [`Lab::start_agent_version`], with these environment variables.
+    pub async fn start_agent_version_with_env(
+        &self,
+        version: &ProductVersion,
+        node: &str,
+        environment: &[(&str, &str)],
+    ) -> Result<Process> {
         let program = version.bin_dir.join("lbnodeagent");
-        self.launch_agent(node, &[], None, &program).await
+        self.launch_agent(node, environment, None, &program).await
     }
 
     /// Starts the node agent under a memory limit.

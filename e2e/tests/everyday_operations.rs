@@ -14,15 +14,15 @@ mod traffic;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use e2e::Lab;
 use e2e::Signal::{SIGKILL, SIGTERM};
+use e2e::{Lab, LabOptions};
 
 use cluster::ClusterKind::{Defaults, ExcludedControlPlane, SingleNode, WithoutForwarding};
 use cluster::{Cluster, ClusterKind};
 use operation::Operation::{
     self, AddFtpService, Boot, Drain, DrainLastNode, ExcludeLabel, ForceDrain, Install, MarkPodsNotReady, MovePod,
-    PausePod, PowerOff, Reboot, ReplacePodsWithoutAgent, RollingUpdate, Scale, SelectNode, StartAgent, Undrain,
-    Uninstall,
+    PausePod, PowerOff, Reboot, ReplacePodsWithoutAgent, RestartControlPlane, RollingUpdate, Scale, SelectNode,
+    StartAgent, Undrain, Uninstall,
 };
 
 #[rustfmt::skip]
@@ -68,6 +68,11 @@ fn all_on_single_node() -> Result<()> {
     ])
 }
 
+#[test]
+fn rollout_after_control_plane_restart() -> Result<()> {
+    run(Defaults, &[MovePod("w12"), RestartControlPlane, MovePod("m")])
+}
+
 #[rustfmt::skip]
 #[test]
 fn quick_with_defaults() -> Result<()> {
@@ -88,7 +93,13 @@ fn quick_without_forwarding() -> Result<()> {
 
 /// Continues after a broken invariant, so that one run shows all of them.
 fn run(kind: ClusterKind, operations: &[Operation]) -> Result<()> {
-    Lab::run(kind.lab_options(), async |lab| {
+    let options = LabOptions {
+        dedicated_api_server: operations
+            .iter()
+            .any(|operation| matches!(operation, RestartControlPlane)),
+        ..kind.lab_options()
+    };
+    Lab::run(options, async |lab| {
         let mut cluster = Cluster::new(&lab, kind)?;
         let mut failures = Vec::new();
 

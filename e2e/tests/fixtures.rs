@@ -10,7 +10,7 @@ mod service_client;
 mod timeouts;
 
 pub(crate) use cluster::{
-    check_owner_stays, dedicated_one_node, options_with_nodes, options_with_proxy, start_api_proxy,
+    check_owner_stays, dedicated_one_node, options_with_nodes, options_with_proxy, proxy_kubeconfig, start_api_proxy,
     wait_for_ready_agent, wait_for_takeover,
 };
 pub(crate) use kubectl::{

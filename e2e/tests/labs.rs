@@ -55,6 +55,7 @@ mod plugin;
 mod ports;
 mod preemption;
 mod problem_reports;
+mod proxy_fallback;
 mod readiness;
 mod restore;
 mod routing;

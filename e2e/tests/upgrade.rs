@@ -4,6 +4,8 @@
 //! replacement every Service must have its address, one node alone must answer for each local address, and all open
 //! connections must continue.
 
+mod local_vips;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -302,6 +304,11 @@ fn upgrade_and_rollback_keep_connections_in_reassigned_slots() -> Result<()> {
         }
         Ok(())
     })
+}
+
+#[test]
+fn upgrade_and_rollback_move_local_vips_without_loss() -> Result<()> {
+    local_vips::upgrade_and_roll_back()
 }
 
 #[test]

@@ -10,7 +10,7 @@ use k8s_openapi::jiff::Timestamp;
 
 use super::cluster::{Cluster, Phase, ReadyPod, VipHolders};
 use super::plugin_reports;
-use super::services::{Policy, TestService, Traffic};
+use super::services::{Policy, Pool, TestService, Traffic};
 use super::traffic::{TrafficSample, sample_vip};
 use crate::fixtures::{Clients, LONG_TIMEOUT, Load, SHORT_TIMEOUT, VERY_LONG_TIMEOUT};
 
@@ -245,7 +245,8 @@ fn check_holders(cluster: &Cluster<'_>, service: TestService, holders: &VipHolde
     }
 
     let target = cluster.target.name.as_str();
-    let is_settled = if service.is_routed() || announcers.is_empty() {
+    let follows_pod = service.pool == Pool::Unpinned && !serving.is_empty();
+    let is_settled = if service.is_routed() || follows_pod || announcers.is_empty() {
         holders == serving
     } else if serving.contains(&target) {
         holders == [target]

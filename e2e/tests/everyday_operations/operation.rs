@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::cluster::{Cluster, ClusterKind, Phase};
 use super::services::{DAEMON_SET, FTP_SERVICE, TestService, VIP_PREFIXES, group_manifests, service_table};
+use super::traffic::sample_vip;
 use crate::fixtures::{
     Clients, KubectlQuery, LONG_TIMEOUT, Load, PausedPod, VERY_LONG_TIMEOUT, apply_with_retries, exclude_node,
     get_field, wait_for_ready_agent,
@@ -26,6 +27,10 @@ const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balan
 const CRASH_GRACE: Duration = Duration::from_secs(10);
 /// Long enough that the Pod's node goes on trial.
 const POD_PAUSE: Duration = Duration::from_secs(10);
+/// Long enough for the agents' backoff to reach its limit.
+const CONTROL_PLANE_OUTAGE: Duration = Duration::from_secs(30);
+/// How far an agent may lag behind kube-proxy on a busy machine.
+const MAX_AGENT_LAG: Duration = Duration::from_secs(3);
 
 /// Operations on a node act on [`Cluster::target`].
 #[derive(Clone, Copy, Debug)]
@@ -61,6 +66,8 @@ pub(super) enum Operation {
     /// Ends the agent with this signal, and replaces all Pods.
     ReplacePodsWithoutAgent(Signal),
     StartAgent,
+    /// Restarts the control plane and kube-proxy, and then replaces all Pods, as a k3s upgrade does.
+    RestartControlPlane,
     /// Uninstalls, adds the VIPs by hand as the next load balancer would, and replaces all Pods.
     Uninstall,
 }
@@ -109,6 +116,7 @@ impl Operation {
             }
             Self::ReplacePodsWithoutAgent(signal) => cluster.replace_pods_without_agent(signal).await,
             Self::StartAgent => cluster.restart_agent().await,
+            Self::RestartControlPlane => cluster.restart_control_plane().await,
             Self::Uninstall => cluster.uninstall().await,
         }
     }
@@ -173,11 +181,36 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    async fn restart_agent(&mut self) -> Result<()> {
+    async fn delete_former_endpoints(&mut self) -> Result<()> {
         for pod in std::mem::take(&mut self.former_endpoints) {
             self.pod_api().delete(&pod.name, &DeleteParams::default()).await?;
         }
+        Ok(())
+    }
 
+    async fn restart_control_plane(&mut self) -> Result<()> {
+        self.lab.stop_control_plane().await?;
+        sleep(CONTROL_PLANE_OUTAGE).await;
+        self.lab.start_control_plane().await?;
+        self.replace_pods().await?;
+
+        // The invariants allow a minute, which would hide an agent that is still backing off.
+        sleep(MAX_AGENT_LAG).await;
+        let checks = self.services_and_twins().map(async |service| {
+            let sample = sample_vip(self.lab, service, false).await?;
+            let is_outdated = self
+                .former_endpoints
+                .iter()
+                .any(|pod| sample.tcp_pods.contains(&pod.id()));
+            ensure!(!is_outdated, "{} reached a former endpoint: {sample:?}", service.name());
+            Ok(())
+        });
+        try_join_all(checks).await?;
+        self.delete_former_endpoints().await
+    }
+
+    async fn restart_agent(&mut self) -> Result<()> {
+        self.delete_former_endpoints().await?;
         self.start_agent(self.target).await?;
         self.phase = Phase::Running;
         wait_for_ready_agent(self.lab, &self.target.ns).await?;

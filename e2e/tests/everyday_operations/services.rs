@@ -12,7 +12,7 @@ pub(super) const DEPLOYMENT: &str = "web";
 /// The DaemonSet, which has a Pod on every node.
 pub(super) const DAEMON_SET: &str = "daemon";
 /// These prefixes contain all VIPs.
-pub(super) const VIP_PREFIXES: [&str; 3] = ["10.31.200.0/24", "10.200.0.0/24", "fd00:10:31::c8:0/112"];
+pub(super) const VIP_PREFIXES: [&str; 3] = ["10.31.200.0/23", "10.200.0.0/24", "fd00:10:31::c8:0/112"];
 /// A twin's host number and node port are higher by this amount.
 const TWIN_OFFSET: u8 = 128;
 
@@ -20,6 +20,8 @@ const TWIN_OFFSET: u8 = 128;
 pub(super) enum Pool {
     Lan,
     Lan6,
+    /// Like `Lan`, but its group prefers no node.
+    Unpinned,
     Routed,
 }
 
@@ -56,6 +58,15 @@ pub(super) const FTP_SERVICE: TestService = TestService {
     number: 100,
 };
 
+/// A `Local` Service with one replica and default placement.
+const UNPINNED_SERVICE: TestService = TestService {
+    pool: Pool::Unpinned,
+    policy: Policy::Local,
+    app: DEPLOYMENT,
+    traffic: Traffic::Tcp,
+    number: 101,
+};
+
 /// Every row with both policies and both workloads. Twins are not listed.
 pub(super) fn service_table() -> Vec<TestService> {
     let rows = [
@@ -68,7 +79,7 @@ pub(super) fn service_table() -> Vec<TestService> {
         (Pool::Routed, Traffic::Affinity),
     ];
 
-    let mut services = Vec::new();
+    let mut services = vec![UNPINNED_SERVICE];
     let mut number = 0;
     for (pool, traffic) in rows {
         for policy in [Policy::Cluster, Policy::Local] {
@@ -123,6 +134,7 @@ impl TestService {
         match self.pool {
             Pool::Lan => [10, 31, 200, self.number].into(),
             Pool::Lan6 => [0xfd00, 0x10, 0x31, 0, 0, 0, 0xc8, u16::from(self.number)].into(),
+            Pool::Unpinned => [10, 31, 201, self.number].into(),
             Pool::Routed => [10, 200, 0, self.number].into(),
         }
     }
@@ -143,7 +155,11 @@ impl TestService {
         }
 
         let vip = self.vip().to_string();
-        let group = if self.is_routed() { "routed" } else { "lan" };
+        let group = match self.pool {
+            Pool::Lan | Pool::Lan6 => "lan",
+            Pool::Unpinned => "unpinned",
+            Pool::Routed => "routed",
+        };
         let mut manifest = ServiceManifest::new(&self.name())
             .app(self.app)
             .group(&format!("{group}{}", self.suffix()))
@@ -163,7 +179,7 @@ impl TestService {
     }
 }
 
-/// The groups. The local ones prefer `node`. Unless `is_selected`, all have a `nodeSelector` that leaves it out.
+/// The groups. `lan` and its twin prefer `node`. Unless `is_selected`, all have a `nodeSelector` that leaves it out.
 pub(super) fn group_manifests(node: &str, is_selected: bool) -> String {
     let selector = |operator| json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": operator, "values": [node]}]});
     let lan = |name, ipv4, ipv6| {
@@ -175,6 +191,8 @@ pub(super) fn group_manifests(node: &str, is_selected: bool) -> String {
     let mut groups = [
         lan("lan", "10.31.200.0/25", "fd00:10:31::c8:0/121"),
         lan("lan-twin", "10.31.200.128/25", "fd00:10:31::c8:80/121").field("directServerReturn", false),
+        GroupManifest::local("unpinned", "10.31.201.0/25", "10.31.0.0/16"),
+        GroupManifest::local("unpinned-twin", "10.31.201.128/25", "10.31.0.0/16").field("directServerReturn", false),
         routed("routed", "10.200.0.0/25"),
         routed("routed-twin", "10.200.0.128/25").field("directServerReturn", false),
     ];

@@ -1,0 +1,140 @@
+//! Agents that run but can't follow the API server.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use e2e::product_launcher::NAMESPACE;
+use e2e::{Lab, LabOptions, NODES, wait_until};
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use super::site::{CLUSTER_VIP, CONNECTIONS_PER_SECOND, FallbackFixture, LOCAL_VIP, SOLO_TWIN_VIP, SOLO_VIP};
+use crate::fixtures::{Clients, Load, SHORT_TIMEOUT, get_field, wait_for_check_output};
+
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Creates the Pod through which the plugin reads an agent's state.
+async fn expose_agent_state(lab: &Lab, node: &str) -> Result<()> {
+    let node = lab.node(node)?;
+    let labels = json!({"app": "purelb", "component": "lbnodeagent"});
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "agent", "namespace": NAMESPACE, "labels": labels},
+        "spec": {"nodeName": node.name, "containers": [{"name": "lbnodeagent", "image": "lbnodeagent"}]}});
+    lab.kubectl(["delete", "daemonset", "lbnodeagent", "-n", NAMESPACE])
+        .await?;
+    lab.apply(&pod).await?;
+    lab.patch_status(
+        "pod",
+        NAMESPACE,
+        "agent",
+        json!({"phase": "Running", "podIP": node.ipv4}),
+    )
+    .await
+}
+
+#[test]
+fn kube_proxy_chooses_pods_until_the_watches_resume() -> Result<()> {
+    Lab::run(LabOptions::fresh_api_server(), async |lab| {
+        let site = FallbackFixture::start(&lab).await?;
+        for node in NODES {
+            site.agent(node)?.proxy.cut();
+        }
+
+        let new_pods = ["new-m", "new-w11", "new-w12"];
+        for (pod, node) in new_pods.into_iter().zip(NODES) {
+            site.start_pod(pod, "web", node).await?;
+        }
+        site.delete_pods(&NODES).await?;
+        let wait_for_both = async |pods: &[&str]| {
+            tokio::try_join!(
+                site.wait_for_shares(CLUSTER_VIP, pods),
+                site.wait_for_shares(LOCAL_VIP, pods)
+            )
+        };
+        wait_for_both(&new_pods).await?;
+
+        // The outdated slots still lead to nodes without a Pod, one of which also restarts its agent.
+        let agent = site.agent("w12")?;
+        agent.process.kill().await?;
+        lab.start_agent_with_env("w12", &[("KUBECONFIG", &agent.kubeconfig)])
+            .await?;
+        site.delete_pods(&["new-m", "new-w12"]).await?;
+        wait_for_both(&["new-w11"]).await?;
+
+        expose_agent_state(&lab, "w11").await?;
+        let finding = format!("PLB122 Node {}", lab.node("w11")?.name);
+        wait_for_check_output(&lab, &[&finding], SHORT_TIMEOUT).await?;
+
+        for node in NODES {
+            site.agent(node)?.proxy.arm(None);
+        }
+        let pod_ip = get_field(&lab, "default", "pods/new-w11", "{.status.podIP}").await?;
+        wait_until("the agent chooses the Pod again", SHORT_TIMEOUT, async || {
+            let table = lab.exec("w11", ["nft", "list table ip purelb-flows"]).await?;
+            ensure!(table.contains(&pod_ip), "{pod_ip} is not in the table");
+            let findings = lab.run_plugin(["check"]).await?.stdout;
+            ensure!(!findings.contains("PLB122"), "{findings}");
+            Ok(())
+        })
+        .await
+    })
+}
+
+#[test]
+fn dead_node_is_bypassed_during_an_api_outage() -> Result<()> {
+    Lab::run(LabOptions::fresh_api_server(), async |lab| {
+        let site = FallbackFixture::start(&lab).await?;
+        lab.stop_control_plane().await?;
+        sleep(Duration::from_secs(30)).await;
+        site.wait_for_shares(CLUSTER_VIP, &NODES).await?;
+
+        lab.unplug("m").await?;
+        let connect = async |vip| {
+            let load = Load::new(
+                Clients::Single("client"),
+                format!("{vip}:80").parse()?,
+                CONNECTIONS_PER_SECOND,
+            );
+            let shares = load.run(&lab, Duration::from_secs(10)).await?;
+            println!("{vip}: {shares:?}");
+            // kube-proxy alone would fail a third of the 500 connections.
+            ensure!(shares.failed <= 5, "{vip}: {shares:?}");
+            site.wait_for_shares(vip, &["w11", "w12"]).await
+        };
+        tokio::try_join!(connect(CLUSTER_VIP), connect(LOCAL_VIP)).map(drop)
+    })
+}
+
+#[test]
+fn replica_moves_while_one_agent_is_outdated() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let site = FallbackFixture::start(&lab).await?;
+
+        // First the owner's watch is blocked, and then the successor's.
+        for (blocked, old_pod, new_pod, successor) in
+            [("w12", "solo", "second", "m"), ("w11", "second", "third", "w11")]
+        {
+            site.agent(blocked)?.proxy.cut();
+            let roll_out = async {
+                site.start_pod(new_pod, "solo", successor).await?;
+                site.delete_pods(&[old_pod]).await
+            };
+            let connect = |vip| site.connect_for("client", vip, 15);
+            let (default, twin, ()) = tokio::try_join!(connect(SOLO_VIP), connect(SOLO_TWIN_VIP), roll_out)?;
+            println!("{blocked} is outdated: {default:?}, its twin: {twin:?}");
+            // The two Services' EndpointSlices don't change at the same moment.
+            ensure!(
+                default.failed <= twin.failed + CONNECTIONS_PER_SECOND / 2,
+                "it lost more than its twin"
+            );
+
+            site.agent(blocked)?.proxy.arm(None);
+            let repaired_at = Instant::now();
+            for vip in [SOLO_VIP, SOLO_TWIN_VIP] {
+                lab.wait_for_holders(vip, None, &[successor], CATCH_UP_TIMEOUT).await?;
+            }
+            println!("settled after {:.1?}", repaired_at.elapsed());
+            site.wait_for_shares(SOLO_VIP, &[new_pod]).await?;
+        }
+        Ok(())
+    })
+}
