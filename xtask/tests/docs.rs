@@ -163,6 +163,40 @@ fn source_files(directory: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
+/// Without an API group, kubectl silently picks one of the resources with that name, such as Calico's `bgppeers`.
+#[test]
+fn commands_name_foreign_resources_with_their_group() {
+    let command = Regex::new(concat!(
+        r"kubectl[\s\\]+(?:get|describe|delete|patch|edit|label|annotate|wait)[\s\\]+",
+        r"(?:(?:-n \S+|--namespace \S+|-A|--overwrite|--\S+=\S+) )*([a-z][a-z0-9.,]*)",
+    ))
+    .unwrap();
+    let built_in_or_own = Regex::new(concat!(
+        "^(clusterrole|clusterrolebinding|configmap|crd|daemonset|deployment|endpointslice|event|flowschema|job|lease|",
+        "namespace|node|pod|secret|service|serviceaccount|svc|lbna|lbnode|lbnodeagent|servicegroup|sg)s?$",
+    ))
+    .unwrap();
+
+    let mut files = markdown_files();
+    for program in ["allocator", "crds", "decisions", "kubectl-purelb", "lbnodeagent"] {
+        files.extend(source_files(&repo_root().join(program).join("src")));
+    }
+    files.extend(source_files(&repo_root().join("charts/purelb")));
+
+    let mut ambiguous = Vec::new();
+    for file in files {
+        let bytes = fs::read(&file).unwrap();
+        for found in command.captures_iter(&String::from_utf8_lossy(&bytes)) {
+            for name in found[1].trim_end_matches(['.', ',']).split(',') {
+                if !name.contains('.') && !built_in_or_own.is_match(name) {
+                    ambiguous.push(format!("{}: {name}", file.display()));
+                }
+            }
+        }
+    }
+    assert!(ambiguous.is_empty(), "add the API group to {ambiguous:#?}");
+}
+
 /// Compares the events in the sources with the list.
 #[test]
 fn emitted_events_are_documented() {
