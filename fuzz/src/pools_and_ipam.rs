@@ -6,6 +6,7 @@ use allocator::ipam::netbox::{AddressPage, add_mark, has_service_mark, parse_res
 use allocator::ipam::{IpamError, IpamQuery, RequestedAddresses};
 use crds::pool::{address, number};
 use crds::{AddressRange, Family, Pool, ServiceKey};
+use decisions::allocation::ipam_query::AvoidedAddresses;
 use http::StatusCode;
 use prost::Message;
 
@@ -69,7 +70,7 @@ fn query_from_byte(selector: u8) -> IpamQuery {
         },
         is_held: false,
         may_degrade: selector & 8 != 0,
-        avoid: BTreeSet::new(),
+        avoid: AvoidedAddresses::default(),
     }
 }
 

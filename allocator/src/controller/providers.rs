@@ -22,6 +22,7 @@ use crds::service::{RESERVED, has_made_up_finalizers, ingress, reserved_in};
 use crds::servicegroup::{Group, Source};
 use decisions::allocation::decide::offered;
 use decisions::allocation::events as notices;
+use decisions::allocation::ipam_query::AvoidedAddresses;
 use decisions::allocation::refusal::Refusal;
 use decisions::allocation::request::{AddressRequest, parse_claim};
 use serde_json::{Value, json};
@@ -149,7 +150,7 @@ impl ProviderReconciler {
             requested: RequestedAddresses::Explicit(addresses.clone()),
             is_held: true,
             may_degrade: false,
-            avoid: BTreeSet::new(),
+            avoid: AvoidedAddresses::default(),
         };
 
         tracing::info!(service = %key, group, ?addresses, "confirming the Service's addresses with the provider");

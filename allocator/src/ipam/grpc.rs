@@ -1,7 +1,7 @@
 //! A provider behind a Unix socket, which speaks `purelb.ipam.v1`.
 //!
 //! The protocol cannot request a different address: a provider returns what the Service has already, and most choose
-//! the lowest free address. So to replace an address that a foreign host uses, the client reserves it for a placeholder
+//! the lowest free address. So to replace an address that has another use, the client reserves it for a placeholder
 //! Service while it requests another. It releases the placeholder afterwards, and at the first `Stats` call in case of
 //! a crash.
 
@@ -27,10 +27,11 @@ use super::{
     sanitize_provider_text,
 };
 
-/// How often a conflicting address is replaced before the pool counts as exhausted.
-const MAX_CONFLICT_SWAPS: usize = 8;
+/// How often a conflicting address is replaced before the pool counts as exhausted. A pool can begin with the IPs of
+/// all nodes.
+const MAX_CONFLICT_SWAPS: usize = 256;
 
-/// Holds addresses of foreign hosts for a moment. No real Service has a dot in its name.
+/// Holds avoided addresses for a moment. No real Service has a dot in its name.
 fn placeholder_service() -> ServiceKey {
     ServiceKey::new("host", "outside.cluster")
 }
@@ -88,13 +89,19 @@ impl GrpcClient {
         }
     }
 
-    /// Replaces addresses that foreign hosts use.
+    /// Replaces addresses that the query avoids.
     async fn swap_conflicting(
         &self,
         query: &IpamQuery,
         mut conflicting: Vec<IpAddr>,
     ) -> Result<Vec<String>, IpamError> {
+        let mut skipped = BTreeSet::new();
         for _ in 0..MAX_CONFLICT_SWAPS {
+            // The provider insists on this address.
+            if conflicting.iter().any(|ip| skipped.contains(ip)) {
+                break;
+            }
+
             for ip in conflicting {
                 tracing::debug!(pool = query.pool, service = %query.service, %ip, "requesting another address");
                 let scope = ReleaseTarget::One(ip.to_string());
@@ -105,7 +112,11 @@ impl GrpcClient {
                     requested: RequestedAddresses::Explicit(vec![ip]),
                     ..query.clone()
                 };
-                self.send_allocate(&placeholder_query).await?;
+                match self.send_allocate(&placeholder_query).await {
+                    Err(error) if error.is_unanswered() => return Err(error),
+                    // After a refusal, a concurrent request may hold the address, which has the same effect.
+                    _ => skipped.insert(ip),
+                };
             }
 
             let addresses = self.send_allocate(query).await?;
@@ -115,9 +126,7 @@ impl GrpcClient {
             }
         }
 
-        Err(IpamError::Exhausted(
-            "hosts outside the cluster use all that it offers".into(),
-        ))
+        Err(IpamError::Exhausted("all that it offers have another use".into()))
     }
 
     async fn send_allocate(&self, query: &IpamQuery) -> Result<Vec<String>, IpamError> {
@@ -231,7 +240,7 @@ impl GrpcClient {
     }
 }
 
-/// The addresses of a response that foreign hosts use, unless the Service pins them.
+/// The addresses of a response that the query avoids, unless the Service pins them.
 fn conflicting_addresses(query: &IpamQuery, addresses: &[String]) -> Vec<IpAddr> {
     if matches!(query.requested, RequestedAddresses::Explicit(_)) {
         return Vec::new();

@@ -10,7 +10,7 @@
 
 use std::error::Error;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
 use crds::servicegroup::GroupError;
@@ -168,7 +168,14 @@ impl NetboxClient {
     pub async fn allocate(&self, query: &IpamQuery) -> Result<Vec<String>, IpamError> {
         let mark = service_mark(&query.service);
         let is_explicit = matches!(query.requested, RequestedAddresses::Explicit(_));
-        let is_usable = |ip: IpAddr| is_explicit || !query.avoid.contains(&ip);
+        let first_skipped = OnceLock::new();
+        let is_usable = |ip: IpAddr| {
+            let is_avoided = !is_explicit && query.avoid.contains(&ip);
+            if is_avoided {
+                first_skipped.get_or_init(|| ip);
+            }
+            !is_avoided
+        };
 
         let marked = self.find_marked(&mark).await?;
         let mut taken = Vec::new();
@@ -192,7 +199,10 @@ impl NetboxClient {
 
         match exhausted {
             Some(wanted) if taken.is_empty() => {
-                let message = format!("no {wanted} with status reserved for tenant {}", self.tenant);
+                let skipped = first_skipped.get().map_or_else(String::new, |ip| {
+                    format!(", except for addresses that have another use, such as {ip}")
+                });
+                let message = format!("no {wanted} with status reserved for tenant {}{skipped}", self.tenant);
                 Err(IpamError::Exhausted(message))
             }
             _ => Ok(taken),

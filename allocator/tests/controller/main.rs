@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests may panic")]
 
 mod agent_reports;
+mod avoided_addresses;
 mod cluster_simulation;
 mod fake_cluster;
 mod fixtures;

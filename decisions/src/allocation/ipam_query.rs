@@ -5,10 +5,11 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crds::servicegroup::Source;
-use crds::{Family, ServiceKey};
+use crds::{AddressRange, Family, ServiceKey};
 
 use crate::allocation::foreign_hosts::ForeignHost;
 use crate::allocation::message_parts::RedactedServices;
@@ -34,8 +35,30 @@ pub struct IpamQuery {
     pub is_held: bool,
     /// Whether a partial result is accepted.
     pub may_degrade: bool,
-    /// Addresses that foreign hosts have. The provider must choose others.
-    pub avoid: BTreeSet<IpAddr>,
+    pub avoid: AvoidedAddresses,
+}
+
+/// Addresses that the allocator would refuse. The provider must choose others.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AvoidedAddresses {
+    pub(crate) foreign_hosts: BTreeSet<IpAddr>,
+    /// Shared by all queries, because it grows with the cluster and thousands of queries can be waiting.
+    pub(crate) reserved: Arc<[AddressRange]>,
+    /// The pools of other groups, and the external IPs of other Services.
+    pub(crate) claimed: Vec<AddressRange>,
+    /// Addresses that the Service may keep or share even if they are reserved or claimed.
+    pub(crate) exempt: Vec<IpAddr>,
+}
+
+impl AvoidedAddresses {
+    pub fn contains(&self, ip: &IpAddr) -> bool {
+        let is_taken = self
+            .reserved
+            .iter()
+            .chain(&self.claimed)
+            .any(|range| range.contains(*ip));
+        self.foreign_hosts.contains(ip) || (is_taken && !self.exempt.contains(ip))
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -270,7 +293,7 @@ mod tests {
             requested,
             is_held: false,
             may_degrade: false,
-            avoid: BTreeSet::new(),
+            avoid: AvoidedAddresses::default(),
         }
     }
 

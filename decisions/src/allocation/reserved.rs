@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crds::lbnode::MOST_ADDRESSES;
@@ -214,6 +215,8 @@ pub struct ReservedAddresses {
     interface_ips: BTreeMap<IpAddr, ReservedReason>,
     gateway_ips: BTreeMap<IpAddr, ReservedReason>,
     networks: ReservedNetworks,
+    /// All of these indexes except `service_ips`.
+    cluster_ranges: Arc<[AddressRange]>,
     is_stale: bool,
 }
 
@@ -428,7 +431,22 @@ impl ReservedAddresses {
         let present = present.filter(|(ip, _)| !self.foreign_vips.contains(ip));
         let with_reason = |(ip, node): (&IpAddr, &String)| (*ip, ReservedReason::Interface(node.clone()));
         self.interface_ips = removed.chain(present).map(with_reason).collect();
+
+        let indexes = [&self.single_addresses, &self.interface_ips, &self.gateway_ips];
+        let addresses = indexes.into_iter().flatten().map(|(ip, _)| AddressRange::from(*ip));
+        let networks = self.networks.reasons.keys().map(|net| AddressRange::from(*net));
+        self.cluster_ranges = addresses.chain(networks).collect();
         true
+    }
+
+    /// Everything that is reserved, except for the addresses in Services' specs.
+    pub(crate) fn cluster_ranges(&self) -> Arc<[AddressRange]> {
+        Arc::clone(&self.cluster_ranges)
+    }
+
+    /// The `spec.externalIPs` of all Services.
+    pub(crate) fn external_ips(&self) -> impl Iterator<Item = IpAddr> {
+        self.services.values().flat_map(|spec| &spec.external_ips).copied()
     }
 
     fn list_single_addresses(&self) -> Vec<(IpAddr, ReservedReason)> {

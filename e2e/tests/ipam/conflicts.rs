@@ -1,11 +1,11 @@
-//! A provider's addresses that foreign hosts already use.
+//! A provider's addresses that foreign hosts or the cluster already use.
 
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use crds::annotations;
 use crds::service::{annotation, ingress};
-use e2e::{Lab, LabOptions, assert_stays, wait_until};
+use e2e::{Lab, LabOptions, ServiceManifest, assert_stays, wait_until};
 use serde_json::json;
 
 use super::{external_group, read_provider_ledger, start_provider, wait_until_consistent, wait_until_pending};
@@ -88,5 +88,41 @@ fn conflicting_address_is_released_and_replaced() -> Result<()> {
             Ok(())
         })
         .await
+    })
+}
+
+#[test]
+fn reserved_addresses_are_skipped() -> Result<()> {
+    Lab::run(LabOptions::one_node(), async |lab| {
+        let services = ServiceClient::new(&lab, "default", WAIT_TIMEOUT);
+        lab.install().await?;
+        lab.apply(&external_group("remote")).await?;
+
+        // The provider's pool begins with the node IP and 19 external IPs.
+        let external_ips: Vec<String> = (2..=20).map(|host| format!("10.31.188.{host}")).collect();
+        let other = ServiceManifest::cluster_ip("other").field("externalIPs", json!(external_ips));
+        lab.apply(&other).await?;
+        let _provider = start_provider(&lab, "ext=10.31.188.1-10.31.188.23")?;
+
+        // The allocator sends these Services' requests concurrently.
+        let names = ["a", "b", "c"];
+        for name in names {
+            services.create(name, &in_group("ext"), json!({})).await?;
+        }
+        lab.start_allocator().await?;
+        wait_until("they have the free addresses", WAIT_TIMEOUT, async || {
+            let mut assigned = Vec::new();
+            for name in names {
+                assigned.extend(ingress(&services.api.get(name).await?).iter().map(ToString::to_string));
+            }
+            assigned.sort();
+            ensure!(
+                assigned == ["10.31.188.21", "10.31.188.22", "10.31.188.23"],
+                "{assigned:?}"
+            );
+            Ok(())
+        })
+        .await?;
+        wait_until_consistent(&services, "ext").await
     })
 }

@@ -2,14 +2,17 @@
 
 use std::net::IpAddr;
 
-use crds::{Family, ServiceKey};
+use crds::{AddressRange, Family, ServiceKey};
 
 use crate::allocation::claim::AddressClaim;
-use crate::allocation::ipam_query::{IpamError, IpamQuery, RequestedAddresses};
+use crate::allocation::ipam_query::{AvoidedAddresses, IpamError, IpamQuery, RequestedAddresses};
 use crate::allocation::ledger::Ledger;
 use crate::allocation::refusal::Refusal;
 use crate::allocation::request::AddressRequest;
 use crate::allocation::reserved::ReservedReason;
+
+/// Limits the size of a query, because any Service's author can list external IPs.
+const MAX_AVOIDED_EXTERNAL_IPS: usize = 256;
 
 /// Takes addresses that a group offers to a Service: the pinned one, or else all of a family.
 ///
@@ -116,6 +119,28 @@ pub fn build_query(ledger: &Ledger, request: &AddressRequest, group: &str, curre
         },
         is_held: false,
         may_degrade: request.may_degrade,
-        avoid: foreign_hosts.keys().copied().collect(),
+        avoid: avoided_addresses(ledger, request, group),
+    }
+}
+
+/// Providers offer their first free address again and again, so one that is refused would block the whole group.
+fn avoided_addresses(ledger: &Ledger, request: &AddressRequest, group: &str) -> AvoidedAddresses {
+    let AddressRequest { service, claim, .. } = request;
+    let is_acceptable = |ip: &IpAddr| check_offer(ledger, service, claim, group, *ip).is_ok();
+
+    let external_ips = ledger.reserved().external_ips().take(MAX_AVOIDED_EXTERNAL_IPS);
+    let mut claimed: Vec<AddressRange> = external_ips.filter(|ip| !is_acceptable(ip)).map(Into::into).collect();
+    let mut exempt = ledger.addresses_of(service).to_vec();
+    for family in [Family::V4, Family::V6] {
+        claimed.extend(ledger.pools(family).map(|(_, pool)| pool.range));
+        exempt.extend(ledger.shared_addresses(service, claim, family));
+    }
+    exempt.retain(is_acceptable);
+
+    AvoidedAddresses {
+        foreign_hosts: ledger.foreign_hosts().by_address().keys().copied().collect(),
+        reserved: ledger.reserved().cluster_ranges(),
+        claimed,
+        exempt,
     }
 }
