@@ -4,23 +4,89 @@
 //! hold a random key. So the allocator makes both where they are missing, and one apply is enough.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use anyhow::Context;
 use crds::{LBNodeAgent, Parsed};
+use daemon::{ApiError, Backoff};
 use k8s_openapi::api::core::v1::Secret;
-use kube::Client;
-use kube::api::{Api, ApiResource, DynamicObject, ListParams, ObjectMeta, PostParams};
+use kube::api::{ApiResource, DynamicObject, ListParams, ObjectList, ObjectMeta, PostParams};
+use kube::core::Request;
+use kube::{Client, Resource};
+use serde::Serialize;
+use serde::de::IgnoredAny;
 use serde_json::json;
+use tokio::time::{Instant, sleep};
 
 const GOSSIP_SECRET_NAME: &str = "purelb-memberlist";
 /// The entry of the Secret that holds the gossip key: 32 characters, so that it can be an environment variable.
 const GOSSIP_SECRET_KEY: &str = "secretkey";
+/// Only `Retry-After` can exceed it. A few allocators are no burden, and new Services wait for them.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// How long rejections are retried after an outage. A starting API server may not have read its roles and CRDs yet.
+const SERVER_STARTUP_TIME: Duration = Duration::from_secs(10);
+
+/// Creates the missing objects, and waits for the API server as long as it is unavailable. The client must not retry by
+/// itself.
+///
+/// # Errors
+/// When the API server rejects a request, for example for lack of a permission.
+pub async fn ensure_objects(client: &Client, namespace: &str, with_lbnodeagent: bool) -> anyhow::Result<()> {
+    ensure_gossip_secret(client, namespace)
+        .await
+        .context("creating the gossip key")?;
+    if with_lbnodeagent {
+        ensure_default_lbnodeagent(client, namespace)
+            .await
+            .context("creating the default LBNodeAgent")?;
+    }
+    Ok(())
+}
+
+async fn retry_while_unavailable<T>(send: impl AsyncFn() -> Result<T, ApiError>) -> Result<T, ApiError> {
+    let mut backoff = Backoff::default();
+    let mut rejected_since = None;
+    loop {
+        let error = match send().await {
+            Ok(response) => return Ok(response),
+            Err(error) => error,
+        };
+
+        // After a cold boot, 500 can also come from a webhook whose Pod isn't running yet.
+        if matches!(error.code(), None | Some(408 | 409 | 429 | 500..)) {
+            rejected_since = None;
+        } else if !backoff.is_failing()
+            || rejected_since.get_or_insert_with(Instant::now).elapsed() > SERVER_STARTUP_TIME
+        {
+            return Err(error);
+        }
+
+        let retry = backoff.record_failure(&error);
+        if retry.is_new_cause {
+            tracing::warn!(%error, "waiting for the API server");
+        }
+        let max_delay = MAX_RETRY_DELAY.max(error.retry_after().unwrap_or_default());
+        sleep(retry.delay.min(max_delay)).await;
+    }
+}
+
+/// Returns whether the object was missing.
+async fn create_if_missing(client: &Client, requests: &Request, object: &impl Serialize) -> anyhow::Result<bool> {
+    let body = serde_json::to_vec(object)?;
+    let create = async || {
+        let request = requests.create(&PostParams::default(), body.clone());
+        match daemon::send_request::<IgnoredAny>(client, request).await {
+            // A concurrent update of the namespace's quota is a conflict too.
+            Err(ApiError::Rejected { code: 409, message, .. }) if !message.contains("resourcequotas") => Ok(false),
+            result => result.map(|_| true),
+        }
+    };
+    Ok(retry_while_unavailable(create).await?)
+}
 
 /// Creates the Secret with the gossip key if it is missing. The allocator may not read Secrets, so it relies on
 /// `AlreadyExists`.
-///
-/// # Errors
-/// Any other error of the API server.
-pub async fn ensure_gossip_secret(client: &Client, namespace: &str) -> anyhow::Result<()> {
+async fn ensure_gossip_secret(client: &Client, namespace: &str) -> anyhow::Result<()> {
     let secret = Secret {
         metadata: ObjectMeta {
             name: Some(GOSSIP_SECRET_NAME.into()),
@@ -30,11 +96,9 @@ pub async fn ensure_gossip_secret(client: &Client, namespace: &str) -> anyhow::R
         ..Secret::default()
     };
 
-    let api: Api<Secret> = Api::namespaced(client.clone(), namespace);
-    match api.create(&PostParams::default(), &secret).await {
-        Ok(_) => tracing::info!(namespace, secret = GOSSIP_SECRET_NAME, "gossip key generated"),
-        Err(kube::Error::Api(status)) if status.is_already_exists() => {}
-        Err(error) => return Err(error.into()),
+    let requests = Request::new(Secret::url_path(&(), Some(namespace)));
+    if create_if_missing(client, &requests, &secret).await? {
+        tracing::info!(namespace, secret = GOSSIP_SECRET_NAME, "gossip key generated");
     }
     Ok(())
 }
@@ -59,12 +123,10 @@ fn random_key() -> anyhow::Result<String> {
 }
 
 /// Creates the LBNodeAgent `default` if the namespace has none, or only some that set nothing but `bgp`.
-///
-/// # Errors
-/// When a request to the API server fails.
-pub async fn ensure_default_lbnodeagent(client: &Client, namespace: &str) -> anyhow::Result<()> {
-    let api: Api<Parsed<LBNodeAgent>> = Api::namespaced(client.clone(), namespace);
-    let agents = api.list(&ListParams::default()).await?;
+async fn ensure_default_lbnodeagent(client: &Client, namespace: &str) -> anyhow::Result<()> {
+    let requests = Request::new(LBNodeAgent::url_path(&(), Some(namespace)));
+    let list = async || daemon::send_request(client, requests.list(&ListParams::default())).await;
+    let agents: ObjectList<Parsed<LBNodeAgent>> = retry_while_unavailable(list).await?;
     let mut specs = agents.items.iter().map(|agent| &agent.object.spec);
     if !specs.all(|spec| spec.bgp.is_some() && spec.local.is_none()) {
         return Ok(());
@@ -76,13 +138,11 @@ pub async fn ensure_default_lbnodeagent(client: &Client, namespace: &str) -> any
         api_version: format!("{}/v1", crds::API_GROUP),
         ..ApiResource::erase::<LBNodeAgent>(&())
     };
-    let api: Api<DynamicObject> = Api::namespaced_with(client.clone(), namespace, &v1);
+    let requests = Request::new(DynamicObject::url_path(&v1, Some(namespace)));
     let agent = DynamicObject::new("default", &v1).data(json!({"spec": {"local": {"localint": "default"}}}));
 
-    match api.create(&PostParams::default(), &agent).await {
-        Ok(_) => tracing::info!(namespace, lbnodeagent = "default", "default LBNodeAgent created"),
-        Err(kube::Error::Api(status)) if status.is_already_exists() => {}
-        Err(error) => return Err(error.into()),
+    if create_if_missing(client, &requests, &agent).await? {
+        tracing::info!(namespace, lbnodeagent = "default", "default LBNodeAgent created");
     }
     Ok(())
 }

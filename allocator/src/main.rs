@@ -8,7 +8,6 @@ use allocator::lease::{LeaderElector, LeaseTiming};
 use allocator::metrics::AllocatorMetrics;
 use allocator::subcommand::AllocatorCommand;
 use allocator::{bootstrap_objects, runtime};
-use anyhow::Context;
 use clap::Parser;
 use crds::Classes;
 use k8s_openapi::jiff::Timestamp;
@@ -101,13 +100,21 @@ async fn main() -> anyhow::Result<()> {
         "Bellwether's allocator starts"
     );
 
-    bootstrap_objects::ensure_gossip_secret(&client, &config.namespace)
-        .await
-        .context("creating the gossip key")?;
-    if flags.create_lbnodeagent {
-        bootstrap_objects::ensure_default_lbnodeagent(&client, &config.namespace)
-            .await
-            .context("creating the default LBNodeAgent")?;
+    let mut bootstrap_config = kube_config.clone();
+    bootstrap_config.default_retry = false;
+    let bootstrap = async {
+        let client = daemon::connect(bootstrap_config)?;
+        bootstrap_objects::ensure_objects(&client, &config.namespace, flags.create_lbnodeagent).await
+    };
+
+    let mut shutdown = std::pin::pin!(daemon::shutdown_signal());
+    readiness.set(Err("waiting for the API server"));
+    tokio::select! {
+        result = bootstrap => result?,
+        signal = &mut shutdown => {
+            tracing::info!(signal = signal?, "stopping");
+            return Ok(());
+        }
     }
 
     let timing = LeaseTiming {
@@ -116,7 +123,6 @@ async fn main() -> anyhow::Result<()> {
     let lease_client = move || daemon::connect(kube_config);
     let mut elector = LeaderElector::new(lease_client, &config.namespace, &config.instance, timing)?;
 
-    let mut shutdown = std::pin::pin!(daemon::shutdown_signal());
     let signal = loop {
         tokio::select! {
             elected = elector.wait_until_leading(&readiness) => elected?,
