@@ -28,6 +28,9 @@ const CONNECTION_HOLD_DOWN: Duration = Duration::from_mins(10);
 /// Pause of forwarding after real connections have failed, unless an early retry is left. It doubles with each failure.
 const MIN_FORWARDING_PAUSE: Duration = Duration::from_mins(5);
 const MAX_FORWARDING_PAUSE: Duration = Duration::from_hours(6);
+/// Early retries until [`CONNECTION_HOLD_DOWN`] passes without a failure. If the affected clients come in waves, a
+/// permanent fault looks like a series of short ones.
+const MAX_EARLY_RETRIES: u8 = 2;
 /// Completed connections that outweigh one failed connection.
 const FAILURE_WEIGHT: i64 = 8;
 /// The limits of a [`FailureScore`]: earlier successes excuse five failures, and three more end forwarding.
@@ -189,11 +192,16 @@ pub struct ForwardingHealth {
     /// The last full pause after failed connections.
     pause: Duration,
     paused_until: Option<Duration>,
-    /// Whether forwarding has worked since the last pause, so that the next one ends with an early retry.
+    /// Whether forwarding has worked since the last pause, so that the next one may end with an early retry.
     has_worked: bool,
     /// The end of the last pause.
     resumed_at: Duration,
+    /// Recent pauses that ended with an early retry.
+    short_pauses: u8,
     client_retry: ClientRetry,
+    /// Recent early retries for rescued clients. Those for lost samples don't count, because port scans cause them too.
+    rescue_retries: u8,
+    has_rescue_since_retry: bool,
     /// Until when addresses with the policy Local follow their Pods.
     held_down_until: Option<Duration>,
     held_down_since: Duration,
@@ -263,6 +271,9 @@ impl ForwardingHealth {
             // The same clients may now fail again, and each must still count only once.
             self.rescued.forget_failures();
             self.samples.restart(now);
+            if std::mem::take(&mut self.has_rescue_since_retry) {
+                self.rescue_retries = self.rescue_retries.saturating_add(1);
+            }
         }
         if self.held_down_until.take_if(|until| *until <= now).is_some() {
             self.pause = Duration::ZERO;
@@ -287,8 +298,12 @@ impl ForwardingHealth {
         if now >= self.last_rescue_at + RESCUE_MEMORY {
             self.rescued.forget_failures();
         }
+        if now >= self.last_rescue_at + CONNECTION_HOLD_DOWN {
+            self.rescue_retries = 0;
+        }
         if counts.get(FlowCounter::Rescued) > 0 {
             self.last_rescue_at = now;
+            self.has_rescue_since_retry = true;
         }
 
         let are_rescued = self.rescued.record(counts.get(FlowCounter::Rescued), completed);
@@ -299,15 +314,21 @@ impl ForwardingHealth {
 
         let has_recovered = now >= self.resumed_at + RETRY_PROBATION && self.rescued.has_full_credit();
         self.has_worked |= completed > 0 && (!self.is_held_down() || has_recovered);
-        self.client_retry.record(now, counts, self.has_worked);
+        let may_retry_clients = self.has_worked && self.rescue_retries < MAX_EARLY_RETRIES;
+        self.client_retry.record(now, counts, may_retry_clients);
         if are_rescued || do_samples_fail {
             self.begin_pause(now);
         }
     }
 
     fn begin_pause(&mut self, now: Duration) {
-        let has_early_retry = std::mem::take(&mut self.has_worked);
-        if !has_early_retry {
+        if now >= self.resumed_at + CONNECTION_HOLD_DOWN {
+            self.short_pauses = 0;
+        }
+        let has_early_retry = std::mem::take(&mut self.has_worked) && self.short_pauses < MAX_EARLY_RETRIES;
+        if has_early_retry {
+            self.short_pauses += 1;
+        } else {
             self.pause = (2 * self.pause).clamp(MIN_FORWARDING_PAUSE, MAX_FORWARDING_PAUSE);
         }
 
@@ -544,12 +565,42 @@ mod tests {
     }
 
     #[test]
-    fn each_short_fault_gets_an_early_retry() {
+    fn recurring_fault_gets_two_early_retries_per_hold_down() {
         let mut fixture = working_fixture();
-        for _ in 0..3 {
-            assert_eq!(measure_pause(&mut fixture), 20);
-            fixture.advance(61, &[(FlowCounter::Completed, 10)]);
+        for _ in 0..2 {
+            for seconds in [20, 20, 300, 600] {
+                assert_eq!(measure_pause(&mut fixture), seconds);
+                fixture.advance(61, &[(FlowCounter::Completed, 10)]);
+            }
+            fixture.advance(540, &[(FlowCounter::Completed, 10)]);
         }
+    }
+
+    #[test]
+    fn each_isolated_fault_gets_an_early_retry() {
+        // Banned clients keep the hold-down from ending.
+        for unanswered in [0, 5] {
+            let mut fixture = working_fixture();
+            for retries in 1..5 {
+                assert_eq!(measure_pause(&mut fixture), 20);
+                assert_eq!(fixture.health.client_retries(), retries);
+                fixture.advance(
+                    601,
+                    &[(FlowCounter::Completed, 10), (FlowCounter::Unanswered, unanswered)],
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn returning_client_gets_two_early_retries() {
+        let mut fixture = working_fixture();
+        for (gap, retries) in [(90, 1), (90, 2), (360, 2), (601, 2), (90, 3), (90, 4)] {
+            fixture.advance(1, &[(FlowCounter::Rescued, 1)]);
+            fixture.advance(gap, &[(FlowCounter::Completed, 10)]);
+            assert_eq!(fixture.health.client_retries(), retries);
+        }
+        assert_eq!(measure_pause(&mut fixture), 20, "the node has its own retries");
     }
 
     #[test]
