@@ -48,6 +48,8 @@ use super::table_writer::WriteMode;
 const CT_HELPER_HOLD_DOWN: Duration = Duration::from_hours(24);
 /// How long the flow table is reported as full after it had no room for a flow.
 const FULL_FLOW_TABLE_MEMORY: Duration = Duration::from_mins(1);
+/// Recent failed insertions that show a full flow table. Single ones also fail if a client reuses its ports rapidly.
+const FULL_FLOW_TABLE_OVERFLOWS: u64 = 10;
 
 /// A change of the kernel's table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -148,6 +150,8 @@ pub struct ForwardingPlanner {
     helper_hold_until: Option<Duration>,
     /// Until when the flow table is reported as full.
     flows_full_until: Option<Duration>,
+    /// Failed insertions into the flow table. Each check forgets one.
+    recent_overflows: u64,
     /// Whether the VIPs are known. Until then the kernel keeps the table of the previous process.
     is_synced: bool,
     /// Whether the peers or their paths may have changed since the last update.
@@ -295,7 +299,9 @@ impl ForwardingPlanner {
         self.are_peers_stale |= before != (self.failure(), self.health.client_retries());
 
         self.flows_full_until.take_if(|until| *until <= now);
-        if counts.get(FlowCounter::Overflowed) > 0 {
+        let overflows = self.recent_overflows.saturating_sub(1) + counts.get(FlowCounter::Overflowed);
+        self.recent_overflows = overflows.min(FULL_FLOW_TABLE_OVERFLOWS);
+        if overflows >= FULL_FLOW_TABLE_OVERFLOWS {
             self.flows_full_until = Some(now + FULL_FLOW_TABLE_MEMORY);
         }
 

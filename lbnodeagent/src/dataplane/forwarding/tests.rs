@@ -645,15 +645,26 @@ fn renewal_and_replacement_have_all_vips() {
 #[test]
 fn full_flow_table_is_reported_for_a_minute() {
     let mut fixture = PlannerFixture::new();
-    fixture.run_check(Ok(()), &[(FlowCounter::Overflowed, 7)]);
+    fixture.run_check(Ok(()), &[(FlowCounter::Overflowed, 70)]);
     assert!(
         !fixture.forwarder.is_flow_table_full(),
         "the previous agent has counted these"
     );
 
     for second in 0..=60 {
-        fixture.run_check(Ok(()), &[(FlowCounter::Overflowed, 8)]);
+        fixture.run_check(Ok(()), &[(FlowCounter::Overflowed, 80)]);
         assert_eq!(fixture.forwarder.is_flow_table_full(), second < 60, "{second}");
+    }
+}
+
+#[test]
+fn occasional_failed_insertions_are_no_full_flow_table() {
+    for (failures_per_minute, is_full) in [(1, false), (30, false), (120, true)] {
+        let mut fixture = PlannerFixture::new();
+        for second in 0..200 {
+            fixture.run_check(Ok(()), &[(FlowCounter::Overflowed, second * failures_per_minute / 60)]);
+        }
+        assert_eq!(fixture.forwarder.is_flow_table_full(), is_full, "{failures_per_minute}");
     }
 }
 
