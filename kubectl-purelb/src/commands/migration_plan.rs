@@ -7,7 +7,12 @@ use crds::annotations::{self, BRAND};
 use crds::record::Granted;
 use crds::service::{ingress, is_load_balancer};
 use crds::{Announce, ServiceKey};
+use decisions::allocation::decide::decide_addresses;
+use decisions::allocation::ledger::{AddressClaim, Ledger};
+use decisions::allocation::refusal::Refusal;
+use decisions::allocation::request::{ParsedService, parse_claim, parse_service};
 use k8s_openapi::api::core::v1::Service;
+use kube::ResourceExt;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -76,8 +81,86 @@ pub fn plan_migration(view: &ClusterView<'_>, objects: &[Value], selected: &BTre
         }
     }
 
-    plan.steps = merge_shared_steps(plan.steps);
+    // The steps compete for free addresses, so they are tried in order on a separate ledger.
+    let mut ledger = ClusterView::new(view.cluster).ledger;
+    for step in merge_shared_steps(std::mem::take(&mut plan.steps)) {
+        match simulate_step(view, &mut ledger, &step) {
+            Ok(()) => plan.steps.push(step),
+            Err(message) => {
+                let remark = |key| ImportRemark::new(format!("Service {key}"), message.clone());
+                plan.skipped.extend(step.services.keys().map(remark));
+            }
+        }
+    }
     plan
+}
+
+/// Applies a step to the ledger, unless it would leave a Service without a working address. The other load balancer
+/// doesn't take a released Service back, because its class has changed.
+fn simulate_step(view: &ClusterView<'_>, ledger: &mut Ledger, step: &MigrationStep) -> Result<(), String> {
+    if step.strategy == MigrationStrategy::Overlap {
+        return Ok(());
+    }
+    let class = annotations::LOAD_BALANCER_CLASSES[0];
+    if !view.classes.serves(Some(class)) {
+        return Err(format!(
+            "it would get the class {class}. Add that to the chart's loadBalancerClasses first"
+        ));
+    }
+
+    let mut released = Vec::new();
+    for (key, annotations) in &step.services {
+        let Some(mut service) = view.cluster.find_service(key).cloned() else {
+            continue;
+        };
+        let added = annotations
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), value.clone()));
+        service.annotations_mut().extend(added);
+        service.spec.get_or_insert_default().load_balancer_class = Some(class.to_owned());
+        ledger.release(key);
+        released.push((key, service));
+    }
+
+    let result = released.iter().try_for_each(|(key, service)| {
+        simulate_allocation(view, ledger, service)
+            .map_err(|reason| format!("{key} would have no working address: {reason}"))
+    });
+    if result.is_err() {
+        for (key, service) in &released {
+            let claim = AddressClaim {
+                is_foreign: true,
+                ..parse_claim(service)
+            };
+            ledger.hold_addresses(key, &ingress(service), &claim);
+        }
+    }
+    result
+}
+
+/// Assigns addresses to a released Service, as the allocator would.
+fn simulate_allocation(view: &ClusterView<'_>, ledger: &mut Ledger, service: &Service) -> Result<(), String> {
+    let request = match parse_service(service, &view.classes) {
+        ParsedService::Request(request) => request,
+        ParsedService::Invalid(_, refusal) => return Err(refusal.to_string()),
+        ParsedService::Unmanaged | ParsedService::OtherType(_) => return Ok(()),
+    };
+    let grant = match decide_addresses(ledger, &request, &[]) {
+        Ok(grant) => grant,
+        // Only the allocator can ask an IPAM provider.
+        Err(Refusal::Awaited { .. }) => return Ok(()),
+        Err(refusal) => return Err(refusal.to_string()),
+    };
+
+    let needs_owner = grant.announce == Some(Announce::Local) && view.cluster.has_agents();
+    if needs_owner && grant.addresses.iter().all(|ip| view.ranked_candidates(*ip).is_empty()) {
+        let addresses = join_all(&grant.addresses, " or ");
+        return Err(format!(
+            "no node can announce {addresses}. kubectl purelb check says why"
+        ));
+    }
+    ledger.hold_addresses(&request.service, &grant.addresses, &request.claim);
+    Ok(())
 }
 
 /// Annotations that `import` would write on each Service, whatever its class.

@@ -14,6 +14,7 @@ mod fixtures;
 mod import;
 mod local_policy;
 mod manifests;
+mod move_safety;
 mod network_plugins;
 mod preemption;
 mod routed_addresses;
