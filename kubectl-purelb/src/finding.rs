@@ -7,6 +7,7 @@ mod groups;
 mod installation;
 mod model;
 mod network_plugins;
+mod node_subnets;
 mod nodes;
 mod services;
 
@@ -27,6 +28,7 @@ pub fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
     }
     if has_agents && view.cluster.has_crds {
         findings.extend(nodes::collect_findings(view));
+        findings.extend(node_subnets::collect_findings(view));
     }
     if view.cluster.has_crds {
         findings.extend(groups::collect_findings(view));

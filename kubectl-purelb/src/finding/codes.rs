@@ -239,6 +239,11 @@ codes! {
         "The `INTERNAL-IP` column of `kubectl get nodes -o wide`"
         "Start each kubelet (or k3s) with `--node-ip` set to its address in the network that the nodes share. Then run \
          `kubectl rollout restart daemonset/lbnodeagent -n purelb`.";
+    PLB229 Warning "node subnets overlap but differ"
+        "Nodes in one network have different netmasks. Direct server return (DSR) works only between nodes with the \
+         same subnet, so some Pods may get no traffic."
+        "`kubectl purelb nodes` lists the subnets of all nodes."
+        "Give all nodes in the network the same netmask.";
     PLB301 Error "no node has the subnet of a local group"
         "Addresses of a `local` group are announced on an interface in their subnet. No node has one, so the group's \
          addresses are not announced. Also reported while a pool that specifies only host parts is waiting for the \

@@ -16,6 +16,7 @@ mod local_policy;
 mod manifests;
 mod move_safety;
 mod network_plugins;
+mod node_subnets;
 mod preemption;
 mod routed_addresses;
 mod top;
