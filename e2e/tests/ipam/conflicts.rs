@@ -98,10 +98,12 @@ fn reserved_addresses_are_skipped() -> Result<()> {
         lab.install().await?;
         lab.apply(&external_group("remote")).await?;
 
-        // The provider's pool begins with the node IP and 19 external IPs.
+        // The provider's pool begins with the node IP and 19 external IPs. The allocator reads eight per Service.
         let external_ips: Vec<String> = (2..=20).map(|host| format!("10.31.188.{host}")).collect();
-        let other = ServiceManifest::cluster_ip("other").field("externalIPs", json!(external_ips));
-        lab.apply(&other).await?;
+        for (index, ips) in external_ips.chunks(8).enumerate() {
+            let other = ServiceManifest::cluster_ip(&format!("other-{index}")).field("externalIPs", json!(ips));
+            lab.apply(&other).await?;
+        }
         let _provider = start_provider(&lab, "ext=10.31.188.1-10.31.188.23")?;
 
         // The allocator sends these Services' requests concurrently.
