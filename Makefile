@@ -400,6 +400,7 @@ new-seeds: needs-compile needs-rust ## Run property tests with a new seed, and t
 	export SIMULATION_FIRST_SEED=$(first_seed) PROPTEST_RNG_SEED=$(first_seed) SIMULATION_PERCENT=500; status=0; \
 	$(cargo_test) --quiet --no-fail-fast --lib || status=1; \
 	cargo test $(optimised) --no-fail-fast --test controller || status=1; \
+	cargo test $(optimised) -- --ignored every_single_fault everyday_pairs || status=1; \
 	exit $$status
 
 fuzz: needs-compile ## Fuzz the parsers of untrusted input (SECONDS=20 for each, TARGET=pool for one)

@@ -26,6 +26,9 @@
 //! Enumerated cases have names. `SIMULATION_CASES=<regex>` selects them, and `SIMULATION_TRACE=1` prints their events.
 //! `SIMULATION_FIRST_SEED=<number>` gives all scenarios and cases new seeds.
 //!
+//! `SIMULATION_OUTAGES=<file>` appends a line for each case of `fault_pairs`: its name, its longest outage, the sum of
+//! its single limits, its longest time without a holder, and the limit for that. All times are in seconds.
+//!
 //! `SIMULATION_DIGESTS=<file>` appends a digest of each run's trace to a file. If a refactoring has changed no
 //! behaviour, the sorted files from before and after it are equal.
 

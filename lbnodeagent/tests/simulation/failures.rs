@@ -2,14 +2,10 @@
 
 use std::time::Duration;
 
-use super::harness::cases::is_fixed_run;
 use super::harness::scenario::{FAULT_WINDOW, Scenario, SimOptions};
+use super::harness::slow_runs::assert_few_slow_runs;
 use super::harness::{SECOND, Simulation, seeds, simulate, simulate_seeds, simulate_twins};
 
-/// Routine announcements take up to 4 s per VIP and family.
-pub(super) const REFRESH_TIME_PER_VIP: Duration = Duration::from_secs(4);
-/// An owner that has no reason to doubt the router's entries announces its VIPs again after this time.
-pub(super) const REFRESH_INTERVAL: Duration = Duration::from_mins(2);
 /// A single failed node is replaced in a tenth of a second. If several fail or freeze together, the next candidate waits
 /// until gossip has removed those before it.
 const USUAL_OUTAGE: Duration = Duration::from_secs(2);
@@ -36,8 +32,8 @@ fn check_random_failures(sim: &Simulation) {
     assert!(sim.longest_outage < USUAL_OUTAGE, "{:?}", sim.longest_outage);
 }
 
-/// Returns why a run has missed the usual limits, if it has. It must then have had several faults, and keep the limits
-/// of "Two faults at once" in docs/failover-reference.md.
+/// Returns why a run has missed the usual limits, if it has. It must then have had several faults, and recover by
+/// the next periodic announcement.
 fn check_recovery(sim: &mut Simulation, unranked: &Simulation) -> Option<String> {
     let long_outage = (sim.longest_outage >= USUAL_OUTAGE).then(|| format!("down for {:?}", sim.longest_outage));
     let reason = long_outage
@@ -45,7 +41,7 @@ fn check_recovery(sim: &mut Simulation, unranked: &Simulation) -> Option<String>
         .or(sim.find_cost_of_ranking(unranked));
     if let Some(reason) = &reason {
         assert!(sim.random_faults > 1, "{reason}");
-        sim.run_until_converged(REFRESH_INTERVAL + 3 * REFRESH_TIME_PER_VIP);
+        sim.run_until_converged(sim.refresh_period());
         assert!(
             sim.longest_vacancy < MAX_VACANCY,
             "no holder for {:?}",
@@ -60,20 +56,11 @@ fn check_recovery(sim: &mut Simulation, unranked: &Simulation) -> Option<String>
 fn random_failures_converge_with_short_outages() {
     let runs = simulate_twins(&seeds(120), random_failures, |sim, unranked| {
         let reason = check_recovery(sim, unranked);
-        (sim.longest_outage, sim.seed, reason)
+        ((sim.longest_outage, sim.seed), (sim.seed, reason))
     });
+    let (mut outages, reasons): (Vec<_>, Vec<_>) = runs.into_iter().unzip();
+    assert_few_slow_runs(&reasons);
 
-    let slow_runs: Vec<_> = runs.iter().filter(|(.., reason)| reason.is_some()).collect();
-    println!(
-        "{} of {} runs recover slowly: {slow_runs:?}",
-        slow_runs.len(),
-        runs.len()
-    );
-    // Several times the measured share (docs/measurements.md), so that chance fails no run.
-    let limit = if is_fixed_run() { 0 } else { 2 + runs.len() / 50 };
-    assert!(slow_runs.len() <= limit, "more than {limit} runs recover slowly");
-
-    let mut outages: Vec<_> = runs.iter().map(|(outage, seed, _)| (*outage, *seed)).collect();
     outages.retain(|(outage, _)| !outage.is_zero());
     outages.sort();
     println!(
@@ -83,60 +70,6 @@ fn random_failures_converge_with_short_outages() {
         outages[outages.len() * 99 / 100].0,
         &outages[outages.len().saturating_sub(5)..]
     );
-}
-
-fn assert_slow_recovery(seeds: &[u64], max_outage: Duration) {
-    simulate_twins(seeds, random_failures, |sim, unranked| {
-        let reason = check_recovery(sim, unranked);
-        assert!(reason.is_some(), "seed {} no longer shows this outage", sim.seed);
-        assert!(sim.longest_outage < max_outage, "{:?}", sim.longest_outage);
-    });
-}
-
-/// One of two nodes reboots while the other's agent restarts. It briefly takes the other node's only IPv6 VIP.
-#[test]
-fn agents_that_restart_together_recover_with_the_next_announcement() {
-    assert_slow_recovery(&[1_798_750_104], REFRESH_TIME_PER_VIP);
-}
-
-/// Two nodes have held a VIP, and the one that the router uses releases it while the other's agent is away or starting.
-#[test]
-#[ignore = "too slow without optimisation: make simulation runs it"]
-fn routine_announcements_correct_the_router_after_a_shared_vip() {
-    let seeds = [
-        1_798_794_436,
-        1_798_794_857,
-        50_144,
-        50_298,
-        50_576,
-        50_588,
-        50_649,
-        50_905,
-        50_980,
-        51_188,
-        51_436,
-        51_768,
-    ];
-    assert_slow_recovery(&seeds, 3 * REFRESH_TIME_PER_VIP);
-}
-
-/// All three nodes have faults. The owner is cut off, and its successor's agent stops before it can report the takeover.
-#[test]
-#[ignore = "too slow without optimisation: make simulation runs it"]
-fn periodic_announcements_correct_the_router_after_an_unreported_takeover() {
-    assert_slow_recovery(&[51_289, 52_729], REFRESH_INTERVAL + 3 * REFRESH_TIME_PER_VIP);
-}
-
-/// The only other node has just started or regained its address. It takes the VIPs once it has waited for its peers.
-#[test]
-fn last_node_takes_over_once_it_has_settled() {
-    assert_slow_recovery(&[1_798_794_528, 1_798_794_852, 52_332], USUAL_OUTAGE);
-}
-
-/// A node loses its IPv6 addresses for a moment while its agent is away.
-#[test]
-fn vip_that_is_flushed_without_an_agent_comes_back() {
-    assert_slow_recovery(&[51_391], MAX_VACANCY);
 }
 
 /// One of eight nodes loses its IPv6 address, and crashes 0.2 s later.

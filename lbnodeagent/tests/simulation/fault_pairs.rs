@@ -1,23 +1,25 @@
 //! Every fault alone, and every ordered pair of faults, on three nodes.
 //!
 //! After healing, each VIP must have exactly one holder, which the router and the Service know. No node may report an
-//! address conflict, the only report for which the allocator changes a Service's address. A pair may interrupt a VIP
-//! for as long as its two faults may one after the other. The exceptions are listed in [`DOUBLE_FAULT_OUTAGES`].
-//! Harmless faults must move no VIP.
+//! address conflict, the only report for which the allocator changes a Service's address. Harmless faults must move no
+//! VIP.
+//!
+//! Four rules limit the outages, whatever the seed:
+//!
+//! 1. A single fault stays within its [`outage_limit`].
+//! 2. A pair leaves a VIP without a working holder for at most both limits, plus the second fault's length, plus
+//!    [`MAX_HOLD_DOWN`]. The next periodic announcement corrects an outdated router entry.
+//! 3. At most [`MAX_SLOW_PERCENT`] of all pairs are *slow*: their outage exceeds the sum of both limits.
+//! 4. Each of the [`EVERYDAY_PAIRS`] has a tight limit on its median outage.
 
-mod exceptions;
-
-use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::Mutex;
 use std::time::Duration;
 
-use self::exceptions::{DOUBLE_FAULT_OUTAGES, PINNED_CASES, matching_rows};
-use super::harness::cases::{Fault, Network, fixed_seed, is_fixed_run, run_cases};
+use super::harness::cases::{Fault, Network, case_filter, run_cases};
 use super::harness::rng::Rng;
 use super::harness::scenario::AGENT_RESTART_GRACE;
 use super::harness::topology::Topology;
-use super::harness::{MS, SECOND, Simulation, run_all};
+use super::harness::{MS, SECOND, Simulation};
 
 const NODES: usize = 3;
 const PREEMPT_VALUES: [bool; 2] = [true, false];
@@ -27,6 +29,39 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(40);
 /// An agent behind a firewall takes all VIPs after 30 s, and soon releases them because it is isolated. Their owners
 /// announce them again within this time.
 const LATE_RECLAIM_TIME: Duration = Duration::from_secs(10);
+
+/// The longest time that a returning link waits for its peers, as in the agent's `liveness/timers.rs`.
+const MAX_HOLD_DOWN: Duration = Duration::from_secs(4);
+/// Several standard deviations above the measured share (docs/measurements.md).
+const MAX_SLOW_PERCENT: usize = 6;
+/// The same for the other networks, whose smaller sample varies more.
+const MAX_SLOW_PERCENT_OF_SAMPLE: usize = 9;
+
+const EVERYDAY_SEEDS: usize = 12;
+/// Pairs that most clusters see sooner or later, each with the limit for its median outage in milliseconds.
+const EVERYDAY_PAIRS: [(Faults, u32); 11] = {
+    use Fault::{Crash, Disconnect, Drain, Kill, NoApi, NoCarrier, Stop};
+    use SecondNode::{Other, Same};
+    use Timing::{Detection, Expiry, Recovery};
+    [
+        // A reboot, with and without a drain.
+        (Faults::pair(Drain, Crash, Same, Expiry), 0),
+        (Faults::pair(Stop, Crash, Same, Detection), 150),
+        // An agent or a node in a crash loop.
+        (Faults::pair(Kill, Kill, Same, Recovery), 0),
+        (Faults::pair(Crash, Crash, Same, Recovery), 150),
+        // Two agents restart, in turn or together.
+        (Faults::pair(Stop, Stop, Other, Recovery), 0),
+        (Faults::pair(Stop, Stop, Other, Detection), 0),
+        (Faults::pair(Kill, Kill, Other, Detection), 0),
+        // Two nodes lose power, or one node and the API server.
+        (Faults::pair(Crash, Crash, Other, Detection), 150),
+        (Faults::pair(Crash, NoApi, Other, Detection), 150),
+        // A flapping cable. If the carrier stays up, the failback often costs about 0.3 s.
+        (Faults::pair(NoCarrier, NoCarrier, Same, Recovery), 150),
+        (Faults::pair(Disconnect, Disconnect, Same, Recovery), 400),
+    ]
+};
 
 /// The longest time for which one fault may interrupt a VIP.
 fn outage_limit(fault: Fault, length: Duration, network: Network) -> Duration {
@@ -103,6 +138,17 @@ enum Faults {
     },
 }
 
+impl Faults {
+    const fn pair(first: Fault, second: Fault, second_node: SecondNode, timing: Timing) -> Self {
+        Self::Pair {
+            first,
+            second,
+            second_node,
+            timing,
+        }
+    }
+}
+
 struct Case {
     network: Network,
     preempt: bool,
@@ -127,43 +173,52 @@ impl fmt::Display for Case {
     }
 }
 
-/// The rows of [`DOUBLE_FAULT_OUTAGES`] without which a case would have failed.
-type NeededRows = Mutex<BTreeSet<usize>>;
-
-/// The limits for a case, before any allowance from [`DOUBLE_FAULT_OUTAGES`] is added.
 struct CaseLimits {
-    outage_limit: Duration,
+    /// The sum of the faults' single limits.
+    usual_outage: Duration,
+    /// The time without a working holder.
+    vacancy: Duration,
+    /// The additional time in which the router may have an outdated entry.
+    router_delay: Duration,
     is_harmless: bool,
 }
 
+struct CaseResult {
+    name: String,
+    outage: Duration,
+    is_slow: bool,
+}
+
 impl Case {
-    fn run(&self, seed: u64, needed_rows: &NeededRows) -> Simulation {
+    /// Checks the invariants, and rule 1 or 2.
+    fn run(&self, seed: u64) -> CaseResult {
         let topology = Topology {
             preempt: self.preempt,
             ..self.network.topology()
         };
         let mut sim = Simulation::warmed_up(seed, NODES, topology);
         sim.redirects.clear();
-        let expected = self.apply_faults(&mut sim);
+        let limits = self.apply_faults(&mut sim);
+        sim.run_until_router_converged(CONVERGENCE_TIMEOUT, CONVERGENCE_TIMEOUT.max(limits.router_delay));
 
-        let mut rows = matching_rows(self.faults);
-        let allowance = rows.iter().map(|(_, allowance)| *allowance).max().unwrap_or_default();
-        sim.run_until_converged(CONVERGENCE_TIMEOUT.max(allowance));
+        let name = self.to_string();
+        sim.write_digest(&name);
+        sim.write_outages(&name, limits.usual_outage, limits.vacancy);
 
-        let (outage, limit) = (sim.longest_outage, expected.outage_limit + allowance);
+        let (vacancy, limit) = (sim.longest_vacancy, limits.vacancy);
+        assert!(vacancy <= limit, "{vacancy:.1?} without a holder exceeds {limit:?}");
+        let (outage, limit) = (sim.longest_outage, limits.vacancy + limits.router_delay);
         assert!(outage <= limit, "an outage of {outage:.1?} exceeds {limit:?}");
-        if expected.is_harmless {
+        if limits.is_harmless {
             let moves = (sim.takeovers, sim.redirects.len());
             assert_eq!(moves, (0, 0), "harmless faults have moved VIPs: {:?}", sim.redirects);
         }
 
-        rows.retain(|(_, allowance)| outage <= expected.outage_limit + *allowance);
-        if outage > expected.outage_limit
-            && let [(row, _)] = rows[..]
-        {
-            needed_rows.lock().unwrap().insert(row);
+        CaseResult {
+            name,
+            outage,
+            is_slow: outage > limits.usual_outage,
         }
-        sim
     }
 
     /// Runs until the last fault has healed.
@@ -176,8 +231,12 @@ impl Case {
             Faults::Single(fault, length) => {
                 sim.inject(fault, node, Duration::ZERO, length);
                 sim.run_for(length);
+
+                let usual_outage = outage_limit(fault, length, self.network);
                 CaseLimits {
-                    outage_limit: outage_limit(fault, length, self.network),
+                    usual_outage,
+                    vacancy: usual_outage,
+                    router_delay: Duration::ZERO,
                     is_harmless: is_harmless(fault, length),
                 }
             }
@@ -202,9 +261,12 @@ impl Case {
                     (Fault::Kill, Fault::Pause, _, Timing::Detection)
                         | (Fault::Kill, Fault::Kill, SecondNode::Other, Timing::Detection)
                 );
+                let usual_outage =
+                    outage_limit(first, first_length, self.network) + outage_limit(second, second_length, self.network);
                 CaseLimits {
-                    outage_limit: outage_limit(first, first_length, self.network)
-                        + outage_limit(second, second_length, self.network),
+                    usual_outage,
+                    vacancy: usual_outage + second_length + MAX_HOLD_DOWN,
+                    router_delay: sim.refresh_period(),
                     is_harmless: is_harmless(first, first_length)
                         && is_harmless(second, second_length)
                         && !misses_owners,
@@ -226,12 +288,9 @@ fn pairs() -> Vec<Faults> {
     for first in Fault::ALL {
         for second in Fault::ALL {
             for timing in [Timing::Detection, Timing::Recovery, Timing::Expiry] {
-                pairs.extend([SecondNode::Same, SecondNode::Other].map(|second_node| Faults::Pair {
-                    first,
-                    second,
-                    second_node,
-                    timing,
-                }));
+                pairs.extend(
+                    [SecondNode::Same, SecondNode::Other].map(|node| Faults::pair(first, second, node, timing)),
+                );
             }
         }
     }
@@ -252,43 +311,30 @@ fn cases(networks: &[Network], faults: &[Faults]) -> Vec<Case> {
     cases
 }
 
-/// Returns the rows that were needed.
-fn check(networks: &[Network], faults: &[Faults], stride: u64) -> BTreeSet<usize> {
-    let needed_rows = NeededRows::default();
-    run_cases(cases(networks, faults), stride, |case, seed| {
-        case.run(seed, &needed_rows)
-    });
-    needed_rows.into_inner().unwrap()
+fn check(networks: &[Network], faults: &[Faults], stride: u64) -> Vec<CaseResult> {
+    run_cases(cases(networks, faults), stride, Case::run)
 }
 
-fn check_pinned_cases() -> BTreeSet<usize> {
-    let needed_rows = NeededRows::default();
-    let mut pinned = cases(&Network::ALL, &pairs());
-    let first_seeds = |case: &Case| {
-        let name = case.to_string();
-        PINNED_CASES
-            .iter()
-            .filter(move |(other, _)| *other == name)
-            .map(|(_, seed)| *seed)
-    };
-    pinned.retain(|case| first_seeds(case).next().is_some());
-    assert_eq!(
-        pinned.iter().flat_map(first_seeds).count(),
-        PINNED_CASES.len(),
-        "a pinned case doesn't exist"
-    );
-
-    run_all(&pinned, |case| {
-        for first_seed in first_seeds(case) {
-            case.run(fixed_seed(case) + first_seed, &needed_rows);
-        }
-    });
-    needed_rows.into_inner().unwrap()
+fn describe_slow_cases(results: &[CaseResult]) -> Vec<String> {
+    results
+        .iter()
+        .filter(|result| result.is_slow)
+        .map(|result| format!("{}: {:.1?}", result.name, result.outage))
+        .collect()
 }
 
-#[test]
-fn pinned_pairs_stay_within_their_limits() {
-    check_pinned_cases();
+/// Checks rule 3, unless only selected cases have run.
+fn assert_few_slow_pairs(results: &[CaseResult], max_percent: usize) {
+    let slow_cases = describe_slow_cases(results);
+    println!("{} of {} pairs are slow", slow_cases.len(), results.len());
+
+    if case_filter().is_none() {
+        let limit = results.len() * max_percent / 100;
+        assert!(
+            slow_cases.len() <= limit,
+            "more than {limit} pairs are slow: {slow_cases:#?}"
+        );
+    }
 }
 
 #[test]
@@ -313,13 +359,9 @@ fn peers_keep_vips_while_a_returning_link_is_held_down() {
 
 #[test]
 fn router_learns_the_owner_that_was_undrained_behind_a_cut() {
-    let faults = Faults::Pair {
-        first: Fault::Drain,
-        second: Fault::PeerCut,
-        second_node: SecondNode::Same,
-        timing: Timing::Detection,
-    };
-    check(&[Network::Flat], &[faults], 1);
+    let faults = Faults::pair(Fault::Drain, Fault::PeerCut, SecondNode::Same, Timing::Detection);
+    let slow_cases = describe_slow_cases(&check(&[Network::Flat], &[faults], 1));
+    assert!(slow_cases.is_empty(), "{slow_cases:?}");
 }
 
 /// When the second node reconnects, the gossip briefly drops the first. Most peers last probed it during its hold-down.
@@ -354,17 +396,32 @@ fn every_single_fault_heals() {
 #[test]
 #[ignore = "too slow without optimisation: make simulation runs it"]
 fn every_pair_heals() {
-    let mut needed_rows = check(&[Network::Flat], &pairs(), 1);
-    needed_rows.extend(check(
-        &[Network::TwoLinks, Network::Vlan, Network::Delayed],
-        &pairs(),
-        20,
-    ));
+    assert_few_slow_pairs(&check(&[Network::Flat], &pairs(), 1), MAX_SLOW_PERCENT);
+}
 
-    if is_fixed_run() {
-        needed_rows.extend(check_pinned_cases());
-        let rows = DOUBLE_FAULT_OUTAGES.iter().enumerate();
-        let unused: Vec<_> = rows.filter(|(index, _)| !needed_rows.contains(index)).collect();
-        assert!(unused.is_empty(), "no case needs these exceptions: {unused:?}");
+#[test]
+#[ignore = "too slow without optimisation: make simulation runs it"]
+fn pairs_heal_on_other_networks() {
+    let networks = [Network::TwoLinks, Network::Vlan, Network::Delayed];
+    assert_few_slow_pairs(&check(&networks, &pairs(), 20), MAX_SLOW_PERCENT_OF_SAMPLE);
+}
+
+#[test]
+#[ignore = "too slow without optimisation: make simulation runs it"]
+fn everyday_pairs_have_short_median_outages() {
+    let mut failures = Vec::new();
+    for (faults, limit) in EVERYDAY_PAIRS {
+        let medians = run_cases(cases(&[Network::Flat], &[faults]), 1, |case, first_seed| {
+            let mut results: Vec<_> = (first_seed..).take(EVERYDAY_SEEDS).map(|seed| case.run(seed)).collect();
+            results.sort_by_key(|result| result.outage);
+            results.swap_remove((EVERYDAY_SEEDS - 1) / 2)
+        });
+
+        for CaseResult { name, outage, .. } in medians {
+            if outage > limit * MS {
+                failures.push(format!("{name}: a median outage of {outage:.1?} exceeds {limit} ms"));
+            }
+        }
     }
+    assert!(failures.is_empty(), "{failures:#?}");
 }

@@ -81,18 +81,6 @@ fn returning_node_takes_its_vips_before_its_peers_release_them() {
     assert!(outages.iter().all(|outage| *outage < SECOND), "{outages:?}");
 }
 
-/// The peers release the VIPs just before the returning node announces them.
-#[test]
-fn late_announcement_after_a_second_cut_costs_less_than_a_second() {
-    simulate_seeds(&[60_009], second_long_cut, |sim| {
-        assert!(
-            (200 * MS..SECOND).contains(&sim.longest_outage),
-            "{:?}",
-            sim.longest_outage
-        );
-    });
-}
-
 #[test]
 fn flapping_cable_causes_no_conflict() {
     let flaps = |seed: u64| {

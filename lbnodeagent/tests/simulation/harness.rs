@@ -14,6 +14,7 @@ pub(crate) mod node;
 pub(crate) mod rng;
 mod rules;
 pub(crate) mod scenario;
+pub(crate) mod slow_runs;
 pub(crate) mod topology;
 mod trace;
 pub(crate) mod watches;

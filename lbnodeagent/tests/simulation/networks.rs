@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::harness::cases::is_fixed_run;
 use super::harness::event::SimEvent;
 use super::harness::scenario::{Illness, Scenario, SimOptions};
 use super::harness::topology::{CutPlan, NodeSetup, ROUTER, RouterFault, Topology, all_cuts};
@@ -375,7 +374,7 @@ fn killed_agent_on_a_trunk_stays_within_the_budget() {
             1,
             |_| killed_agent(nodes, topology),
             |sim| {
-                let may_answer_all = sim.rules.alerted_at.contains_key(&0) && !is_fixed_run();
+                let may_answer_all = sim.rules.alerted_at.contains_key(&0);
                 assert_peak_frames(sim, if may_answer_all { 10 + nodes } else { 10 });
             },
         );

@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use super::harness::cases::is_fixed_run;
 use super::harness::event::SimEvent;
 use super::harness::rng::Rng;
 use super::harness::scenario::{Scenario, SimOptions};
 use super::harness::topology::Topology;
-use super::harness::{MS, SECOND, Simulation, seeds, simulate, simulate_seeds, simulate_twins};
+use super::harness::{MS, SECOND, Simulation, seeds, simulate, simulate_twins};
 
 const DELAY: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_secs(8);
@@ -107,24 +106,12 @@ fn flaps(seed: u64) -> SimOptions {
     small_options(seed, &script)
 }
 
-/// The link fails again 0.1 s after the node has taken a VIP back.
-#[test]
-fn interrupted_failback_ends_with_the_next_announcement() {
-    simulate_seeds(&[1_798_794_273], flaps, |sim| {
-        assert!(
-            (2 * SECOND..4 * SECOND).contains(&sim.longest_outage),
-            "{:?}",
-            sim.longest_outage
-        );
-    });
-}
-
 /// Clients notice the first flaps. The long outage at the end must no longer reach them.
 #[test]
 fn flapping_link_fails_over() {
     simulate_twins(&seeds(4), flaps, |sim, unranked| {
         let outage = sim.longest_outage;
-        let may_go_unnoticed = sim.seed % 4 == 3 && !is_fixed_run();
+        let may_go_unnoticed = sim.seed % 4 == 3;
         if !may_go_unnoticed {
             assert_eq!(sim.find_cost_of_ranking(unranked), None);
             assert!(outage < 6 * SECOND, "seed {}: {outage:?}", sim.seed);

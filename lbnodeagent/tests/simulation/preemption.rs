@@ -56,7 +56,7 @@ impl fmt::Display for Case {
 }
 
 impl Case {
-    fn run(&self, seed: u64) -> Simulation {
+    fn run(&self, seed: u64) {
         const ABSENT: &[(Duration, SimEvent)] = &[(NOW, SimEvent::Crash(0))];
         let topology = Topology {
             preempt: matches!(self.story, Story::Switch),
@@ -81,7 +81,7 @@ impl Case {
         self.stop_watches(&mut sim, victim, false);
         sim.run_until_converged(SETTLE_TIME);
         assert_eq!((owners(&sim), sim.takeovers), before, "VIPs moved after the story");
-        sim
+        sim.write_digest(&self.to_string());
     }
 
     fn stop_watches(&self, sim: &mut Simulation, victim: usize, is_stopped: bool) {

@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use crds::Family;
+use regex::Regex;
 
 use super::event::SimEvent;
 use super::scenario::{Illness, Scenario, SimOptions};
@@ -121,7 +122,8 @@ impl Simulation {
         sim.run_for(WARM_UP + shift);
         sim.assert_converged();
 
-        (sim.takeovers, sim.longest_outage) = (0, Duration::ZERO);
+        sim.takeovers = 0;
+        (sim.longest_outage, sim.longest_vacancy) = (Duration::ZERO, Duration::ZERO);
         sim
     }
 
@@ -173,10 +175,13 @@ impl Simulation {
 /// Runs one in `stride` cases, or all whose names match the regular expression in `SIMULATION_CASES`. A case's name and
 /// `SIMULATION_FIRST_SEED` determine its seed and whether it is in the sample, so adding cases changes no others.
 /// A `SIMULATION_PERCENT` above 100 enlarges the sample.
-pub(crate) fn run_cases<C: Display + Sync>(mut cases: Vec<C>, stride: u64, run: impl Fn(&C, u64) -> Simulation + Sync) {
+pub(crate) fn run_cases<C: Display + Sync, T: Send>(
+    mut cases: Vec<C>,
+    stride: u64,
+    run: impl Fn(&C, u64) -> T + Sync,
+) -> Vec<T> {
     let seed_of = |case: &C| fixed_seed(case) + first_seed();
-    if let Ok(pattern) = std::env::var("SIMULATION_CASES") {
-        let pattern = regex::Regex::new(&pattern).unwrap();
+    if let Some(pattern) = case_filter() {
         cases.retain(|case| pattern.is_match(&case.to_string()));
     } else {
         let stride = (stride * 100).div_ceil(percent_of_runs().max(100));
@@ -185,16 +190,16 @@ pub(crate) fn run_cases<C: Display + Sync>(mut cases: Vec<C>, stride: u64, run: 
         cases.retain(|case| seed_of(case) % stride == remainder);
     }
 
-    run_all(&cases, |case| run(case, seed_of(case)).write_digest(&case.to_string()));
+    run_all(&cases, |case| run(case, seed_of(case)))
 }
 
-/// Whether [`run_cases`] runs its usual cases with their usual seeds.
-pub(crate) fn is_fixed_run() -> bool {
-    first_seed() == 0 && percent_of_runs() <= 100 && std::env::var_os("SIMULATION_CASES").is_none()
+pub(crate) fn case_filter() -> Option<Regex> {
+    let pattern = std::env::var("SIMULATION_CASES").ok()?;
+    Some(Regex::new(&pattern).unwrap())
 }
 
 /// The upper half of the name's FNV-1a hash.
-pub(crate) fn fixed_seed(case: &impl Display) -> u64 {
+fn fixed_seed(case: &impl Display) -> u64 {
     let bytes = case.to_string().into_bytes().into_iter().map(u64::from);
     bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ byte).wrapping_mul(0x0100_0000_01b3)

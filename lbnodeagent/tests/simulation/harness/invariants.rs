@@ -17,6 +17,10 @@ use super::{MS, Simulation};
 const MAX_SETTLE_TIME: Duration = Duration::from_secs(4);
 /// A cluster has converged if nothing moves for this long. Conflict probes and the closed-port overrule take 5 s.
 const STABLE_TIME: Duration = Duration::from_secs(7);
+/// An owner that has no reason to doubt the router's entries announces its VIPs again after this time.
+const REFRESH_INTERVAL: Duration = Duration::from_mins(2);
+/// Routine announcements take up to 4 s per VIP and family.
+const REFRESH_TIME_PER_VIP: Duration = Duration::from_secs(4);
 
 impl Simulation {
     /// Ranks these nodes for a VIP, assuming that all agents are of one release.
@@ -181,6 +185,19 @@ impl Simulation {
 
     /// Describes a VIP on whose owner the kernels, the agents, the router and the Service do not all agree.
     pub(crate) fn find_divergence(&self) -> Option<String> {
+        self.find_cluster_divergence()
+            .or_else(|| self.find_outdated_router_entry())
+    }
+
+    fn find_outdated_router_entry(&self) -> Option<String> {
+        self.vips.iter().find_map(|vip| {
+            let owner = self.expected_owner(*vip);
+            let next_hop = self.neighbor_cache.get(vip).map(|node| self.nodes[*node].name.as_str());
+            (next_hop != owner).then(|| format!("the router sends {vip} to {next_hop:?} instead of {owner:?}"))
+        })
+    }
+
+    fn find_cluster_divergence(&self) -> Option<String> {
         let names = |matches: &dyn Fn(&SimNode) -> bool| -> Vec<&str> {
             self.nodes
                 .iter()
@@ -192,11 +209,9 @@ impl Simulation {
         for vip in &self.vips {
             let owner = self.expected_owner(*vip);
             let announces = |node: &SimNode| node.process.as_ref().is_some_and(|it| it.announced.contains_key(vip));
-            let next_hop = self.neighbor_cache.get(vip).map(|node| &self.nodes[*node].name);
             for (relation, nodes) in [
                 ("held by", names(&|node| node.holds(*vip))),
                 ("announced by", names(&announces)),
-                ("resolved by the router to", names(&|node| next_hop == Some(&node.name))),
                 (
                     "recorded for",
                     names(&|node| self.announcers.get(vip) == Some(&node.name)),
@@ -227,21 +242,34 @@ impl Simulation {
         assert_eq!(self.misordered_effects, 0, "seed {}", self.seed);
     }
 
+    /// The longest time between two periodic announcements of a VIP.
+    pub(crate) fn refresh_period(&self) -> Duration {
+        REFRESH_INTERVAL + REFRESH_TIME_PER_VIP * u32::from(self.options.vips)
+    }
+
     /// Runs until the cluster has converged and stayed so. Fails if it still changes after `timeout`.
     pub(crate) fn run_until_converged(&mut self, timeout: Duration) {
-        let deadline = self.now + timeout;
+        self.run_until_router_converged(timeout, timeout);
+    }
+
+    /// Like [`Self::run_until_converged`], with a separate timeout for the router's entries.
+    pub(crate) fn run_until_router_converged(&mut self, cluster_timeout: Duration, router_timeout: Duration) {
+        let (deadline, router_deadline) = (self.now + cluster_timeout, self.now + router_timeout);
         let mut changed_at = self.now;
         while self.now < changed_at + STABLE_TIME {
             let takeovers = self.takeovers;
             self.run_for(500 * MS);
 
-            let divergence = self.find_divergence().or_else(|| self.find_demotion());
+            let divergence = self.find_cluster_divergence().or_else(|| self.find_demotion());
             if divergence.is_some() || self.takeovers != takeovers {
                 assert!(
                     self.now < deadline,
                     "{}",
                     divergence.as_deref().unwrap_or("VIPs keep moving")
                 );
+                changed_at = self.now;
+            } else if let Some(entry) = self.find_outdated_router_entry() {
+                assert!(self.now < router_deadline, "{entry}");
                 changed_at = self.now;
             }
         }

@@ -4,7 +4,8 @@ use std::cell::RefCell;
 use std::fs::File;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use super::Simulation;
 
@@ -39,12 +40,24 @@ impl Simulation {
         }
     }
 
-    /// Appends the digest in a single write, because several threads share the file.
     pub(crate) fn write_digest(&self, name: &str) {
         if let Some(path) = &self.trace.digest_file {
             let line = format!("{name} {:016x}\n", self.trace.digest.borrow().finish());
-            let mut file = File::options().create(true).append(true).open(path).unwrap();
-            file.write_all(line.as_bytes()).unwrap();
+            append_line(path, &line);
         }
     }
+
+    pub(crate) fn write_outages(&self, name: &str, usual_outage: Duration, max_vacancy: Duration) {
+        if let Some(path) = std::env::var_os("SIMULATION_OUTAGES") {
+            let times = [self.longest_outage, usual_outage, self.longest_vacancy, max_vacancy];
+            let columns = times.map(|time| time.as_secs_f64().to_string()).join(" ");
+            append_line(Path::new(&path), &format!("{name} {columns}\n"));
+        }
+    }
+}
+
+/// Uses a single write, because several threads share the file.
+fn append_line(path: &Path, line: &str) {
+    let mut file = File::options().create(true).append(true).open(path).unwrap();
+    file.write_all(line.as_bytes()).unwrap();
 }
