@@ -8,7 +8,7 @@ use std::time::Duration;
 use crds::Family;
 
 use super::scenario::{FAULT_WINDOW, Illness};
-use super::topology::link_of;
+use super::topology::{ROUTER, link_of};
 use super::{SECOND, Simulation};
 
 /// ARP frames that a node may send in any second, and as many of neighbour discovery.
@@ -51,6 +51,8 @@ pub(crate) struct RuleMonitor {
     pub(crate) outside_claims: BTreeSet<(usize, Duration)>,
     /// Pairs of nodes of which one still considers the other drained.
     missed_undrains: BTreeSet<(usize, usize)>,
+    /// Pairs of nodes that may have missed each other's announcements on a link without heartbeats.
+    missed_claims: BTreeSet<(usize, usize)>,
     /// By when two holders of a VIP must agree.
     shared_until: BTreeMap<(IpAddr, usize, usize), Duration>,
     /// For how long each VIP has not served clients behind the router.
@@ -147,7 +149,24 @@ impl Simulation {
         }
     }
 
+    /// No heartbeats cross a link without node addresses, so nodes that can't gossip don't notice when a cut there ends.
+    fn track_missed_claims(&mut self) {
+        if !self.topology().is_unnumbered {
+            return;
+        }
+
+        let mut pairs = std::mem::take(&mut self.rules.missed_claims);
+        for &(link, first, second) in &self.cuts {
+            if link > 0 && second != ROUTER {
+                pairs.insert((first, second));
+            }
+        }
+        pairs.retain(|(first, second)| !self.can_gossip(*first, *second));
+        self.rules.missed_claims = pairs;
+    }
+
     pub(crate) fn check_rules(&mut self) {
+        self.track_missed_claims();
         let mut missed_undrains = std::mem::take(&mut self.rules.missed_undrains);
         missed_undrains.retain(|(first, second)| !self.can_gossip(*first, *second));
         self.rules.missed_undrains = missed_undrains;
@@ -215,6 +234,7 @@ impl Simulation {
             .filter(is_connected)
             .filter(know_each_other)
             .filter(agree_on_drain)
+            .filter(|&(_, first, second)| !self.rules.missed_claims.contains(&(first, second)))
             .collect()
     }
 
