@@ -102,10 +102,8 @@ impl Simulation {
                 let process = self.nodes[at].process.as_mut().unwrap();
                 process.inbound.probed_at.insert(family, self.now);
                 if has_taken_over {
-                    // Another node has announced its VIPs meanwhile. Without preemption, no move shows that.
-                    if !self.preempt {
-                        self.rules.moved_at = self.now;
-                    }
+                    // A peer has considered this node dead, so the node must assume that its VIPs have moved.
+                    self.rules.moved_at = self.now;
                     self.deliver_input(at, AgentInput::TakenOver);
                 }
                 self.nodes[at].detector.handle_probe(self.now, probe);
