@@ -483,6 +483,9 @@ images: needs-images ## Build the images of the two programs, without Docker: OC
 images-routing: needs-images ## Build the images of BIRD and FRR from Debian's packages: OCI archives in target/images
 	images/routing
 
+check-pins: ## Fail if Debian has updated a package that the BIRD and FRR images pin
+	@images/routing --check-pins
+
 # Version, registry and signing key of a release, and the URL of the plugin's archives (images/release).
 VERSION ?=
 REGISTRY ?=

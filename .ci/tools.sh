@@ -118,6 +118,21 @@ debian_sources() { # SUITE
   [[ ! $security_mirror ]] || echo "deb [signed-by=$keys] $security_mirror $1-security main"
 }
 
+# Runs apt-get or apt-cache for any Debian release and architecture, as if nothing were installed. The first call fetches the package
+# lists into DIRECTORY, and downloads go to DIRECTORY/apt-ARCHITECTURE/archives.
+debian_apt() { # DIRECTORY SUITE ARCHITECTURE PROGRAM ARGUMENT...
+  local state=$1/apt-$3 sources=$1/sources.list
+  local options=(-o "APT::Architecture=$3" -o "APT::Architectures=$3" -o "Dir::State=$state" -o "Dir::State::status=/dev/null"
+    -o "Dir::Cache=$state" -o "Dir::Etc::SourceList=$sources" -o Dir::Etc::SourceParts=/dev/null -o APT::Sandbox::User=root
+    -o Acquire::Languages=none -o Dir::Cache::pkgcache=pkgcache.bin)
+  if [[ ! -e $state ]]; then
+    mkdir -p "$state/lists/partial" "$state/archives/partial"
+    debian_sources "$2" >"$sources" || { rm -rf "$state" && return 1; }
+    apt-get "${options[@]}" update -qq >&2 || { rm -rf "$state" && return 1; }
+  fi
+  "$4" "${options[@]}" "${@:5}"
+}
+
 # The version of a module in a go.mod.
 pinned_version() { # GO.MOD MODULE
   awk -v module="$2" '{ sub("^require ", "") } $1 == module && $2 ~ /^v/ { print $2 }' "$1"
