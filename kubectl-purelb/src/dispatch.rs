@@ -19,6 +19,7 @@ use crate::commands::{
 use crate::import::cluster_reader;
 use crate::input_files::InputFiles;
 use crate::manifest_check::CheckedManifests;
+use crate::platform::enable_escape_sequences;
 use crate::render::{
     OutputFormat, Report, TextStyle, describe_error, pluralize, print_stderr, print_stdout, render_as, text_if,
 };
@@ -87,7 +88,7 @@ impl<'a> ClusterConnection<'a> {
 fn render_report(global: &GlobalOptions, report: &impl Report) -> Result<String> {
     let wants_color = !global.no_color && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     let style = TextStyle {
-        has_colors: wants_color && std::io::stdout().is_terminal(),
+        has_colors: wants_color && enable_escape_sequences(),
         is_wide: global.output == OutputFormat::Wide,
     };
     render_as(report, global.output, style)
@@ -185,7 +186,7 @@ async fn print_and_wait(global: &GlobalOptions, text: &str) -> Result<bool> {
         return Ok(false);
     }
 
-    let is_screen = std::io::stdout().is_terminal() && global.output.is_table();
+    let is_screen = global.output.is_table() && enable_escape_sequences();
     // Clear the screen and move the cursor to the upper left.
     let clear = if is_screen { "\u{1b}[H\u{1b}[2J" } else { "" };
     print_stdout(&format!("{clear}{text}"))?;
@@ -530,6 +531,9 @@ async fn run_support_bundle(session: &ClusterConnection<'_>, file: Option<&Path>
     print_stderr(
         "The report contains names of Services, nodes and addresses, but no Secrets. Read it before you share it.",
     );
+    if cfg!(windows) {
+        print_stderr("The file has its folder's permissions, so other users may be able to read it.");
+    }
     Ok(CommandOutcome::Healthy)
 }
 

@@ -29,6 +29,7 @@ mod logs;
 pub mod manifest_check;
 mod migration_executor;
 pub mod network_plugins;
+mod platform;
 pub mod purelb_additions;
 pub mod render;
 pub mod schema;

@@ -4,10 +4,10 @@
 //! variables and arguments that are not known to be safe. Only the logs of the programs and of the chart's routing
 //! daemons are included.
 
-use std::fs::{OpenOptions, Permissions};
 use std::io::Write;
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
+#[cfg(unix)]
+use std::{fs::Permissions, os::unix::fs::PermissionsExt as _};
 
 use anyhow::{Context, Result};
 use flate2::Compression;
@@ -21,6 +21,7 @@ use serde_json::Value;
 use crate::cluster_snapshot::ClusterSnapshot;
 use crate::cluster_view::ClusterView;
 use crate::commands::{check, events, history, nodes, pools, status, version, vips};
+use crate::platform::private_file_options;
 use crate::render::{OutputFormat, Report, TextStyle, describe_causes, render_as, sanitize, to_yaml};
 use crate::state_fetcher::pod_containers;
 
@@ -205,14 +206,15 @@ async fn read_log(client: &Client, pod: &Pod, container: &str, is_previous: bool
     BundleFile::new(format!("logs/{name}-{container}{suffix}.log"), sanitize(&text))
 }
 
-/// Creates or truncates the archive's file. Only its owner may read it.
+/// Creates or truncates the archive's file. On Unix, only its owner may read it.
 pub fn create_archive_file(path: &Path) -> Result<std::fs::File> {
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true).mode(0o600);
-    let file = options
+    let file = private_file_options()
+        .create(true)
+        .truncate(true)
         .open(path)
         .with_context(|| format!("writing {}", path.display()))?;
     // An existing file would keep its mode. A device's mode must not change.
+    #[cfg(unix)]
     if file.metadata()?.is_file() {
         file.set_permissions(Permissions::from_mode(0o600))?;
     }
@@ -280,6 +282,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(unix)]
     fn archive_is_readable_by_owner_only() {
         let path = std::env::temp_dir().join(format!("purelb-report-{}", std::process::id()));
         for old_mode in [None, Some(0o644)] {

@@ -1,9 +1,7 @@
 //! `ui`: serves the dashboard, and reads the cluster while a client is connected.
 
 use std::convert::Infallible;
-use std::fs::OpenOptions;
 use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster_snapshot::ClusterSnapshot;
 use crate::dashboard_server::{self, AccessRules, SnapshotCache};
+use crate::platform::{open_command, private_file_options};
 use crate::snapshot_reader::{SnapshotOptions, read_snapshot};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -104,9 +103,8 @@ impl RedirectFile {
     /// Writes the file into a directory.
     pub(crate) fn new(directory: &Path, url: &str) -> Result<Self> {
         let path = directory.join(format!("purelb-{}.html", dashboard_server::generate_token()?));
-        let mut options = OpenOptions::new();
-        options.write(true).create_new(true).mode(0o600);
-        let mut file = options
+        let mut file = private_file_options()
+            .create_new(true)
             .open(&path)
             .with_context(|| format!("writing {}", path.display()))?;
 
@@ -135,23 +133,25 @@ impl Drop for RedirectFile {
 /// # Errors
 /// If the program that opens URLs cannot be started.
 pub(crate) fn open_browser(url: &str) -> Result<RedirectFile> {
-    let program = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
     let runtime_dir = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
     let directory = runtime_dir
         .filter(|path| path.is_dir())
         .unwrap_or_else(std::env::temp_dir);
     let redirect = RedirectFile::new(&directory, url)?;
 
-    let mut command = tokio::process::Command::new(program);
-    command.arg(redirect.path()).stdin(std::process::Stdio::null());
+    let mut command = open_command(redirect.path());
+    let program = command.as_std().get_program().display().to_string();
     command
+        .stdin(std::process::Stdio::null())
         .stdout(std::process::Stdio::null())
-        .stderr(std::process::Stdio::null());
-    command.spawn().with_context(|| format!("starting {program}"))?;
+        .stderr(std::process::Stdio::null())
+        .spawn()
+        .with_context(|| format!("starting {program}"))?;
     Ok(redirect)
 }
 
 #[cfg(test)]
+#[cfg(unix)]
 mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt as _;
