@@ -1,4 +1,4 @@
-# What is common to scripts that write OCI layouts, for them to source. They set `layout` to the directory.
+# Functions for scripts that write OCI layouts. Source this file, and set `layout` to the directory.
 
 digest() { sha256sum "$1" | cut -d' ' -f1; }
 

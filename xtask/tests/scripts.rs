@@ -761,7 +761,7 @@ fn publish_rejects_bad_checksum_or_registry() {
     fs::write(release.join("SHA256SUMS"), sums.replace('e', "0")).unwrap();
     let path = release.to_string_lossy().into_owned();
 
-    assert!(run_failing_script("publish", &[&path], &[]).contains("is not what its SHA256SUMS says"));
+    assert!(run_failing_script("publish", &[&path], &[]).contains("does not match its SHA256SUMS"));
     assert!(
         run_failing_script("publish", &["/nowhere"], &[]).contains("REGISTRY"),
         "its usage"
@@ -777,5 +777,5 @@ fn publish_rejects_bad_checksum_or_registry() {
         .unwrap();
     fs::write(release.join("SHA256SUMS"), sum.stdout).unwrap();
     let text = run_failing_script("publish", &[&path], &[("REGISTRY", "localhost/bellwether")]);
-    assert!(text.contains("which is no registry"), "{text}");
+    assert!(text.contains("is a placeholder, not a registry"), "{text}");
 }
