@@ -1,15 +1,16 @@
-# A manifest for krew. VERSION, URL and SHA256 are filled in where the archives are put; each holds kubectl-purelb and LICENSE.
+# The krew manifest. images/release fills in VERSION, URL and SHA256.
 apiVersion: krew.googlecontainertools.github.com/v1alpha2
 kind: Plugin
 metadata:
   name: purelb
 spec:
   version: VERSION
-  shortDescription: Who has which address, what is wrong, and the way out
+  shortDescription: Inspect and troubleshoot Bellwether VIPs
   description: |
-    Shows what the load balancer Bellwether, which has PureLB's API, decides and why: which Service has which address, which node announces it and
-    which is next, how full ServiceGroups are, what moved when, and what is wrong, each with the way out.
-    It reads the API server only, and changes nothing but what the verbs drain, move and check --traffic are for.
+    Inspects Bellwether, a bare metal load balancer that implements PureLB's API.
+    It shows each Service's VIP, its owner and standby nodes, pool usage and
+    recent failovers, and suggests a fix for each problem that it finds.
+    All commands are read-only except drain, undrain, move and check --traffic.
   platforms:
     - selector: {matchLabels: {os: linux, arch: amd64}}
       uri: URL/kubectl-purelb-linux-amd64.tar.gz
@@ -27,3 +28,7 @@ spec:
       uri: URL/kubectl-purelb-darwin-arm64.tar.gz
       sha256: SHA256
       bin: kubectl-purelb
+    - selector: {matchLabels: {os: windows, arch: amd64}}
+      uri: URL/kubectl-purelb-windows-amd64.tar.gz
+      sha256: SHA256
+      bin: kubectl-purelb.exe

@@ -68,3 +68,4 @@ mod upgrade;
 mod vlan;
 mod vm;
 mod walkthrough;
+mod windows;

@@ -64,12 +64,19 @@ fn tools_are_fetched_before_tests() {
             .unwrap();
         let before = commands[..first_test].join("\n");
 
-        // Compilers for other processors are for releases, and mdBook is for the book. The specs of Kubernetes and the
-        // CNI plugins belong to `make platforms`.
+        // Compilers for other processors are for releases, and mdBook is for the book. The specs of Kubernetes, the
+        // CNI plugins and the arm64 kernel belong to `make platforms`, and Wine to `make release-test`.
         let needed = scripts.iter().filter(|script| match target {
-            "test-all" => {
-                !["e2e/conformance/build", "e2e/cni/build", "images/cross", "docs/mdbook"].contains(&script.as_str())
-            }
+            "test-all" => ![
+                "e2e/conformance/build",
+                "e2e/cni/build",
+                "e2e/vm/arm64",
+                "e2e/wine",
+                "images/cross",
+                "docs/mdbook",
+                ".ci/go",
+            ]
+            .contains(&script.as_str()),
             _ => ["e2e/vm/build", "e2e/kubernetes/build", "charts/helm/build"].contains(&script.as_str()),
         });
         for script in needed {
@@ -727,22 +734,22 @@ fn run_failing_script(script: &str, arguments: &[&str], variables: &[(&str, &str
 fn invalid_release_fails_before_building() {
     let version = env!("CARGO_PKG_VERSION");
     let cases = [
-        (vec!["1.2"], vec![], "is not like 1.2.3"),
-        (vec!["99.0.0"], vec![], "make it 99.0.0 first"),
+        (vec!["1.2"], vec![], "must look like 1.2.3"),
+        (vec!["99.0.0"], vec![], "change it to 99.0.0"),
         (
             vec![version],
             vec![("REGISTRY", "registry.example")],
-            "is not like registry.example:5000/bellwether",
+            "must look like registry.example:5000/bellwether",
         ),
         (
             vec![version],
             vec![("REGISTRY", "https://registry.example/x")],
-            "is not like",
+            "must look like",
         ),
         (
             vec![version],
             vec![("REVISION", "x"), ("KEY", "/dev/null")],
-            "no private key of the curve P-256",
+            "is not a P-256 private key",
         ),
     ];
 
