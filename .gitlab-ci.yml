@@ -34,7 +34,7 @@ test:
   timeout: 90m
   parallel:
     matrix:
-      - {PARTS: format shellcheck deny unit chart}
+      - {PARTS: format shellcheck deny unit cross-check chart}
       - {PARTS: e2e, SHARD: [1/3, 2/3, 3/3]}
       - {PARTS: versions vm simulation}
   # Releases are built from their commits, to test upgrades.

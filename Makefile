@@ -188,7 +188,7 @@ check: format check-tests ## Check format and lints, and run the tests that need
 lab: demo-build ## Open a shell in a cluster with Bellwether installed
 	@target/debug/demo --shell
 
-test-all: PARTS := fetch format shellcheck deny unit chart e2e versions vm simulation
+test-all: PARTS := fetch format shellcheck deny unit cross-check chart e2e versions vm simulation
 test-all: LEFT_OUT := '' 'Left out: other network plugins, firewalls, kubeadm, conformance and the slow tests. To run them: sudo make platforms'
 # Compile the labs together with the unit tests: alone they would leave one processor idle for a minute.
 test test-all: export LABS = $(if $(filter e2e,$(PARTS)),--test labs)
@@ -216,7 +216,7 @@ demo-programs:
 
 ##@ Parts of the tests
 
-smoke: PARTS := smoke-build smoke-tests smoke-labs
+smoke: PARTS := smoke-build cross-check smoke-tests smoke-labs
 smoke: LEFT_OUT := '' \
   'Left out: what make test runs; the labs that e2e/smoke.txt lacks, such as those of upgrades, kubelets and the browser; most seeds of' \
   'the simulation; the oldest Kubernetes; the virtual machine; and the check of the dependencies. To run them: sudo make test-all'
@@ -231,6 +231,9 @@ rustdoc: needs-rust
 
 format: needs-rust
 	cargo fmt --all --check
+
+cross-check: needs-compile ## Type-check the plugin for macOS and Windows, and both daemons for arm64
+	@.ci/cross-check
 
 shellcheck: ## Check the shell scripts
 	@.ci/packages shellcheck

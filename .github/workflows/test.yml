@@ -32,7 +32,7 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - {PARTS: format shellcheck deny unit chart}
+          - {PARTS: format shellcheck deny unit cross-check chart}
           - {PARTS: e2e, SHARD: 1/3}
           - {PARTS: e2e, SHARD: 2/3}
           - {PARTS: e2e, SHARD: 3/3}
