@@ -21,6 +21,7 @@ api := $(cluster) bird2 containerd containernetworking-plugins jq keepalived run
 flannel := $(demo) containernetworking-plugins jq
 cilium := $(demo) clang-19 jq
 firewalls := $(cluster) dbus-daemon firewalld ufw
+arm64 := $(images) busybox-static kmod qemu-system-arm
 # The packages of `make setup`.
 PACKAGES := $(test)
 
@@ -362,10 +363,10 @@ deny: needs-compile ## Check licences and sources of the dependencies, and known
 ##@ Further tests
 
 # The targets of `make platforms`.
-PLATFORMS := cilium flannel kubeadm calico firewalls without-dup conformance slow-tests
+PLATFORMS := cilium flannel kubeadm calico firewalls without-dup conformance arm64 slow-tests
 
 platforms: PARTS = $(PLATFORMS)
-platforms: ## Run what `make test-all` leaves out: the next eight targets
+platforms: ## Run what `make test-all` leaves out: the next nine targets
 	+@$(run_parts)
 
 cilium: needs-cilium kubernetes ## Test beside real Cilium: with kube-proxy, in its place, and with DSR (needs Go)
@@ -392,6 +393,9 @@ without-dup: needs-test kubernetes ## Run the labs of forwarding with the target
 
 conformance: needs-conformance ## Run Kubernetes' own load-balancer tests on the lab, as root (12 minutes; needs Go)
 	@e2e/conformance/run
+
+arm64: needs-arm64 ## Run the kernel tests for addresses and DSR on Debian's arm64 kernel, in QEMU
+	e2e/vm/arm64
 
 slow-tests: needs-test kubernetes ## Test the upgrade from 0.1, and the log of `api-address` after minutes without an API server
 	@e2e/released/build $(RELEASE_0_1) >/dev/null
@@ -531,7 +535,7 @@ protocol: ## Generate ipam/src/generated.rs from ipam.proto
 setup: ## Install the system packages of `make test-all` that are missing (apt, as root). Other targets install their own
 	@.ci/packages $(PACKAGES)
 
-NEEDS := $(addprefix needs-,compile chart images cluster demo quick unit smoke test conformance failover load api vm cilium flannel firewalls)
+NEEDS := $(addprefix needs-,compile chart images cluster demo quick unit smoke test conformance failover load api vm cilium flannel firewalls arm64)
 .PHONY: $(NEEDS)
 
 $(NEEDS): needs-%:
