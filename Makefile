@@ -176,6 +176,10 @@ endef
 demo: demo-build ## Show a cluster with six Services and a node failure (KEEP=1 leaves it running)
 	@KEEP=$(KEEP) target/debug/demo
 
+# This must work with macOS's make 3.81. Variables from the command line reach the script through the environment.
+kind: ## Show a failover in a kind cluster: needs Docker, but no root or Rust (PORT=8080; ARCHIVES=DIR or REGISTRY=HOST/PATH skips the build)
+	@e2e/kind
+
 # The controller's tests run with a fifth of their random histories, unless `make test smoke` is about to run them with all.
 test: PARTS := prepare format shellcheck quick-tests $(if $(filter smoke,$(MAKECMDGOALS)),,controller) quick-labs
 test: LEFT_OUT := '' \

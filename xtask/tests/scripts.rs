@@ -284,7 +284,7 @@ fn help_begins_with_everyday_targets() {
 
     let first_group = help.lines().take_while(|line| !line.is_empty()).skip(1);
     let targets: Vec<_> = first_group.filter_map(|line| line.split_whitespace().next()).collect();
-    assert_eq!(targets, ["demo", "test", "check", "lab", "test-all"], "{help}");
+    assert_eq!(targets, ["demo", "kind", "test", "check", "lab", "test-all"], "{help}");
 }
 
 #[test]
