@@ -1,14 +1,18 @@
 # All commands are targets of the Makefile, which do the same anywhere.
 #
-# BUILDER, a variable of the project's settings, is an image of Debian bookworm with make, git, Go 1.26, and Rust 1.95 with rustfmt and
-# clippy or with rustup. The runner is privileged: labs make network namespaces and mount file systems. Two tests need br_netfilter:
-# load it on the runner's host, or they are reported as not run.
+# The runner must be privileged, because labs create network namespaces and mount file systems. Two tests need br_netfilter: load it on
+# the runner's host, or they are reported as not run. The project's CI/CD variables override BUILDER and THREADS.
 #
 # Each job has its own timeout: one under `default` has no effect.
 default:
   image: $BUILDER
+  # A push cancels the previous pipeline for its branch.
+  interruptible: true
 
 variables:
+  BUILDER: rust:1.95-bookworm
+  # The default runner's 8 GB of memory fit two labs at a time.
+  THREADS: "2"
   PURELB_CACHE: $CI_PROJECT_DIR/.cache/purelb
   # Incremental state would only enlarge the caches.
   CARGO_INCREMENTAL: "0"
@@ -47,7 +51,7 @@ test:
     - key:
         prefix: test-$CI_NODE_INDEX
         files: [Cargo.lock, Cargo.toml]
-      paths: [target/debug, target/optimised]
+      paths: [target/debug, "target/*-*-*/debug", target/optimised]
     - key:
         prefix: fetched-$CI_NODE_INDEX
         files: [e2e/kubernetes/build, images/routing.packages]
@@ -56,7 +60,7 @@ test:
     paths: [target/e2e-rights]
     expire_in: 1 day
   script:
-    - make cgroups
+    - make ci-go cgroups
     - make test-all PARTS="$PARTS" SHARD="$SHARD"
 
 # Compares the chart's roles with the requests of all shards.
@@ -73,13 +77,21 @@ rights:
 # GitLab keeps schedules in the project's settings. Add a weekly one for the default branch under Build > Pipeline schedules: 17 2 * * 0.
 platforms:
   timeout: 4h
+  interruptible: false
   # 0.1 is built from its commit, to test the upgrade.
   variables: {GIT_DEPTH: 0}
   rules:
     - if: $CI_PIPELINE_SOURCE == "schedule"
   script:
-    - make cgroups
+    - make ci-go cgroups
     - make platforms
+
+pins:
+  timeout: 15m
+  rules:
+    - if: $CI_PIPELINE_SOURCE == "schedule"
+  script:
+    - make check-pins
 
 new-seeds:
   timeout: 90m
@@ -101,13 +113,15 @@ release-test:
   rules:
     - if: $CI_COMMIT_TAG =~ /^v[0-9]/
   script:
-    - make cgroups
+    - make ci-go cgroups
+    - make test
     - make release-test
 
 # Publishes a tag like v1.2.3: images and chart in the project's container registry, the plugin and install.yaml in its package registry. It
 # is unsigned. Whoever has the key builds the same files from the same commit, and adds the signatures with make release and make publish.
 publish:
   needs: [release-test]
+  interruptible: false
   timeout: 3h
   rules:
     - if: $CI_COMMIT_TAG =~ /^v[0-9]/

@@ -593,6 +593,15 @@ kubernetes: needs-cluster needs-images needs-rust ## Download or build the newes
 cgroups: ## Prepare the control groups of a CI container for the labs
 	@.ci/cgroups
 
+ci-go: ## Install Go in a CI container that lacks it
+	@.ci/go
+
+ci-disk: ## Free disk space on a GitHub runner, by emptying the SDKs that the job has mounted below /unused-sdks
+	find /unused-sdks -mindepth 2 -delete
+
+kind-clean: ## Remove the cluster of `make kind`
+	@e2e/kind --delete
+
 clean: ## Remove target/ (the Kubernetes programs stay in their cache)
 	cargo clean
 

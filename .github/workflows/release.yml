@@ -16,18 +16,26 @@ env:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    container: {image: "rust:1.95-bookworm", options: --privileged}
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged
+      volumes: ["/usr/local/lib/android:/unused-sdks/android", "/usr/share/dotnet:/unused-sdks/dotnet"]
     timeout-minutes: 180
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+      - run: make ci-disk
       - uses: actions/setup-go@b7ad1dad31e06c5925ef5d2fc7ad053ef454303e # v7.0.0
         with: {go-version: "1.26"}
       - run: make cgroups
+      - run: make test
       - run: make release-test
   publish:
     needs: test
     runs-on: ubuntu-24.04
-    container: {image: "rust:1.95-bookworm", options: --privileged}
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged
+      volumes: ["/usr/local/lib/android:/unused-sdks/android", "/usr/share/dotnet:/unused-sdks/dotnet"]
     timeout-minutes: 180
     permissions: {contents: write, packages: write}
     env:
@@ -36,6 +44,7 @@ jobs:
       DOWNLOAD: ${{ github.server_url }}/${{ github.repository }}/releases/download/${{ github.ref_name }}
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+      - run: make ci-disk
       - uses: actions/setup-go@b7ad1dad31e06c5925ef5d2fc7ad053ef454303e # v7.0.0
         with: {go-version: "1.26"}
       - run: make release VERSION="${TAG#v}"

@@ -5,6 +5,10 @@ on:
   pull_request:
   schedule: [{cron: "17 2 * * 0"}]
 permissions: {contents: read}
+# A push cancels the previous run for its branch, but not the weekly run.
+concurrency:
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: true
 env:
   # The checkout belongs to the runner's user, and jobs run as root in their container: without this git refuses to read it.
   GIT_CONFIG_COUNT: 1
@@ -38,13 +42,17 @@ jobs:
           - {PARTS: e2e, SHARD: 3/3}
           - {PARTS: versions vm simulation}
     runs-on: ubuntu-24.04
-    # The tests create network namespaces, mount file systems and load br_netfilter.
-    container: {image: "rust:1.95-bookworm", options: "--privileged --volume /lib/modules:/lib/modules:ro"}
+    # The tests create network namespaces, mount file systems and load br_netfilter. They need more than the 14 GB that a runner promises.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --volume /lib/modules:/lib/modules:ro
+      volumes: ["/usr/local/lib/android:/unused-sdks/android", "/usr/share/dotnet:/unused-sdks/dotnet"]
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         # Releases are built from their commits, to test upgrades.
         with: {fetch-depth: 0}
+      - run: make ci-disk
       - uses: actions/setup-go@b7ad1dad31e06c5925ef5d2fc7ad053ef454303e # v7.0.0
         with: {go-version: "1.26"}
       # What make fetch keeps: Kubernetes, Helm and so on, of the versions that these files name.
@@ -57,6 +65,7 @@ jobs:
           path: |
             /usr/local/cargo/registry
             target/debug
+            target/*-*-*/debug
             target/optimised
           key: rust-${{ matrix.PARTS }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.github/workflows/test.yml') }}
       # Passes the requests of this shard to the job rights.
@@ -86,6 +95,24 @@ jobs:
       - uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
         with: {path: target/e2e-rights, key: "rights-${{ github.run_id }}-3/3", fail-on-cache-miss: true}
       - run: make rights
+  # Builds the Dockerfile. The runner has Docker, kind, kubectl and Helm.
+  kind:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+      - run: make kind
+      - name: Rerun over the existing cluster
+        run: make kind
+      - run: make kind-clean
+  pins:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-24.04
+    container: {image: "rust:1.95-bookworm"}
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+      - run: make check-pins
   new-seeds:
     if: github.event_name == 'schedule'
     runs-on: ubuntu-24.04
@@ -97,12 +124,16 @@ jobs:
   platforms:
     if: github.event_name == 'schedule'
     runs-on: ubuntu-24.04
-    container: {image: "rust:1.95-bookworm", options: "--privileged --volume /lib/modules:/lib/modules:ro"}
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --volume /lib/modules:/lib/modules:ro
+      volumes: ["/usr/local/lib/android:/unused-sdks/android", "/usr/share/dotnet:/unused-sdks/dotnet"]
     timeout-minutes: 240
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         # 0.1 is built from its commit, to test the upgrade.
         with: {fetch-depth: 0}
+      - run: make ci-disk
       - uses: actions/setup-go@b7ad1dad31e06c5925ef5d2fc7ad053ef454303e # v7.0.0
         with: {go-version: "1.26"}
       - run: make cgroups

@@ -120,7 +120,13 @@ fn short_tiers_need_no_slow_tools_and_name_the_rest() {
         "chromium",
         "qemu",
     ];
-    let only_smoke = ["helm/build", "images/routing", "monitoring/prom", "--test labs"];
+    let only_smoke = [
+        "helm/build",
+        "images/routing",
+        "monitoring/prom",
+        "--test labs",
+        "cross-check",
+    ];
     let tiers = [
         ("test", "cargo fmt", [&slow[..], &only_smoke].concat()),
         ("smoke", "charts/test", slow.to_vec()),
@@ -406,7 +412,7 @@ fn forges_run_all_parts_of_make_test_all() {
             .flat_map(|(_, job)| job.split([',', '}']).next().unwrap().split(' '))
             .collect();
         assert_eq!(actual, expected, "{file}");
-        for word in ["1/3", "2/3", "3/3", "make rights", "make new-seeds"] {
+        for word in ["1/3", "2/3", "3/3", "make rights", "make new-seeds", "make check-pins"] {
             assert!(text.contains(word), "{file} lacks {word}");
         }
     }
@@ -712,6 +718,27 @@ fn ci_workflows_run_only_make_targets() {
             );
         }
     }
+}
+
+#[test]
+fn tags_publish_only_after_the_tests() {
+    for (file, test_job, dependency) in [
+        (".github/workflows/release.yml", "\n  test:\n", "needs: test\n"),
+        (".gitlab-ci.yml", "\nrelease-test:\n", "needs: [release-test]\n"),
+    ] {
+        let text = fs::read_to_string(repo_root().join(file)).unwrap();
+        let (tests, publish) = text.split_once(test_job).unwrap().1.split_once("publish:\n").unwrap();
+        assert!(
+            ci_commands(tests).ends_with(&["make test".into(), "make release-test".into()]),
+            "{file}"
+        );
+        assert!(publish.contains(dependency), "{file}");
+    }
+}
+
+#[test]
+fn make_smoke_type_checks_other_platforms() {
+    assert!(make_dry_run("smoke").contains(&".ci/cross-check".to_owned()));
 }
 
 /// Runs a script of `images/` that must fail, and returns its output.

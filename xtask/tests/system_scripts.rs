@@ -155,6 +155,86 @@ fn debian_packages_come_from_the_machines_mirror_only_on_debian() {
     }
 }
 
+#[test]
+fn check_pins_lists_only_superseded_packages() {
+    let tools = FakeTools::new("check-pins");
+    tools.add_program("apt-get", ":");
+    tools.add_program(
+        "apt-cache",
+        r#"awk -v name="${!#}" -v architecture="${2#*=}" '$1 == name && $3 == architecture {
+  print "Version: " $2 ($1 ":" $3 == ENVIRON["UPDATED"] ? "+u1" : "") "\nSHA256: " $4 }' images/routing.packages"#,
+    );
+
+    let (passed, output, _) = tools.run("images/routing", &["--check-pins"], &[]);
+    assert!(passed, "{output}");
+
+    let (passed, output, _) = tools.run("images/routing", &["--check-pins"], &[("UPDATED", "libc6:arm64")]);
+    assert!(!passed && output.starts_with("libc6 (arm64): pinned "), "{output}");
+    assert_eq!(output.matches(": pinned ").count(), 1, "{output}");
+}
+
+/// Runs the script of `make kind`, expects it to fail before it builds or changes anything, and returns its output.
+/// The fake Docker has one node, on kind's shared network.
+fn kind_refusal(name: &str, arguments: &[&str], variables: &[(&str, &str)]) -> String {
+    let tools = FakeTools::new(name);
+    let record = r#"echo "$0 $*" >>"$log"; exit 1"#;
+    let queries = "info | port* | 'buildx version') ;; ps*) echo node ;; inspect*) echo kind ;;";
+    tools.add_program("docker", &format!("case $* in {queries} *) {record} ;; esac"));
+    for program in ["kind", "kubectl", "helm"] {
+        tools.add_program(program, record);
+    }
+
+    let defaults = [
+        ("XDG_CACHE_HOME", tools.directory.to_str().unwrap()),
+        ("PORT", "1"),
+        ("ARCHIVES", ""),
+        ("REGISTRY", ""),
+    ];
+    let (passed, output, log) = tools.run("e2e/kind", arguments, &[&defaults, variables].concat());
+    assert!(!passed && log.is_empty(), "{output}{log}");
+    output
+}
+
+#[test]
+fn kind_rejects_bad_settings_before_building() {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let taken_port = listener.local_addr().unwrap().port().to_string();
+
+    for (variables, expected) in [
+        (
+            &[("PORT", taken_port.as_str())][..],
+            "is in use. Choose another: make kind PORT=",
+        ),
+        (&[("PORT", "65536")], "must be a number"),
+        (&[("ARCHIVES", "/nowhere")], "has no allocator.tar"),
+        (&[("ARCHIVES", "."), ("REGISTRY", "localhost/x")], "not both"),
+    ] {
+        let output = kind_refusal("kind-settings", &[], variables);
+        assert!(output.contains(expected), "{output}");
+    }
+}
+
+#[test]
+fn kind_leaves_a_foreign_cluster_with_its_name_alone() {
+    for arguments in [&[][..], &["--delete"]] {
+        let output = kind_refusal("kind-foreign", arguments, &[]);
+        assert!(output.contains("this command didn't create it"), "{output}");
+    }
+}
+
+#[test]
+fn kind_names_every_missing_program() {
+    let tools = FakeTools::new("kind-missing");
+    let bin = tools.directory.join("bin");
+    for program in ["bash", "dirname"] {
+        std::os::unix::fs::symlink(Path::new("/bin").join(program), bin.join(program)).unwrap();
+    }
+    tools.add_program("kubectl", ":");
+
+    let (passed, output, _) = tools.run("e2e/kind", &[], &[("PATH", bin.to_str().unwrap())]);
+    assert!(!passed && output.ends_with("first: docker kind helm\n"), "{output}");
+}
+
 /// Serves the releases of Kubernetes and etcd. A program's content is its name, except for the file `CORRUPT`.
 const RELEASE_SERVER: &str = r#"for last; do url=$last; done
 while [ "$1" != --output ]; do shift; done
@@ -319,6 +399,23 @@ fn helm_is_downloaded_without_go_or_conda_if_its_checksum_matches() {
         let (passed, output, _) = fetch(&tools, script, "");
         assert!(!passed && output.contains("is not what its checksum says"), "{output}");
         assert_eq!(cached_files(&tools), []);
+    }
+}
+
+#[test]
+fn ci_installs_go_only_if_its_checksum_matches() {
+    for (checksummed, is_valid) in [("pack", true), ("echo", false)] {
+        let server = format!(
+            r#"while [ "$1" != --output ]; do shift; done
+mkdir -p "$log.d/go/bin"; touch "$log.d/go/bin/go"
+pack() {{ tar --create --gzip --directory "$log.d" --mtime @0 go; }}
+case $3 in *.sha256) {checksummed} | sha256sum | head -c 64 ;; *) pack ;; esac >"$2""#
+        );
+        let tools = fake_sources("ci-go", &server, "exit 1");
+        let directory = tools.directory.to_str().unwrap();
+
+        let (passed, output, _) = tools.run(".ci/go", &[directory], &[("PURELB_CACHE", directory)]);
+        assert_eq!([passed, tools.directory.join("go").exists()], [is_valid; 2], "{output}");
     }
 }
 
