@@ -61,6 +61,36 @@ fn manifests_and_helm_commands_are_accepted() -> Result<()> {
 }
 
 #[test]
+fn command_in_chart_notes_creates_a_group() -> Result<()> {
+    let options = LabOptions {
+        dedicated_api_server: true,
+        ..LabOptions::one_node()
+    };
+    Lab::run(options, async |lab| {
+        let install = [
+            "install",
+            "purelb",
+            CHART_DIR,
+            "--namespace=purelb",
+            "--create-namespace",
+            "--no-hooks",
+        ];
+        let output = lab.helm(install).await?;
+        let (_, notes) = output.split_once("\nNOTES:\n").context("Helm prints no notes")?;
+        let command = notes
+            .split("\n\n")
+            .find(|paragraph| paragraph.contains("kubectl apply"));
+        let command = command.with_context(|| format!("no command in {notes}"))?;
+
+        // The second command runs only if the here-document ends.
+        let script = format!("{command}\nkubectl get servicegroup default -n purelb -o jsonpath={{.kind}}");
+        let output = lab.kubectl_script(&script).await?;
+        ensure!(output.ends_with("ServiceGroup"), "{output}");
+        Ok(())
+    })
+}
+
+#[test]
 #[ignore = "needs the definitions of the Gateway API: make cilium"]
 fn gateway_manifests_are_accepted() -> Result<()> {
     let definitions = cni_dir("gateway")?.join("source/config/crd/standard/gateway.networking.k8s.io_gateways.yaml");
