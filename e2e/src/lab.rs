@@ -44,6 +44,16 @@ pub enum ProxyMode {
     None,
 }
 
+/// The names of the Node objects, which decide the owner of each VIP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum NodeNames {
+    /// The long names in PureLB's walkthrough.
+    #[default]
+    Walkthrough,
+    /// The names of the nodes' network namespaces, such as `w11`.
+    Short,
+}
+
 /// The network namespaces of the nodes in a default lab.
 pub const NODES: [&str; 3] = ["m", "w11", "w12"];
 
@@ -53,6 +63,7 @@ pub struct LabOptions {
     pub name: Option<String>,
     /// Number of nodes, including the control plane. The default is 3.
     pub nodes: u8,
+    pub node_names: NodeNames,
     /// With racks there are four nodes, and `nodes` is ignored.
     pub topology: Topology,
     /// Ignored with `kubelets`, where each node has a bridge for its Pods.
@@ -76,6 +87,7 @@ impl Default for LabOptions {
         Self {
             name: None,
             nodes: 3,
+            node_names: NodeNames::default(),
             topology: Topology::default(),
             pods: PodNetwork::default(),
             proxy: ProxyMode::default(),
@@ -219,7 +231,13 @@ impl Lab {
     fn prepare(options: LabOptions, kubernetes_dir: PathBuf, log_dir: PathBuf) -> Result<Self> {
         let started = Instant::now();
         let sandbox = Sandbox::start()?;
-        let nodes = net::lab_nodes(options.topology, options.nodes);
+        let mut nodes = net::lab_nodes(options.topology, options.nodes);
+        if options.node_names == NodeNames::Short {
+            for node in &mut nodes {
+                node.name.clone_from(&node.ns);
+            }
+        }
+
         Ok(Self(Arc::new(LabState {
             sandbox,
             options,

@@ -57,7 +57,7 @@ pub use fault_proxy::{CutPoint, FaultProxy};
 pub use guest_vm::GuestVm;
 pub use http_client::HttpResponse;
 pub use http_session::HttpSession;
-pub use lab::{Lab, LabOptions, NODES, ProxyMode};
+pub use lab::{Lab, LabOptions, NODES, NodeNames, ProxyMode};
 pub use manifests::{DeploymentManifest, GroupManifest, ServiceManifest, collect_manifests, join_manifests};
 pub use memory_limit::MemoryLimit;
 pub use net::calico::Encapsulation;

@@ -17,7 +17,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::Parser;
 use clap::builder::FalseyValueParser;
-use e2e::{Lab, LabOptions};
+use e2e::{Lab, LabOptions, NodeNames};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::printer::DemoPrinter;
@@ -62,9 +62,10 @@ fn main() -> ExitCode {
     }
 }
 
-fn lab_options(name: &str) -> LabOptions {
+fn lab_options(name: &str, node_names: NodeNames) -> LabOptions {
     LabOptions {
         name: Some(name.to_owned()),
+        node_names,
         dedicated_api_server: true,
         ..LabOptions::default()
     }
@@ -76,7 +77,7 @@ fn run_demo(keep: bool, screen: &mut DemoPrinter) -> Result<DemoOutcome> {
     e2e::kubernetes_dir()?;
     tour::print_intro(screen);
 
-    Lab::run(lab_options("demo"), async |lab| {
+    Lab::run(lab_options("demo", NodeNames::Short), async |lab| {
         let mut signals = ShutdownSignals::new()?;
         if let Some(signal_number) = signals.run_until_signal(tour::run(&lab, screen)).await? {
             return Ok(DemoOutcome::Interrupted(signal_number));
@@ -97,7 +98,7 @@ fn run_shell(screen: &DemoPrinter) -> Result<DemoOutcome> {
     e2e::kubernetes_dir()?;
     screen.print_line("A cluster of three nodes comes up, with allocator and node agents …");
 
-    Lab::run(lab_options("shell"), async |lab| {
+    Lab::run(lab_options("shell", NodeNames::Walkthrough), async |lab| {
         let mut signals = ShutdownSignals::new()?;
         let mut code = 0;
         let session = async {
