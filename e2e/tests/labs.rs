@@ -30,6 +30,7 @@ mod endpoints;
 mod everyday_operations;
 mod failover;
 mod fixtures;
+mod floating_ips;
 mod forwarding;
 mod graceful_moves;
 mod harness;
