@@ -30,6 +30,8 @@ pub const MOST_DEAD: usize = 1000;
 pub const MOST_ADDRESSES: usize = 64;
 /// Limit of the listed gateways.
 pub const MAX_GATEWAYS: usize = 8;
+/// Limit of the listed outdated peers.
+pub const MAX_OUTDATED_PEERS: usize = 8;
 /// How many bytes each text in it has at most.
 pub const MOST_TEXT: usize = 512;
 /// Limit of the joined problems of a node, in bytes.
@@ -130,6 +132,9 @@ pub struct LBNodeStatus {
     /// Nodes that this agent considers dead: neither their agents nor their kernels respond.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub dead_nodes: Vec<String>,
+    /// Nodes whose agents report by gossip that they cannot watch Services or EndpointSlices. At most eight are listed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub outdated_peers: Vec<String>,
     /// LBNodeAgent in use. Absent if none applies.
     pub configuration: Option<String>,
     /// The node's problems, each with its impact and a fix.

@@ -48,7 +48,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::Family;
-use crds::lbnode::LBNodeStatus;
+use crds::lbnode::{LBNodeStatus, MAX_OUTDATED_PEERS};
 pub use daemon::Now;
 use daemon::WatchStatus;
 use decisions::placement::api_cache::WatchEvent;
@@ -709,6 +709,11 @@ impl Agent {
         let status = LBNodeStatus {
             demoted_subnets: demoted.map(ToString::to_string).collect(),
             forwarding: Some(self.forwarding.status(ctx)),
+            outdated_peers: ctx
+                .outdated_peers()
+                .take(MAX_OUTDATED_PEERS)
+                .map(ToOwned::to_owned)
+                .collect(),
             pod_affinity: Some(self.forwarding.pod_affinity().to_owned()),
             ..lbnode_status::build_status(&input)
         };

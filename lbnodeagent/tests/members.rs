@@ -108,6 +108,7 @@ fn members_exchange_metadata() {
             accepts_long_probes: true,
             reports_held_vips: true,
             prefers_pod_nodes: true,
+            has_outdated_view: true,
             health: std::collections::BTreeMap::new(),
             is_leaving: true,
             keeps_addresses: true,

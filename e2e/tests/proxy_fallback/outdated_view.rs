@@ -80,6 +80,25 @@ fn kube_proxy_chooses_pods_until_the_watches_resume() -> Result<()> {
 }
 
 #[test]
+fn current_owner_avoids_a_peer_with_outdated_kube_proxy() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let site = FallbackFixture::start(&lab).await?;
+        site.agent("w12")?.proxy.cut();
+        lab.kill_proxy("w12").await?;
+
+        site.start_pod("new-m", "web", "m").await?;
+        site.delete_pods(&["m"]).await?;
+        for vip in [CLUSTER_VIP, LOCAL_VIP] {
+            site.wait_for_shares(vip, &["new-m", "w11", "w12"]).await?;
+        }
+
+        // Neither the agent's state nor a new LBNode is available.
+        let finding = format!("PLB122 Node {}", lab.node("w12")?.name);
+        wait_for_check_output(&lab, &[&finding], SHORT_TIMEOUT).await
+    })
+}
+
+#[test]
 fn dead_node_is_bypassed_during_an_api_outage() -> Result<()> {
     Lab::run(LabOptions::fresh_api_server(), async |lab| {
         let site = FallbackFixture::start(&lab).await?;

@@ -1,6 +1,6 @@
 //! Findings about nodes: their gossip, their configuration, and the problems that they report.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crds::problem::ProblemReason;
@@ -229,6 +229,13 @@ fn check_reported_problems(view: &ClusterView<'_>) -> Vec<Finding> {
 
 /// Finds agents with an interrupted watch. Their own state comes first, because they often can't write their LBNodes.
 fn check_watches(view: &ClusterView<'_>) -> impl Iterator<Item = Finding> {
+    const PEER_REPORT: &str = "other agents report that this agent cannot watch Services or EndpointSlices, so its \
+        view is outdated. Its log has the error";
+
+    let named_by_peers: BTreeSet<&String> = view
+        .agent_reports()
+        .flat_map(|(_, status)| &status.outdated_peers)
+        .collect();
     let mut nodes_by_message: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for (name, agent) in &view.agents {
         let message = match (view.cluster.program_states.agents.get(name), agent.status) {
@@ -237,7 +244,8 @@ fn check_watches(view: &ClusterView<'_>) -> impl Iterator<Item = Finding> {
                 .read_problems()
                 .into_iter()
                 .find(|problem| problem.known_reason() == Some(ProblemReason::WatchInterrupted))
-                .map(|problem| problem.message),
+                .map(|problem| problem.message)
+                .or_else(|| named_by_peers.contains(name).then(|| PEER_REPORT.to_owned())),
             (None, _) => None,
         };
         if let Some(message) = message {

@@ -258,6 +258,13 @@ impl Context {
         members.filter_map(|(name, member)| (name != self.node_name()).then_some(member))
     }
 
+    /// The peers whose watches are interrupted while this agent's are not.
+    pub(super) fn outdated_peers(&self) -> impl Iterator<Item = &str> {
+        self.other_members()
+            .filter(|member| member.meta.has_outdated_view && self.interrupted_watches.is_empty())
+            .map(|member| member.name.as_str())
+    }
+
     pub(super) fn set_reaches_gateway(&mut self, reaches_gateway: bool, effects: &mut EffectQueue) {
         let was_connected = self.is_connected();
         self.reaches_gateway = reaches_gateway;

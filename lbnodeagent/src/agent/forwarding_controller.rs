@@ -72,6 +72,7 @@ impl ForwardingController {
             has_forwarding_table: has_table,
             reaches_pods: sees_packets && forwarder.has_room() && !forwarder.has_recent_ct_helper(),
             has_forwarding_failed: forwarder.has_recent_failure(),
+            has_outdated_view: !ctx.interrupted_watches.is_empty(),
             ..meta
         }
     }
@@ -406,8 +407,16 @@ struct PortBackendFinder<'a> {
     eligible: BTreeMap<EligibilityKey<'a>, BTreeSet<NodeNameHash>>,
 }
 
-/// The family and the subnets of a VIP, its group, and the VIP itself if it has outlasted its group with a selector.
-type EligibilityKey<'a> = (Family, Vec<IpNet>, Option<&'a str>, Option<IpAddr>);
+/// VIPs with equal keys have the same eligible nodes.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct EligibilityKey<'a> {
+    family: Family,
+    subnets: Vec<IpNet>,
+    group: Option<&'a str>,
+    /// The VIP itself, if it has outlasted its group with a selector.
+    ungrouped_vip: Option<IpAddr>,
+    avoids_outdated_peers: bool,
+}
 
 impl<'a> PortBackendFinder<'a> {
     /// The ports of a VIP, each with the nodes that serve it.
@@ -465,7 +474,15 @@ impl<'a> PortBackendFinder<'a> {
         let vip_subnets: Vec<IpNet> = subnets.iter().filter(|subnet| subnet.contains(&vip)).copied().collect();
         let is_routed = vip_subnets.is_empty();
 
-        let key = (Family::of(vip), vip_subnets, group, selector.map(|_| vip));
+        // An outdated peer's kube-proxy could choose deleted Pods. Other Services have no second way to its Pods.
+        let avoids_outdated_peers = !service.is_traffic_local && !service.is_sticky;
+        let key = EligibilityKey {
+            family: Family::of(vip),
+            subnets: vip_subnets,
+            group,
+            ungrouped_vip: selector.map(|_| vip),
+            avoids_outdated_peers,
+        };
         self.eligible.entry(key).or_insert_with(|| {
             let has_vip = |subnet: &IpNet| is_routed || subnet.contains(&vip);
             let local_node = Some(&peers.local().node).filter(|_| local_subnets().any(has_vip));
@@ -487,6 +504,11 @@ impl<'a> PortBackendFinder<'a> {
                 .filter(|node| node.is_serving && !node.is_excluded);
             let least = serving.map(penalty).min();
             selected.retain(|node| least.is_none_or(|least| penalty(node) <= least));
+
+            if avoids_outdated_peers {
+                let outdated: BTreeSet<&str> = self.ctx.outdated_peers().collect();
+                selected.retain(|node| !outdated.contains(node.name.as_str()));
+            }
             selected.into_iter().filter_map(|node| node.id).collect()
         })
     }

@@ -112,6 +112,8 @@ pub struct NodeMeta {
     pub reports_held_vips: bool,
     /// The agent prefers nodes with a Pod for VIPs with the policy Local. While one does not, no agent does.
     pub prefers_pod_nodes: bool,
+    /// Its watch of Services or EndpointSlices is interrupted, and its kube-proxy's may be too.
+    pub has_outdated_view: bool,
     /// The results of its checks, for those of `subnets` and `unnumbered_subnets` that it checks.
     pub health: BTreeMap<IpNet, SubnetHealth>,
     /// Counts how often the node has released VIPs that another node may have held all the time, modulo
@@ -294,7 +296,7 @@ impl NodeMeta {
     }
 
     /// Each flag with its byte and its bit. Byte 0 is in the header, and the other two are the data of [`EXT_FLAGS`].
-    fn flags_mut(&mut self) -> [(&mut bool, usize, u8); 19] {
+    fn flags_mut(&mut self) -> [(&mut bool, usize, u8); 20] {
         [
             (&mut self.is_leaving, 0, 0x01),
             (&mut self.is_drained, 0, 0x02),
@@ -315,6 +317,7 @@ impl NodeMeta {
             (&mut self.accepts_long_probes, 2, 0x10),
             (&mut self.reports_held_vips, 2, 0x20),
             (&mut self.prefers_pod_nodes, 2, 0x40),
+            (&mut self.has_outdated_view, 2, 0x80),
         ]
     }
 
