@@ -266,6 +266,13 @@ spec:
                       type: string
                   type: object
                 type: array
+              outdatedPeers:
+                description: >-
+                  Nodes whose agents report by gossip that they cannot watch Services or
+                  EndpointSlices. At most eight are listed.
+                items:
+                  type: string
+                type: array
               podAffinity:
                 description: |-
                   Whether a VIP with `externalTrafficPolicy: Local` needs a node with a Pod: `Preferred`, or `Required` while DSR
