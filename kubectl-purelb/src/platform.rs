@@ -1,4 +1,4 @@
-//! What differs between Linux, macOS and Windows.
+//! Platform-specific code for Linux, macOS and Windows.
 
 use std::fs::OpenOptions;
 use std::io::IsTerminal as _;

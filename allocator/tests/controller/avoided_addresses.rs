@@ -1,4 +1,4 @@
-//! The addresses that an IPAM provider is told to skip.
+//! The addresses that an IPAM provider must skip.
 
 use allocator::controller::{Effect, Input};
 use allocator::ipam::IpamQuery;

@@ -474,7 +474,7 @@ impl<'a> PortBackendFinder<'a> {
         let vip_subnets: Vec<IpNet> = subnets.iter().filter(|subnet| subnet.contains(&vip)).copied().collect();
         let is_routed = vip_subnets.is_empty();
 
-        // An outdated peer's kube-proxy could choose deleted Pods. Other Services have no second way to its Pods.
+        // An outdated peer's kube-proxy could choose deleted Pods. Local and sticky Services still need that peer.
         let avoids_outdated_peers = !service.is_traffic_local && !service.is_sticky;
         let key = EligibilityKey {
             family: Family::of(vip),
