@@ -39,6 +39,7 @@ pub mod slim_service;
 pub mod state;
 #[allow(missing_docs, reason = "shared code of the programs, not part of the API")]
 pub mod store;
+pub mod traffic;
 
 pub use class::Classes;
 pub use lbnode::{LBNode, LBNodeSpec, LBNodeStatus};

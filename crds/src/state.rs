@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
 use crate::lbnode::{Move, RoutingDaemon};
+use crate::traffic::Traffic;
 
 /// Path of the request.
 pub const PATH: &str = "/state";
@@ -56,6 +57,8 @@ pub struct AgentState {
     pub routing_daemon: Option<RoutingDaemon>,
     /// Last 200 VIP moves to this node, newest first.
     pub moves: Vec<Move>,
+    /// Traffic of the Services on this node. Absent before 0.8.
+    pub traffic: Option<Traffic>,
 }
 
 /// Gossip member.

@@ -39,6 +39,7 @@ mod shutdown;
 mod stale_prefixes;
 mod state_endpoint;
 mod takeover_guard;
+mod traffic_inputs;
 mod vip_owners;
 mod vip_planner;
 
@@ -84,6 +85,7 @@ use crate::dataplane::port_filter::external_ips::ExternalIpService;
 use crate::dataplane::reply_routing::ReplyRouting;
 use crate::dataplane::table_change::TableChange;
 use crate::dataplane::table_writer::WriteOutcome;
+use crate::dataplane::traffic::Visibility;
 use crate::liveness::members::{HolderMessage, LiveMembers, NodeMeta};
 use crate::report::lbnode_status::{self, StatusInput};
 use crate::report::metrics::AgentMetrics;
@@ -480,6 +482,8 @@ impl Agent {
         };
         self.place_vips(host, &last_sync, ReconcileScope::All).await;
         self.update_status(&last_sync.kernel, Some(&last_sync.config));
+        let visibility = traffic_inputs::visibility(self.port_filter.has_kube_proxy, &last_sync.kernel);
+        traffic_inputs::send_visibility(&self.ctx, visibility, &mut self.effects);
 
         // The members get this node's metadata last: they then release the VIPs that have moved here.
         let routed_count = self.vips.announcements.routed_vips().len();
@@ -578,6 +582,7 @@ impl Agent {
     async fn update_dataplane(&mut self, host: &mut impl HostOperations, is_full_sync: bool) {
         let Self { ctx, effects, .. } = self;
         let changed = ctx.cluster.take_changed_services();
+        traffic_inputs::send_services(ctx, &changed, effects);
         let placements = &self.vips.plan.placements;
         let has_placed_all = is_full_sync && self.last_sync.is_some();
         if !has_placed_all {
@@ -653,6 +658,7 @@ impl Agent {
         self.forwarding.clear();
         self.health = HealthController::default();
         self.port_filter.clear();
+        traffic_inputs::send_visibility(&self.ctx, Visibility::Deselected, &mut self.effects);
         self.replies.set_routing(&mut self.ctx, ReplyRouting::default());
         self.reporter.forget_unadvertised();
         self.config_selector.remove_dummy(&mut self.effects);

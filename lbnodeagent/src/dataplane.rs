@@ -30,6 +30,7 @@ pub mod reply_routing;
 mod sysctl;
 pub mod table_change;
 pub mod table_writer;
+pub mod traffic;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

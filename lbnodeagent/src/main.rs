@@ -11,6 +11,7 @@ use lbnodeagent::bgp::config::sidecar;
 use lbnodeagent::bgp::status::DaemonSocket;
 use lbnodeagent::dataplane::kube_proxy;
 use lbnodeagent::dataplane::reply_routing::{MarkMask, RoutingSettings};
+use lbnodeagent::dataplane::traffic::TrafficMetrics;
 use lbnodeagent::liveness::members::{GossipKeys, MEMBERLIST_LOG_FILTER};
 use lbnodeagent::report::metrics::AgentMetrics;
 use lbnodeagent::runtime;
@@ -22,6 +23,7 @@ use lbnodeagent::vips::host_vip;
     version,
     after_help = "`lbnodeagent api-address --help` describes how to hold an address for the API servers."
 )]
+#[expect(clippy::struct_excessive_bools, reason = "independent settings")]
 struct AgentFlags {
     #[command(flatten)]
     common: daemon::CommonFlags,
@@ -55,6 +57,9 @@ struct AgentFlags {
     /// Move VIPs away from a node that fails a health check that other nodes pass.
     #[arg(long, env = "PURELB_RANK_BY_HEALTH", default_value = "true", action = clap::ArgAction::Set)]
     rank_by_health: bool,
+    /// Count the connections and bytes of each Service port, for metrics and `kubectl purelb`.
+    #[arg(long, env = "PURELB_COUNT_TRAFFIC", default_value = "true", action = clap::ArgAction::Set)]
+    count_traffic: bool,
     /// Seconds that a node must be unresponsive before its VIPs fail over. With 0, they fail over after about 0.1 s.
     #[arg(long, env = "PURELB_TAKEOVER_DELAY_SECONDS", default_value = "0")]
     #[arg(value_parser = clap::value_parser!(u16).range(0..=60))]
@@ -124,7 +129,10 @@ async fn run() -> anyhow::Result<()> {
 
     let second_key = flags.second_gossip_key.filter(|key| !key.is_empty());
     let secondary_keys = second_key.as_deref().map(str::as_bytes);
-    let http_handles = daemon::serve_http(&flags.common.listen, Some(flags.host), metrics.registry(), &client).await?;
+    let traffic = TrafficMetrics::default();
+    let mut registry = metrics.registry();
+    registry.register_collector(Box::new(traffic.clone()));
+    let http_handles = daemon::serve_http(&flags.common.listen, Some(flags.host), registry, &client).await?;
     let keys = GossipKeys::new(flags.gossip_key.as_bytes(), secondary_keys).context("ML_GROUP")?;
 
     let settings = AgentSettings {
@@ -136,6 +144,7 @@ async fn run() -> anyhow::Result<()> {
         routing_daemon: Some(flags.routing_daemon),
         bypass_dead_nodes: flags.bypass_dead_nodes,
         rank_by_health: flags.rank_by_health,
+        count_traffic: flags.count_traffic,
         takeover_delay: Duration::from_secs(flags.takeover_delay_seconds.into()),
         arp_burst_rate: flags.arp_burst_rate,
         forward_connections: flags.send_flows_on,
@@ -156,7 +165,7 @@ async fn run() -> anyhow::Result<()> {
     );
 
     let stop = Box::pin(wait_for_stop(settings.host));
-    runtime::run(client, settings, keys, metrics, http_handles, stop).await
+    runtime::run(client, settings, keys, metrics, traffic, http_handles, stop).await
 }
 
 async fn wait_for_stop(host: IpAddr) {

@@ -32,6 +32,7 @@ use crate::dataplane::port_filter::drop_counter::DropCounter;
 use crate::dataplane::reply_routing::{arp_check, gateway_check};
 use crate::dataplane::table_change::{TableChange, read_fingerprint};
 use crate::dataplane::table_writer::WriteOutcome;
+use crate::dataplane::traffic::{TrafficMetrics, TrafficThread};
 use crate::dataplane::{host_ports, kube_proxy};
 use crate::liveness::allowlist::PeerAllowlist;
 use crate::liveness::dead_nodes::prober::probe_host;
@@ -68,11 +69,20 @@ pub fn run(
     settings: AgentSettings,
     keys: GossipKeys,
     metrics: AgentMetrics,
+    traffic: TrafficMetrics,
     http_handles: (Readiness, StateRequestReceiver),
     stop: LocalBoxFuture<'static, ()>,
 ) -> LocalBoxFuture<'static, anyhow::Result<()>> {
     // Boxed, so that the caller's crate does not compile the future again.
-    Box::pin(run_event_loop(client, settings, keys, metrics, http_handles, stop))
+    Box::pin(run_event_loop(
+        client,
+        settings,
+        keys,
+        metrics,
+        traffic,
+        http_handles,
+        stop,
+    ))
 }
 
 async fn run_event_loop(
@@ -80,6 +90,7 @@ async fn run_event_loop(
     settings: AgentSettings,
     keys: GossipKeys,
     metrics: AgentMetrics,
+    traffic: TrafficMetrics,
     (readiness, mut state_requests): (Readiness, StateRequestReceiver),
     mut stop: LocalBoxFuture<'static, ()>,
 ) -> anyhow::Result<()> {
@@ -129,6 +140,7 @@ async fn run_event_loop(
         announced_vips: watch::Sender::default(),
         status_write: None,
         port_filter_drops: DropCounter::new(metrics.port_filter_drops.clone()),
+        traffic: TrafficThread::start(&settings.node, settings.count_traffic, &traffic),
     };
 
     host.spawn_api_watches();
@@ -169,7 +181,7 @@ async fn run_event_loop(
                 }
             }
             request = state_requests.next() => {
-                tokio::spawn(respond_with_state(request, agent.state(host.now()), detector.timings()));
+                tokio::spawn(respond_with_state(request, agent.state(host.now()), detector.timings(), traffic.clone()));
                 continue;
             }
             () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => is_full_sync = false,
@@ -209,10 +221,17 @@ async fn shut_down(agent: &mut Agent, host: &mut LinuxHost<'_>) {
         let _ = tokio::time::timeout(FINAL_STATUS_TIMEOUT, status_write).await;
     }
     host.members.leave().await;
+    host.traffic.stop().await;
 }
 
-/// Answers a request for `/state`, after adding the timings of the failure detector.
-async fn respond_with_state(request: StateRequest, mut state: AgentState, timings: oneshot::Receiver<TargetTimings>) {
+/// Answers a request for `/state`, after adding the traffic and the timings of the failure detector.
+async fn respond_with_state(
+    request: StateRequest,
+    mut state: AgentState,
+    timings: oneshot::Receiver<TargetTimings>,
+    traffic: TrafficMetrics,
+) {
+    state.traffic = Some(traffic.to_state());
     let timings = timings.await.unwrap_or_default();
     for watch in &mut state.watches {
         let target = watch.address.parse().map(|address| (watch.node.clone(), address));
@@ -277,6 +296,7 @@ struct LinuxHost<'a> {
     /// The last write of the LBNode.
     status_write: Option<JoinHandle<()>>,
     port_filter_drops: DropCounter,
+    traffic: TrafficThread,
 }
 
 impl HostOperations for LinuxHost<'_> {
@@ -385,6 +405,7 @@ impl HostOperations for LinuxHost<'_> {
             Effect::SetOwnPenalties(penalties) => self.detector.set_own_penalties(penalties),
             Effect::SetAlertRecipients(members) => self.detector.set_alert_recipients(members),
             Effect::ResetPeerState(target) => self.detector.reset_target(target),
+            Effect::CountTraffic(inputs) => self.traffic.send(inputs),
             Effect::EmitEvent(object, notice) => self.recorder.emit_event_for_ref(*object, &notice),
             Effect::SetReady(result) => self.readiness.set(result),
             Effect::StartJob(job) => self.spawn_job(job),

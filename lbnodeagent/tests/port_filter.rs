@@ -7,10 +7,9 @@ mod common;
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv6Addr, TcpListener, TcpStream};
-use std::process::Command;
 use std::time::Duration;
 
-use common::{addr, create_veth_pair, find_link, in_namespace, ip};
+use common::{addr, create_veth_pair, find_link, in_namespace, ip, run_nft};
 use lbnodeagent::dataplane::owned_table::OwnedTable;
 use lbnodeagent::dataplane::port_filter::drop_counter::DropCounter;
 use lbnodeagent::dataplane::port_filter::nft::apply;
@@ -20,12 +19,6 @@ use lbnodeagent::vips::neighbor::frame::internet_checksum;
 use prometheus_client::metrics::counter::Counter;
 
 const VIP_TIMEOUT: Duration = OwnedTable::Ports.element_timeout();
-
-fn run_nft(command: &str) -> String {
-    let output = Command::new("nft").arg(command).output().unwrap();
-    assert!(output.status.success(), "nft {command}: {output:?}");
-    String::from_utf8(output.stdout).unwrap()
-}
 
 /// VIPs with one open TCP port each.
 fn filter_elements(vips: impl IntoIterator<Item = IpAddr>, port: u16) -> FilterElements {

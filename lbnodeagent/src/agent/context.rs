@@ -24,6 +24,7 @@ use crate::report::metrics::AgentMetrics;
 use crate::vips::kernel::{KernelSnapshot, Link};
 
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "independent settings")]
 pub struct AgentSettings {
     pub node: String,
     /// This node's address, for gossip.
@@ -40,6 +41,8 @@ pub struct AgentSettings {
     pub bypass_dead_nodes: bool,
     /// Whether nodes that fail a health check rank last.
     pub rank_by_health: bool,
+    /// Whether the traffic of each Service port is counted.
+    pub count_traffic: bool,
     /// How long a node must be silent before that has any effect.
     pub takeover_delay: Duration,
     /// Frames a second for announcements and conflict probes. 0 sets no limit.
@@ -293,6 +296,7 @@ impl Context {
             routing_daemon: None,
             bypass_dead_nodes: false,
             rank_by_health: true,
+            count_traffic: false,
             takeover_delay: Duration::ZERO,
             arp_burst_rate: 0,
             forward_connections: false,

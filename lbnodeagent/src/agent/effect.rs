@@ -10,6 +10,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::ObjectReference;
 
 use super::job::Job;
+use crate::dataplane::traffic::TrafficInput;
 use crate::liveness::detector::{ProbeAssignment, ProbeTarget};
 use crate::liveness::members::{HolderMessage, NodeMeta, PeerAddresses};
 use crate::vips::conflict_probe::ConflictProbeParams;
@@ -76,6 +77,7 @@ pub enum Effect {
     SetAlertRecipients(Vec<IpAddr>),
     /// Have the failure detector drop its state of a node, which is wrong.
     ResetPeerState(ProbeTarget),
+    CountTraffic(Vec<TrafficInput>),
     EmitEvent(Box<ObjectReference>, Notice),
     /// Report that this node is ready, or what it waits for.
     SetReady(Result<(), &'static str>),

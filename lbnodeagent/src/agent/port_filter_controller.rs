@@ -27,7 +27,7 @@ pub(super) struct PortFilterController {
     /// Addresses of the node itself. They are never filtered, even if a Service has one.
     node_addresses: BTreeSet<IpAddr>,
     /// Whether kube-proxy serves this node. It stays true while kube-proxy or its rules are missing.
-    has_kube_proxy: bool,
+    pub(super) has_kube_proxy: bool,
     /// Whether all VIPs have been reconciled once. Until then the table of the previous process stays.
     is_synced: bool,
     /// See [`PortFilterPlanner::problem`].

@@ -21,7 +21,7 @@ use crate::vips::neighbor::frame;
 const MAX_STANDBY_HASHES: usize = 50_000;
 
 impl Agent {
-    /// The state of this node for `/state`. The runtime adds the timings of the failure detector.
+    /// The state of this node for `/state`. The runtime adds the traffic, and the timings of the failure detector.
     pub fn state(&self, now: Now) -> AgentState {
         let ctx = &self.ctx;
         let status = self.reporter.status.as_ref();
@@ -44,6 +44,7 @@ impl Agent {
             watches: self.probe_states(),
             routing_daemon: ctx.job_results.sessions.clone(),
             moves: self.reporter.history.moves().iter().cloned().collect(),
+            traffic: None,
         }
     }
 

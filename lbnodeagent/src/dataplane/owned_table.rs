@@ -32,6 +32,19 @@ pub enum OwnedTable {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TableFingerprint(pub Vec<(Family, u64, u32, usize)>);
 
+impl TableFingerprint {
+    pub(super) fn read(name: &'static str, checked_chain: &str) -> io::Result<Self> {
+        let mut families = Vec::new();
+        for table in [Family::V4, Family::V6].map(|family| NftTable::new(name, family)) {
+            if let Some((handle, flags)) = table.read_handle_and_flags()? {
+                let rules = table.read_rules(checked_chain)?.len();
+                families.extend((rules > 0).then_some((table.family, handle, flags, rules)));
+            }
+        }
+        Ok(Self(families))
+    }
+}
+
 impl OwnedTable {
     /// Lifetime of its addresses in the kernel unless the agent renews them. A table that no agent maintains must not
     /// act on outdated Services for ever. That of replies has no addresses of Services, and does not expire.
@@ -55,14 +68,7 @@ impl OwnedTable {
     }
 
     pub fn read_fingerprint(self) -> io::Result<TableFingerprint> {
-        let mut families = Vec::new();
-        for table in [Family::V4, Family::V6].map(|family| self.in_family(family)) {
-            if let Some((handle, flags)) = table.read_handle_and_flags()? {
-                let rules = table.read_rules(self.checked_chain())?.len();
-                families.extend((rules > 0).then_some((table.family, handle, flags, rules)));
-            }
-        }
-        Ok(TableFingerprint(families))
+        TableFingerprint::read(self.into(), self.checked_chain())
     }
 
     pub(super) fn delete(self) -> io::Result<()> {

@@ -9,7 +9,7 @@ use std::process::{Child, Command};
 
 use lbnodeagent::vips::kernel::{AddAddressOutcome, AddressChange, KernelClient, KernelError, Link, VipAddress};
 use nix::errno::Errno;
-use nix::sched::{CloneFlags, unshare};
+use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::socket::{AddressFamily, LinkAddr, SockFlag, SockProtocol, SockType, recvfrom, socket};
 use serde_json::Value;
 
@@ -63,6 +63,12 @@ fn run_ip(command: &mut Command, arguments: &str) -> String {
     let output = command.args(arguments.split_whitespace()).output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "ip {arguments}: {stderr}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+pub(crate) fn run_nft(command: &str) -> String {
+    let output = Command::new("nft").arg(command).output().unwrap();
+    assert!(output.status.success(), "nft {command}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
 
@@ -145,6 +151,16 @@ impl NeighborHost {
         neighbor.ip("address add 2001:db8::2/64 dev far0 nodad");
         neighbor.ip("link set far0 up");
         neighbor
+    }
+
+    /// Runs `work` on a thread in its namespace.
+    pub(crate) fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        let namespace = std::fs::File::open(format!("/proc/{}/ns/net", self.0.id())).unwrap();
+        let enter_and_work = || {
+            setns(namespace, CloneFlags::CLONE_NEWNET).unwrap();
+            work()
+        };
+        std::thread::scope(|scope| scope.spawn(enter_and_work).join().unwrap())
     }
 
     pub(crate) fn ip(&self, arguments: &str) -> String {

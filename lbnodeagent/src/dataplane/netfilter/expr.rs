@@ -222,6 +222,10 @@ pub(crate) fn is_from_link(link: u32) -> NftExpr {
     has_meta(SCRATCH_REG, MetaKey::InputInterface, &link.to_ne_bytes())
 }
 
+pub(crate) fn is_to_link(link: u32) -> NftExpr {
+    has_meta(SCRATCH_REG, MetaKey::OutputInterface, &link.to_ne_bytes())
+}
+
 pub(crate) fn is_protocol(protocol: u8) -> NftExpr {
     has_meta(SCRATCH_REG, MetaKey::L4Protocol, &[protocol])
 }
@@ -241,6 +245,14 @@ pub(crate) fn is_tcp_syn_ack() -> NftExpr {
 
 pub(crate) fn is_tcp_reset() -> NftExpr {
     has_tcp_flags(TCP_RST, CmpOp::Equal, TCP_RST)
+}
+
+/// Matches a reset that answers a SYN. Its sequence number is 0 (RFC 9293, section 3.5.2).
+pub(crate) fn is_tcp_refusal() -> NftExpr {
+    sequence([
+        is_tcp_reset(),
+        has_payload(SCRATCH_REG, PacketHeader::Transport, 4, &[0; 4]),
+    ])
 }
 
 pub(crate) fn is_tcp_fin_or_reset() -> NftExpr {
@@ -417,18 +429,28 @@ pub(crate) fn lookup_map(map: &str, to: Register) -> NftExpr {
 
 /// Adds the key to a set or map, or restarts its timeout. Matches if there is room.
 pub(crate) fn update_set(set: &str, value: Option<Register>) -> NftExpr {
-    dynset(NFT_DYNSET_OP_UPDATE, set, value)
+    dynset(NFT_DYNSET_OP_UPDATE, set, value.map(dynset_value))
 }
 
 /// Removes the key, and matches also if it was missing. A map needs a `value`, which is ignored.
 pub(crate) fn delete_from_set(set: &str, value: Option<Register>) -> NftExpr {
-    dynset(NFT_DYNSET_OP_DELETE, set, value)
+    dynset(NFT_DYNSET_OP_DELETE, set, value.map(dynset_value))
 }
 
-fn dynset(op: u32, set: &str, value: Option<Register>) -> NftExpr {
+/// Adds the key to a set, and counts the packet with that element's counter. Matches if there is room.
+pub(crate) fn count_in_set(set: &str) -> NftExpr {
+    let counter = [string_attr(NFTA_EXPR_NAME, "counter"), nested_attr(NFTA_EXPR_DATA, &[])];
+    dynset(NFT_DYNSET_OP_UPDATE, set, Some(nested_attr(NFTA_DYNSET_EXPR, &counter)))
+}
+
+fn dynset_value(value: Register) -> NetlinkAttr {
+    be32_attr(NFTA_DYNSET_SREG_DATA, value)
+}
+
+fn dynset(op: u32, set: &str, option: Option<NetlinkAttr>) -> NftExpr {
     let mut attrs = vec![string_attr(NFTA_DYNSET_SET_NAME, set), be32_attr(NFTA_DYNSET_OP, op)];
     attrs.push(be32_attr(NFTA_DYNSET_SREG_KEY, KEY_REG));
-    attrs.extend(value.map(|value| be32_attr(NFTA_DYNSET_SREG_DATA, value)));
+    attrs.extend(option);
     NftExpr::new("dynset", &attrs)
 }
 

@@ -78,6 +78,13 @@ impl SetSpec {
     }
 }
 
+#[derive(Clone, Copy, Debug)]
+#[repr(u16)]
+pub(crate) enum CounterUnit {
+    Bytes = NFTA_COUNTER_BYTES,
+    Packets = NFTA_COUNTER_PACKETS,
+}
+
 /// An element of a set or map.
 #[derive(Clone, Debug)]
 pub(crate) struct SetElement(NetlinkAttr);
@@ -297,10 +304,30 @@ impl NftTable {
 
     /// Passes the key and the value of each element of a set or map to `on_element`.
     pub(crate) fn read_elements(self, set: &str, mut on_element: impl FnMut(&[u8], Option<&[u8]>)) -> io::Result<()> {
+        self.dump_elements(set, |key, element| {
+            on_element(key, find_attr(element, &[NFTA_SET_ELEM_DATA, NFTA_DATA_VALUE]));
+        })
+    }
+
+    /// Passes the key and the count of each element that [`count_in_set`] has added to `on_element`.
+    pub(crate) fn read_element_counters(
+        self,
+        set: &str,
+        unit: CounterUnit,
+        mut on_element: impl FnMut(&[u8], u64),
+    ) -> io::Result<()> {
+        self.dump_elements(set, |key, element| {
+            if let Some(count) = find_array_attr(element, &[NFTA_SET_ELEM_EXPR, NFTA_EXPR_DATA, unit as u16]) {
+                on_element(key, u64::from_be_bytes(count));
+            }
+        })
+    }
+
+    fn dump_elements(self, set: &str, mut on_element: impl FnMut(&[u8], &[u8])) -> io::Result<()> {
         self.dump(NFT_MSG_GETSETELEM, &self.element_list_attrs(set), |message| {
             for (_, element) in parse_attrs(find_attr(message, &[NFTA_SET_ELEM_LIST_ELEMENTS]).unwrap_or_default()) {
                 if let Some(key) = find_attr(element, &[NFTA_SET_ELEM_KEY, NFTA_DATA_VALUE]) {
-                    on_element(key, find_attr(element, &[NFTA_SET_ELEM_DATA, NFTA_DATA_VALUE]));
+                    on_element(key, element);
                 }
             }
         })
@@ -366,6 +393,13 @@ impl NftTable {
         let next = to + self.address_registers();
         let protocol = load_meta(next, MetaKey::L4Protocol);
         sequence([self.load_destination(to), protocol, load_destination_port(next + 1)])
+    }
+
+    /// The same for a packet that comes from the VIP.
+    pub(crate) fn load_reply_vip_port(self, to: Register) -> NftExpr {
+        let next = to + self.address_registers();
+        let protocol = load_meta(next, MetaKey::L4Protocol);
+        sequence([self.load_source(to), protocol, load_source_port(next + 1)])
     }
 
     /// Translates a new connection to a random Pod, if its port has `pod_count` Pods in the map. Sets `mark`, so that

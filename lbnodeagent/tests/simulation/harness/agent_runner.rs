@@ -59,6 +59,7 @@ impl Simulation {
             route_withdrawal_delay: Duration::ZERO,
             routing_daemon: None,
             bypass_dead_nodes: true,
+            count_traffic: false,
             rank_by_health: self.ranks_by_health && !sim_node.is_old_release,
             takeover_delay: topology.takeover_delay,
             arp_burst_rate: topology.arp_burst_rate,

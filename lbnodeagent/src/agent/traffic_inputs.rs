@@ -1,0 +1,40 @@
+//! Passes the Services and the node's state on to the traffic counters.
+
+use std::collections::BTreeSet;
+
+use crds::ServiceKey;
+
+use super::context::Context;
+use super::effect::Effect;
+use super::effect_queue::EffectQueue;
+use crate::dataplane::kube_proxy::has_cilium;
+use crate::dataplane::traffic::{ServicePorts, TrafficInput, Visibility};
+use crate::vips::kernel::KernelSnapshot;
+
+/// An interface that only Calico's eBPF data plane creates.
+const CALICO_EBPF_INTERFACE: &str = "bpfin.cali";
+
+pub(super) fn visibility(has_kube_proxy: bool, kernel: &KernelSnapshot) -> Visibility {
+    if !has_kube_proxy {
+        Visibility::NoKubeProxy
+    } else if has_cilium(kernel) || kernel.link_by_name(CALICO_EBPF_INTERFACE).is_some() {
+        Visibility::Uncertain
+    } else {
+        Visibility::Visible
+    }
+}
+
+pub(super) fn send_visibility(ctx: &Context, visibility: Visibility, effects: &mut EffectQueue) {
+    if ctx.settings.count_traffic {
+        effects.push(Effect::CountTraffic(vec![TrafficInput::Visibility(visibility)]));
+    }
+}
+
+pub(super) fn send_services(ctx: &Context, changed: &BTreeSet<ServiceKey>, effects: &mut EffectQueue) {
+    if ctx.settings.count_traffic && !changed.is_empty() {
+        let services = ctx.cluster.managed_services();
+        let to_input =
+            |key: &ServiceKey| TrafficInput::Service(key.clone(), services.get(key).and_then(ServicePorts::of));
+        effects.push(Effect::CountTraffic(changed.iter().map(to_input).collect()));
+    }
+}

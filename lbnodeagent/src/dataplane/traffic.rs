@@ -1,0 +1,117 @@
+//! Counts the traffic of each Service port on the node that serves it.
+//!
+//! A thread owns the kernel's table. The agent sends it [`TrafficInput`]s and gets nothing back, so counting can neither
+//! delay nor influence a decision. The results go only to `/metrics` and `/state`, through [`TrafficMetrics`].
+
+mod counter;
+mod history;
+mod metrics;
+mod nft;
+mod ports;
+
+use std::io;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crds::ServiceKey;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+pub use self::counter::{READ_INTERVAL, TrafficCounter};
+pub use self::metrics::TrafficMetrics;
+pub use self::ports::{Port, ServicePorts};
+
+/// Changes of Services are collected for this long, which limits the rate of writes and extra readings.
+const INPUT_INTERVAL: Duration = Duration::from_secs(1);
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub enum TrafficInput {
+    /// A Service has changed. `None` if it's gone, or can't be counted.
+    Service(ServiceKey, Option<ServicePorts>),
+    Visibility(Visibility),
+}
+
+/// Whether the packets of Services pass netfilter's hooks on this node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Visibility {
+    #[default]
+    Starting,
+    Disabled,
+    /// No LBNodeAgent applies.
+    Deselected,
+    NoKubeProxy,
+    /// kube-proxy runs, but an eBPF proxy beside it may take the packets first.
+    Uncertain,
+    Visible,
+}
+
+impl Visibility {
+    const fn needs_table(self) -> bool {
+        matches!(self, Self::Uncertain | Self::Visible)
+    }
+
+    const fn obstacle(self) -> Option<&'static str> {
+        Some(match self {
+            Self::Starting => "counting has just started",
+            Self::Disabled => "counting is turned off (lbnodeagent.countTraffic)",
+            Self::Deselected => "no LBNodeAgent applies",
+            Self::NoKubeProxy => "kube-proxy wasn't found, and other proxies can bypass the counters",
+            Self::Uncertain => "nothing was counted yet, and an eBPF proxy may bypass the counters",
+            Self::Visible => return None,
+        })
+    }
+}
+
+/// The thread that runs a [`TrafficCounter`].
+#[derive(Debug)]
+pub struct TrafficThread {
+    inputs: Sender<Vec<TrafficInput>>,
+    stop: Sender<()>,
+    stopped: oneshot::Receiver<()>,
+}
+
+impl TrafficThread {
+    pub fn start(node: &str, is_enabled: bool, metrics: &TrafficMetrics) -> Self {
+        let (inputs, input_rx) = mpsc::channel();
+        let (stop, stop_rx) = mpsc::channel();
+        let (stopped_tx, stopped) = oneshot::channel();
+        if !is_enabled {
+            let _ = inputs.send(vec![TrafficInput::Visibility(Visibility::Disabled)]);
+        }
+
+        let counter = TrafficCounter::new(node, metrics.clone());
+        let spawned = thread::Builder::new().name("traffic".into()).spawn(move || {
+            if let Err(error) = count_until_stopped(counter, &input_rx, &stop_rx) {
+                tracing::debug!(%error, "cannot remove the traffic counters");
+            }
+            let _ = stopped_tx.send(());
+        });
+        if let Err(error) = spawned {
+            metrics.lock().unavailable = Some(format!("cannot start a thread: {error}"));
+        }
+        Self { inputs, stop, stopped }
+    }
+
+    pub fn send(&self, inputs: Vec<TrafficInput>) {
+        let _ = self.inputs.send(inputs);
+    }
+
+    /// Removes the table, because the next agent may be of a version that doesn't know it.
+    pub async fn stop(&mut self) {
+        let _ = self.stop.send(());
+        let _ = timeout(STOP_TIMEOUT, &mut self.stopped).await;
+    }
+}
+
+fn count_until_stopped(
+    mut counter: TrafficCounter,
+    inputs: &Receiver<Vec<TrafficInput>>,
+    stop: &Receiver<()>,
+) -> io::Result<()> {
+    while stop.recv_timeout(INPUT_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+        counter.step(Instant::now(), inputs.try_iter().flatten());
+    }
+    nft::delete_tables()
+}
