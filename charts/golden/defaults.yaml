@@ -453,6 +453,8 @@ spec:
               value: "true"
             - name: PURELB_RANK_BY_HEALTH
               value: "true"
+            - name: PURELB_COUNT_TRAFFIC
+              value: "true"
             - name: PURELB_TAKEOVER_DELAY_SECONDS
               value: "0"
             - name: PURELB_ARP_BURST_RATE

@@ -121,6 +121,18 @@ data:
             "label": "Prometheus",
             "type": "datasource",
             "query": "prometheus"
+          },
+          {
+            "name": "service",
+            "label": "Service",
+            "type": "query",
+            "datasource": {
+              "type": "prometheus",
+              "uid": "${datasource}"
+            },
+            "query": "label_values(purelb_service_received_bytes_total, service)",
+            "refresh": 2,
+            "sort": 1
           }
         ]
       },
@@ -726,6 +738,185 @@ data:
               }
             }
           ]
+        },
+        {
+          "id": 16,
+          "type": "timeseries",
+          "title": "Busiest Services by connections",
+          "description": "New connections and UDP flows per second.",
+          "datasource": {
+            "type": "prometheus",
+            "uid": "${datasource}"
+          },
+          "gridPos": {
+            "x": 0,
+            "y": 29,
+            "w": 12,
+            "h": 8
+          },
+          "fieldConfig": {
+            "defaults": {
+              "unit": "cps",
+              "min": 0
+            },
+            "overrides": []
+          },
+          "targets": [
+            {
+              "refId": "A",
+              "expr": "topk(10, sum by (service) (rate(purelb_service_connection_attempts_total[$__rate_interval])))",
+              "legendFormat": "{{service}}",
+              "datasource": {
+                "type": "prometheus",
+                "uid": "${datasource}"
+              }
+            }
+          ]
+        },
+        {
+          "id": 17,
+          "type": "timeseries",
+          "title": "Busiest Services by bandwidth",
+          "description": "Both directions together.",
+          "datasource": {
+            "type": "prometheus",
+            "uid": "${datasource}"
+          },
+          "gridPos": {
+            "x": 12,
+            "y": 29,
+            "w": 12,
+            "h": 8
+          },
+          "fieldConfig": {
+            "defaults": {
+              "unit": "bps",
+              "min": 0
+            },
+            "overrides": []
+          },
+          "targets": [
+            {
+              "refId": "A",
+              "expr": "topk(10, 8 * sum by (service) (rate(purelb_service_received_bytes_total[$__rate_interval]) + rate(purelb_service_sent_bytes_total[$__rate_interval])))",
+              "legendFormat": "{{service}}",
+              "datasource": {
+                "type": "prometheus",
+                "uid": "${datasource}"
+              }
+            }
+          ]
+        },
+        {
+          "id": 18,
+          "type": "timeseries",
+          "title": "$service: connections by node",
+          "description": "Counted on the node that serves the connection.",
+          "datasource": {
+            "type": "prometheus",
+            "uid": "${datasource}"
+          },
+          "gridPos": {
+            "x": 0,
+            "y": 37,
+            "w": 8,
+            "h": 8
+          },
+          "fieldConfig": {
+            "defaults": {
+              "unit": "cps",
+              "min": 0
+            },
+            "overrides": []
+          },
+          "targets": [
+            {
+              "refId": "A",
+              "expr": "sum by (node) (rate(purelb_service_connection_attempts_total{service=\"$service\"}[$__rate_interval]))",
+              "legendFormat": "{{node}}",
+              "datasource": {
+                "type": "prometheus",
+                "uid": "${datasource}"
+              }
+            }
+          ]
+        },
+        {
+          "id": 19,
+          "type": "timeseries",
+          "title": "$service: bandwidth by node",
+          "description": "From and to clients.",
+          "datasource": {
+            "type": "prometheus",
+            "uid": "${datasource}"
+          },
+          "gridPos": {
+            "x": 8,
+            "y": 37,
+            "w": 8,
+            "h": 8
+          },
+          "fieldConfig": {
+            "defaults": {
+              "unit": "bps",
+              "min": 0
+            },
+            "overrides": []
+          },
+          "targets": [
+            {
+              "refId": "A",
+              "expr": "8 * sum by (node) (rate(purelb_service_received_bytes_total{service=\"$service\"}[$__rate_interval]))",
+              "legendFormat": "{{node}} in",
+              "datasource": {
+                "type": "prometheus",
+                "uid": "${datasource}"
+              }
+            },
+            {
+              "refId": "B",
+              "expr": "8 * sum by (node) (rate(purelb_service_sent_bytes_total{service=\"$service\"}[$__rate_interval]))",
+              "legendFormat": "{{node}} out",
+              "datasource": {
+                "type": "prometheus",
+                "uid": "${datasource}"
+              }
+            }
+          ]
+        },
+        {
+          "id": 20,
+          "type": "timeseries",
+          "title": "$service: unanswered connections",
+          "description": "The share of TCP attempts that were refused or got no reply.",
+          "datasource": {
+            "type": "prometheus",
+            "uid": "${datasource}"
+          },
+          "gridPos": {
+            "x": 16,
+            "y": 37,
+            "w": 8,
+            "h": 8
+          },
+          "fieldConfig": {
+            "defaults": {
+              "unit": "percentunit",
+              "min": 0
+            },
+            "overrides": []
+          },
+          "targets": [
+            {
+              "refId": "A",
+              "expr": "clamp_min(1 - sum by (node) (rate(purelb_service_connections_answered_total{service=\"$service\", protocol=\"TCP\"}[$__rate_interval])) / (sum by (node) (rate(purelb_service_connection_attempts_total{service=\"$service\", protocol=\"TCP\"}[$__rate_interval])) > 0), 0)",
+              "legendFormat": "{{node}}",
+              "datasource": {
+                "type": "prometheus",
+                "uid": "${datasource}"
+              }
+            }
+          ]
         }
       ]
     }
@@ -1183,6 +1374,8 @@ spec:
               value: "true"
             - name: PURELB_RANK_BY_HEALTH
               value: "true"
+            - name: PURELB_COUNT_TRAFFIC
+              value: "true"
             - name: PURELB_TAKEOVER_DELAY_SECONDS
               value: "0"
             - name: PURELB_ARP_BURST_RATE
@@ -1628,7 +1821,14 @@ metadata:
     release: prometheus
 spec:
   endpoints:
-    - path: /metrics
+    - metricRelabelings:
+      - action: replace
+        regex: purelb_service_.+;(.+)
+        sourceLabels:
+        - __name__
+        - exported_service
+        targetLabel: service
+      path: /metrics
       port: metrics
   selector:
     matchLabels:

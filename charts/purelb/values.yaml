@@ -158,6 +158,9 @@ lbnodeagent:
   # and gateways, and only report kernel faults (docs/failover-reference.md).
   rankByHealth: true
 
+  # Count each Service port's connections and bytes, for Prometheus and `kubectl purelb` (docs/traffic.md).
+  countTraffic: true
+
   # Seconds (0 to 60) that a node must be unresponsive before its VIPs fail over and its Pods count as dead. 0 means about 0.1 s. If
   # connections can't survive a VIP move, set this above your longest VM pause. Every failover takes that much longer (docs/failover.md).
   takeoverDelaySeconds: 0

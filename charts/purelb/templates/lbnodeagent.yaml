@@ -87,6 +87,8 @@ spec:
               value: {{ .Values.lbnodeagent.bypassDeadNodes | quote }}
             - name: PURELB_RANK_BY_HEALTH
               value: {{ .Values.lbnodeagent.rankByHealth | quote }}
+            - name: PURELB_COUNT_TRAFFIC
+              value: {{ .Values.lbnodeagent.countTraffic | quote }}
             - name: PURELB_TAKEOVER_DELAY_SECONDS
               value: {{ .Values.lbnodeagent.takeoverDelaySeconds | int | quote }}
             - name: PURELB_ARP_BURST_RATE

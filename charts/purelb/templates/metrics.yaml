@@ -84,7 +84,15 @@ spec:
     {{- $_ := set $endpoint "bearerTokenFile" "/var/run/secrets/kubernetes.io/serviceaccount/token" }}
     {{- $_ := set $endpoint "tlsConfig" (dict "insecureSkipVerify" true) }}
     {{- end }}
-    {{- .endpoints | default (list $endpoint) | toYaml | nindent 4 }}
+    {{- $endpoints := .endpoints | default (list $endpoint) | deepCopy }}
+    {{- if eq $component "lbnodeagent" }}
+    {{- /* The operator replaces the label `service` with the name of the metrics Service. The traffic metrics get theirs back. */}}
+    {{- $restore := dict "action" "replace" "sourceLabels" (list "__name__" "exported_service") "regex" "purelb_service_.+;(.+)" "targetLabel" "service" }}
+    {{- range $endpoints }}
+    {{- $_ := set . "metricRelabelings" (prepend (.metricRelabelings | default list) $restore) }}
+    {{- end }}
+    {{- end }}
+    {{- toYaml $endpoints | nindent 4 }}
   selector:
     matchLabels:
       {{- include "purelb.selectorLabels" $metrics | nindent 6 }}
