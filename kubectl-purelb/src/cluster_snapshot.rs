@@ -82,6 +82,8 @@ pub struct StateResponses {
     pub allocators: BTreeMap<String, AllocatorState>,
     /// Pods whose state could not be read, by the reason.
     pub failures: BTreeMap<String, Vec<String>>,
+    /// The failures only explain missing traffic, and aren't listed as failed reads.
+    pub is_optional: bool,
 }
 
 impl StateResponses {
@@ -172,7 +174,11 @@ impl ClusterSnapshot {
 
     pub(crate) fn failed_read_messages(&self) -> Vec<String> {
         let reads = self.failed_reads.iter().map(ToString::to_string);
-        let states = self.program_states.failures.iter();
+        let states = self
+            .program_states
+            .failures
+            .iter()
+            .filter(|_| !self.program_states.is_optional);
         let states = states.map(|(reason, pods)| format!("the state of {}: {reason}", join_first(pods, 3, ", ")));
         reads.chain(states).collect()
     }

@@ -7,6 +7,7 @@ mod election;
 mod pod_reachability;
 mod services;
 mod target_ports;
+pub(crate) mod traffic;
 
 pub use self::agents::{AgentLiveness, AgentView};
 pub use self::services::{AnnouncementState, AssignedVip, PendingReason, ServiceView};
@@ -50,6 +51,7 @@ pub struct ClusterView<'a> {
     /// By node name, including agents whose Node is gone.
     pub agents: BTreeMap<String, AgentView<'a>>,
     pub(crate) api_cache: ApiCache,
+    traffic: traffic::TrafficIndex<'a>,
     holders: OnceLock<HolderTable>,
     unreachable_services: OnceLock<pod_reachability::UnreachableServices>,
 }
@@ -90,6 +92,7 @@ impl<'a> ClusterView<'a> {
         }
 
         Self {
+            traffic: traffic::TrafficIndex::new(cluster, &agents),
             cluster,
             classes,
             group_validity,

@@ -15,6 +15,7 @@ use serde_with::skip_serializing_none;
 use crate::cluster_view::ClusterView;
 use crate::commands::history::HistoryReport;
 use crate::commands::{bgp, history, nodes, pools, status, vips};
+use crate::dashboard_traffic::{DashboardTraffic, build_traffic};
 use crate::finding::{self, Finding, Severity};
 
 pub(crate) const MAX_FINDINGS: usize = 200;
@@ -53,6 +54,7 @@ pub struct DashboardData {
     /// Addresses, and Services that have none.
     pub vips: Vec<vips::VipRow>,
     pub groups: Vec<GroupCard>,
+    pub traffic: DashboardTraffic,
     /// The owners of each address over time, the most recently changed first.
     #[serde(rename = "tracks")]
     pub timelines: Vec<OwnerTimeline>,
@@ -111,6 +113,8 @@ pub struct ClusterSummary {
     pub errors: usize,
     /// Findings that are warnings.
     pub warnings: usize,
+    /// Services whose connection attempts all fail on some node.
+    pub failing_services: usize,
 }
 
 /// A finding of `check`.
@@ -273,6 +277,7 @@ pub fn build_dashboard(view: &ClusterView<'_>, cluster: &str) -> DashboardData {
         nodes: build_node_rows(view, &mut omitted),
         vips: build_vip_rows(rows, &segments, &mut omitted),
         groups: build_groups(view, &mut omitted),
+        traffic: build_traffic(view),
         segments,
         routers,
         timelines,
@@ -298,10 +303,11 @@ fn build_summary(view: &ClusterView<'_>, status: &status::StatusReport, cluster:
         waiting: status.addresses.waiting,
         errors: status.errors,
         warnings: status.warnings,
+        failing_services: status.failing_services,
     }
 }
 
-fn truncate_text(mut text: String) -> String {
+pub(crate) fn truncate_text(mut text: String) -> String {
     if text.len() > MAX_TEXT_BYTES {
         text.truncate(text.floor_char_boundary(MAX_TEXT_BYTES));
         text.push('…');

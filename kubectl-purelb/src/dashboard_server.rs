@@ -44,7 +44,7 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 
 const PAGE_HTML: &str = include_str!("ui/page.html");
 const PAGE_CSS: &str = include_str!("ui/page.css");
-const PAGE_SCRIPT: &str = include_str!("ui/page.js");
+const PAGE_SCRIPT: &str = concat!(include_str!("ui/page.js"), include_str!("ui/traffic.js"));
 
 const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
 

@@ -220,7 +220,10 @@ const fn read_options_for(command: &ShowCommand) -> SnapshotOptions {
             command,
             ShowCommand::Events { .. } | ShowCommand::Explain { .. } | ShowCommand::Nodes { .. } | ShowCommand::Vips(_)
         ),
-        reachable_states: matches!(command, ShowCommand::Check { pre: false, .. }),
+        reachable_states: matches!(
+            command,
+            ShowCommand::Check { pre: false, .. } | ShowCommand::Status { .. }
+        ),
     }
 }
 

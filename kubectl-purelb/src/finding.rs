@@ -10,12 +10,14 @@ mod network_plugins;
 mod node_subnets;
 mod nodes;
 mod services;
+mod traffic;
 
 use crate::cluster_view::ClusterView;
 
 pub use codes::*;
 pub use model::{Finding, FindingArea, FindingCode, Severity};
 pub(crate) use services::check_service;
+pub(crate) use traffic::{check_traffic, count_failing_services, describe_failing_services};
 
 /// All findings, sorted by area and severity.
 pub fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {

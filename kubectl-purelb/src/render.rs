@@ -321,6 +321,21 @@ pub(crate) fn format_count(count: u64) -> String {
     }
 }
 
+/// A rate with about three digits and an SI prefix, such as `0.25`, `12` or `3.4M`.
+pub(crate) fn format_rate(rate: f64) -> String {
+    let (divisor, prefix) = [(1e9, "G"), (1e6, "M"), (1e3, "k")]
+        .into_iter()
+        .find(|(divisor, _)| rate >= *divisor)
+        .unwrap_or((1.0, ""));
+    let scaled = rate / divisor;
+    let decimals = match scaled {
+        ..=0.0 | 10.0.. => 0,
+        1.0.. => 1,
+        _ => 2,
+    };
+    format!("{scaled:.decimals$}{prefix}")
+}
+
 /// One line for each request that failed.
 pub(crate) fn failed_read_lines(failures: &[String], style: TextStyle) -> String {
     let symbol = style.paint(TextColor::Yellow, "?");

@@ -54,7 +54,7 @@ pub(crate) struct SnapshotOptions {
     /// Objects and fields of PureLB that Bellwether lacks.
     pub(crate) purelb_additions: bool,
     pub(crate) program_states: bool,
-    /// Like `program_states`, but programs that are slow or unreachable are left out without a remark.
+    /// Like `program_states`, but programs that are slow or unreachable don't count as failed reads.
     pub(crate) reachable_states: bool,
 }
 

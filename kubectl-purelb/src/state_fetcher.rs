@@ -28,7 +28,7 @@ const MAX_STATE_BYTES: usize = 16 * 1024 * 1024;
 const DEFAULT_METRICS_PORT: &str = "7472";
 
 /// Whether a Pod runs one of the programs, and can be reached.
-fn is_running_program(pod: &Pod) -> bool {
+pub(crate) fn is_running_program(pod: &Pod) -> bool {
     let status = pod.status.as_ref();
     let is_running = status.is_some_and(|status| status.phase.as_deref() == Some("Running") && status.pod_ip.is_some());
     is_running && matches!(component_label(pod), Some("allocator" | "lbnodeagent"))
@@ -42,21 +42,22 @@ fn env_value<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
 
 /// Fetches the state of all running programs.
 pub(crate) async fn fetch_states(client: &Client, pods: &[Pod]) -> StateResponses {
-    fetch_states_until(client, pods, Instant::now() + STATE_TIMEOUT).await
+    fetch_states_within(client, pods, STATE_TIMEOUT).await
 }
 
-/// Fetches the state of the programs that respond quickly, and ignores the others.
+/// Fetches the state of the programs that respond quickly.
 pub(crate) async fn fetch_reachable_states(client: &Client, pods: &[Pod]) -> StateResponses {
-    let mut programs = fetch_states_until(client, pods, Instant::now() + SHORT_STATE_TIMEOUT).await;
-    programs.failures.clear();
+    let mut programs = fetch_states_within(client, pods, SHORT_STATE_TIMEOUT).await;
+    programs.is_optional = true;
     programs
 }
 
-async fn fetch_states_until(client: &Client, pods: &[Pod], deadline: Instant) -> StateResponses {
+async fn fetch_states_within(client: &Client, pods: &[Pod], time_limit: Duration) -> StateResponses {
+    let deadline = Instant::now() + time_limit;
     let requests: Vec<_> = pods
         .iter()
         .filter(|pod| is_running_program(pod))
-        .map(|pod| fetch_with_deadline(client.clone(), pod.clone(), deadline))
+        .map(|pod| fetch_with_deadline(client.clone(), pod.clone(), deadline, time_limit))
         .collect();
     let mut responses = stream::iter(requests).buffer_unordered(MAX_CONCURRENT_REQUESTS);
 
@@ -81,9 +82,14 @@ fn store_state(programs: &mut StateResponses, pod: &Pod, body: &[u8]) -> Result<
     Ok(())
 }
 
-async fn fetch_with_deadline(client: Client, pod: Pod, deadline: Instant) -> (Pod, Result<Vec<u8>, String>) {
+async fn fetch_with_deadline(
+    client: Client,
+    pod: Pod,
+    deadline: Instant,
+    time_limit: Duration,
+) -> (Pod, Result<Vec<u8>, String>) {
     let response = timeout_at(deadline, fetch_state(&client, &pod)).await;
-    let response = response.unwrap_or_else(|_| Err(format!("no answer for {STATE_TIMEOUT:?}")));
+    let response = response.unwrap_or_else(|_| Err(format!("no answer for {time_limit:?}")));
     (pod, response)
 }
 

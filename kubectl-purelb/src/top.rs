@@ -24,15 +24,18 @@ use crate::commands::vips::VipRow;
 use crate::commands::{explain, nodes};
 use crate::dashboard_data::{DashboardData, GroupCard};
 use crate::dashboard_server::SnapshotCache;
-use crate::finding::Severity;
+use crate::dashboard_traffic::{DashboardTraffic, TrafficRates};
+use crate::finding::{Severity, describe_failing_services};
 use crate::render::{
-    DASH, Report, TextStyle, describe_error, format_age, format_count, join_all, or_dash, outage_note, pluralize,
-    text_if, usage_bar,
+    DASH, Report, TextStyle, describe_error, format_age, format_count, format_rate, join_all, or_dash, outage_note,
+    pluralize, text_if, usage_bar,
 };
 use crate::ui::{self, DashboardOptions};
 
 /// For the findings, the moves and the groups.
 const MAX_SECTION_LINES: usize = 5;
+/// Room for `<pending>`.
+const MIN_ADDRESS_WIDTH: u16 = 9;
 
 const ERROR_STYLE: Style = Style::new().fg(Color::Red);
 const DIM_STYLE: Style = Style::new().fg(Color::DarkGray);
@@ -271,11 +274,14 @@ fn summary_line(data: &DashboardData) -> Line<'_> {
         let waiting = pluralize(header.waiting, "Service");
         add(format!("{waiting} without address"), ERROR_STYLE);
     }
+    if header.failing_services > 0 {
+        add(describe_failing_services(header.failing_services), ERROR_STYLE);
+    }
     add(format!("{} UTC", format_time(data.time)), DIM_STYLE);
     line
 }
 
-/// The first findings.
+/// The first findings, and why traffic is missing.
 fn finding_lines(data: &DashboardData) -> Vec<Line<'_>> {
     let mut lines = Vec::new();
     for finding in data.findings.iter().take(MAX_SECTION_LINES) {
@@ -293,6 +299,9 @@ fn finding_lines(data: &DashboardData) -> Vec<Line<'_>> {
     let more = data.findings.len().saturating_sub(MAX_SECTION_LINES) + data.left_out.findings;
     if more > 0 {
         lines.push(Line::styled(format!("{more} more: kubectl purelb check"), DIM_STYLE));
+    }
+    if let Some(gap) = data.traffic.gaps.first() {
+        lines.push(Line::styled(format!("traffic counters are {gap}"), DIM_STYLE));
     }
     lines
 }
@@ -329,17 +338,55 @@ fn move_lines(data: &DashboardData) -> Vec<Line<'_>> {
     lines.collect()
 }
 
+/// Connections and bits per second of a row's Services together.
+fn traffic_cells(traffic: &DashboardTraffic, vip: &VipRow) -> [String; 2] {
+    let services = || vip.services.iter().filter_map(|name| traffic.services.get(name));
+    let rates: TrafficRates = services().filter_map(|service| service.rates).sum();
+    let is_partial =
+        vip.more_services.is_some() || services().next().is_none() || services().any(|service| service.is_partial);
+    [rates.connections_per_second, rates.bits_per_second()].map(|rate| match is_partial {
+        true if rate > 0.0 => format!("≥{}", format_rate(rate)),
+        true => "n/a".to_owned(),
+        false => format_rate(rate),
+    })
+}
+
 fn vip_table(data: &DashboardData, rows: &[&VipRow]) -> Table<'static> {
+    let has_traffic = !data.traffic.services.is_empty();
+    let address_width = data
+        .vips
+        .iter()
+        .filter_map(|vip| u16::try_from(vip.address?.to_string().len()).ok())
+        .fold(MIN_ADDRESS_WIDTH, u16::max);
     let rows = rows.iter().map(|vip| {
         let age = vip
             .since
             .map(|since| format_age(data.time.duration_since(since).as_secs()));
-        let cells = vip.main_cells().into_iter().chain([or_dash(age), vip.state.clone()]);
+        let mut cells: Vec<String> = vip
+            .main_cells()
+            .into_iter()
+            .chain([or_dash(age), vip.state.clone()])
+            .collect();
+        if has_traffic {
+            cells.extend(traffic_cells(&data.traffic, vip));
+        }
         Row::new(cells).style(health_style(vip.is_healthy))
     });
 
-    let widths = [Max(39), Fill(3), Fill(1), Fill(2), Fill(2), Length(6), Fill(3)];
-    let heading = ["ADDRESS", "SERVICE", "GROUP", "OWNER", "STANDBY", "SINCE", "STATE"];
+    let mut widths = vec![
+        Max(address_width),
+        Fill(3),
+        Fill(1),
+        Fill(2),
+        Fill(2),
+        Length(6),
+        Fill(3),
+    ];
+    let mut heading = vec!["ADDRESS", "SERVICE", "GROUP", "OWNER", "STANDBY", "SINCE", "STATE"];
+    if has_traffic {
+        widths.extend([Length(6), Length(6)]);
+        heading.extend(["CONN/S", "BIT/S"]);
+    }
     Table::new(rows, widths)
         .header(Row::new(heading).style(Style::new().add_modifier(Modifier::BOLD)))
         .row_highlight_style(Style::new().add_modifier(Modifier::REVERSED))

@@ -14,6 +14,7 @@ use crate::cluster_snapshot::ClusterSnapshot;
 use crate::dashboard_server::{self, AccessRules, SnapshotCache};
 use crate::platform::{open_command, private_file_options};
 use crate::snapshot_reader::{SnapshotOptions, read_snapshot};
+use crate::traffic_poller::TrafficPoller;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause after a read is at least this many times as long as the read.
@@ -47,12 +48,13 @@ pub(crate) async fn run_dashboard(
     let port = listener.local_addr().context("the port")?.port();
 
     // Report missing rights in the terminal, before a page opens.
-    let snapshot = Box::pin(read_snapshot(
+    let mut snapshot = Box::pin(read_snapshot(
         &client,
         options.install_namespace.as_deref(),
         DASHBOARD_READ_OPTIONS,
     ))
     .await?;
+    TrafficPoller::default().add_traffic(&client, &mut snapshot).await;
     publish_snapshot(&cache, Ok(snapshot)).await;
 
     let token = dashboard_server::generate_token()?;
@@ -65,13 +67,17 @@ pub(crate) async fn run_dashboard(
 
 /// Reads the cluster repeatedly while a client wants data.
 pub(crate) async fn refresh_loop(client: Client, options: DashboardOptions, cache: Arc<SnapshotCache>) -> Infallible {
+    let mut traffic = TrafficPoller::default();
     loop {
         cache.wait_for_request().await;
         let started = Instant::now();
         let read = read_snapshot(&client, options.install_namespace.as_deref(), DASHBOARD_READ_OPTIONS);
         let snapshot = timeout(READ_TIMEOUT, Box::pin(read)).await;
-        let snapshot =
+        let mut snapshot =
             snapshot.unwrap_or_else(|_| Err(anyhow!("the API server has not answered for {READ_TIMEOUT:?}")));
+        if let Ok(snapshot) = &mut snapshot {
+            traffic.add_traffic(&client, snapshot).await;
+        }
         publish_snapshot(&cache, snapshot).await;
         // A large cluster is read less often.
         sleep(options.refresh_interval.max(started.elapsed() * IDLE_TO_READ_RATIO)).await;

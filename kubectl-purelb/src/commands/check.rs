@@ -26,6 +26,9 @@ pub struct CheckReport {
     passed: Vec<(FindingArea, String)>,
     #[serde(rename = "notAsked")]
     pub(crate) failed_reads: Vec<String>,
+    /// Why the traffic of some nodes wasn't checked.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    traffic_gaps: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) files: Option<FileCheckSummary>,
 }
@@ -49,6 +52,7 @@ impl CheckReport {
             findings,
             passed,
             failed_reads: cluster.failed_read_messages(),
+            traffic_gaps: Vec::new(),
             files: None,
         }
     }
@@ -71,6 +75,9 @@ impl CheckReport {
 
     fn summary(&self, style: TextStyle) -> String {
         if self.is_healthy(true) {
+            if let failing @ 1.. = finding::count_failing_services(&self.findings) {
+                return style.paint(TextColor::Yellow, &finding::describe_failing_services(failing));
+            }
             let checked = self.files.as_ref().map(|files| files.checked);
             let scope = checked.map(|count| format!(" with {}", pluralize(count, "checked object")));
             return style.paint(TextColor::Green, &format!("all is well{}", scope.unwrap_or_default()));
@@ -87,7 +94,10 @@ impl CheckReport {
 pub fn check_cluster(view: &ClusterView<'_>) -> CheckReport {
     let findings = finding::collect_findings(view);
     let passed = passed_area_summaries(view, &findings);
-    CheckReport::new(findings, passed, view.cluster)
+    CheckReport {
+        traffic_gaps: view.traffic_gaps(),
+        ..CheckReport::new(findings, passed, view.cluster)
+    }
 }
 
 pub fn check_before_install(view: &ClusterView<'_>) -> CheckReport {
@@ -216,6 +226,13 @@ impl Report for CheckReport {
         }
 
         text.push_str(&failed_read_lines(&self.failed_reads, style));
+        for gap in &self.traffic_gaps {
+            add_line!(
+                text,
+                "{} traffic counters are {gap}",
+                Severity::Note.painted_symbol(style)
+            );
+        }
         if let Some(files) = self.files.as_ref().filter(|files| !files.other_kinds.is_empty()) {
             add_line!(text, "kinds that were not checked: {}", files.other_kinds.join(", "));
         }

@@ -1,5 +1,7 @@
 //! `explain`: describes one Service or address in sentences.
 
+mod counted_traffic;
+
 use std::net::IpAddr;
 
 use anyhow::{Result, bail};
@@ -40,6 +42,8 @@ struct Explanation {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     steps: Vec<ServiceStage>,
     facts: FactList,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    traffic: Vec<counted_traffic::PortRow>,
     findings: Vec<Finding>,
     /// Commands that correct the problems.
     commands: Vec<String>,
@@ -134,6 +138,10 @@ fn explain_service(view: &ClusterView<'_>, key: &ServiceKey) -> Explanation {
         }
     }
     add_traffic_facts(facts, view, key, managed);
+    explanation.traffic = counted_traffic::port_rows(view, key);
+    for line in counted_traffic::describe(view, key, managed, &explanation.traffic) {
+        facts.add("counted", line);
+    }
     add_move_facts(facts, view, managed);
 
     explanation.steps = service_stages(view, key, managed);
@@ -168,6 +176,7 @@ fn service_stages(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceVie
     let traffic = match view.announced_service(key) {
         _ if managed.vips.iter().any(is_unreachable) => StageState::Failed,
         _ if !view.unresolved_target_ports(managed.service).is_empty() => StageState::Failed,
+        _ if finding::check_traffic(view, key).is_some() => StageState::Pending,
         Some(service) if service.has_endpoints || !service.endpoint_nodes.is_empty() => StageState::Healthy,
         _ => StageState::Pending,
     };
@@ -244,6 +253,9 @@ fn build_headline(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceVie
         Some(state) => format!("{key} has {ips}, {state}."),
         None if !unresolved.is_empty() => {
             format!("{key} has {ips}, but no Pod has the targetPort of port {unresolved}.")
+        }
+        None if is_healthy && finding::check_traffic(view, key).is_some() => {
+            format!("{key} has {ips}, and it is announced, but connections fail.")
         }
         None if managed.has_unapplied_request() => format!("{key} keeps {ips}, but not all of its settings apply."),
         None if is_healthy && !view.cluster.has_agents() => {
@@ -677,10 +689,12 @@ impl Report for ExplainReport {
 }
 
 fn render_explanation(explanation: &Explanation, style: TextStyle) -> String {
-    let color = if explanation.is_healthy {
-        TextColor::Green
-    } else {
+    let color = if !explanation.is_healthy {
         TextColor::Red
+    } else if finding::count_failing_services(&explanation.findings) > 0 {
+        TextColor::Yellow
+    } else {
+        TextColor::Green
     };
     let mut text = style.paint(color, &line(&explanation.headline)) + "\n";
 

@@ -25,6 +25,8 @@ pub struct StatusReport {
     pub(crate) versions: Vec<String>,
     pub(crate) errors: usize,
     pub(crate) warnings: usize,
+    /// Services whose connection attempts all fail on some node.
+    pub(crate) failing_services: usize,
     pub(crate) allocator: AllocatorSummary,
     pub(crate) agents: AgentSummary,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -206,6 +208,7 @@ pub fn summarize_cluster(view: &ClusterView<'_>) -> StatusReport {
         versions: versions.into_iter().cloned().collect(),
         errors: Severity::Error.count_in(&findings),
         warnings: Severity::Warning.count_in(&findings),
+        failing_services: finding::count_failing_services(&findings),
         allocator: summarize_allocator(view.cluster),
         agents: summarize_agents(view),
         api_addresses: summarize_api_addresses(view),
@@ -352,6 +355,10 @@ impl StatusReport {
     fn headline(&self, style: TextStyle) -> String {
         let advice = |count, noun| format!("{}: kubectl purelb check", pluralize(count, noun));
         let summary = match (self.errors, self.warnings) {
+            (0, 0) if self.failing_services > 0 => {
+                let failing = finding::describe_failing_services(self.failing_services);
+                style.paint(TextColor::Yellow, &format!("{failing}: kubectl purelb check"))
+            }
             (0, 0) => style.paint(TextColor::Green, "all is well"),
             (0, warnings) => style.paint(TextColor::Yellow, &advice(warnings, "warning")),
             (errors, _) => style.paint(TextColor::Red, &advice(errors, "error")),

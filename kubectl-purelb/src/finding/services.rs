@@ -18,6 +18,7 @@ use super::codes::{
     PLB439, PLB447, PLB448,
 };
 use super::model::{Finding, FindingCode};
+use super::traffic::check_traffic;
 use crate::cluster_view::{AgentView, AnnouncementState, AssignedVip, ClusterView, ServiceView};
 use crate::render::{format_age, join_all, join_first};
 
@@ -90,6 +91,7 @@ pub(crate) fn check_service(view: &ClusterView<'_>, key: &ServiceKey, managed: &
         findings.push(code.finding(service_title(key), warning.message));
     }
     findings.extend(check_pending(view, key, managed));
+    findings.extend(check_traffic(view, key));
     if let Some(unapplied) = &managed.unapplied {
         let code = if unapplied.is_requested { &PLB424 } else { &PLB425 };
         findings.push(code.finding(service_title(key), &unapplied.message));

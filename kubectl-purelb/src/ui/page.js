@@ -146,6 +146,7 @@ function subscribe() {
     const time = JSON.parse(event.data);
     if (page && time) {
       page.time = time;
+      renderTraffic();
       if (at === null) renderMoves();
     }
     renderConnection();
@@ -264,6 +265,7 @@ function renderHeader() {
   const problemCounts = [
     header.errors ? pluralize(header.errors, "error") : null,
     header.warnings ? pluralize(header.warnings, "warning") : null,
+    header.failingServices ? `connections to ${pluralize(header.failingServices, "Service")} fail` : null,
   ]
     .filter(Boolean)
     .join(", ");
@@ -439,7 +441,7 @@ function nodeCard(name, segmentIndex, maxChips, owned, standbyOf, routed) {
       rest > 0 && chipLimit
         ? button(`m-${segmentIndex}-${name}`, `${rest} more`, () => openNodeDialog(name), { class: "more" })
         : null,
-      standbyShown.map((vip) => vipChip(vip, "standby", "standby")),
+      standbyShown.map((vip) => vipChip(vip, "standby", "(standby)")),
     ),
     owned.length > chipLimit ? vipMinimap(owned, maxChips ? 16 : 12) : null,
     div(
@@ -1056,7 +1058,9 @@ function renderMoves() {
 
   const width = Math.max(260, body.clientWidth),
     isNarrow = width < 620;
-  const left = isNarrow ? 0 : 190,
+  const trackName = (track) => `${track.address} ${track.spans.findLast((span) => span.service)?.service ?? ""}`;
+  const longestName = Math.max(0, ...tracks.slice(0, MAX_TIMELINES).map((track) => trackName(track).length));
+  const left = isNarrow ? 0 : Math.min(longestName * 7 + 12, width / 2),
     rowHeight = isNarrow ? 40 : 26,
     top = 4;
   const shown = tracks.slice(0, MAX_TIMELINES),
@@ -1095,8 +1099,7 @@ function renderMoves() {
     const y = top + number * rowHeight,
       barY = isNarrow ? y + 16 : y,
       barHeight = 20;
-    const service = track.spans.findLast((span) => span.service)?.service ?? "";
-    const name = `${track.address} ${service}`;
+    const name = trackName(track);
     parts.push(
       svgEl(
         "text",
@@ -1304,11 +1307,12 @@ function explanationView(item) {
     ),
   ]);
 
+  const isFailing = item.findings.some((finding) => finding.code === "PLB449");
   const eventTable = table(null, item.events.map(eventCells));
   return el(
     "article",
     {},
-    el("p", { class: `headline ${item.well ? "good" : "wrong"}` }, item.headline),
+    el("p", { class: `headline ${item.well ? (isFailing ? "waits" : "good") : "wrong"}` }, item.headline),
     steps.length ? el("div", { class: "steps", role: "list", "aria-label": "the way of the address" }, steps) : null,
     item.findings.map((finding) =>
       div(
@@ -1335,7 +1339,7 @@ function explanationView(item) {
 function show(next) {
   page = next;
   byId("first").hidden = true;
-  for (const id of ["needs", "who", "full", "moves"]) byId(id).hidden = false;
+  for (const id of ["needs", "who", "full", "moves", "traffic"]) byId(id).hidden = false;
   if (!hasChosenWindow) {
     // Choose the shortest window that contains a move.
     hasChosenWindow = true;
@@ -1353,15 +1357,13 @@ function render() {
   renderAddresses();
   renderPoolUsage();
   renderMoves();
+  renderTraffic();
   renderConnection();
 }
 
 byId("filter").addEventListener("input", (event) => {
   filter = event.target.value.trim().toLowerCase();
-  if (page) {
-    renderAddresses();
-    renderMoves();
-  }
+  render();
 });
 
 byId("ask").addEventListener("click", () => explain());
@@ -1404,16 +1406,13 @@ document.addEventListener("keydown", (event) => {
     if (filter) {
       filter = "";
       byId("filter").value = "";
-      if (page) {
-        renderAddresses();
-        renderMoves();
-      }
+      render();
     } else if (simulation) endSimulation();
     byId("filter").blur();
     return;
   }
   if (isText || event.ctrlKey || event.metaKey || event.altKey || document.querySelector("dialog[open]")) return;
-  const sections = ["needs", "who", "full", "moves"];
+  const sections = ["needs", "who", "full", "moves", "traffic"];
   const action = {
     "/": () => byId("filter").focus(),
     "?": () => byId("help").showModal(),
@@ -1424,6 +1423,7 @@ document.addEventListener("keydown", (event) => {
     2: 1,
     3: 2,
     4: 3,
+    5: 4,
   }[event.key];
   if (action === undefined || !page) return;
   event.preventDefault();

@@ -31,6 +31,7 @@ groups
 Services
   √ 1 Service has the addresses that it asks for
   √ 1 address is announced
+· traffic counters are not available on a, b, c: cannot read the agent's state: no running Pod was found
 all is well
 "
     );

@@ -144,6 +144,7 @@ fn explain_shows_request_allocation_and_owner() {
   announced  10.0.0.1 by a on eth0 (10.0.0.101/16), for 1m10s
   election   a < c < b → a; standby c
   traffic    ready endpoints on a; policy Cluster: Pods see a node's address
+  counted    not available on a, b, c: cannot read the agent's state: no running Pod was found
   moved      01-01 11:58:50 silent 10.0.0.1 c → a, 101 ms outage
   events, the latest first:
   01-01 11:58:50 silent 10.0.0.1 c → a, 101 ms outage

@@ -20,4 +20,5 @@ mod node_subnets;
 mod preemption;
 mod routed_addresses;
 mod top;
+mod traffic;
 mod untrusted_text;

@@ -9,7 +9,7 @@ use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
 use crate::fixtures::{NOW, SERVICE_WITH_TYPO, cluster_with, healthy_cluster, large_cluster};
 
-fn draw_screen(top: &mut TopScreen, width: u16, height: u16) -> String {
+pub(crate) fn draw_screen(top: &mut TopScreen, width: u16, height: u16) -> String {
     let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
     terminal.draw(|frame| top.draw(frame)).unwrap();
     terminal.backend().to_string()

@@ -1,0 +1,197 @@
+//! The agents' traffic counters, by Service.
+
+use std::collections::BTreeMap;
+use std::iter::Sum;
+
+use crds::ServiceKey;
+use crds::traffic::{PortTraffic, Traffic, TrafficCounts};
+use kube::ResourceExt;
+use serde::Serialize;
+
+use super::{AgentView, AnnouncementState, ClusterView, ServiceView};
+use crate::cluster_snapshot::ClusterSnapshot;
+use crate::render::join_first;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+#[expect(clippy::struct_field_names, reason = "the JSON keys name their unit")]
+pub struct TrafficRates {
+    pub connections_per_second: f64,
+    pub received_bits_per_second: f64,
+    pub sent_bits_per_second: f64,
+}
+
+impl TrafficRates {
+    #[expect(clippy::cast_precision_loss, reason = "rates are rounded")]
+    pub(crate) fn new(counts: TrafficCounts, seconds: f64) -> Self {
+        let rate = |count: u64| count as f64 / seconds.max(1.0);
+        Self {
+            connections_per_second: rate(counts.attempts),
+            received_bits_per_second: 8.0 * rate(counts.received_bytes),
+            sent_bits_per_second: 8.0 * rate(counts.sent_bytes),
+        }
+    }
+
+    /// Both directions together.
+    pub(crate) fn bits_per_second(self) -> f64 {
+        self.received_bits_per_second + self.sent_bits_per_second
+    }
+}
+
+impl Sum for TrafficRates {
+    fn sum<I: Iterator<Item = Self>>(rates: I) -> Self {
+        rates.fold(Self::default(), |a, b| Self {
+            connections_per_second: a.connections_per_second + b.connections_per_second,
+            received_bits_per_second: a.received_bits_per_second + b.received_bits_per_second,
+            sent_bits_per_second: a.sent_bits_per_second + b.sent_bits_per_second,
+        })
+    }
+}
+
+/// One Service's traffic on one node.
+#[derive(Debug)]
+pub(crate) struct NodeTraffic<'a> {
+    pub(crate) node: &'a str,
+    pub(crate) report: &'a Traffic,
+    pub(crate) ports: &'a [PortTraffic],
+}
+
+impl NodeTraffic<'_> {
+    pub(crate) fn current_rates(&self) -> TrafficRates {
+        let counts = self.ports.iter().map(|port| port.last_interval).sum();
+        TrafficRates::new(counts, self.report.last_interval_seconds)
+    }
+
+    pub(crate) fn tcp_counts(&self, period: fn(&PortTraffic) -> TrafficCounts) -> TrafficCounts {
+        self.ports
+            .iter()
+            .filter(|port| port.protocol == "TCP")
+            .map(period)
+            .sum()
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct TrafficIndex<'a> {
+    by_service: BTreeMap<&'a str, Vec<NodeTraffic<'a>>>,
+    /// The nodes that may have uncounted traffic, with the reason.
+    gaps: BTreeMap<String, String>,
+    /// The shortest time that a node's last minute covers. `None` if no node counts.
+    seconds: Option<f64>,
+}
+
+impl<'a> TrafficIndex<'a> {
+    pub(super) fn new(cluster: &'a ClusterSnapshot, agents: &BTreeMap<String, AgentView<'a>>) -> Self {
+        let mut index = Self::default();
+        for (node, state) in &cluster.program_states.agents {
+            let Some(report) = state.traffic.as_ref().filter(|report| report.unavailable.is_none()) else {
+                continue;
+            };
+            index.seconds = Some(report.last_minute_seconds.min(index.seconds.unwrap_or(f64::MAX)));
+            for ports in report.ports.chunk_by(|a, b| a.service == b.service) {
+                let Some(first) = ports.first() else { continue };
+                index
+                    .by_service
+                    .entry(&first.service)
+                    .or_default()
+                    .push(NodeTraffic { node, report, ports });
+            }
+        }
+
+        for (node, agent) in agents.iter().filter(|(_, agent)| agent.status.is_some()) {
+            index
+                .gaps
+                .extend(find_gap(cluster, node, agent).map(|reason| (node.clone(), reason)));
+        }
+        index
+    }
+}
+
+fn find_gap(cluster: &ClusterSnapshot, node: &str, agent: &AgentView<'_>) -> Option<String> {
+    let states = &cluster.program_states;
+    let Some(state) = states.agents.get(node) else {
+        let pod = agent.pod.map(ResourceExt::name_any).unwrap_or_default();
+        let reason = match states.failures.iter().find(|(_, pods)| pods.contains(&pod)) {
+            Some((reason, _)) => reason,
+            None if cluster.was_read("pods") => "no running Pod was found",
+            None => "the Pods can't be listed",
+        };
+        return Some(format!("cannot read the agent's state: {reason}"));
+    };
+
+    let reason = match &state.traffic {
+        None => "the agent is older than 0.8",
+        Some(Traffic {
+            unavailable: Some(reason),
+            ..
+        }) => reason,
+        Some(report) if report.limit_reached => "the limit of counted ports is reached",
+        Some(_) if state.watch_problem.is_some() => "the agent may not know new Services",
+        Some(_) => return None,
+    };
+    Some(reason.to_owned())
+}
+
+impl ClusterView<'_> {
+    /// The nodes on which a Service had traffic in the last minute.
+    pub(crate) fn traffic_by_node(&self, key: &ServiceKey) -> &[NodeTraffic<'_>] {
+        self.traffic
+            .by_service
+            .get(key.to_string().as_str())
+            .map_or(&[], Vec::as_slice)
+    }
+
+    /// The time for which all counting nodes report traffic. `None` if no node counts.
+    pub(crate) const fn counted_seconds(&self) -> Option<f64> {
+        self.traffic.seconds
+    }
+
+    /// Why the traffic of some nodes is missing, one sentence for each reason.
+    pub(crate) fn traffic_gaps(&self) -> Vec<String> {
+        if !self.cluster.has_agents() {
+            return vec!["not available: the installation has no agents".to_owned()];
+        }
+        self.describe_gaps(|node| self.counted_seconds().is_none() || self.may_serve_traffic(node))
+    }
+
+    /// The same for the nodes that may serve a Service.
+    pub(crate) fn service_traffic_gaps(&self, key: &ServiceKey, managed: &ServiceView<'_>) -> Vec<String> {
+        let service = self.announced_service(key);
+        if service.is_some_and(|service| service.has_other_proxy) {
+            return vec!["not available: kube-proxy doesn't handle this Service".to_owned()];
+        }
+        if self.counted_seconds().is_none() {
+            return self.traffic_gaps();
+        }
+
+        let announcements = || managed.vips.iter().map(|vip| &vip.announcement);
+        let is_local = announcements().all(|state| matches!(state, AnnouncementState::Local { .. }));
+        // With DSR, the Pods' nodes serve connections. With source ranges, any node can.
+        let is_backend = |node: &str| service.is_none_or(|service| service.is_restricted || service.has_pod_on(node));
+        self.describe_gaps(|node| {
+            announcements().any(|state| state.owner() == Some(node))
+                || (!is_local || is_backend(node)) && self.may_serve_traffic(node)
+        })
+    }
+
+    /// A node keeps serving while its agent is down, and serves open connections while it's drained.
+    fn may_serve_traffic(&self, node: &str) -> bool {
+        self.agents.get(node).is_some_and(|agent| {
+            let is_selected = agent
+                .status
+                .is_some_and(|status| !status.interfaces.is_empty() || status.routed > 0);
+            is_selected && !agent.is_removed && !agent.is_node_down()
+        })
+    }
+
+    fn describe_gaps(&self, is_relevant: impl Fn(&str) -> bool) -> Vec<String> {
+        let mut by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for (node, reason) in self.traffic.gaps.iter().filter(|(node, _)| is_relevant(node)) {
+            by_reason.entry(reason).or_default().push(node);
+        }
+        by_reason
+            .into_iter()
+            .map(|(reason, nodes)| format!("not available on {}: {reason}", join_first(nodes, 3, ", ")))
+            .collect()
+    }
+}

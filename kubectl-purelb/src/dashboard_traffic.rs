@@ -1,0 +1,78 @@
+//! The current traffic of each Service, for `ui` and `top`.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use crate::cluster_view::ClusterView;
+pub use crate::cluster_view::traffic::TrafficRates;
+use crate::dashboard_data::{MAX_VIPS, truncate_text};
+use crate::finding;
+
+/// Entries in `nodes` of all Services together. The busiest Services get them first.
+const MAX_NODE_RATES: usize = 5_000;
+const MAX_GAPS: usize = 8;
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub struct DashboardTraffic {
+    /// By `namespace/name`. Empty if no node counts.
+    pub services: BTreeMap<String, ServiceTraffic>,
+    /// Why the traffic of some nodes is missing.
+    pub gaps: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ServiceTraffic {
+    /// `None` if nothing was counted, but a node that doesn't count may have had traffic.
+    pub rates: Option<TrafficRates>,
+    /// Whether the real rates may be higher.
+    pub is_partial: bool,
+    pub is_failing: bool,
+    pub nodes: BTreeMap<String, TrafficRates>,
+}
+
+pub(crate) fn build_traffic(view: &ClusterView<'_>) -> DashboardTraffic {
+    let mut traffic = DashboardTraffic {
+        gaps: view
+            .traffic_gaps()
+            .into_iter()
+            .take(MAX_GAPS)
+            .map(truncate_text)
+            .collect(),
+        services: BTreeMap::new(),
+    };
+    if view.counted_seconds().is_none() {
+        return traffic;
+    }
+
+    let mut services = Vec::new();
+    for (key, managed) in view.services.iter().filter(|(_, managed)| !managed.vips.is_empty()) {
+        let nodes: BTreeMap<String, TrafficRates> = view
+            .traffic_by_node(key)
+            .iter()
+            .map(|traffic| (traffic.node.to_owned(), traffic.current_rates()))
+            .filter(|(_, rates)| rates.bits_per_second() > 0.0)
+            .collect();
+        let is_partial = !view.service_traffic_gaps(key, managed).is_empty();
+        let service = ServiceTraffic {
+            rates: (!is_partial || !nodes.is_empty()).then(|| nodes.values().copied().sum()),
+            is_partial,
+            is_failing: finding::check_traffic(view, key).is_some(),
+            nodes,
+        };
+        services.push((key.to_string(), service));
+    }
+
+    let bandwidth = |service: &ServiceTraffic| service.rates.unwrap_or_default().bits_per_second();
+    services.sort_by(|(_, a), (_, b)| bandwidth(b).total_cmp(&bandwidth(a)));
+    let mut node_rates = 0;
+    for (name, mut service) in services.into_iter().take(MAX_VIPS) {
+        node_rates += service.nodes.len();
+        if node_rates > MAX_NODE_RATES {
+            service.nodes.clear();
+        }
+        traffic.services.insert(name, service);
+    }
+    traffic
+}

@@ -1,0 +1,134 @@
+//! Reads the agents' traffic in the background, so that an unreachable node delays nothing else in `ui` and `top`.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::time::Duration;
+
+use crds::state::AgentState;
+use futures::future::join_all;
+use k8s_openapi::api::core::v1::Pod;
+use kube::{Client, ResourceExt};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::cluster_snapshot::{ClusterSnapshot, StateResponses};
+use crate::state_fetcher::{fetch_states, is_running_program};
+
+/// A little less than the agents' own interval.
+const MIN_POLL_INTERVAL: Duration = Duration::from_secs(4);
+/// Limits the load on the API server of a large cluster.
+const INTERVAL_PER_AGENT: Duration = Duration::from_millis(100);
+/// While no agent answers, for example because the user lacks the permission.
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// How long a snapshot waits for new responses before it uses the previous ones.
+const RESPONSE_WAIT: Duration = Duration::from_millis(200);
+/// A slower agent's previous response is dropped. If its node has died, other nodes now count that traffic.
+const MAX_RESPONSE_TIME: Duration = Duration::from_millis(1500);
+/// Time between the requests of one poll.
+const REQUEST_SPACING: Duration = Duration::from_millis(25);
+/// If a poll is this late, the previous responses are too old to show, and the snapshot waits for new ones.
+const MAX_POLL_DELAY: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Default)]
+pub(crate) struct TrafficPoller {
+    /// The latest response of each Pod.
+    responses: BTreeMap<String, watch::Sender<StateResponses>>,
+    last_poll: Option<Instant>,
+}
+
+impl TrafficPoller {
+    /// Polls the agents if that is due, and adds their latest responses to the snapshot.
+    pub(crate) async fn add_traffic(&mut self, client: &Client, cluster: &mut ClusterSnapshot) {
+        let pods: Vec<&Pod> = cluster
+            .component_pods("lbnodeagent")
+            .filter(|pod| is_running_program(pod))
+            .collect();
+        let delay = self.last_poll.map_or(Some(Duration::ZERO), |last_poll| {
+            last_poll.elapsed().checked_sub(self.poll_interval())
+        });
+        if let Some(delay) = delay {
+            let wait = if delay > MAX_POLL_DELAY {
+                MAX_RESPONSE_TIME + REQUEST_SPACING * self.agent_count()
+            } else {
+                RESPONSE_WAIT
+            };
+            let _ = timeout(wait, join_all(self.start_requests(client, &pods))).await;
+        }
+
+        let mut states = StateResponses {
+            is_optional: true,
+            ..StateResponses::default()
+        };
+        for pod in pods.iter().map(|pod| pod.name_any()) {
+            let response = self
+                .responses
+                .get(&pod)
+                .map(|latest| latest.borrow().clone())
+                .unwrap_or_default();
+            if response.agents.is_empty() {
+                let reason = response
+                    .failures
+                    .into_keys()
+                    .next()
+                    .unwrap_or_else(|| "no answer yet".to_owned());
+                states.failures.entry(reason).or_default().push(pod);
+            }
+            states.agents.extend(response.agents);
+        }
+        cluster.program_states = states;
+    }
+
+    fn agent_count(&self) -> u32 {
+        u32::try_from(self.responses.len()).unwrap_or(u32::MAX)
+    }
+
+    fn poll_interval(&self) -> Duration {
+        let agents = self.agent_count();
+        let have_all_failed = agents > 0
+            && self
+                .responses
+                .values()
+                .all(|latest| !latest.borrow().failures.is_empty());
+        (INTERVAL_PER_AGENT * agents).max(if have_all_failed {
+            RETRY_INTERVAL
+        } else {
+            MIN_POLL_INTERVAL
+        })
+    }
+
+    fn start_requests(&mut self, client: &Client, pods: &[&Pod]) -> Vec<JoinHandle<()>> {
+        self.last_poll = Some(Instant::now());
+        let mut previous = std::mem::take(&mut self.responses);
+        let mut requests = Vec::new();
+        for (index, pod) in (0_u32..).zip(pods) {
+            let latest = previous.remove(&pod.name_any()).unwrap_or_default();
+            self.responses.insert(pod.name_any(), latest.clone());
+            let (client, pod) = (client.clone(), (*pod).clone());
+            requests.push(tokio::spawn(async move {
+                sleep(REQUEST_SPACING * index).await;
+                let mut request = pin!(fetch_traffic(&client, pod));
+                if let Ok(response) = timeout(MAX_RESPONSE_TIME, &mut request).await {
+                    latest.send_replace(response);
+                } else {
+                    latest.send_modify(|previous| previous.agents.clear());
+                    latest.send_replace(request.await);
+                }
+            }));
+        }
+        requests
+    }
+}
+
+/// Drops the owners and standbys of the state, which could contradict a newer snapshot.
+async fn fetch_traffic(client: &Client, pod: Pod) -> StateResponses {
+    let mut response = fetch_states(client, &[pod]).await;
+    for state in response.agents.values_mut() {
+        *state = AgentState {
+            traffic: state.traffic.take(),
+            watch_problem: state.watch_problem.take(),
+            ..AgentState::default()
+        };
+    }
+    response
+}

@@ -1,0 +1,142 @@
+// The Traffic section. The server appends this file to page.js.
+
+const GRAPH = { width: 600, height: 36, minMs: 60_000, maxMs: 300_000 };
+const MIN_SAMPLE_MS = 3_000;
+/** A longer time without data is hatched in the graph. */
+const MAX_SAMPLE_MS = 30_000;
+const COLLAPSED_TRAFFIC_ROWS = 8;
+const MAX_SHARES = 6;
+/** Shared by all samples without traffic, to save memory. */
+const IDLE_SERVICE = { rates: null, nodes: {} };
+
+/** The rates since the page was opened, the oldest first. */
+let trafficSamples = [];
+let showsAllTraffic = false;
+
+function recordTraffic() {
+  const time = millis(page.time);
+  if (time - (trafficSamples.at(-1)?.time ?? -Infinity) < MIN_SAMPLE_MS) return;
+  const counted = Object.entries(page.traffic.services)
+    .filter(([, service]) => service.rates)
+    .map(([name, service]) => [name, bandwidth(service.rates) > 0 ? service : IDLE_SERVICE]);
+  trafficSamples = trafficSamples.filter((sample) => time - sample.time < GRAPH.maxMs);
+  trafficSamples.push({ time, services: new Map(counted) });
+}
+
+const bandwidth = (rates) => (rates ? rates.receivedBitsPerSecond + rates.sentBitsPerSecond : 0);
+const connectionRate = (rates) => rates?.connectionsPerSecond ?? 0;
+
+function formatRate(rate, unit) {
+  const power = Math.min(3, Math.floor(Math.log10(Math.max(rate, 1)) / 3));
+  const scaled = rate / 1000 ** power;
+  return `${scaled.toFixed(scaled > 0 && scaled < 10 ? 1 : 0)} ${["", "k", "M", "G"][power]}${unit}`.trim();
+}
+
+/** One bar for each sample, stacked by node. */
+function trafficGraph(name, measure, spanMs) {
+  const end = trafficSamples.at(-1).time;
+  const x = (time) => Math.max(0, GRAPH.width * (1 - (end - time) / spanMs));
+  const peak = Math.max(...trafficSamples.map((sample) => measure(sample.services.get(name)?.rates))) || 1;
+
+  const paths = new Map();
+  let counted = "";
+  trafficSamples.forEach((sample, index) => {
+    const service = sample.services.get(name);
+    if (!service) return;
+    const start = Math.max(trafficSamples[index - 1]?.time ?? sample.time - MIN_SAMPLE_MS, sample.time - MAX_SAMPLE_MS);
+    counted += `M${x(start)} 0H${x(sample.time)}V${GRAPH.height}H${x(start)}z`;
+    if (service === IDLE_SERVICE) return;
+
+    const nodes = Object.entries(service.nodes);
+    let y = GRAPH.height;
+    for (const [node, rates] of nodes.length ? nodes : [["all nodes", service.rates]]) {
+      const height = (GRAPH.height * measure(rates)) / peak;
+      paths.set(node, `${paths.get(node) ?? ""}M${x(start)} ${y}v${-height}H${x(sample.time)}V${y}z`);
+      y -= height;
+    }
+  });
+
+  return svgEl(
+    "svg",
+    { class: "graph", viewBox: `0 0 ${GRAPH.width} ${GRAPH.height}`, preserveAspectRatio: "none", "aria-hidden": "true" },
+    svgEl("title", {}, "Hatched periods have no data"),
+    svgEl("path", { class: "counted", d: counted }),
+    [...paths].map(([node, d]) => svgEl("path", { class: nodeColorClass(node), d }, svgEl("title", {}, node))),
+  );
+}
+
+function nodeShares(service, measure) {
+  const nodes = Object.entries(service.nodes).filter(([, rates]) => measure(rates) > 0);
+  if (nodes.length > MAX_SHARES) nodes.sort(([, a], [, b]) => measure(b) - measure(a));
+  const share = ([node, rates]) =>
+    el(
+      "span",
+      { class: "share said", title: node },
+      svgEl("svg", { width: 9, height: 9 }, svgEl("rect", { class: nodeColorClass(node), width: 9, height: 9 })),
+      ` ${shortNodeName(node)} ${Math.round((100 * measure(rates)) / measure(service.rates))}%`,
+    );
+  return [nodes.slice(0, MAX_SHARES).map(share), nodes.length > MAX_SHARES && `${nodes.length - MAX_SHARES} more`];
+}
+
+function trafficCells(name, service, measure, spanMs) {
+  const rateCell = (rate, unit) => {
+    const text = service.isPartial && !rate ? "not available" : `${service.isPartial ? "≥ " : ""}${formatRate(rate, unit)}`;
+    return el("td", { class: rate ? "number" : "number quiet" }, text);
+  };
+  return [
+    el(
+      "td",
+      { class: "said" },
+      button(`t-${name}`, name, () => explain(name)),
+      service.isFailing && el("span", { class: "pill error" }, "connections fail"),
+    ),
+    rateCell(service.rates?.connectionsPerSecond, ""),
+    rateCell(service.rates?.receivedBitsPerSecond, "bit/s"),
+    rateCell(service.rates?.sentBitsPerSecond, "bit/s"),
+    el("td", { class: "history" }, trafficGraph(name, measure, spanMs)),
+    el("td", {}, nodeShares(service, measure)),
+  ];
+}
+
+function renderTraffic() {
+  recordTraffic();
+  const unit = byId("measure").value;
+  if (isUpToDate("traffic", page.traffic, trafficSamples.at(-1).time, filter, unit, showsAllTraffic)) return;
+
+  // Sorting by the whole graph keeps the rows in place.
+  const measure = unit === "bits" ? bandwidth : connectionRate;
+  const total = (name) => trafficSamples.reduce((sum, sample) => sum + measure(sample.services.get(name)?.rates), 0);
+  const matching = new Set(page.vips.filter(matchesFilter).flatMap((vip) => vip.services));
+  const rows = Object.entries(page.traffic.services)
+    .filter(([name, { nodes }]) => name.includes(filter) || matching.has(name) || Object.keys(nodes).some(nodeMatchesFilter))
+    .map(([name, service]) => ({ name, service, total: total(name) }))
+    .sort((a, b) => b.service.isFailing - a.service.isFailing || b.total - a.total);
+  const shown = rows.slice(0, showsAllTraffic ? MAX_TABLE_ROWS : COLLAPSED_TRAFFIC_ROWS);
+
+  const spanMs = Math.max(GRAPH.minMs, trafficSamples.at(-1).time - trafficSamples[0].time);
+  const period = spanMs < 120_000 ? `${Math.round(spanMs / 1000)} s` : `${Math.round(spanMs / 60_000)} minutes`;
+  const heading = (text, kind) => el("th", { scope: "col", class: kind }, text);
+  const headings = [
+    heading("Service"),
+    ["connections/s", "in", "out"].map((text) => heading(text, "number")),
+    heading(`last ${period}`, "history"),
+    heading("by node"),
+  ];
+  const toggleRows = () => {
+    showsAllTraffic = !showsAllTraffic;
+    renderTraffic();
+  };
+
+  const cells = shown.map(({ name, service }) => trafficCells(name, service, measure, spanMs));
+  byId("measure").parentElement.hidden = rows.length === 0;
+  replaceContent(
+    byId("traffic").querySelector(".body"),
+    rows.length ? table(headings, cells) : page.traffic.gaps.length === 0 && quietText("No Services to show."),
+    rows.length > COLLAPSED_TRAFFIC_ROWS &&
+      button("more-traffic", showsAllTraffic ? "show fewer" : `show ${rows.length - shown.length} more`, toggleRows),
+    showsAllTraffic && rows.length > shown.length && quietText(`${rows.length - shown.length} more: filter to see them`),
+    page.traffic.gaps.map((gap) => el("p", { class: "quiet said" }, `Traffic counters are ${gap}.`)),
+  );
+}
+
+byId("measure").addEventListener("change", renderTraffic);
