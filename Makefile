@@ -445,8 +445,9 @@ bench-scale: kubernetes ## Measure processor time and memory with many Services 
 	programs=$(image_programs); PURELB_BIN_DIR=$$programs target/debug/bench-scale $(if $(LOCAL),--local) \
 	  --services $(or $(SERVICES),10000) --nodes $(or $(NODES),3) --aggregation $(or $(AGGREGATION),/32)
 
-bench-load: needs-load kubernetes ## Measure short connections from wrk to nginx, with the default and with plain layer 2 (5 minutes)
-	e2e/labs --ignored --nocapture forwarding::load_benchmark
+bench-load: needs-load kubernetes ## Measure short connections from wrk to nginx, with the default and with plain layer 2, and the cost of counting them (15 minutes)
+	e2e/labs --ignored --nocapture --test-threads 1 forwarding::load_benchmark
+	cargo test $(filter-out --test simulation,$(optimised)) --test traffic -- --ignored --nocapture
 
 bench-failover: needs-failover kubernetes ## Measure the outage of an address, and compare it with the last release and keepalived (ROUNDS=20)
 	@e2e/released/build >/dev/null

@@ -42,6 +42,12 @@ pub struct ProductProcesses {
     pub agents: BTreeMap<String, Process>,
 }
 
+impl ProductProcesses {
+    pub fn agent(&self, node: &str) -> Result<&Process> {
+        self.agents.get(node).with_context(|| format!("{node} has no agent"))
+    }
+}
+
 fn install_manifest() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("install.yaml")
 }

@@ -153,6 +153,8 @@ fn check_platform(title: &str, plugin: CniPlugin, proxy: ProxyMode) -> Result<()
 async fn run_steps(site: &mut CniSite<'_>) {
     site.run_step("new connections", reachability::check_new_connections)
         .await;
+    site.run_step("traffic counters", reachability::check_traffic_counters)
+        .await;
     site.run_step("node's ports", reachability::check_node_ports).await;
     site.run_step("agent restart", disruptions::check_agent_restart).await;
     site.run_step("agent kill", disruptions::check_agent_kill).await;

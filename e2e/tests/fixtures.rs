@@ -8,6 +8,7 @@ mod network;
 mod prometheus;
 mod service_client;
 mod timeouts;
+mod traffic_counters;
 
 pub(crate) use cluster::{
     check_owner_stays, dedicated_one_node, options_with_nodes, options_with_proxy, proxy_kubeconfig, start_api_proxy,
@@ -31,3 +32,4 @@ pub(crate) use service_client::{ServiceClient, allocated_condition, ingress_ips}
 pub(crate) use timeouts::{
     LONG_TIMEOUT, MAX_FAILOVER_TIME, PROBE_INTERVAL, PROBE_MARGIN, SHORT_TIMEOUT, VERY_LONG_TIMEOUT, WAIT_TIMEOUT,
 };
+pub(crate) use traffic_counters::{TrafficCounters, expose_agent_state};

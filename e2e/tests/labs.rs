@@ -63,6 +63,7 @@ mod routing;
 mod security;
 mod small_clusters;
 mod subnets;
+mod traffic;
 mod ui;
 mod unreadable;
 mod upgrade;

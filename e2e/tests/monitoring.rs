@@ -18,9 +18,10 @@ const METRIC_CONSUMERS: [&str; 3] = [
 ];
 
 /// Files that register metrics.
-const METRIC_SOURCES: [&str; 5] = [
+const METRIC_SOURCES: [&str; 6] = [
     "allocator/src/ipam/rpc_metrics.rs",
     "allocator/src/metrics.rs",
+    "lbnodeagent/src/dataplane/traffic/metrics.rs",
     "lbnodeagent/src/report/metrics.rs",
     "lbnodeagent/src/liveness/members/counters.rs",
     "daemon/src/http.rs",

@@ -49,7 +49,7 @@ fn node_shows_vip_js(node: &str, ip: &str) -> String {
 }
 
 /// Starts the page's server and returns its URL.
-async fn start_server(lab: &Lab) -> Result<(Process, String)> {
+pub(crate) async fn start_server(lab: &Lab) -> Result<(Process, String)> {
     let server = lab.start_plugin("ui", ["ui", "--port", "0"])?;
     let url = wait_until("the URL is printed", LONG_TIMEOUT, async || {
         server.ensure_running()?;

@@ -24,8 +24,8 @@ use self::site::{
     wait_for_answers_with_each_rp_filter, wait_for_forwarding, wait_for_plugin,
 };
 use crate::fixtures::{
-    KubectlQuery, LONG_TIMEOUT, MAX_FAILOVER_TIME, PROBE_INTERVAL, PROBE_MARGIN, WAIT_TIMEOUT, get_ok, local_group,
-    merge_patch, options_with_proxy, wait_for_announced_reason, wait_for_http, wait_for_ready_agent,
+    KubectlQuery, LONG_TIMEOUT, MAX_FAILOVER_TIME, PROBE_INTERVAL, PROBE_MARGIN, TrafficCounters, WAIT_TIMEOUT, get_ok,
+    local_group, merge_patch, options_with_proxy, wait_for_announced_reason, wait_for_http, wait_for_ready_agent,
     wait_for_sole_holder,
 };
 
@@ -36,6 +36,20 @@ const LIST_ROUTING: &str = "ip rule; ip -6 rule; ip -4 route show table all prot
 
 async fn owner_of(lab: &Lab, vip: &str) -> Result<String> {
     wait_for_sole_holder(lab, vip, Some("eth1"), WAIT_TIMEOUT).await
+}
+
+#[test]
+fn traffic_is_counted() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        start_site(&lab, &group_with_gateways()).await?;
+        wait_for_answers(&lab, &CLIENTS, &VIPS).await?;
+        let counters = TrafficCounters::of_all_nodes(&lab);
+        tokio::try_join!(
+            counters.check_connections("vlan-cluster", "outside", IPV6_VIP),
+            counters.check_connections("vlan-local", "visitor", site::LOCAL_VIP),
+        )?;
+        Ok(())
+    })
 }
 
 #[test]

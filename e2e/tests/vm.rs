@@ -20,7 +20,7 @@ use e2e::{
 use serde_json::json;
 
 use crate::fixtures::{
-    KubectlQuery, VERY_LONG_TIMEOUT, dual_stack_group, exclude_node, include_node, options_with_nodes,
+    KubectlQuery, TrafficCounters, VERY_LONG_TIMEOUT, dual_stack_group, exclude_node, include_node, options_with_nodes,
     routed_dual_stack_group, wait_for_http, wait_for_next_hop_count, wait_for_sole_holder,
 };
 use crate::ports::{start_pod_for_host_port, wait_for_open_ports};
@@ -335,6 +335,24 @@ async fn check_routed_vips_return(guest: &GuestVm) -> Result<()> {
         .map(drop)
 }
 
+async fn check_traffic_counters(lab: &Lab) -> Result<()> {
+    let mut counters = TrafficCounters::of_all_nodes(lab);
+    counters.agents.push(guest_vm::IPV4);
+    let ranges = r#"{"spec": {"loadBalancerSourceRanges": ["172.31.0.0/16"]}}"#;
+    lab.kubectl(["patch", "service/routed1", "-p", ranges]).await?;
+    for (service, vip) in [
+        ("guests-pair", GUEST_VIP_PAIR[0]),
+        ("guests-pair", GUEST_VIP_PAIR[1]),
+        ("routed1", ROUTED_VIPS[0]),
+    ] {
+        let before = counters.by_node(service, "connections_answered").await?;
+        counters.check_connections(service, "outside", vip).await?;
+        let after = counters.by_node(service, "connections_answered").await?;
+        ensure!(after.last() > before.last(), "IPVS served nothing at {vip}: {after:?}");
+    }
+    Ok(())
+}
+
 #[test]
 #[ignore = "needs QEMU: make vm"]
 fn ipvs_node_serves_local_and_routed_vips() -> Result<()> {
@@ -426,6 +444,7 @@ fn ipvs_node_serves_local_and_routed_vips() -> Result<()> {
         check_host_port_leaves_services_alone(&lab, &guest).await?;
         wait_for_forwarding(&lab).await?;
         let_all_nodes_serve(&lab, &guest).await?;
+        check_traffic_counters(&lab).await?;
         check_connections_survive_moves(&lab, &guest).await?;
         check_routed_vips_return(&guest).await?;
         println!("{}", guest.run("cat /proc/uptime").await?);

@@ -11,11 +11,12 @@
 //!
 //! `release` cuts the cable with the agents of the last release and with these in turn, and prints the ratio of the
 //! medians. It fails above 1.1. `RELEASE=COMMIT` selects another release, which `e2e/released/build COMMIT` builds.
-//! `release-local` does the same for a node with 200 `Local` VIPs, and measures the last one.
+//! `release-local` does the same for a node with 200 `Local` VIPs, and measures the last one. `counting`
+//! compares these agents with and without traffic counters.
 //!
 //!     bench-failover [rounds] [scenario…]
 //!
-//! The default is 20 rounds of: cut release keepalived-0.1 keepalived-1 stop upgrade kill exclude many
+//! The default is 20 rounds of: cut release counting keepalived-0.1 keepalived-1 stop upgrade kill exclude many
 //! release-local full
 
 use std::fmt::Write as _;
@@ -99,10 +100,10 @@ impl ResultTable {
         outages.get(outages.len() / 2).copied()
     }
 
-    /// The median outage with these agents, divided by that with the release.
-    fn release_ratio(&self, scenarios: [&str; 2]) -> Option<f64> {
-        let [released, current] = scenarios.map(|scenario| self.median_outage(scenario));
-        Some(current?.div_duration_f64(released?))
+    /// The median outage of the second scenario, divided by that of the first.
+    fn median_ratio(&self, scenarios: [&str; 2]) -> Option<f64> {
+        let [baseline, current] = scenarios.map(|scenario| self.median_outage(scenario));
+        Some(current?.div_duration_f64(baseline?))
     }
 
     fn render(&self) -> Result<String> {
@@ -160,6 +161,7 @@ fn format_lost_of_sent(rounds: &[RoundResult], select: fn(&RoundResult) -> Optio
 
 const UNPLUG_SCENARIO: &str = "cable of the owner cut";
 const RELEASE_SCENARIOS: [&str; 2] = ["in turn: agents of the release", "in turn: these agents"];
+const COUNTING_SCENARIOS: [&str; 2] = ["in turn: without traffic counters", "in turn: with traffic counters"];
 const LOCAL_RELEASE_SCENARIOS: [&str; 2] = ["200 Local VIPs: the release", "200 Local VIPs: these agents"];
 
 fn main() -> Result<()> {
@@ -225,6 +227,9 @@ fn main() -> Result<()> {
                 .compare_with_release(RELEASE_SCENARIOS, VIP, rounds, &mut table)
                 .await?;
         }
+        if is_selected("counting") {
+            bench.compare_counting(rounds, &mut table).await?;
+        }
         if is_selected("many") {
             measure_many_vips(&lab, &bench.fixture, rounds.min(5), &mut table).await?;
         }
@@ -244,14 +249,14 @@ fn main() -> Result<()> {
     })?;
 
     print!("{}", table.render()?);
-    for scenarios @ [_, current] in [RELEASE_SCENARIOS, LOCAL_RELEASE_SCENARIOS] {
-        let Some(ratio) = table.release_ratio(scenarios) else {
+    for scenarios @ [baseline, current] in [RELEASE_SCENARIOS, COUNTING_SCENARIOS, LOCAL_RELEASE_SCENARIOS] {
+        let Some(ratio) = table.median_ratio(scenarios) else {
             continue;
         };
-        println!("{current}, median relative to the release: {ratio:.2}");
+        println!("{current}, median relative to \"{baseline}\": {ratio:.2}");
         ensure!(
             ratio <= MAX_RELEASE_RATIO,
-            "a failover takes longer than with the release"
+            "a failover takes longer than in \"{baseline}\""
         );
     }
     Ok(())
@@ -300,9 +305,21 @@ impl FailoverBench<'_> {
 
         for _ in 0..rounds.div_ceil(CUTS_PER_TURN.try_into()?) {
             for (scenario, version) in scenarios.into_iter().zip(&versions) {
-                self.replace_agents(version).await?;
+                self.replace_agents(version, &[]).await?;
                 tokio::time::sleep(AGENT_SETTLE_TIME).await;
                 self.measure_spread_cuts(scenario, vip, table).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn compare_counting(&mut self, rounds: usize, table: &mut ResultTable) -> Result<()> {
+        for _ in 0..rounds.div_ceil(CUTS_PER_TURN.try_into()?) {
+            for (scenario, setting) in COUNTING_SCENARIOS.into_iter().zip(["false", "true"]) {
+                self.replace_agents(&ProductVersion::current()?, &[("PURELB_COUNT_TRAFFIC", setting)])
+                    .await?;
+                tokio::time::sleep(AGENT_SETTLE_TIME).await;
+                self.measure_spread_cuts(scenario, VIP, table).await?;
             }
         }
         Ok(())
@@ -327,10 +344,13 @@ impl FailoverBench<'_> {
     }
 
     /// Replaces one agent after the other, and waits until w11 has the address again.
-    async fn replace_agents(&mut self, version: &ProductVersion) -> Result<()> {
+    async fn replace_agents(&mut self, version: &ProductVersion, environment: &[(&str, &str)]) -> Result<()> {
         for (agent, node) in self.agents.iter_mut().zip(["w11", "w12", "m"]) {
             agent.stop().await?;
-            *agent = self.lab.start_agent_version(version, node).await?;
+            *agent = self
+                .lab
+                .start_agent_version_with_env(version, node, environment)
+                .await?;
         }
         self.fixture.wait_for_owner("w11").await
     }
@@ -350,7 +370,7 @@ impl FailoverBench<'_> {
 
     async fn measure_upgrade(&mut self, table: &mut ResultTable) -> Result<()> {
         let probes = RoundProbes::start(self.lab, VIP, true).await?;
-        self.replace_agents(&ProductVersion::current()?).await?;
+        self.replace_agents(&ProductVersion::current()?, &[]).await?;
         table.add("all agents upgraded, two moves", probes.stop().await?);
         Ok(())
     }

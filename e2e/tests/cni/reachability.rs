@@ -5,12 +5,13 @@ use std::net::{IpAddr, SocketAddr};
 
 use anyhow::Result;
 use e2e::{CniPlugin, HttpSession, Lab, join_manifests, wait_until, workspace_binary};
+use futures::future::try_join_all;
 use serde_json::json;
 
 use super::site::{BGP_NODES, CniSite, NODE_PORT, OWNER, SERVICES, wait_for_attached_pods};
 use crate::fixtures::{
-    KubectlQuery, LONG_TIMEOUT, SHORT_TIMEOUT, ServiceClient, routed_dual_stack_group, wait_for_first_ingress,
-    wait_for_http, wait_for_next_hops,
+    KubectlQuery, LONG_TIMEOUT, SHORT_TIMEOUT, ServiceClient, TrafficCounters, routed_dual_stack_group,
+    wait_for_first_ingress, wait_for_http, wait_for_next_hops,
 };
 use crate::forwarding::site::ForwardingFixture;
 use crate::ports::wait_for_open_ports;
@@ -58,6 +59,23 @@ pub(super) async fn check_new_connections(site: &mut CniSite<'_>) -> Result<()> 
         counts.push(wait_for_burst(site.lab, "outside", service.routed_ip).await?);
     }
     site.report.add_service_row("New connections, routed address", counts);
+    Ok(())
+}
+
+pub(super) async fn check_traffic_counters(site: &mut CniSite<'_>) -> Result<()> {
+    let counters = TrafficCounters::of_all_nodes(site.lab);
+    if site.has_kube_proxy {
+        try_join_all(
+            SERVICES
+                .iter()
+                .map(|service| counters.check_connections(service.name, "client", service.ip)),
+        )
+        .await?;
+        site.report.add_row("Traffic counters", "match the client");
+    } else {
+        counters.wait_for_unavailable("kube-proxy wasn't found").await?;
+        site.report.add_row("Traffic counters", "not available");
+    }
     Ok(())
 }
 

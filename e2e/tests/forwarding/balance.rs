@@ -28,7 +28,7 @@ const STARTUP_WRITES: Duration = Duration::from_secs(6);
 /// A Pod on each node, named like the node, and Services whose VIPs are on w11.
 pub(super) struct BalancedSite<'a> {
     pub(super) site: ForwardingFixture<'a>,
-    product: ProductProcesses,
+    pub(super) product: ProductProcesses,
     /// IPv4 with the policy Cluster.
     pub(super) cluster: SocketAddr,
     /// IPv6 with the policy Local.

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use super::balance::BalancedSite;
 use super::flow_table::count_entries;
 use super::networks::PODS;
-use crate::fixtures::{LONG_TIMEOUT, PodShares, pod_namespace};
+use crate::fixtures::{LONG_TIMEOUT, PodShares, pod_namespace, wait_for_ready_agent};
 
 const ROUNDS: usize = 3;
 /// Longer than a closed connection stays in the table.
@@ -36,6 +36,9 @@ const MIN_CLUSTER_RATIO: f64 = 0.7;
 const MIN_LOCAL_RATIO: f64 = 0.5;
 /// Entries of all sets, for each connection per second.
 const MAX_ENTRIES_PER_RATE: f64 = 15.0;
+const COUNTING_PAIRS: usize = 11;
+/// The least share of the rate that must remain with traffic counters.
+const MIN_COUNTING_RATIO: f64 = 0.95;
 
 #[derive(Debug, Default)]
 struct RoundResult {
@@ -107,7 +110,6 @@ async fn run_wrk(lab: &Lab, server: SocketAddr) -> Result<RoundResult> {
             _ => {}
         }
     }
-    sleep(ROUND_TIME).await;
     Ok(result)
 }
 
@@ -125,17 +127,21 @@ fn report_median(name: &str, mut rounds: Vec<RoundResult>) -> Result<RoundResult
     Ok(median)
 }
 
+async fn start_site(lab: &Lab) -> Result<BalancedSite<'_>> {
+    let site = BalancedSite::start(lab).await?;
+    start_nginx(lab).await?;
+    std::fs::write(lab.host_path(WRK_SCRIPT_PATH), WRK_SCRIPT)?;
+    // wrk closes first more often if the Pod is a hop away. Without reuse, TIME_WAIT would block many of the ports
+    // that hash to the owner's peers.
+    lab.exec("client", ["sysctl", "-qw", "net.ipv4.tcp_tw_reuse=1"]).await?;
+    Ok(site)
+}
+
 #[test]
 #[ignore = "a measurement: make bench-load"]
 fn short_connections_from_wrk_to_nginx() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
-        BalancedSite::start(&lab).await?;
-        start_nginx(&lab).await?;
-        std::fs::write(lab.host_path(WRK_SCRIPT_PATH), WRK_SCRIPT)?;
-        // wrk closes first more often if the Pod is a hop away. Without reuse, TIME_WAIT would block many of the ports
-        // that hash to the owner's peers.
-        lab.exec("client", ["sysctl", "-qw", "net.ipv4.tcp_tw_reuse=1"]).await?;
-
+        start_site(&lab).await?;
         let w11 = json!({"matchLabels": {"kubernetes.io/hostname": lab.node("w11")?.name}});
         let plain = GroupManifest::local("plain", "10.31.201.0/24", "10.31.0.0/16")
             .field("directServerReturn", false)
@@ -148,7 +154,9 @@ fn short_connections_from_wrk_to_nginx() -> Result<()> {
             let (mut default_rounds, mut twin_rounds) = (Vec::new(), Vec::new());
             for _ in 0..ROUNDS {
                 default_rounds.push(run_wrk(&lab, default).await?);
+                sleep(ROUND_TIME).await;
                 twin_rounds.push(run_wrk(&lab, twin).await?);
+                sleep(ROUND_TIME).await;
             }
 
             let default = report_median(&format!("{policy}, default"), default_rounds)?;
@@ -162,6 +170,46 @@ fn short_connections_from_wrk_to_nginx() -> Result<()> {
             let is_small = f64::from(default.entries) < MAX_ENTRIES_PER_RATE * default.per_second;
             ensure!(is_small, "the table keeps closed connections");
         }
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "a measurement: make bench-load"]
+fn counting_keeps_the_connection_rate() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let BalancedSite { site, product, .. } = start_site(&lab).await?;
+        let server = create_service(&lab, "default", "Cluster", "10.31.200.31").await?;
+        let mut agents = PODS
+            .iter()
+            .map(|node| product.agent(node).cloned())
+            .collect::<Result<Vec<_>>>()?;
+        let mut measure = async |is_counting: bool| {
+            for (agent, node) in agents.iter_mut().zip(PODS) {
+                agent.kill().await?;
+                *agent = lab
+                    .start_agent_with_env(node, &[("PURELB_COUNT_TRAFFIC", &is_counting.to_string())])
+                    .await?;
+                wait_for_ready_agent(&lab, node).await?;
+            }
+            sleep(ROUND_TIME / 2).await;
+            site.wait_for_state("On").await?;
+            let tables = lab.exec("w11", ["nft", "list", "tables"]).await?;
+            ensure!(tables.contains("purelb-traffic") == is_counting, "{tables}");
+            Ok(run_wrk(&lab, server).await?.per_second)
+        };
+
+        let mut ratios = Vec::new();
+        for is_on_first in [true, false].into_iter().cycle().take(COUNTING_PAIRS) {
+            let (first, second) = (measure(is_on_first).await?, measure(!is_on_first).await?);
+            let (on, off) = if is_on_first { (first, second) } else { (second, first) };
+            println!("{on:.0} connections/s with counters, {off:.0} without");
+            ratios.push(on / off);
+        }
+        ratios.sort_by(f64::total_cmp);
+        let median = *ratios.get(COUNTING_PAIRS / 2).context("no pair")?;
+        println!("with counters: {median:.2} times the rate, the median of {ratios:.2?}");
+        ensure!(median >= MIN_COUNTING_RATIO, "counting is too expensive");
         Ok(())
     })
 }

@@ -53,7 +53,11 @@ pub(crate) async fn check_nodes_clean_after(lab: &Lab, removal: impl Future<Outp
         }
         for node in lab.nodes() {
             let tables = lab.exec(&node.ns, ["nft", "list", "tables"]).await?;
-            ensure!(!tables.contains("purelb-ports"), "{} has {tables}", node.ns);
+            ensure!(
+                !tables.contains("purelb-ports") && !tables.contains("purelb-traffic"),
+                "{} has {tables}",
+                node.ns
+            );
         }
         Ok(())
     })

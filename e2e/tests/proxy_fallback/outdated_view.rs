@@ -3,33 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use e2e::product_launcher::NAMESPACE;
 use e2e::{Lab, LabOptions, NODES, wait_until};
-use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::site::{CLUSTER_VIP, CONNECTIONS_PER_SECOND, FallbackFixture, LOCAL_VIP, SOLO_TWIN_VIP, SOLO_VIP};
-use crate::fixtures::{Clients, Load, SHORT_TIMEOUT, get_field, wait_for_check_output};
+use crate::fixtures::{Clients, Load, SHORT_TIMEOUT, expose_agent_state, get_field, wait_for_check_output};
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Creates the Pod through which the plugin reads an agent's state.
-async fn expose_agent_state(lab: &Lab, node: &str) -> Result<()> {
-    let node = lab.node(node)?;
-    let labels = json!({"app": "purelb", "component": "lbnodeagent"});
-    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "agent", "namespace": NAMESPACE, "labels": labels},
-        "spec": {"nodeName": node.name, "containers": [{"name": "lbnodeagent", "image": "lbnodeagent"}]}});
-    lab.kubectl(["delete", "daemonset", "lbnodeagent", "-n", NAMESPACE])
-        .await?;
-    lab.apply(&pod).await?;
-    lab.patch_status(
-        "pod",
-        NAMESPACE,
-        "agent",
-        json!({"phase": "Running", "podIP": node.ipv4}),
-    )
-    .await
-}
 
 #[test]
 fn kube_proxy_chooses_pods_until_the_watches_resume() -> Result<()> {
