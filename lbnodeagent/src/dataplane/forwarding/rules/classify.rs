@@ -1,0 +1,51 @@
+//! The entry of the table, which sends each packet to the chain for its flow state.
+
+use super::ChainWriter;
+use super::messages::DscpSignal;
+use super::packet::{MIN_TTL, is_from_internal_link, is_from_peer};
+use crate::dataplane::forwarding::chains::Chain::*;
+use crate::dataplane::forwarding::sets::{FLOWS_MAP, PENDING_FLOWS_MAP, REPEATED_FLOWS_MAP};
+use crate::dataplane::netfilter::expr::CmpOp::AtMost;
+use crate::dataplane::netfilter::expr::*;
+use crate::dataplane::netfilter::uapi::IPPROTO_UDP;
+
+impl ChainWriter<'_> {
+    pub(super) fn write_classify_chains(&mut self) {
+        rules! { self, Prerouting;
+            self.has_probe_source(), go_to(SendProbe);
+            self.load_backends(), go_to(Classify);
+        }
+        self.write_icmp_entry_rule();
+        rules! { self, Prerouting; is_tcp_syn_ack(), go_to(RecordPodAnswer); }
+
+        rules! { self, Classify;
+            is_from_peer(), go_to(ClassifyFromPeer);
+            self.has_any_signal(), self.set_signal(DscpSignal::None);
+            has_ct_state(CT_ESTABLISHED | CT_RELATED | CT_UNTRACKED), go_to(AcceptTracked);
+            self.compare_ttl(AtMost, MIN_TTL), go_to(ServeLocally);
+            is_tcp_without_syn(), go_to(ContinueFlow);
+            is_protocol(IPPROTO_UDP), go_to(ClassifyDatagram);
+            // The rest are SYNs. Those of Pods come by other interfaces.
+            has_ct_state(CT_INVALID), go_to(ServeLocally);
+            is_ct_confirmed(), go_to(ServeLocally);
+            is_from_internal_link(), go_to(ServeLocally);
+            self.lookup_flow(PENDING_FLOWS_MAP), go_to(ResendSyn);
+            self.lookup_flow(REPEATED_FLOWS_MAP), go_to(HandleThirdSyn);
+            go_to(BeginFlow);
+        }
+    }
+
+    /// Replaces the entry chain with one that lets new flows pass untouched. Open flows and the peers' messages about
+    /// them are handled as before.
+    pub(in crate::dataplane::forwarding) fn write_uninstalled_chain(&mut self) {
+        self.table.flush_rules(self.batch, Some(Prerouting.as_ref()));
+        rules! { self, Prerouting;
+            self.has_probe_source(), go_to(SendProbe);
+            is_tcp_without_syn(), self.load_backends(), go_to(Classify);
+            self.has_any_signal(), is_from_peer(), self.load_backends(), go_to(Classify);
+            is_protocol(IPPROTO_UDP), self.lookup_flow(FLOWS_MAP), self.load_backends(), go_to(Classify);
+            self.load_backends(), go_to(ServeLocally);
+        }
+        self.write_icmp_entry_rule();
+    }
+}

@@ -1,0 +1,85 @@
+//! Expressions that read and change the state of flows and clients.
+
+use super::ChainWriter;
+use super::priority::{delete_key, load_priority, lookup_priority, store_priority};
+use crate::dataplane::forwarding::sets::*;
+use crate::dataplane::netfilter::expr::*;
+
+/// The maps in which it can have one after its handshake.
+pub(super) const OPEN_FLOW_MAPS: [&str; 2] = [FLOWS_MAP, CLOSING_FLOWS_MAP];
+
+impl ChainWriter<'_> {
+    /// Loads the key of a flow: the client's address and port, and the port of the VIP.
+    pub(super) fn load_flow_key(&self) -> NftExpr {
+        let after_client = KEY_REG + self.table.address_registers();
+        let vip_port = self.table.load_vip_port(after_client + 1);
+        let client = self.table.load_source(KEY_REG);
+        sequence([client, load_source_port(after_client), vip_port])
+    }
+
+    /// Loads the port of the VIP from a packet to the client.
+    pub(super) fn load_reply_port_key(&self, to: Register) -> NftExpr {
+        let after_vip = to + self.table.address_registers();
+        let protocol = load_meta(after_vip, MetaKey::L4Protocol);
+        sequence([self.table.load_source(to), protocol, load_source_port(after_vip + 1)])
+    }
+
+    /// Loads the key of a flow from a packet to the client.
+    pub(super) fn load_reply_flow_key(&self) -> NftExpr {
+        let after_client = KEY_REG + self.table.address_registers();
+        let vip_port = self.load_reply_port_key(after_client + 1);
+        let client = self.table.load_destination(KEY_REG);
+        sequence([client, load_destination_port(after_client), vip_port])
+    }
+
+    /// Loads the key of a sticky client: its address, and the port of the VIP.
+    pub(super) fn load_client_key(&self) -> NftExpr {
+        let vip_port = self.table.load_vip_port(KEY_REG + self.table.address_registers());
+        sequence([self.table.load_source(KEY_REG), vip_port])
+    }
+
+    /// Works for packets in both directions, also after their translation.
+    pub(super) fn load_client_and_vip(&self) -> NftExpr {
+        let vip = load_original_destination(KEY_REG + self.table.address_registers(), self.table.family);
+        sequence([load_original_source(KEY_REG, self.table.family), vip])
+    }
+
+    pub(super) fn load_client_and_peer(&self) -> NftExpr {
+        let peer = load_priority(KEY_REG + self.table.address_registers());
+        sequence([self.table.load_source(KEY_REG), peer])
+    }
+
+    /// Sets the priority to the flow's value in a map. Matches if there is one.
+    pub(super) fn lookup_flow(&self, map: &str) -> NftExpr {
+        lookup_priority(self.load_flow_key(), map)
+    }
+
+    pub(super) fn remember_flow(&self, map: &str) -> NftExpr {
+        store_priority(self.load_flow_key(), map)
+    }
+
+    pub(super) fn forget_flow(&self, map: &str) -> NftExpr {
+        delete_key(self.load_flow_key(), map)
+    }
+
+    pub(super) fn forget_open_flow(&self) -> NftExpr {
+        sequence(OPEN_FLOW_MAPS.map(|map| self.forget_flow(map)))
+    }
+
+    /// Matches a sampled flow, and lets its client be forwarded again.
+    pub(super) fn end_sample(&self) -> NftExpr {
+        let is_sample = sequence([self.load_flow_key(), is_in_set(SAMPLED_FLOWS_SET)]);
+        let forget_sample = sequence([self.load_flow_key(), delete_from_set(SAMPLED_FLOWS_SET, None)]);
+        let client = self.table.load_source(KEY_REG);
+        let uncount_client = sequence([client, delete_from_set(COUNTED_CLIENTS_SET, None)]);
+        sequence([is_sample, forget_sample, uncount_client])
+    }
+
+    pub(super) fn remember_client(&self) -> NftExpr {
+        store_priority(self.load_client_key(), STICKY_CLIENTS_MAP)
+    }
+
+    pub(super) fn forget_client(&self) -> NftExpr {
+        delete_key(self.load_client_key(), STICKY_CLIENTS_MAP)
+    }
+}

@@ -1,0 +1,87 @@
+//! Packets from peers: forwarded packets, queries, and the answers to queries.
+
+use super::messages::DscpSignal;
+use super::packet::{MIN_TTL, load_sender};
+use super::priority::{RETURNABLE_PRIORITY, has_backends_flag, set_priority};
+use super::{ChainWriter, increment};
+use crate::dataplane::forwarding::backend_ids::BackendsId;
+use crate::dataplane::forwarding::chains::Chain::*;
+use crate::dataplane::forwarding::counters::FlowCounter;
+use crate::dataplane::forwarding::sets::*;
+use crate::dataplane::netfilter::expr::CmpOp::{AtMost, Greater};
+use crate::dataplane::netfilter::expr::*;
+use crate::dataplane::netfilter::uapi::IPPROTO_UDP;
+
+/// Connection tracking keeps open connections for longer than so many milliseconds, and closing or closed ones for at
+/// most that time (`nf_conntrack_tcp_timeout_time_wait`).
+const CLOSING_TIMEOUT_MS: u32 = 121_000;
+/// The kernel's default for a half-closed connection (`nf_conntrack_tcp_timeout_close_wait`). kube-proxy raises it to
+/// an hour, unless its `tcpCloseWaitTimeout` is 0.
+const HALF_CLOSED_TIMEOUT_MS: u32 = 60_000;
+
+impl ChainWriter<'_> {
+    pub(super) fn write_peer_reply_chains(&mut self) {
+        let is_searching = sequence([self.load_flow_key(), is_in_set(SEARCHED_FLOWS_SET), load_sender()]);
+        rules! { self, ClassifyFromPeer;
+            self.compare_ttl(AtMost, MIN_TTL), self.has_any_signal(), drop_packet();
+            self.has_signal(DscpSignal::Query), go_to(AnswerQuery);
+            self.has_signal(DscpSignal::Return), go_to(HandleReturned);
+            self.has_signal(DscpSignal::NotHere), is_searching.clone(), go_to(QueryNextPeer);
+            self.has_signal(DscpSignal::NotHere), go_to(ClearAndServe);
+            self.has_signal(DscpSignal::Here), is_tcp_with_syn(), go_to(AcceptReceipt);
+            self.has_signal(DscpSignal::Here), is_searching, go_to(RememberFoundPeer);
+            self.has_signal(DscpSignal::Here), drop_packet();
+            has_ct_state(CT_ESTABLISHED | CT_RELATED | CT_UNTRACKED), go_to(ServeLocally);
+            self.compare_ttl(AtMost, MIN_TTL), go_to(ServeLocally);
+            is_tcp_without_syn(), go_to(ReturnToSender);
+            self.is_quic_short_header(), go_to(ReturnToSender);
+            // A repeated SYN without an answer.
+            is_ct_confirmed(), is_tcp_with_syn(), jump(SendReceipt);
+            is_ct_confirmed(), go_to(ServeLocally);
+            has_backends_flag(BackendsId::REMOTE_ONLY_FLAG), go_to(ReturnToSender);
+            // Some clients give up before they repeat their SYN.
+            is_tcp_with_syn(), self.table.load_destination(KEY_REG), is_not_in_set(RESPONSIVE_VIPS_SET),
+                self.load_client_and_vip(), update_set(WATCHED_CLIENTS_SET, None);
+            is_tcp_with_syn(), self.table.load_destination(KEY_REG), is_in_set(UNRESPONSIVE_VIPS_SET),
+                jump(SendReceipt);
+            set_priority(RETURNABLE_PRIORITY), accept_packet();
+        }
+
+        self.write_rate_limit(ReturnToSender, 1);
+        rules! { self, ReturnToSender;
+            increment(FlowCounter::Answered), self.set_signal(DscpSignal::Return), load_sender(), go_to(SendToPeer);
+        }
+
+        // A peer returns a new flow if it knows no Pod for it. The flow gets one more chance.
+        rules! { self, HandleReturned;
+            has_ct_state(CT_ESTABLISHED), go_to(ClearAndServe);
+            is_tcp_without_syn(), go_to(BeginSearch);
+            self.is_quic_short_header(), go_to(BeginSearch);
+            self.end_sample();
+            self.forget_flow(FLOWS_MAP), self.forget_flow(PENDING_FLOWS_MAP), self.forget_flow(REPEATED_FLOWS_MAP),
+                self.forget_client(), self.set_signal(DscpSignal::NotHere);
+            has_backends_flag(BackendsId::REMOTE_ONLY_FLAG | BackendsId::STICKY_FLAG), go_to(BeginFlow);
+            go_to(ClearAndServe);
+        }
+
+        // A closed connection is not claimed: the client may have used its port again.
+        self.write_rate_limit(AnswerQuery, 1);
+        rules! { self, AnswerQuery;
+            increment(FlowCounter::Answered), load_sender();
+            is_protocol(IPPROTO_UDP), is_ct_confirmed(), go_to(ClaimFlow);
+            has_ct_state(CT_ESTABLISHED | CT_RELATED), compare_ct_expiration(Greater, CLOSING_TIMEOUT_MS),
+                go_to(ClaimFlow);
+            // This very packet closes the connection.
+            has_ct_state(CT_ESTABLISHED), is_tcp_fin_or_reset(), go_to(ClaimFlow);
+            // This very packet has restarted the timeout of a half-closed connection.
+            has_ct_state(CT_ESTABLISHED), compare_ct_expiration(Greater, HALF_CLOSED_TIMEOUT_MS - 100),
+                compare_ct_expiration(AtMost, HALF_CLOSED_TIMEOUT_MS), go_to(ClaimFlow);
+            self.set_signal(DscpSignal::NotHere), go_to(SendToPeer);
+        }
+
+        rules! { self, ClaimFlow;
+            self.set_signal(DscpSignal::Here), jump(CopyToPeer);
+            go_to(ClearAndServe);
+        }
+    }
+}

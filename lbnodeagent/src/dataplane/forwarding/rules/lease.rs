@@ -1,0 +1,19 @@
+//! The lease, which expires unless an agent keeps the slots and Pods up to date.
+
+use super::{ChainWriter, LEASE_PORT};
+use crate::dataplane::forwarding::chains::Chain::*;
+use crate::dataplane::forwarding::sets::LEASE_SET;
+use crate::dataplane::netfilter::expr::*;
+
+impl ChainWriter<'_> {
+    pub(super) fn write_lease_chain(&mut self) {
+        rules! { self, RenewLease;
+            is_from_link(LOOPBACK_IFINDEX), self.has_probe_source(), has_destination_port(LEASE_PORT),
+                load_meta(KEY_REG, MetaKey::EtherType), update_set(LEASE_SET, None), drop_packet();
+        }
+    }
+}
+
+pub(super) fn lacks_lease() -> NftExpr {
+    sequence([load_meta(KEY_REG, MetaKey::EtherType), is_not_in_set(LEASE_SET)])
+}

@@ -1,0 +1,83 @@
+//! The flow states *forwarded* and *closing*: later packets go to the remembered peer.
+
+use super::delivery::forward_to_peer;
+use super::flow_state::OPEN_FLOW_MAPS;
+use super::packet::is_from_internal_link;
+use super::priority::{compare_priority, has_priority_bits, is_live_peer, load_priority};
+use super::{ChainWriter, increment};
+use crate::dataplane::forwarding::backend_ids::BackendsId;
+use crate::dataplane::forwarding::chains::Chain::*;
+use crate::dataplane::forwarding::counters::FlowCounter;
+use crate::dataplane::forwarding::sets::*;
+use crate::dataplane::netfilter::expr::CmpOp::NotEqual;
+use crate::dataplane::netfilter::expr::*;
+
+/// Datagrams of unknown flows a second for which peers are queried. Further ones begin new flows.
+const MAX_SEARCHED_DATAGRAMS: u32 = 2_000;
+
+impl ChainWriter<'_> {
+    /// Packets from clients that connection tracking does not know.
+    pub(super) fn write_open_flow_chains(&mut self) {
+        rules! { self, ContinueFlow; is_tcp_fin_or_reset(), self.lookup_flow(FLOWS_MAP), jump(CloseFlow); }
+        for map in OPEN_FLOW_MAPS {
+            rules! { self, ContinueFlow;
+                self.lookup_flow(map), load_priority(VALUE_REG), update_set(map, Some(VALUE_REG)),
+                    go_to(SendToRemembered);
+            }
+        }
+        rules! { self, ContinueFlow;
+            self.lookup_flow(PENDING_FLOWS_MAP), go_to(CompleteHandshake);
+            self.lookup_flow(REPEATED_FLOWS_MAP), self.forget_flow(REPEATED_FLOWS_MAP), go_to(CompleteHandshake);
+            jump(LookupSlot);
+            compare_priority(NotEqual, 0), forward_to_peer();
+            self.load_previous_owner(), forward_to_peer();
+            go_to(BeginSearch);
+        }
+
+        rules! { self, RememberFlow;
+            is_tcp_fin_or_reset(), self.load_flow_key(), is_not_in_set(CONTESTED_FLOWS_SET), go_to(CloseFlow);
+            self.remember_flow(FLOWS_MAP), return_to_caller();
+            increment(FlowCounter::Overflowed);
+        }
+
+        // The client of a contested flow may reuse its port, and then has to reset both nodes.
+        rules! { self, CloseFlow;
+            self.load_flow_key(), is_in_set(CONTESTED_FLOWS_SET), return_to_caller();
+            self.remember_flow(CLOSING_FLOWS_MAP), self.forget_flow(FLOWS_MAP);
+        }
+
+        // SendToPeer returns if the peer is gone.
+        rules! { self, SendToRemembered;
+            increment(FlowCounter::Forwarded), jump(SendToPeer);
+            self.forget_open_flow(), go_to(BeginSearch);
+        }
+
+        // Only QUIC shows whether a datagram begins a flow.
+        rules! { self, ClassifyDatagram;
+            self.is_quic_short_header(), go_to(ContinueFlow);
+            self.lookup_flow(FLOWS_MAP), go_to(ContinueSession);
+            go_to(BeginSession);
+        }
+
+        // A client with a fixed port would keep a session alive that no longer reaches its peer.
+        rules! { self, EndUnreachableSession;
+            self.load_backends(), has_priority_bits(BackendsId::FORCED_FLAG | BackendsId::REMOTE_ONLY_FLAG, 0),
+                self.forget_flow(FLOWS_MAP), go_to(BeginSession);
+            self.lookup_flow(FLOWS_MAP);
+        }
+
+        rules! { self, ContinueSession;
+            load_priority(KEY_REG), is_in_set(UNREACHABLE_PEERS_SET), jump(EndUnreachableSession);
+            is_live_peer(), self.remember_flow(FLOWS_MAP), forward_to_peer();
+            self.forget_flow(FLOWS_MAP), self.load_backends(), go_to(BeginSession);
+        }
+
+        rules! { self, BeginSession;
+            is_ct_confirmed(), go_to(ServeLocally);
+            is_from_internal_link(), go_to(ServeLocally);
+            self.table.load_destination(KEY_REG), is_not_in_set(MOVED_VIPS_SET), go_to(BeginFlow);
+            exceeds_packet_rate(MAX_SEARCHED_DATAGRAMS), go_to(BeginFlow);
+            increment(FlowCounter::Searched), go_to(BeginSearch);
+        }
+    }
+}

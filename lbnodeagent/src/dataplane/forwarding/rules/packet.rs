@@ -1,0 +1,72 @@
+//! Expressions for a packet's origin and headers.
+
+use crds::Family;
+
+use super::ChainWriter;
+use super::priority::lookup_priority;
+use crate::dataplane::forwarding::sets::*;
+use crate::dataplane::netfilter::expr::CmpOp::Equal;
+use crate::dataplane::netfilter::expr::PacketHeader::{Link, Network, Transport};
+use crate::dataplane::netfilter::expr::*;
+use crate::dataplane::netfilter::uapi::{ARPHRD_ETHER, IPPROTO_UDP};
+
+/// Packets with a TTL up to this are not forwarded: 0 would wrap around to 255.
+pub(super) const MIN_TTL: u8 = 5;
+/// The TTL at the start of a search. Each peer takes two. It is below 254, which proves to some protocols that a packet
+/// was not routed.
+pub(super) const SEARCH_TTL: u8 = 250;
+/// Offsets in the TCP header (RFC 9293).
+pub(super) const TCP_SEQUENCE_OFFSET: u32 = 4;
+pub(super) const TCP_ACK_NUMBER_OFFSET: u32 = 8;
+
+impl ChainWriter<'_> {
+    pub(super) fn compare_ttl(&self, op: CmpOp, ttl: u8) -> NftExpr {
+        self.table.compare_ttl(SCRATCH_REG, op, ttl)
+    }
+
+    /// IPv4's checksum is corrected by words, so there this writes the byte after the TTL too.
+    pub(super) fn set_ttl(&self, ttl: u8) -> NftExpr {
+        match self.table.family {
+            Family::V4 => self.rewrite_header(8, [0, 0xff], [ttl, 0]),
+            Family::V6 => sequence([
+                load_constant(SCRATCH_REG, &[ttl]),
+                write_ip_header(SCRATCH_REG, Family::V6, 7, 1),
+            ]),
+        }
+    }
+
+    /// Changes two bytes of the IP header: keeps the bits of `mask`, and then inverts `bits`.
+    pub(super) fn rewrite_header(&self, offset: u32, mask: [u8; 2], bits: [u8; 2]) -> NftExpr {
+        let read = load_payload(SCRATCH_REG, Network, offset, 2);
+        let write = write_ip_header(SCRATCH_REG, self.table.family, offset, 2);
+        sequence([read, bitwise(SCRATCH_REG, &mask, &bits), write])
+    }
+
+    /// Matches a datagram of QUIC with a short header, which is not the first one (RFC 9000 section 17.3.1).
+    pub(super) fn is_quic_short_header(&self) -> NftExpr {
+        let port = load_destination_port(KEY_REG + self.table.address_registers());
+        let is_quic = sequence([self.table.load_destination(KEY_REG), port, is_in_set(QUIC_PORTS_SET)]);
+        let first_byte = load_payload(SCRATCH_REG, Transport, 8, 1);
+        let is_short = compare_masked([0xc0], Equal, [0x40]);
+        sequence([is_protocol(IPPROTO_UDP), is_quic, first_byte, is_short])
+    }
+}
+
+pub(super) fn is_from_internal_link() -> NftExpr {
+    let link = load_meta(KEY_REG, MetaKey::InputInterface);
+    sequence([link, is_not_in_set(EXTERNAL_LINKS_SET)])
+}
+
+fn load_source_mac() -> NftExpr {
+    load_payload(KEY_REG, Link, 6, 6)
+}
+
+/// Sets the priority to the peer that sent the packet.
+pub(super) fn load_sender() -> NftExpr {
+    lookup_priority(load_source_mac(), PEERS_BY_MAC_MAP)
+}
+
+pub(super) fn is_from_peer() -> NftExpr {
+    let is_ethernet = has_meta(SCRATCH_REG, MetaKey::InputInterfaceType, &ARPHRD_ETHER.to_ne_bytes());
+    sequence([is_ethernet, load_source_mac(), is_in_set(PEER_MACS_SET)])
+}

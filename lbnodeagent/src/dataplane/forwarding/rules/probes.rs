@@ -1,0 +1,78 @@
+//! The agent's probes of the hops to its peers, and of its node's firewall.
+
+use super::messages::DscpSignal;
+use super::packet::{TCP_ACK_NUMBER_OFFSET, TCP_SEQUENCE_OFFSET, is_from_peer, load_sender};
+use super::priority::{load_priority, set_priority};
+use super::{ChainWriter, PROBE_TTL, increment, probe_source};
+use crate::dataplane::forwarding::chains::Chain::*;
+use crate::dataplane::forwarding::counters::FlowCounter;
+use crate::dataplane::forwarding::sets::{EXTERNAL_LINKS_SET, PROBE_ECHOES_MAP, VIPS_SET};
+use crate::dataplane::netfilter::expr::CmpOp::Equal;
+use crate::dataplane::netfilter::expr::PacketHeader::Transport;
+use crate::dataplane::netfilter::expr::*;
+use crate::dataplane::netfilter::table::address_bytes;
+use crate::dataplane::netfilter::uapi::IPPROTO_TCP;
+
+impl ChainWriter<'_> {
+    /// Counters around the node's firewall. Its probes have the number of no peer.
+    pub(super) fn write_firewall_chains(&mut self) {
+        let has_no_peer = has_payload(KEY_REG, Transport, TCP_SEQUENCE_OFFSET, &[0; 4]);
+        let is_probe = sequence([is_from_link(LOOPBACK_IFINDEX), self.has_probe_source(), has_no_peer]);
+        rules! { self, SendProbe; is_probe.clone(), accept_packet(); }
+
+        // A firewall that drops all clients may still pass whatever Pods and containers send, even to a VIP.
+        let is_new_client = sequence([
+            has_ct_state(CT_NEW),
+            load_meta(KEY_REG, MetaKey::InputInterface),
+            is_in_set(EXTERNAL_LINKS_SET),
+            load_original_destination(KEY_REG, self.table.family),
+            is_in_set(VIPS_SET),
+        ]);
+        rules! { self, BeforeFirewall;
+            is_probe.clone(), increment(FlowCounter::ProbeBeforeFirewall), accept_packet();
+            is_new_client.clone(), increment(FlowCounter::BeforeFirewall);
+        }
+        rules! { self, AfterFirewall;
+            is_probe, increment(FlowCounter::ProbeAfterFirewall), drop_packet();
+            is_new_client, increment(FlowCounter::AfterFirewall);
+        }
+    }
+
+    /// Forwards the agent's probes, returns those of peers, and records the local ones that have come back. The TTL
+    /// distinguishes them, since a switch may have rewritten the DSCP.
+    pub(super) fn write_probe_chains(&mut self) {
+        let is_local = is_from_link(LOOPBACK_IFINDEX);
+        rules! { self, SendProbe;
+            is_local, is_protocol(IPPROTO_TCP), self.set_signal(DscpSignal::Query), jump(CopyProbe);
+            is_from_peer(), is_protocol(IPPROTO_TCP), jump(AnswerProbe);
+            drop_packet();
+        }
+
+        let is_request = self.compare_ttl(Equal, PROBE_TTL - 1);
+        let is_echo = self.compare_ttl(Equal, PROBE_TTL - 2);
+        let window = load_payload(KEY_REG + 2, Transport, 14, 2);
+        let echo = sequence([load_probe_hop(), window, load_priority(VALUE_REG)]);
+        self.write_rate_limit(AnswerProbe, 1);
+        rules! { self, AnswerProbe;
+            is_request.clone(), self.has_signal(DscpSignal::Query), self.set_signal(DscpSignal::NotHere),
+                load_sender(), go_to(SendToPeer);
+            is_request, self.set_signal(DscpSignal::None), load_sender(), go_to(SendToPeer);
+            // A peer without a table routes the packet back unchanged.
+            self.has_signal(DscpSignal::Query), drop_packet();
+            set_priority(0);
+            self.has_signal(DscpSignal::NotHere), set_priority(1);
+            is_echo, is_protocol(IPPROTO_TCP), echo, update_set(PROBE_ECHOES_MAP, Some(VALUE_REG));
+        }
+    }
+
+    pub(super) fn has_probe_source(&self) -> NftExpr {
+        let address = address_bytes(probe_source(self.table.family));
+        sequence([self.table.load_source(KEY_REG), compare(KEY_REG, Equal, &address)])
+    }
+}
+
+/// Loads the key of a probe's hop. It has the link in its acknowledgement number, and the peer in its sequence number.
+pub(super) fn load_probe_hop() -> NftExpr {
+    let link = load_payload(KEY_REG, Transport, TCP_ACK_NUMBER_OFFSET, 4);
+    sequence([link, load_payload(KEY_REG + 1, Transport, TCP_SEQUENCE_OFFSET, 4)])
+}

@@ -1,0 +1,58 @@
+//! Receipts, with which a peer reports that it has delivered a SYN to a slow Pod.
+
+use super::messages::{DscpSignal, MAX_GRO_PACKET_BYTES, MAX_RETURNED_BYTES, MAX_RETURNED_PACKETS};
+use super::packet::load_sender;
+use super::priority::has_backends_flag;
+use super::{ChainWriter, increment};
+use crate::dataplane::forwarding::backend_ids::BackendsId;
+use crate::dataplane::forwarding::chains::Chain::*;
+use crate::dataplane::forwarding::counters::FlowCounter;
+use crate::dataplane::forwarding::sets::*;
+use crate::dataplane::netfilter::expr::*;
+
+impl ChainWriter<'_> {
+    /// Distinguishes a Pod that does not answer from a network that loses packets. A SYN counts as delivered after the
+    /// node's firewall, and an answer counts before it, so a firewall's drops are never blamed on the Pod.
+    pub(super) fn write_slow_pod_chains(&mut self) {
+        rules! { self, Input; is_tcp_with_syn(), go_to(RecordPodSyn); }
+        rules! { self, Output; is_tcp_syn_ack(), go_to(RecordPodAnswer); }
+
+        // The node's own clients prove nothing, because kube-proxy may give them a Pod on another node.
+        let load_watched_vip = sequence([
+            self.load_client_and_vip(),
+            is_in_set(WATCHED_CLIENTS_SET),
+            load_original_destination(KEY_REG, self.table.family),
+        ]);
+        rules! { self, RecordPodSyn;
+            has_ct_state(CT_NEW), load_watched_vip.clone(), is_not_in_set(RESPONSIVE_VIPS_SET),
+                update_set(UNRESPONSIVE_VIPS_SET, None);
+        }
+        rules! { self, RecordPodAnswer;
+            has_ct_state(CT_ESTABLISHED), load_watched_vip, update_set(RESPONSIVE_VIPS_SET, None),
+                delete_from_set(UNRESPONSIVE_VIPS_SET, None);
+        }
+
+        rules! { self, SendReceipt;
+            // These ports need no evidence, and may be used where a receipt would lose its DSCP and look like a new SYN.
+            has_backends_flag(BackendsId::FORCED_FLAG), return_to_caller();
+            exceeds_packet_rate(MAX_RETURNED_PACKETS), return_to_caller();
+            exceeds_byte_rate(MAX_RETURNED_BYTES, MAX_GRO_PACKET_BYTES), return_to_caller();
+            // Without a route to the client, a Pod in the host network cannot answer. That is a network fault.
+            has_route_to_source(), load_sender(), self.set_signal(DscpSignal::Here), jump(CopyToPeer);
+            self.has_any_signal(), self.set_signal(DscpSignal::None);
+        }
+
+        // The repeated SYN that this receipt is for may just have started a fallback.
+        rules! { self, AcceptReceipt;
+            self.lacks_receipt(), self.lookup_flow(REPEATED_FLOWS_MAP), self.table.load_source(KEY_REG),
+                delete_from_set(FALLBACK_CLIENTS_SET, None);
+            increment(FlowCounter::Delivered), self.load_flow_key(), update_set(DELIVERED_FLOWS_SET, None);
+            self.end_sample(), increment(FlowCounter::SampledDelivered);
+            drop_packet();
+        }
+    }
+
+    pub(super) fn lacks_receipt(&self) -> NftExpr {
+        sequence([self.load_flow_key(), is_not_in_set(DELIVERED_FLOWS_SET)])
+    }
+}

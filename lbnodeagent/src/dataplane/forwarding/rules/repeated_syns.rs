@@ -1,0 +1,155 @@
+//! The flow states *repeated* and *contested*: the client has repeated its SYN, and two nodes may have answered.
+
+use super::delivery::forward_to_peer;
+use super::flow_state::OPEN_FLOW_MAPS;
+use super::messages::DscpSignal;
+use super::packet::{MIN_TTL, TCP_ACK_NUMBER_OFFSET, TCP_SEQUENCE_OFFSET, is_from_internal_link, is_from_peer};
+use super::priority::{has_backends_flag, has_priority_bits, is_live_peer, load_hop_key, lookup_priority};
+use super::{ChainWriter, increment};
+use crate::dataplane::forwarding::backend_ids::BackendsId;
+use crate::dataplane::forwarding::chains::Chain::*;
+use crate::dataplane::forwarding::counters::FlowCounter;
+use crate::dataplane::forwarding::sets::*;
+use crate::dataplane::netfilter::expr::CmpOp::{AtMost, Equal};
+use crate::dataplane::netfilter::expr::PacketHeader::Transport;
+use crate::dataplane::netfilter::expr::*;
+
+/// The maps in which a TCP connection can have a peer.
+const TCP_PEER_MAPS: [&str; 4] = [FLOWS_MAP, CLOSING_FLOWS_MAP, PENDING_FLOWS_MAP, REPEATED_FLOWS_MAP];
+
+impl ChainWriter<'_> {
+    /// SYNs of connections whose handshake with a peer is not complete. The priority is that peer.
+    pub(super) fn write_repeated_syn_chains(&mut self) {
+        // A client may give up before its next repeat, so kube-proxy gets its new connections for a moment. If the
+        // peer has just served this client, the SYN was only lost.
+        rules! { self, ResendSyn;
+            self.load_backends(), has_priority_bits(BackendsId::FORCED_FLAG, 0), self.lookup_flow(PENDING_FLOWS_MAP),
+                self.is_peer_suspect(), load_hop_key(), delete_from_set(TRUSTED_HOPS_SET, None),
+                self.table.load_source(KEY_REG), update_set(FALLBACK_CLIENTS_SET, None);
+            self.lookup_flow(PENDING_FLOWS_MAP), self.forget_flow(PENDING_FLOWS_MAP);
+            self.remember_flow(REPEATED_FLOWS_MAP), is_live_peer(), forward_to_peer();
+            go_to(HandleThirdSyn);
+        }
+
+        rules! { self, HandleThirdSyn;
+            self.remember_flow(REPEATED_FLOWS_MAP);
+            self.load_backends(), has_priority_bits(BackendsId::REMOTE_ONLY_FLAG | BackendsId::FORCED_FLAG, 0),
+                go_to(ServeLocally);
+            self.lookup_flow(REPEATED_FLOWS_MAP), is_live_peer(), go_to(ResendUnanswered);
+            self.forget_flow(REPEATED_FLOWS_MAP), self.load_backends(), go_to(BeginFlow);
+        }
+
+        rules! { self, ResendUnanswered;
+            self.load_backends(), has_priority_bits(BackendsId::FORCED_FLAG, 0), self.lacks_receipt(),
+                increment(FlowCounter::Unanswered);
+            self.lookup_flow(REPEATED_FLOWS_MAP), forward_to_peer();
+        }
+    }
+
+    /// Marks a flow as contested if this node answers its SYN while it has a peer, and records the acknowledgement
+    /// number that accepts this answer.
+    pub(super) fn write_syn_ack_chains(&mut self) {
+        // The answers of peers that cross a bridge of this node are not tracked.
+        rules! { self, Postrouting; is_tcp_with_syn(), go_to(CheckHandshake); }
+        rules! { self, CheckHandshake;
+            is_tcp_syn_ack(), has_ct_state(CT_ESTABLISHED), go_to(CheckSynAck);
+            go_to(RecordPodSyn);
+        }
+        rules! { self, CheckSynAck;
+            self.load_reply_flow_key(), is_in_set(CONTESTED_FLOWS_SET), go_to(RecordExpectedAck);
+        }
+        for map in TCP_PEER_MAPS {
+            rules! { self, CheckSynAck; lookup_priority(self.load_reply_flow_key(), map), go_to(RecordExpectedAck); }
+        }
+
+        // Rules cannot add. Adding 1 to the sequence number inverts its bits up to the lowest 0, or all of them.
+        let (port, number) = self.ack_key_registers();
+        for bit in 0..u32::BITS {
+            let tested_bit = (1_u32 << bit) & (u32::MAX >> 1);
+            let inverted_bits = u32::MAX >> (u32::BITS - 1 - bit);
+            rules! { self, RecordExpectedAck;
+                load_payload(SCRATCH_REG, Transport, TCP_SEQUENCE_OFFSET, 4),
+                    compare_masked(tested_bit.to_be_bytes(), Equal, [0; 4]),
+                    self.table.load_destination(KEY_REG), load_destination_port(port),
+                    load_payload(number, Transport, TCP_SEQUENCE_OFFSET, 4),
+                    bitwise(number, &[0xff; 4], &inverted_bits.to_be_bytes()),
+                    update_set(EXPECTED_ACKS_SET, None), go_to(MarkContested);
+            }
+        }
+        rules! { self, RecordExpectedAck; go_to(ServeLocally); }
+
+        rules! { self, MarkContested;
+            self.load_reply_flow_key(), update_set(CONTESTED_FLOWS_SET, None);
+            go_to(ServeLocally);
+        }
+    }
+
+    /// Packets of a peer's connections that connection tracking would take for those of a local one.
+    pub(super) fn write_before_conntrack_chains(&mut self) {
+        rules! { self, BeforeConntrack;
+            is_tcp_without_syn(), self.load_flow_key(), is_in_set(CONTESTED_FLOWS_SET), self.load_backends(),
+                go_to(ResolveContest);
+            lookup_priority(self.load_reply_port_key(KEY_REG), SERVICES_MAP), go_to(SkipBridgedReply);
+        }
+
+        rules! { self, ResolveContest;
+            self.load_ack_key(), is_in_set(EXPECTED_ACKS_SET), go_to(EndContestLocally);
+            is_from_peer(), go_to(ServeLocally);
+            self.has_any_signal(), self.set_signal(DscpSignal::None);
+            self.compare_ttl(AtMost, MIN_TTL), go_to(ServeLocally);
+            // A reset may be for the half-open connection of this node, which keeps the client from reusing its port.
+            is_tcp_reset(), self.lookup_flow(FLOWS_MAP), increment(FlowCounter::Forwarded), jump(CopyToPeer);
+            is_tcp_reset(), self.lookup_flow(FLOWS_MAP), go_to(ServeLocally);
+            go_to(ContinueFlow);
+        }
+
+        // A SYN that was lost with a dead peer is no evidence.
+        rules! { self, EndContestLocally;
+            self.load_ack_key(), delete_from_set(EXPECTED_ACKS_SET, None);
+            self.load_flow_key(), delete_from_set(CONTESTED_FLOWS_SET, None);
+            self.lookup_flow(REPEATED_FLOWS_MAP), self.is_peer_suspect(), jump(CountRescued);
+        }
+        for map in TCP_PEER_MAPS {
+            rules! { self, EndContestLocally; self.forget_flow(map); }
+        }
+        rules! { self, EndContestLocally; go_to(ServeLocally); }
+
+        rules! { self, CountRescued;
+            self.table.load_source(KEY_REG), is_not_in_set(COUNTED_CLIENTS_SET), increment(FlowCounter::Rescued);
+            self.table.load_source(KEY_REG), update_set(COUNTED_CLIENTS_SET, None);
+            load_hop_key(), delete_from_set(TRUSTED_HOPS_SET, None);
+        }
+
+        // With br_netfilter, a peer's answers to a client behind a bridge of this node pass these hooks.
+        rules! { self, SkipBridgedReply;
+            is_from_internal_link(), go_to(ServeLocally);
+            has_backends_flag(BackendsId::SLOT_COUNT_MASK), is_destination_on_input_link(), skip_conntrack();
+        }
+        for map in OPEN_FLOW_MAPS {
+            rules! { self, SkipBridgedReply;
+                lookup_priority(self.load_reply_flow_key(), map), is_destination_on_input_link(), skip_conntrack();
+            }
+        }
+        rules! { self, SkipBridgedReply; go_to(ServeLocally); }
+    }
+
+    /// The registers of the client's port and of the number in a key of [`EXPECTED_ACKS_SET`].
+    fn ack_key_registers(&self) -> (Register, Register) {
+        let after_client = KEY_REG + self.table.address_registers();
+        (after_client, after_client + 1)
+    }
+
+    /// Loads that key from a packet of the client.
+    fn load_ack_key(&self) -> NftExpr {
+        let (port, number) = self.ack_key_registers();
+        let number = load_payload(number, Transport, TCP_ACK_NUMBER_OFFSET, 4);
+        sequence([self.table.load_source(KEY_REG), load_source_port(port), number])
+    }
+
+    /// Matches if the priority is a live peer that has neither sent a receipt for this connection, nor just completed
+    /// another one of this client.
+    fn is_peer_suspect(&self) -> NftExpr {
+        let is_unproven = sequence([self.load_client_and_peer(), is_not_in_set(PROVEN_CLIENTS_SET)]);
+        sequence([is_live_peer(), is_unproven, self.lacks_receipt()])
+    }
+}

@@ -1,0 +1,84 @@
+//! The flow state *searched*: the receiver looks for the peer that tracks a flow.
+
+use super::flow_state::OPEN_FLOW_MAPS;
+use super::messages::{DscpSignal, PEER_RATE_FACTOR};
+use super::packet::{SEARCH_TTL, is_from_peer, load_sender};
+use super::priority::{has_priority_bits, is_live_peer, load_hop_key, load_priority, lookup_priority, set_priority};
+use super::{ChainWriter, increment};
+use crate::dataplane::forwarding::backend_ids::BackendsId;
+use crate::dataplane::forwarding::chains::Chain::*;
+use crate::dataplane::forwarding::counters::FlowCounter;
+use crate::dataplane::forwarding::sets::*;
+use crate::dataplane::netfilter::expr::*;
+use crate::dataplane::netfilter::uapi::IPPROTO_UDP;
+
+impl ChainWriter<'_> {
+    /// Queries one peer after the other for a flow.
+    pub(super) fn write_search_chains(&mut self) {
+        rules! { self, BeginSearch;
+            self.load_flow_key(), update_set(SEARCHED_FLOWS_SET, None), self.set_ttl(SEARCH_TTL), set_priority(0),
+                go_to(QueryNextPeer);
+            increment(FlowCounter::RateLimited), drop_packet();
+        }
+
+        // A datagram that came back over another link would begin its flow there, and its answers would leave there.
+        let is_moved = sequence([self.table.load_destination(KEY_REG), is_in_set(MOVED_LOCAL_VIPS_SET)]);
+        let stays_on_link = sequence([is_protocol(IPPROTO_UDP), is_moved]);
+        rules! { self, QueryNextPeer;
+            stays_on_link.clone(), lookup_priority(load_hop_key(), NEXT_ON_LINK_MAP), go_to(QueryPeer);
+            stays_on_link, go_to(EndSearch);
+            lookup_priority(load_priority(KEY_REG), NEXT_PEER_MAP), go_to(QueryPeer);
+            go_to(EndSearch);
+        }
+
+        self.write_rate_limit(QueryPeer, PEER_RATE_FACTOR);
+        // Peers that seem dead are last, and may never answer. A new flow must not wait for them. A port that is not
+        // forwarded waits only for those that may return.
+        rules! { self, QueryPeer;
+            self.set_signal(DscpSignal::Query);
+            is_live_peer(), increment(FlowCounter::Queried), go_to(SendToPeer);
+            is_tcp_without_syn(), load_priority(KEY_REG), is_in_set(LATE_PEERS_SET), increment(FlowCounter::Queried),
+                go_to(SendToPeer);
+            self.load_backends(), has_priority_bits(BackendsId::SLOT_COUNT_MASK, 0), go_to(EndSearch);
+            is_tcp_without_syn(), go_to(QueryDeadPeer);
+            self.is_quic_short_header(), go_to(QueryDeadPeer);
+            go_to(EndSearch);
+        }
+
+        rules! { self, QueryDeadPeer;
+            set_priority(0);
+            is_from_peer(), load_sender();
+            lookup_priority(load_priority(KEY_REG), NEXT_PEER_MAP), increment(FlowCounter::Queried), go_to(SendToPeer);
+            go_to(EndSearch);
+        }
+
+        rules! { self, RememberFoundPeer;
+            is_protocol(IPPROTO_UDP), increment(FlowCounter::Resolved);
+            self.forget_open_flow(), increment(FlowCounter::Learned), jump(RememberFlow);
+            drop_packet();
+        }
+
+        rules! { self, EndSearch;
+            self.set_signal(DscpSignal::NotHere), self.load_backends();
+            is_tcp_without_syn(), go_to(DeliverUntracked);
+            self.is_quic_short_header(), go_to(DeliverUntracked);
+            increment(FlowCounter::Resolved), go_to(BeginFlow);
+        }
+
+        // An invalid packet may belong to a healthy connection. Any other node than the one that tracks it would reset
+        // it.
+        rules! { self, DeliverUntracked; increment(FlowCounter::Untracked); }
+        for map in OPEN_FLOW_MAPS {
+            rules! { self, DeliverUntracked; self.lookup_flow(map), is_live_peer(), go_to(SendToPeer); }
+        }
+        rules! { self, DeliverUntracked;
+            has_ct_state(CT_INVALID), go_to(ClearAndServe);
+            // The previous owner may have no table that answers queries.
+            self.load_previous_owner(), load_hop_key(), is_not_in_set(VERIFIED_HOPS_SET), go_to(SendToPeer);
+            self.load_backends(), has_priority_bits(BackendsId::REMOTE_ONLY_FLAG, 0), go_to(ClearAndServe);
+            jump(LookupSlot);
+            is_live_peer(), go_to(SendToPeer);
+            go_to(ClearAndServe);
+        }
+    }
+}
