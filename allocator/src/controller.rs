@@ -42,6 +42,7 @@ use crds::store::StoreChange;
 use crds::{ServiceGroup, ServiceKey, SlimService};
 use daemon::ApiError;
 pub use daemon::Now;
+use decisions::Uptime;
 use decisions::allocation::ingress_ownership::startup_priority;
 use decisions::allocation::ledger::Ledger;
 use decisions::allocation::node_reports::NodeReport;
@@ -149,7 +150,7 @@ impl Controller {
     }
 
     /// The uptime at which the next step is due if no input arrives.
-    pub fn next_deadline(&self) -> Option<Duration> {
+    pub fn next_deadline(&self) -> Option<Uptime> {
         self.ctx.timers.next_deadline()
     }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use crds::lbnode::RENEW_SECONDS;
 use daemon::{ApiError, WriteLimiter, WriteReadiness};
+use decisions::Uptime;
 
 /// Agents renew their reports more often than this.
 const REPORT_TTL: Duration = Duration::from_secs(RENEW_SECONDS * 5 / 2);
@@ -19,7 +20,7 @@ const REPORT_TTL: Duration = Duration::from_secs(RENEW_SECONDS * 5 / 2);
 #[derive(Debug, Default)]
 struct DeadPeersReport {
     dead: BTreeSet<String>,
-    received_at: Duration,
+    received_at: Uptime,
 }
 
 /// A node that most agents report dead.
@@ -43,7 +44,7 @@ pub struct DeadNodeTracker {
 
 impl DeadNodeTracker {
     /// Records which nodes the agent of `node` reports dead. A report about itself is ignored.
-    pub fn record_report(&mut self, now: Duration, node: &str, dead: impl IntoIterator<Item = String>) {
+    pub fn record_report(&mut self, now: Uptime, node: &str, dead: impl IntoIterator<Item = String>) {
         let dead = dead.into_iter().filter(|name| name != node).collect();
         self.reports
             .insert(node.to_owned(), DeadPeersReport { dead, received_at: now });
@@ -56,11 +57,7 @@ impl DeadNodeTracker {
     /// The nodes whose Pods are to be marked now, and when to call again. Each is returned once, unless
     /// [`DeadNodeTracker::finish_marking`] gets a failure. `is_node` checks that a Node exists, since an agent can
     /// report any name.
-    pub fn nodes_to_mark(
-        &mut self,
-        now: Duration,
-        is_node: impl Fn(&str) -> bool,
-    ) -> (Vec<DeadNode>, Option<Duration>) {
+    pub fn nodes_to_mark(&mut self, now: Uptime, is_node: impl Fn(&str) -> bool) -> (Vec<DeadNode>, Option<Duration>) {
         let mut tally: BTreeMap<&String, usize> = BTreeMap::new();
         let is_current = |report: &&DeadPeersReport| report.received_at + REPORT_TTL > now;
         for node in self.reports.values().filter(is_current).flat_map(|report| &report.dead) {
@@ -91,7 +88,7 @@ impl DeadNodeTracker {
 
     /// Records the result of marking a node's Pods. A failure is retried with backoff. Returns whether it should be
     /// logged.
-    pub fn finish_marking(&mut self, now: Duration, node: &String, failure: Option<&ApiError>) -> bool {
+    pub fn finish_marking(&mut self, now: Uptime, node: &String, failure: Option<&ApiError>) -> bool {
         if failure.is_some() {
             self.marked.remove(node);
         }
@@ -103,8 +100,8 @@ impl DeadNodeTracker {
 mod tests {
     use super::*;
 
-    fn secs(seconds: u64) -> Duration {
-        Duration::from_secs(seconds)
+    fn secs(seconds: u64) -> Uptime {
+        Uptime::from_secs(seconds)
     }
 
     const NANOSECOND: Duration = Duration::from_nanos(1);
@@ -117,17 +114,17 @@ mod tests {
         }
     }
 
-    fn finish_marking_z(tracker: &mut DeadNodeTracker, now: Duration, failure: Option<&ApiError>) -> bool {
+    fn finish_marking_z(tracker: &mut DeadNodeTracker, now: Uptime, failure: Option<&ApiError>) -> bool {
         tracker.finish_marking(now, &"z".to_owned(), failure)
     }
 
-    fn report_dead(tracker: &mut DeadNodeTracker, now: Duration, reporters: &[&str], dead: &[&str]) {
+    fn report_dead(tracker: &mut DeadNodeTracker, now: Uptime, reporters: &[&str], dead: &[&str]) {
         for reporter in reporters {
             tracker.record_report(now, reporter, dead.iter().map(|name| (*name).to_owned()));
         }
     }
 
-    fn nodes_to_mark(tracker: &mut DeadNodeTracker, now: Duration) -> (Vec<DeadNode>, Option<Duration>) {
+    fn nodes_to_mark(tracker: &mut DeadNodeTracker, now: Uptime) -> (Vec<DeadNode>, Option<Duration>) {
         tracker.nodes_to_mark(now, |node| node != "nobody")
     }
 
@@ -220,7 +217,7 @@ mod tests {
         assert_eq!(nodes_to_mark(&mut tracker, now), (Vec::new(), None));
         finish_marking_z(&mut tracker, now, Some(&forbidden_error()));
         assert_eq!(
-            nodes_to_mark(&mut tracker, now + secs(60)),
+            nodes_to_mark(&mut tracker, now + Duration::from_mins(1)),
             (Vec::new(), None),
             "it came back meanwhile"
         );

@@ -63,7 +63,9 @@ pub async fn run(
     let started_at = Instant::now();
 
     loop {
-        let deadline = controller.next_deadline().map(|uptime| started_at + uptime);
+        let deadline = controller
+            .next_deadline()
+            .map(|uptime| started_at + uptime.since_start());
         let input = tokio::select! {
             input = input_rx.recv() => Some(input.context("the allocator's inputs ended")?),
             () = tokio::time::sleep_until(deadline.unwrap_or(started_at)), if deadline.is_some() => None,

@@ -12,6 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::time::Duration;
 
+use decisions::Uptime;
+
 use crate::api_request::ApiError;
 
 /// Enough to hide the API server's latency, and few enough not to overload it. Each write needs a connection with 256
@@ -133,8 +135,8 @@ pub enum WriteReadiness {
 pub struct WriteLimiter<K> {
     in_flight: BTreeSet<K>,
     backoff: Backoff,
-    not_before: Duration,
-    rejected: BTreeMap<K, (Backoff, Duration)>,
+    not_before: Uptime,
+    rejected: BTreeMap<K, (Backoff, Uptime)>,
 }
 
 impl<K> Default for WriteLimiter<K> {
@@ -142,7 +144,7 @@ impl<K> Default for WriteLimiter<K> {
         Self {
             in_flight: BTreeSet::new(),
             backoff: Backoff::default(),
-            not_before: Duration::ZERO,
+            not_before: Uptime::ZERO,
             rejected: BTreeMap::new(),
         }
     }
@@ -150,7 +152,7 @@ impl<K> Default for WriteLimiter<K> {
 
 impl<K: Ord + Clone> WriteLimiter<K> {
     /// When an object may be written. `now` is the uptime.
-    pub fn readiness(&self, key: &K, now: Duration) -> WriteReadiness {
+    pub fn readiness(&self, key: &K, now: Uptime) -> WriteReadiness {
         let max_in_flight = if self.backoff.is_failing() {
             1
         } else {
@@ -160,8 +162,8 @@ impl<K: Ord + Clone> WriteLimiter<K> {
             return WriteReadiness::Busy;
         }
 
-        let rejected_until = self.rejected.get(key).map_or(Duration::ZERO, |(_, until)| *until);
-        let delay = self.not_before.max(rejected_until).saturating_sub(now);
+        let rejected_until = self.rejected.get(key).map_or(Uptime::ZERO, |(_, until)| *until);
+        let delay = self.not_before.max(rejected_until).saturating_duration_since(now);
         if delay.is_zero() {
             WriteReadiness::Ready
         } else {
@@ -179,7 +181,7 @@ impl<K: Ord + Clone> WriteLimiter<K> {
     }
 
     /// Records the result of a write. Returns whether a failure should be logged.
-    pub fn finish(&mut self, key: &K, failure: Option<&ApiError>, now: Duration) -> bool {
+    pub fn finish(&mut self, key: &K, failure: Option<&ApiError>, now: Uptime) -> bool {
         self.in_flight.remove(key);
         let Some(error) = failure else {
             self.backoff.record_success();
@@ -346,7 +348,7 @@ mod tests {
     }
 
     /// Begins a write if the limiter allows it.
-    fn try_begin<K: Ord + Clone>(limiter: &mut WriteLimiter<K>, key: K, now: Duration) -> WriteReadiness {
+    fn try_begin<K: Ord + Clone>(limiter: &mut WriteLimiter<K>, key: K, now: Uptime) -> WriteReadiness {
         let slot = limiter.readiness(&key, now);
         if slot == WriteReadiness::Ready {
             limiter.begin(key);
@@ -362,7 +364,7 @@ mod tests {
         let mut waiting: BTreeSet<u32> = (0..1000).collect();
 
         for step in 0..60_000 {
-            let now = Duration::from_millis(10 * step);
+            let now = Uptime::from_millis(10 * step);
             let batch = waiting.iter().copied().take(40);
             let started: Vec<u32> = batch
                 .filter(|key| try_begin(&mut limiter, *key, now) == WriteReadiness::Ready)
@@ -423,7 +425,7 @@ mod tests {
     #[test]
     fn other_writes_do_not_shorten_backoff() {
         let mut limiter = WriteLimiter::default();
-        let now = Duration::from_secs(100);
+        let now = Uptime::from_secs(100);
         for key in 0..MAX_CONCURRENT_WRITES {
             assert_eq!(try_begin(&mut limiter, key, now), WriteReadiness::Ready);
         }

@@ -6,3 +6,6 @@ pub mod allocation;
 mod fixtures;
 mod lists;
 pub mod placement;
+mod uptime;
+
+pub use uptime::Uptime;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
+use decisions::Uptime;
 use lbnodeagent::api_address::election::{Election, ElectionInput, NodeRole, ServerHealth};
 use lbnodeagent::api_address::message::{
     DecodeError, MAX_CLIENTS_PER_MESSAGE, MAX_MESSAGE_LEN, MessageBody, MessageCodec, PeerMessage,
@@ -64,7 +65,7 @@ fn check_message(codec: &MessageCodec, message: &PeerMessage) {
 
 /// Passes one message a step to a node. No message may keep the node from holding the address once it is alone.
 fn run_node(messages: &[PeerMessage], has_address: bool) {
-    let mut now = Duration::ZERO;
+    let mut now = Uptime::ZERO;
     let mut election = Election::new(now, NODE, has_address);
     let mut schedule = WakeSchedule::default();
     let mut listed = BTreeSet::new();

@@ -11,6 +11,7 @@ use allocator::ipam::NetboxCredentials;
 use allocator::metrics::AllocatorMetrics;
 use crds::parsed::{Parsed, spec_fault};
 use crds::{Classes, LBNode, LBNodeAgent, ServiceGroup, ServiceKey, SlimService};
+use decisions::Uptime;
 use decisions::allocation::cluster_addresses::{from_endpoint_slice, from_node, from_service_cidr};
 use decisions::allocation::node_reports::NodeReport;
 use decisions::placement::api_cache::{ApiCache, WatchEvent};
@@ -332,10 +333,9 @@ fn check_allocator(stored: &StoredObjects) {
 
     let mut effects = controller.step(Now::START, inputs);
     // The statuses follow later.
-    let at = std::time::Duration::from_secs(1);
     effects.extend(controller.step(
         Now {
-            uptime: at,
+            uptime: Uptime::from_secs(1),
             ..Now::START
         },
         [],

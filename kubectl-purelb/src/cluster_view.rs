@@ -14,13 +14,13 @@ pub use self::services::{AnnouncementState, AssignedVip, PendingReason, ServiceV
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use crds::lbnode::{ForwardingStatus, LBNodeStatus};
 use crds::servicegroup::Group;
 use crds::state::Watch;
 use crds::store::object_key;
 use crds::{Classes, Pool, ServiceKey, annotations};
+use decisions::Uptime;
 use decisions::allocation::cluster_addresses::{from_node, from_service};
 use decisions::allocation::group_validation::{GroupKey, GroupValidity, validate_groups};
 use decisions::allocation::ledger::Ledger;
@@ -258,7 +258,7 @@ fn build_ledger(cluster: &ClusterSnapshot, groups: &BTreeMap<GroupKey, GroupVali
     }
     for node in &cluster.lbnodes {
         let addresses = node.status.as_ref().map(parse_addresses);
-        ledger.set_interface_addresses(Duration::ZERO, &node.name_any(), &addresses.unwrap_or_default());
+        ledger.set_interface_addresses(Uptime::ZERO, &node.name_any(), &addresses.unwrap_or_default());
         let gateways = node.status.as_ref().map(parse_gateways).unwrap_or_default();
         ledger.reserved_mut().set_gateways(&node.name_any(), gateways);
         for (ip, _) in node.status.iter().flat_map(LBNodeStatus::api_addresses) {

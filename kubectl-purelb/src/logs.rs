@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use decisions::Uptime;
 use futures::{AsyncBufReadExt, StreamExt};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
@@ -75,14 +76,14 @@ fn is_term_boundary(term: &str, mut chars: impl Iterator<Item = char>) -> bool {
 /// Sorts the lines of several programs by time.
 #[derive(Debug, Default)]
 pub(crate) struct LogMerger {
-    pending: BTreeMap<(Timestamp, u64), (Duration, String)>,
+    pending: BTreeMap<(Timestamp, u64), (Uptime, String)>,
     sequence: u64,
     last_time_by_source: BTreeMap<String, Timestamp>,
 }
 
 impl LogMerger {
     /// Adds a line that begins with the kubelet's timestamp.
-    pub(crate) fn push_line(&mut self, now: Duration, source: &str, line: &str) {
+    pub(crate) fn push_line(&mut self, now: Uptime, source: &str, line: &str) {
         let (time, text) = line.split_once(' ').unwrap_or((line, ""));
         let last = self.last_time_by_source.entry(source.to_owned()).or_default();
         // A line without a time belongs to the line before.
@@ -94,7 +95,7 @@ impl LogMerger {
     }
 
     /// Removes the lines that have waited long enough, and all older ones, in the order of time.
-    pub(crate) fn pop_ready(&mut self, now: Duration) -> Vec<String> {
+    pub(crate) fn pop_ready(&mut self, now: Uptime) -> Vec<String> {
         let mut pending = self.pending.iter();
         let Some((&(time, sequence), _)) = pending.rfind(|(_, (received, _))| *received + REORDER_DELAY <= now) else {
             return Vec::new();
@@ -110,7 +111,7 @@ impl LogMerger {
     }
 
     /// When the next line has waited long enough.
-    fn next_deadline(&self) -> Option<Duration> {
+    fn next_deadline(&self) -> Option<Uptime> {
         let oldest = self.pending.values().map(|(received, _)| *received).min()?;
         Some(oldest + REORDER_DELAY)
     }
@@ -155,16 +156,16 @@ pub(crate) async fn print_logs(client: &Client, pods: &[Pod], options: &LogOptio
     let is_wanted = |line: &str| options.terms.is_empty() || options.terms.iter().any(|term| contains_term(line, term));
 
     loop {
-        let delay = merger.next_deadline().filter(|_| options.follow);
+        let deadline = merger.next_deadline().filter(|_| options.follow);
         tokio::select! {
             line = lines.recv() => match line {
-                Some((source, Ok(line))) if is_wanted(&line) => merger.push_line(started.elapsed(), &source, &line),
+                Some((source, Ok(line))) if is_wanted(&line) => merger.push_line(Uptime::ZERO + started.elapsed(), &source, &line),
                 Some((_, Ok(_))) => {}
                 Some((source, Err(reason))) => failures.push(format!("the log of {source}: {reason}")),
                 None => break,
             },
-            () = sleep_until(started + delay.unwrap_or_default()), if delay.is_some() => {
-                print_lines(&merger.pop_ready(started.elapsed()))?;
+            () = sleep_until(started + deadline.unwrap_or_default().since_start()), if deadline.is_some() => {
+                print_lines(&merger.pop_ready(Uptime::ZERO + started.elapsed()))?;
             }
             _ = tokio::signal::ctrl_c() => break,
         }
@@ -236,18 +237,17 @@ mod tests {
     #[test]
     fn merged_lines_are_sorted_by_time() {
         let mut merger = LogMerger::default();
-        let millis = Duration::from_millis;
-        merger.push_line(millis(0), "a", "2026-01-01T00:00:02Z second");
-        merger.push_line(millis(10), "b", "2026-01-01T00:00:01Z first");
-        merger.push_line(millis(10), "b", "  of two lines");
-        merger.push_line(millis(400), "a", "2026-01-01T00:00:03Z third");
+        merger.push_line(Uptime::from_millis(0), "a", "2026-01-01T00:00:02Z second");
+        merger.push_line(Uptime::from_millis(10), "b", "2026-01-01T00:00:01Z first");
+        merger.push_line(Uptime::from_millis(10), "b", "  of two lines");
+        merger.push_line(Uptime::from_millis(400), "a", "2026-01-01T00:00:03Z third");
 
-        assert_eq!(merger.pop_ready(millis(499)), [""; 0]);
+        assert_eq!(merger.pop_ready(Uptime::from_millis(499)), [""; 0]);
         assert_eq!(
-            merger.pop_ready(millis(500)),
+            merger.pop_ready(Uptime::from_millis(500)),
             ["b  first", "b    of two lines", "a  second"]
         );
-        assert_eq!(merger.next_deadline(), Some(millis(900)));
+        assert_eq!(merger.next_deadline(), Some(Uptime::from_millis(900)));
         assert_eq!(merger.drain_all(), ["a  third"]);
     }
 }

@@ -51,6 +51,7 @@ use crds::Family;
 use crds::lbnode::{LBNodeStatus, MAX_OUTDATED_PEERS};
 pub use daemon::Now;
 use daemon::WatchStatus;
+use decisions::Uptime;
 use decisions::placement::api_cache::WatchEvent;
 use decisions::placement::config::NodeConfig;
 use decisions::placement::plan;
@@ -260,7 +261,7 @@ impl Agent {
     }
 
     /// The uptime at which the next step is due if nothing happens.
-    pub fn next_deadline(&self) -> Option<Duration> {
+    pub fn next_deadline(&self) -> Option<Uptime> {
         let is_participating = self.last_sync.is_some();
         let deadlines = [
             self.reporter.next_deadline().filter(|_| is_participating),

@@ -12,6 +12,7 @@ use crds::state::AgentState;
 use daemon::{
     EventRecorder, Readiness, StateRequest, StateRequestReceiver, WatchSelector, spawn_watch, spawn_watch_with_status,
 };
+use decisions::Uptime;
 use decisions::placement::api_cache::{self, WatchEvent};
 use futures::future::{FutureExt, LocalBoxFuture, OptionFuture};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -145,7 +146,7 @@ async fn run_event_loop(
     // `select!` picks among ready branches at random. A busy agent would take further steps, and be killed before it
     // has handed its VIPs over.
     while stop.as_mut().now_or_never().is_none() {
-        let deadline = agent.next_deadline().map(|at| host.started + at);
+        let deadline = agent.next_deadline().map(|at| host.started + at.since_start());
         let mut is_full_sync = true;
         tokio::select! {
             input = inputs.recv() => {
@@ -289,7 +290,8 @@ impl HostOperations for LinuxHost<'_> {
         let silent = peer_states.iter().filter(|(_, state)| **state == PeerState::Silent);
         let last_seen = silent.filter_map(|(target, _)| {
             let seen_at = self.detector.last_seen_at(target)?;
-            Some((target.clone(), seen_at.saturating_duration_since(self.started)))
+            let since_start = seen_at.saturating_duration_since(self.started);
+            Some((target.clone(), Uptime::ZERO + since_start))
         });
 
         PeerView {

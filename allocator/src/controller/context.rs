@@ -6,6 +6,7 @@ use crds::Classes;
 use crds::event::Notice;
 use crds::store::{ObjectKey, Store};
 use daemon::{Now, Timers};
+use decisions::Uptime;
 use decisions::allocation::ledger::Ledger;
 use kube::Resource;
 
@@ -39,7 +40,7 @@ pub(super) struct Context {
     /// The time of the current step.
     pub(super) now: Now,
     pub(super) ledger: Ledger,
-    pub(super) timers: Timers<TimerKey, Duration>,
+    pub(super) timers: Timers<TimerKey, Uptime>,
     /// The effects of the current step, in the order in which they were decided.
     pub(super) effects: Vec<Effect>,
     /// The ledger has the addresses of all Services. No address is assigned before.

@@ -8,6 +8,7 @@ use crds::lbnodeagent::LBNodeAgentSpec;
 use crds::store::{ObjectKey, Store, StoreChange};
 use crds::{LBNodeAgent, LBNodeAgentStatus};
 use daemon::ApiError;
+use decisions::Uptime;
 use decisions::allocation::lbnodeagent_status::{build_agent_status, problem_reason};
 use decisions::allocation::readiness::{ObjectReadiness, not_ready_reason, ready_condition, strip_conditions};
 use kube::runtime::watcher;
@@ -26,7 +27,7 @@ pub(super) struct AgentStatusWriter {
     store: Store<LBNodeAgent>,
     writes: StatusWriteTracker<LBNodeAgentStatus>,
     /// The latest generation of each object, and the end of its [`REPORT_WAIT`].
-    generations: BTreeMap<ObjectKey, (Option<i64>, Duration)>,
+    generations: BTreeMap<ObjectKey, (Option<i64>, Uptime)>,
 }
 
 impl AgentStatusWriter {
@@ -122,10 +123,10 @@ impl AgentStatusWriter {
     }
 
     /// The rest of [`REPORT_WAIT`]. There is none for a generation that an earlier allocator has found ready.
-    fn remaining_wait(&mut self, now: Duration, key: &ObjectKey, agent: &LBNodeAgent) -> Duration {
+    fn remaining_wait(&mut self, now: Uptime, key: &ObjectKey, agent: &LBNodeAgent) -> Duration {
         let generation = agent.metadata.generation;
         if let Some((_, end)) = self.generations.get(key).filter(|(known, _)| *known == generation) {
-            return end.saturating_sub(now);
+            return end.saturating_duration_since(now);
         }
 
         let stored = ready_condition(agent.status.as_ref().and_then(|status| status.conditions.as_deref()));

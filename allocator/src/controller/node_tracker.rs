@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crds::ServiceKey;
 use crds::servicegroup::Group;
+use decisions::Uptime;
 use decisions::allocation::agent_presence::AgentPresence;
 use decisions::allocation::lbnodeagent_status::{AgentConfigReport, NodeLabels, unmatched_selector_problem};
 use decisions::allocation::node_reports::{AddressesToRecheck, NodeReport, NodeReports};
@@ -36,9 +37,9 @@ pub(super) struct NodeTracker {
     pub(super) labels: BTreeMap<String, NodeLabels>,
     pub(super) agent_usage: BTreeMap<String, AgentConfigReport>,
     subnet_votes: NodeSubnetReports,
-    reconcile_all_not_before: Duration,
+    reconcile_all_not_before: Uptime,
     /// Until when the agents of a new installation may be starting.
-    agents_due_at: Duration,
+    agents_due_at: Uptime,
 }
 
 impl NodeTracker {
@@ -108,7 +109,7 @@ impl NodeTracker {
 
     /// Whether the first assignment has to wait for the LBNodes.
     pub(super) fn is_awaiting_lbnodes(&self, ctx: &Context) -> bool {
-        ctx.config.has_agents && !self.lbnodes.is_synced && ctx.now.uptime < LBNODE_SYNC_TIMEOUT
+        ctx.config.has_agents && !self.lbnodes.is_synced && ctx.now.uptime.since_start() < LBNODE_SYNC_TIMEOUT
     }
 
     /// Starts to use the reports once all LBNodes and the addresses of all Services are known. Returns `true` once.
@@ -125,7 +126,7 @@ impl NodeTracker {
 
     /// How much longer the agents of a new installation may take to report; `None` if none is awaited.
     pub(super) fn wait_for_first_reports(&self, ctx: &Context) -> Option<Duration> {
-        let remaining = self.agents_due_at.saturating_sub(ctx.now.uptime);
+        let remaining = self.agents_due_at.saturating_duration_since(ctx.now.uptime);
         let mut nodes = self.labels.keys();
         let is_awaited = !remaining.is_zero()
             && (!self.presence.has_reports() || nodes.any(|node| !self.presence.has_report_of(node)));

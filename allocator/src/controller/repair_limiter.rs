@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use crds::service::ingress_entries;
 use crds::{ServiceKey, annotations, conflict, record};
+use decisions::Uptime;
 use decisions::allocation::other_writers::UndonePart;
 use k8s_openapi::api::core::v1::Service;
 use serde_json::Value;
@@ -57,8 +58,8 @@ struct PendingWrite {
 #[derive(Debug, Default)]
 struct RepairSeries {
     count: usize,
-    next_repair_at: Duration,
-    next_report_at: Duration,
+    next_repair_at: Uptime,
+    next_report_at: Uptime,
     /// The agents' next report results from the last repair, and counts as one.
     expects_report: bool,
 }

@@ -12,6 +12,7 @@ use crds::event::{Kind, Notice, Reason};
 use crds::record::{self, Granted};
 use crds::service::{annotation, ingress};
 use crds::{ServiceKey, annotations};
+use decisions::Uptime;
 use decisions::allocation::decide::AddressGrant;
 use decisions::allocation::node_reports::AnnouncementReports;
 use decisions::allocation::request::ParsedService;
@@ -38,8 +39,8 @@ pub(super) struct ServiceEventEmitter {
     /// New addresses that are being written, and the events that follow the write.
     pending_grants: HashMap<ServiceKey, (Vec<IpAddr>, Vec<Notice>)>,
     /// Time of the last event about a reverted `ipMode`.
-    reverted_at: HashMap<ServiceKey, Duration>,
-    unannounced_since: HashMap<ServiceKey, Duration>,
+    reverted_at: HashMap<ServiceKey, Uptime>,
+    unannounced_since: HashMap<ServiceKey, Uptime>,
 }
 
 impl ServiceEventEmitter {

@@ -289,7 +289,8 @@ impl ClusterSimulation {
                 self.cluster.execute_effect(effect);
             }
         }
-        self.cluster.advance_time(until.saturating_sub(self.cluster.uptime()));
+        self.cluster
+            .advance_time(until.saturating_duration_since(self.cluster.uptime()));
         Ok(())
     }
 

@@ -13,6 +13,7 @@ use allocator::ipam::NetboxCredentials;
 use allocator::metrics::AllocatorMetrics;
 use crds::{Classes, ServiceGroup, ServiceKey, SlimService};
 use daemon::ApiError;
+use decisions::Uptime;
 use decisions::allocation::group_validation::GroupKey;
 use decisions::allocation::history::{self, StoredSegment};
 use k8s_openapi::api::core::v1::Service;
@@ -36,7 +37,7 @@ pub(crate) struct FakeCluster {
     /// Objects of the address history, by name.
     history: BTreeMap<String, StoredSegment>,
     version: u64,
-    time: Duration,
+    time: Uptime,
     pub(crate) write_fault: WriteFault,
     /// Another client changes every Service just before the controller's next write arrives.
     pub(crate) has_racing_writer: bool,
@@ -50,7 +51,7 @@ pub(crate) struct FakeCluster {
     /// The next controller expects LBNodes.
     pub(crate) has_agents: bool,
     pub(crate) controller: Controller,
-    started_at: Duration,
+    started_at: Uptime,
     inputs: Vec<Input>,
     /// Number of steps since the time last advanced.
     steps: usize,
@@ -80,7 +81,7 @@ impl Default for FakeCluster {
             groups: BTreeMap::new(),
             history: BTreeMap::new(),
             version: 0,
-            time: Duration::ZERO,
+            time: Uptime::ZERO,
             write_fault: WriteFault::None,
             has_racing_writer: false,
             rejected: BTreeMap::new(),
@@ -89,7 +90,7 @@ impl Default for FakeCluster {
             is_one_input_per_step: false,
             has_agents: false,
             controller: new_controller(false),
-            started_at: Duration::ZERO,
+            started_at: Uptime::ZERO,
             inputs: Vec::new(),
             steps: 0,
         };
@@ -101,7 +102,7 @@ impl Default for FakeCluster {
 impl FakeCluster {
     pub(crate) fn wall_clock(&self) -> Timestamp {
         let start: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
-        start.saturating_add(self.time).unwrap()
+        start.saturating_add(self.time.since_start()).unwrap()
     }
 
     pub(crate) fn advance_time(&mut self, duration: Duration) {
@@ -111,7 +112,7 @@ impl FakeCluster {
         }
     }
 
-    pub(crate) const fn uptime(&self) -> Duration {
+    pub(crate) const fn uptime(&self) -> Uptime {
         self.time
     }
 
@@ -252,18 +253,21 @@ impl FakeCluster {
     }
 
     /// Runs the controller's next step. Returns `None` if there is none before `until`.
-    pub(crate) fn step(&mut self, until: Duration) -> Option<Vec<Effect>> {
-        let deadline = self.controller.next_deadline().map(|uptime| self.started_at + uptime);
+    pub(crate) fn step(&mut self, until: Uptime) -> Option<Vec<Effect>> {
+        let deadline = self
+            .controller
+            .next_deadline()
+            .map(|uptime| self.started_at + uptime.since_start());
         if self.inputs.is_empty() {
             let deadline = deadline.filter(|deadline| *deadline <= until)?;
-            self.advance_time(deadline.saturating_sub(self.time));
+            self.advance_time(deadline.saturating_duration_since(self.time));
         }
 
         self.steps += 1;
         assert!(self.steps < 10_000, "the controller does not come to rest");
 
         let now = Now {
-            uptime: self.time.saturating_sub(self.started_at),
+            uptime: Uptime::ZERO + (self.time - self.started_at),
             wall_clock: self.wall_clock(),
         };
         let max_inputs = if self.is_one_input_per_step { 1 } else { usize::MAX };

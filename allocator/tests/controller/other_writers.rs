@@ -66,7 +66,7 @@ fn run_with_operator(cluster: &mut FakeCluster, time: Duration, undo: Option<&Va
             }
         }
     }
-    cluster.advance_time(until.saturating_sub(cluster.uptime()));
+    cluster.advance_time(until.saturating_duration_since(cluster.uptime()));
     (writes, events)
 }
 

@@ -165,7 +165,8 @@ impl ProviderSimulation {
                 }
             }
         }
-        self.cluster.advance_time(until.saturating_sub(self.cluster.uptime()));
+        self.cluster
+            .advance_time(until.saturating_duration_since(self.cluster.uptime()));
     }
 
     fn run_action(&mut self, action: &ProviderAction) -> Result<(), TestCaseError> {

@@ -12,6 +12,7 @@ use crds::problem::NodeProblem;
 use ipnet::IpNet;
 use k8s_openapi::jiff::Timestamp;
 
+use crate::Uptime;
 use crate::lists::parse_valid;
 
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(RENEW_SECONDS * 3 / 2);
@@ -55,11 +56,11 @@ impl PresenceReport {
 struct TrackedAgent {
     report: PresenceReport,
     is_down: bool,
-    renewal_deadline: Duration,
+    renewal_deadline: Uptime,
     /// When it last reported fewer members than before.
-    loss_reported_at: Option<Duration>,
+    loss_reported_at: Option<Uptime>,
     /// The deadline for its report of a lost member, and the node that has reported the loss.
-    awaited_loss: Option<(Duration, String)>,
+    awaited_loss: Option<(Uptime, String)>,
 }
 
 /// The agents of all nodes with an LBNode. Times are uptimes.
@@ -70,7 +71,7 @@ pub struct AgentPresence {
 
 impl AgentPresence {
     /// Applies an LBNode. Returns whether that is more than a renewal.
-    pub fn apply_report(&mut self, now: Duration, node: &str, report: &PresenceReport) -> bool {
+    pub fn apply_report(&mut self, now: Uptime, node: &str, report: &PresenceReport) -> bool {
         let mut previous = self.agents.remove(node).unwrap_or_default();
         let members_before = previous.report.members;
         if report.members < members_before {
@@ -104,7 +105,7 @@ impl AgentPresence {
     }
 
     /// Finds the agents that have missed a deadline. Returns the next deadline.
-    pub fn expire(&mut self, now: Duration) -> Option<Duration> {
+    pub fn expire(&mut self, now: Uptime) -> Option<Uptime> {
         let members = self.running().map(|(node, report)| (node.to_owned(), report.members));
         let members: BTreeMap<String, u32> = members.collect();
 

@@ -3,26 +3,28 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::Uptime;
+
 /// How long something must be missing before it is reported.
 pub const DEBOUNCE_DELAY: Duration = Duration::from_secs(10);
 
 /// Since when something is missing, for each key. Times are uptimes.
 #[derive(Debug, Default)]
-pub struct AbsenceDebouncer<K>(BTreeMap<K, Duration>);
+pub struct AbsenceDebouncer<K>(BTreeMap<K, Uptime>);
 
 impl<K: Ord + Clone> AbsenceDebouncer<K> {
     /// Records whether something is missing at `now`. Returns whether that is to be reported.
     ///
     /// # Errors
     /// The remaining delay, if it has not been missing for long enough.
-    pub fn update(&mut self, key: &K, is_missing: bool, now: Duration) -> Result<bool, Duration> {
+    pub fn update(&mut self, key: &K, is_missing: bool, now: Uptime) -> Result<bool, Duration> {
         if !is_missing {
             self.0.remove(key);
             return Ok(false);
         }
 
         let since = *self.0.entry(key.clone()).or_insert(now);
-        let remaining = (since + DEBOUNCE_DELAY).saturating_sub(now);
+        let remaining = (since + DEBOUNCE_DELAY).saturating_duration_since(now);
         if remaining.is_zero() { Ok(true) } else { Err(remaining) }
     }
 
@@ -49,13 +51,17 @@ mod tests {
             (100, true, Ok(true)),
             (101, false, Ok(false)),
         ] {
-            assert_eq!(debouncer.update(&"a", is_missing, secs(now)), expected, "at {now} s");
+            assert_eq!(
+                debouncer.update(&"a", is_missing, Uptime::from_secs(now)),
+                expected,
+                "at {now} s"
+            );
         }
 
-        debouncer.update(&"b", true, secs(0)).unwrap_err();
+        debouncer.update(&"b", true, Uptime::from_secs(0)).unwrap_err();
         debouncer.retain(|key| *key != "b");
         assert_eq!(
-            debouncer.update(&"b", true, secs(20)),
+            debouncer.update(&"b", true, Uptime::from_secs(20)),
             Err(DEBOUNCE_DELAY),
             "one of the same name"
         );

@@ -15,6 +15,8 @@ use crds::conflict::Conflict;
 use crds::record::Owners;
 use k8s_openapi::api::core::v1::Service;
 
+use crate::Uptime;
+
 /// A check takes less than two seconds, unless `arpBurstRate` delays it. The rest is for the node's report.
 const FIRST_CHECK_TIME: Duration = Duration::from_secs(5);
 
@@ -27,7 +29,7 @@ enum FirstCheck {
     /// A node has announced the address. `node` is a digest of its name, since there is an entry for each address.
     Started {
         node: u64,
-        at: Duration,
+        at: Uptime,
     },
     Failed,
 }
@@ -36,7 +38,7 @@ impl FirstChecks {
     /// Follows the reports about the `addresses` of a Service. `conflicts` are those among them.
     pub fn update<'a>(
         &mut self,
-        now: Duration,
+        now: Uptime,
         (service, addresses): (&Service, &[IpAddr]),
         announcing_node: impl Fn(IpAddr) -> Option<&'a str>,
         conflicts: &BTreeMap<IpAddr, Conflict>,

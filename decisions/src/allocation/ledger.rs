@@ -8,7 +8,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
-use std::time::Duration;
 
 use crds::conflict::Mac;
 use crds::pool::AddressRange;
@@ -18,6 +17,7 @@ use crds::{Family, Pool, ServiceKey};
 use ipnet::Ipv6Net;
 use k8s_openapi::jiff::Timestamp;
 
+use crate::Uptime;
 pub use crate::allocation::claim::{AddressClaim, EndpointPolicy, PortSet, ServicePort, SharingRules};
 use crate::allocation::claim::{AddressHolder, HolderList, SharingObstacle};
 use crate::allocation::first_checks::FirstChecks;
@@ -236,7 +236,7 @@ impl Ledger {
 
     /// Records the addresses on a node's interfaces that its agent did not add. [`Ledger::apply_reservations`] applies
     /// them.
-    pub fn set_interface_addresses(&mut self, now: Duration, node: &str, addresses: &[IpAddr]) {
+    pub fn set_interface_addresses(&mut self, now: Uptime, node: &str, addresses: &[IpAddr]) {
         self.reserved.set_interfaces(now, node, addresses.to_vec());
         for ip in addresses {
             if self.holders_of(*ip).any(|holder| holder.claim.is_foreign) {

@@ -11,6 +11,7 @@ use crds::event::{Notice, Reason, cut};
 use crds::lbnode::{ESTABLISHED, ForwardingStatus, LBNodeStatus, MOST_PROBLEM, RENEW_SECONDS, RoutingDaemon, Session};
 use strum::VariantArray;
 
+use crate::Uptime;
 use crate::allocation::message_parts::{self, truncate_node_text};
 
 /// Health of a node, as its LBNode reports it.
@@ -117,16 +118,19 @@ enum CheckResult {
 struct MonitoredNode {
     health: HealthReport,
     /// When its LBNode was last written, if that was after the watch began.
-    written_at: Option<Duration>,
+    written_at: Option<Uptime>,
     /// When its LBNode was last written or listed.
-    seen_at: Duration,
+    seen_at: Uptime,
     /// When its number of members last changed.
-    members_changed_at: Duration,
+    members_changed_at: Uptime,
 }
 
 impl MonitoredNode {
-    fn is_alive(&self, now: Duration) -> bool {
-        !self.health.is_withdrawn && self.written_at.is_some_and(|at| now.saturating_sub(at) < ALIVE_TIMEOUT)
+    fn is_alive(&self, now: Uptime) -> bool {
+        !self.health.is_withdrawn
+            && self
+                .written_at
+                .is_some_and(|at| now.saturating_duration_since(at) < ALIVE_TIMEOUT)
     }
 
     /// Whether this node is known to run while another one reaches no peer: it has written since, or it reported at the
@@ -143,16 +147,16 @@ impl MonitoredNode {
 #[derive(Debug)]
 struct ProblemState {
     message: String,
-    since: Duration,
+    since: Uptime,
     is_reported: bool,
     /// Whether it was reported with this message or an earlier one.
     was_reported: bool,
     /// When the problem ended.
-    resolved_at: Option<Duration>,
+    resolved_at: Option<Uptime>,
 }
 
 impl ProblemState {
-    const fn new(message: String, since: Duration, is_reported: bool) -> Self {
+    const fn new(message: String, since: Uptime, is_reported: bool) -> Self {
         Self {
             message,
             since,
@@ -163,13 +167,13 @@ impl ProblemState {
     }
 
     /// Records that the problem still exists. Returns whether its event is due.
-    fn record_failure(&mut self, message: String, now: Duration, delay: Duration) -> bool {
+    fn record_failure(&mut self, message: String, now: Uptime, delay: Duration) -> bool {
         self.resolved_at = None;
         if self.message != message {
             (self.message, self.since, self.is_reported) = (message, now, false);
         }
 
-        let is_due = !self.is_reported && now.saturating_sub(self.since) >= delay;
+        let is_due = !self.is_reported && now.saturating_duration_since(self.since) >= delay;
         self.is_reported |= is_due;
         self.was_reported |= is_due;
         is_due
@@ -185,7 +189,7 @@ pub struct NodeProblemTracker {
 
 impl NodeProblemTracker {
     /// Applies an LBNode. `is_listed`: it comes from the initial list, not from a write.
-    pub fn apply_report(&mut self, now: Duration, node: &str, health: HealthReport, is_listed: bool) {
+    pub fn apply_report(&mut self, now: Uptime, node: &str, health: HealthReport, is_listed: bool) {
         let previous = self.nodes.get(node);
         let unchanged = previous.filter(|previous| previous.health.members == health.members);
         let monitored = MonitoredNode {
@@ -203,7 +207,7 @@ impl NodeProblemTracker {
     }
 
     /// Problems that exist at the start have events already.
-    pub fn finish_initial_sync(&mut self, now: Duration) {
+    pub fn finish_initial_sync(&mut self, now: Uptime) {
         for (node, check, result) in self.run_checks(now) {
             if let CheckResult::Failed(message) = result {
                 let state = ProblemState::new(message, now, true);
@@ -213,7 +217,7 @@ impl NodeProblemTracker {
     }
 
     /// Returns the events that are due, with their nodes.
-    pub fn due_events(&mut self, now: Duration) -> Vec<(String, Notice)> {
+    pub fn due_events(&mut self, now: Uptime) -> Vec<(String, Notice)> {
         let mut events = Vec::new();
         for (node, check, result) in self.run_checks(now) {
             let (begin_reason, end_reason) = check.event_reasons();
@@ -232,7 +236,7 @@ impl NodeProblemTracker {
                         continue;
                     };
                     let resolved_at = *state.resolved_at.get_or_insert(now);
-                    if state.was_reported && now.saturating_sub(resolved_at) < check.resolve_delay() {
+                    if state.was_reported && now.saturating_duration_since(resolved_at) < check.resolve_delay() {
                         continue;
                     }
 
@@ -251,7 +255,7 @@ impl NodeProblemTracker {
     }
 
     /// The next time after `now` at which an event may be due without a new report.
-    pub fn next_deadline(&self, now: Duration) -> Option<Duration> {
+    pub fn next_deadline(&self, now: Uptime) -> Option<Uptime> {
         let problems = self.problems.values().flatten();
         let deadlines = problems.filter_map(|(check, state)| match state.resolved_at {
             Some(resolved_at) => Some(resolved_at + check.resolve_delay()),
@@ -264,7 +268,7 @@ impl NodeProblemTracker {
     }
 
     /// Results of the checks of each node, except those that were and are healthy.
-    fn run_checks(&self, now: Duration) -> Vec<(String, HealthCheckKind, CheckResult)> {
+    fn run_checks(&self, now: Uptime) -> Vec<(String, HealthCheckKind, CheckResult)> {
         let mut results = Vec::new();
         for (name, node) in &self.nodes {
             let problems = self.problems.get(name);
@@ -288,7 +292,7 @@ impl NodeProblemTracker {
     }
 
     /// Checks that an agent reaches its peers.
-    fn check_peers(&self, now: Duration, name: &str, node: &MonitoredNode) -> CheckResult {
+    fn check_peers(&self, now: Uptime, name: &str, node: &MonitoredNode) -> CheckResult {
         if !node.is_alive(now) {
             return CheckResult::Unknown;
         }
@@ -310,8 +314,8 @@ impl NodeProblemTracker {
     }
 
     /// Checks that an agent still writes its LBNode. If no agent does, the API server is at fault.
-    fn check_renewal(&self, now: Duration, name: &str, node: &MonitoredNode) -> CheckResult {
-        let is_stale = |node: &MonitoredNode| now.saturating_sub(node.seen_at) >= SILENCE_TIMEOUT;
+    fn check_renewal(&self, now: Uptime, name: &str, node: &MonitoredNode) -> CheckResult {
+        let is_stale = |node: &MonitoredNode| now.saturating_duration_since(node.seen_at) >= SILENCE_TIMEOUT;
         if node.health.is_withdrawn {
             return CheckResult::Unknown;
         }

@@ -26,6 +26,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use k8s_openapi::jiff::Timestamp;
 use smol_str::SmolStr;
 
+use crate::Uptime;
 use crate::allocation::agent_presence::PresenceReport;
 use crate::allocation::condition::REASON_OVERWRITTEN;
 use crate::allocation::history::VipMoveReport;
@@ -244,7 +245,7 @@ pub struct NodeReports {
     sequence: u64,
     summary: NodeReportSummary,
     /// Addresses that their owner has stopped reporting, each with the deadline for the next owner, once that is set.
-    released: BTreeMap<IpAddr, Option<Duration>>,
+    released: BTreeMap<IpAddr, Option<Uptime>>,
     /// Released addresses that no node has reported in time.
     abandoned: BTreeSet<IpAddr>,
 }
@@ -356,7 +357,7 @@ impl NodeReports {
     }
 
     /// Finds the released addresses that no node has taken in time. Also returns when to call this again.
-    pub fn expire_moves(&mut self, now: Duration) -> (BTreeSet<IpAddr>, Option<Duration>) {
+    pub fn expire_moves(&mut self, now: Uptime) -> (BTreeSet<IpAddr>, Option<Uptime>) {
         let overdue = self
             .released
             .extract_if(.., |_, deadline| *deadline.get_or_insert(now + MOVE_TIMEOUT) <= now);

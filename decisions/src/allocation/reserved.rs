@@ -21,6 +21,7 @@ use crds::pool::AddressRange;
 use crds::{Family, ServiceKey};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
+use crate::Uptime;
 use crate::allocation::claim::AddressClaim;
 
 /// Why an address is reserved. The text follows the address in a message. It names Services of any namespace, unlike
@@ -201,7 +202,7 @@ pub struct ReservedAddresses {
     /// Addresses on each node's interfaces that its agent did not add.
     interfaces: BTreeMap<String, Vec<IpAddr>>,
     /// Addresses that were removed from interfaces, with the node and the end of the grace period.
-    recently_removed: BTreeMap<IpAddr, (String, Duration)>,
+    recently_removed: BTreeMap<IpAddr, (String, Uptime)>,
     /// Addresses on interfaces that another load balancer added for a Service. The Service may keep them when it
     /// migrates.
     foreign_vips: BTreeSet<IpAddr>,
@@ -336,7 +337,7 @@ impl ReservedAddresses {
 
     /// Updates the addresses on a node's interfaces that its agent did not add. An address that left all interfaces
     /// stays reserved for [`MOVE_GRACE_PERIOD`].
-    pub(crate) fn set_interfaces(&mut self, now: Duration, node: &str, addresses: Vec<IpAddr>) {
+    pub(crate) fn set_interfaces(&mut self, now: Uptime, node: &str, addresses: Vec<IpAddr>) {
         let before = self.interfaces.get(node).cloned().unwrap_or_default();
         if !set_or_remove(&mut self.interfaces, node, addresses) {
             return;
@@ -359,7 +360,7 @@ impl ReservedAddresses {
     }
 
     /// Forgets addresses that left the interfaces [`MOVE_GRACE_PERIOD`] ago. Returns the next deadline.
-    pub fn expire_removed(&mut self, now: Duration) -> Option<Duration> {
+    pub fn expire_removed(&mut self, now: Uptime) -> Option<Uptime> {
         let count = self.recently_removed.len();
         self.recently_removed.retain(|_, (_, expires_at)| now < *expires_at);
         self.is_stale |= self.recently_removed.len() != count;

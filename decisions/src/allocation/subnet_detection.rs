@@ -14,6 +14,8 @@ use ipnet::{IpNet, Ipv6Net};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 
+use crate::Uptime;
+
 /// Time after which the report of a silent agent does not count.
 const REPORT_TTL: Duration = Duration::from_secs(RENEW_SECONDS * 5 / 2);
 /// A Service keeps addresses in at most this many old prefixes.
@@ -26,17 +28,17 @@ pub type NodeSubnets = BTreeMap<IpNet, bool>;
 #[derive(Debug, Default)]
 pub struct NodeSubnetReports {
     /// Each with the time of its report.
-    nodes: BTreeMap<String, (NodeSubnets, Duration)>,
+    nodes: BTreeMap<String, (NodeSubnets, Uptime)>,
     /// Time of the last report of any node.
-    last_report_at: Duration,
+    last_report_at: Uptime,
     /// End of the last time without any report. The API server may have been unreachable, so silence counts from here.
-    resumed_at: Duration,
+    resumed_at: Uptime,
 }
 
 impl NodeSubnetReports {
     /// Records the subnets of a node, and forgets silent nodes. Returns whether anything has changed.
-    pub fn record_report(&mut self, now: Duration, node: &str, subnets: NodeSubnets) -> bool {
-        if now.saturating_sub(self.last_report_at) > REPORT_TTL / 2 {
+    pub fn record_report(&mut self, now: Uptime, node: &str, subnets: NodeSubnets) -> bool {
+        if now.saturating_duration_since(self.last_report_at) > REPORT_TTL / 2 {
             self.resumed_at = now;
         }
         self.last_report_at = now;

@@ -16,6 +16,7 @@ use std::time::Duration;
 use crds::Family;
 
 use self::probe_slots::ProbeSlots;
+use crate::Uptime;
 use crate::placement::neighbor::frame::Mac;
 use crate::placement::neighbor::{RoutinePace, RoutineSender};
 use crate::placement::reconcile_scope::{LinkAddress, ReconcileScope};
@@ -65,9 +66,9 @@ pub struct ConflictDetector {
     /// The same for addresses that no Service has yet.
     upcoming: BTreeMap<(IpAddr, u32), ProbeState>,
     /// Announced addresses that wait for a turn, by the time at which their probe was due.
-    overdue: BTreeMap<Family, BTreeSet<(Duration, LinkAddress)>>,
+    overdue: BTreeMap<Family, BTreeSet<(Uptime, LinkAddress)>>,
     /// When the last batch of probes for which announcements wait was sent.
-    last_batch_at: Option<Duration>,
+    last_batch_at: Option<Uptime>,
     blocked_slots: ProbeSlots,
     /// Paces the probes for which no announcement waits.
     pub pace: RoutinePace,
@@ -76,16 +77,16 @@ pub struct ConflictDetector {
 #[derive(Clone, Copy, Debug, Default)]
 struct ProbeState {
     result: Option<ProbeResult>,
-    probed_at: Duration,
+    probed_at: Uptime,
     /// The time of the next probe, if a foreign host keeps the address from being announced.
-    slot: Option<Duration>,
+    slot: Option<Uptime>,
     is_probing: bool,
     confidence: ProbeConfidence,
     /// When a host last claimed it unsolicited, and when that last caused a probe.
-    claimed_at: Option<Duration>,
-    claim_checked_at: Option<Duration>,
+    claimed_at: Option<Uptime>,
+    claim_checked_at: Option<Uptime>,
     /// The node without an agent that answers for it, and since when: see [`ConflictDetector::record_retained`].
-    retained_by: Option<(Mac, Duration)>,
+    retained_by: Option<(Mac, Uptime)>,
 }
 
 /// Reliability of a probe result.
@@ -134,13 +135,13 @@ impl ConflictDetector {
     /// announced, but probed again. It is no conflict yet, because the Service would lose it.
     ///
     /// Returns false if the node has answered for longer than such addresses last.
-    pub fn record_retained(&mut self, now: Duration, (link, ip): LinkAddress, mac: Mac) -> bool {
+    pub fn record_retained(&mut self, now: Uptime, (link, ip): LinkAddress, mac: Mac) -> bool {
         let Some(state) = self.owned.get_mut(&(ip, link)) else {
             return false;
         };
         let since = state.retained_by.map_or(now, |(_, since)| since);
         state.retained_by = Some((mac, since));
-        if now.saturating_sub(since).as_secs() > RETAINED_ADDRESS_SECONDS.into() {
+        if now.saturating_duration_since(since).as_secs() > RETAINED_ADDRESS_SECONDS.into() {
             return false;
         }
 
@@ -158,9 +159,9 @@ impl ConflictDetector {
     }
 
     /// Drops outdated results for addresses that no Service has.
-    pub fn expire(&mut self, now: Duration) {
+    pub fn expire(&mut self, now: Uptime) {
         for state in self.upcoming.values_mut() {
-            if now.saturating_sub(state.probed_at) >= PREPROBE_RESULT_TTL {
+            if now.saturating_duration_since(state.probed_at) >= PREPROBE_RESULT_TTL {
                 state.result = None;
             }
         }
@@ -169,7 +170,7 @@ impl ConflictDetector {
     /// Returns the upcoming addresses that must be probed now, and the time until the next are due.
     pub fn due_preprobes(
         &mut self,
-        now: Duration,
+        now: Uptime,
         upcoming: &BTreeSet<LinkAddress>,
     ) -> (Vec<LinkAddress>, Option<Duration>) {
         self.upcoming
@@ -191,7 +192,7 @@ impl ConflictDetector {
         let mut due = Vec::new();
         let mut waits = Vec::new();
         for (due_at, (link, ip)) in waiting {
-            let mut remaining = due_at.saturating_sub(now);
+            let mut remaining = due_at.saturating_duration_since(now);
             if remaining.is_zero() {
                 remaining = self.pace.take_turn(now, RoutineSender::Preprobes, ip, PROBE_FRAMES);
             }
@@ -206,9 +207,10 @@ impl ConflictDetector {
     }
 
     /// How long the next batch must wait.
-    fn batch_delay(&self, now: Duration) -> Duration {
-        self.last_batch_at
-            .map_or(Duration::ZERO, |sent_at| (sent_at + BATCH_INTERVAL).saturating_sub(now))
+    fn batch_delay(&self, now: Uptime) -> Duration {
+        self.last_batch_at.map_or(Duration::ZERO, |sent_at| {
+            (sent_at + BATCH_INTERVAL).saturating_duration_since(now)
+        })
     }
 
     /// Returns the addresses that must be probed now, and the addresses to plan again with the time until then. Both
@@ -216,7 +218,7 @@ impl ConflictDetector {
     /// result, and the others are announced already. Only their repeated probes need a turn.
     pub fn due_probes(
         &mut self,
-        now: Duration,
+        now: Uptime,
         scope: &ReconcileScope,
         owned: &BTreeSet<LinkAddress>,
         pending: &BTreeSet<LinkAddress>,
@@ -269,7 +271,7 @@ impl ConflictDetector {
                 continue;
             }
 
-            let remaining = due_at.saturating_sub(now).max(delay);
+            let remaining = due_at.saturating_duration_since(now).max(delay);
             if remaining.is_zero() {
                 state.is_probing = true;
                 due.push(*address);
@@ -286,7 +288,7 @@ impl ConflictDetector {
     }
 
     /// Gives the turn of each family to the address that has waited longest. Only the next one needs a timer.
-    fn take_overdue(&mut self, now: Duration, due: &mut Vec<LinkAddress>, waits: &mut Vec<(IpAddr, Duration)>) {
+    fn take_overdue(&mut self, now: Uptime, due: &mut Vec<LinkAddress>, waits: &mut Vec<(IpAddr, Duration)>) {
         for queue in self.overdue.values_mut() {
             while let Some(&(_, (link, ip))) = queue.first() {
                 // A claim may have started its probe meanwhile.
@@ -322,13 +324,13 @@ impl ConflictDetector {
     /// Records that a host claims an address that this node announces. Returns whether to check now if that host is a
     /// node. An address is checked and defended at most once in `DEFEND_INTERVAL` (RFC 5227 section 2.4 (c)), so that
     /// two hosts do not flood the link.
-    pub fn record_foreign_claim(&mut self, now: Duration, (link, ip): LinkAddress) -> bool {
+    pub fn record_foreign_claim(&mut self, now: Uptime, (link, ip): LinkAddress) -> bool {
         let Some(state) = self.owned.get_mut(&(ip, link)) else {
             return false;
         };
 
         state.claimed_at = Some(now);
-        let is_recent = |time| now.saturating_sub(time) < DEFEND_INTERVAL;
+        let is_recent = |time| now.saturating_duration_since(time) < DEFEND_INTERVAL;
         let is_due = !state.is_probing && !state.claim_checked_at.is_some_and(is_recent);
         if is_due {
             state.is_probing = true;
@@ -338,11 +340,11 @@ impl ConflictDetector {
     }
 
     /// Records the result of a batch: `taken` are those of the `probed` addresses that foreign hosts have.
-    pub fn record_results(&mut self, now: Duration, probed: &[LinkAddress], taken: &BTreeMap<IpAddr, Mac>) {
+    pub fn record_results(&mut self, now: Uptime, probed: &[LinkAddress], taken: &BTreeMap<IpAddr, Mac>) {
         for &(link, ip) in probed {
             let key = (ip, link);
             let before = self.owned.get(&key).copied().unwrap_or_default();
-            let is_recent = |time| now.saturating_sub(time) < FOREIGN_CLAIM_TTL;
+            let is_recent = |time| now.saturating_duration_since(time) < FOREIGN_CLAIM_TTL;
             let is_still_claimed = before.claimed_at.is_some_and(is_recent);
             let result = match (taken.get(&ip), before.result) {
                 (Some(mac), _) => ProbeResult::Taken(*mac),

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 pub use self::frame::{Mac, format_mac, gratuitous_arp_reply, gratuitous_arp_request, unsolicited_na};
+use crate::Uptime;
 use crate::placement::kernel::Link;
 
 /// A VIP and the link on which it is announced.
@@ -65,7 +66,7 @@ pub enum RoutineSender {
 
 #[derive(Clone, Debug, Default)]
 struct TurnQueue {
-    next_at: Duration,
+    next_at: Uptime,
     /// The senders that were refused a turn, the earliest first.
     waiting: Vec<RoutineSender>,
 }
@@ -76,19 +77,19 @@ impl RoutinePace {
     const TURN_TIMEOUT: Duration = Duration::from_millis(500);
 
     /// Takes the turn for so many frames about an address, and returns zero. Otherwise returns when to try again.
-    pub fn take_turn(&mut self, now: Duration, sender: RoutineSender, ip: IpAddr, frames: u32) -> Duration {
+    pub fn take_turn(&mut self, now: Uptime, sender: RoutineSender, ip: IpAddr, frames: u32) -> Duration {
         let queue = if ip.is_ipv4() { &mut self.v4 } else { &mut self.v6 };
         if !queue.waiting.contains(&sender) {
             queue.waiting.push(sender);
         }
         if now < queue.next_at {
-            return queue.next_at.saturating_sub(now);
+            return queue.next_at.saturating_duration_since(now);
         }
 
         let earlier = queue.waiting.iter().take_while(|other| **other != sender).count();
         let timeout_at = queue.next_at + Self::TURN_TIMEOUT;
         if earlier > 0 && now < timeout_at {
-            return timeout_at.saturating_sub(now);
+            return timeout_at.saturating_duration_since(now);
         }
 
         queue.waiting.drain(..=earlier);

@@ -11,6 +11,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use decisions::Uptime;
 use decisions::placement::conflict::ConflictDetector;
 use decisions::placement::peer_state::PeerState;
 use decisions::placement::plan::{DepartureAge, MemberState, VipPlan};
@@ -48,7 +49,7 @@ const LONG_GONE: MemberState = MemberState::Departed(DepartureAge::LongAgo);
 #[derive(Debug, Default)]
 pub(super) struct ConflictTracker {
     pub(super) detector: ConflictDetector,
-    pub(super) upcoming_probe_at: Option<Duration>,
+    pub(super) upcoming_probe_at: Option<Uptime>,
     defenses: BTreeMap<IpAddr, RecentDefenses>,
     known_hosts: KnownHosts,
     /// The hosts that have VIPs of this node too, as far as the LBNode reports them.
@@ -141,11 +142,11 @@ impl KnownNodes {
 #[derive(Debug, Default)]
 struct RecentDefenses {
     count: u32,
-    expires_at: Duration,
+    expires_at: Uptime,
 }
 
 impl ConflictTracker {
-    pub(super) fn expire_results(&mut self, now: Duration) {
+    pub(super) fn expire_results(&mut self, now: Uptime) {
         self.detector.expire(now);
         self.defenses.retain(|_, defenses| now < defenses.expires_at);
     }
@@ -203,13 +204,13 @@ impl ConflictTracker {
     }
 
     /// After a change, Services may get other addresses next.
-    pub(super) fn schedule_upcoming_probe(&mut self, now: Duration) {
+    pub(super) fn schedule_upcoming_probe(&mut self, now: Uptime) {
         let soon = now + UPCOMING_PROBE_DELAY;
         self.upcoming_probe_at = Some(self.upcoming_probe_at.map_or(soon, |at| at.min(soon)));
     }
 
     /// Announces a VIP again, because a node that cannot serve it has claimed it.
-    pub(super) fn defend(&mut self, now: Duration, target: AnnounceTarget, effects: &mut EffectQueue) {
+    pub(super) fn defend(&mut self, now: Uptime, target: AnnounceTarget, effects: &mut EffectQueue) {
         let defenses = self.defenses.entry(target.ip).or_default();
         if now >= defenses.expires_at {
             defenses.count = 0;
@@ -363,7 +364,7 @@ mod tests {
             is_router: false,
         };
         let mut effects = EffectQueue::default();
-        tracker.defend(Duration::from_millis(millisecond), target, &mut effects);
+        tracker.defend(Uptime::from_millis(millisecond), target, &mut effects);
         !effects.take_effects().is_empty()
     }
 
@@ -396,7 +397,7 @@ mod tests {
     fn record_probe(tracker: &mut ConflictTracker, ctx: &Context, answer: Option<HostKind>) -> bool {
         tracker.record_duplicate(ADDRESS, answer.map(|kind| (OTHER_MAC, kind)));
         let taken = answer.iter().map(|_| (ADDRESS.1, OTHER_MAC)).collect();
-        tracker.detector.record_results(Duration::ZERO, &[ADDRESS], &taken);
+        tracker.detector.record_results(Uptime::ZERO, &[ADDRESS], &taken);
         !tracker.refresh_duplicates(ctx).is_empty()
     }
 
@@ -413,7 +414,7 @@ mod tests {
         for only_claims in [false, true] {
             let (mut tracker, ctx) = (ConflictTracker::default(), Context::for_test());
             record_probe(&mut tracker, &ctx, None);
-            assert!(tracker.detector.record_foreign_claim(Duration::ZERO, ADDRESS));
+            assert!(tracker.detector.record_foreign_claim(Uptime::ZERO, ADDRESS));
             tracker.claim_checks.extend(only_claims.then_some(ADDRESS));
 
             assert!(record_probe(&mut tracker, &ctx, Some(HostKind::Foreign)));

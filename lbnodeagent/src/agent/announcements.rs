@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::time::Duration;
 
+use decisions::Uptime;
 use decisions::placement::neighbor::RoutinePace;
 use decisions::placement::plan::{Placement, VipPlan};
 use decisions::placement::reconcile_scope::{LinkAddress, ReconcileScope};
@@ -21,8 +21,8 @@ pub(super) struct VipAnnouncements {
     /// Announced periodically.
     local: AnnouncedVips,
     schedule: ReannounceSchedule,
-    late_reclaim_at: Option<Duration>,
-    late_reclaim_blocked_until: Duration,
+    late_reclaim_at: Option<Uptime>,
+    late_reclaim_blocked_until: Uptime,
     /// Their routes are checked in the routing daemon.
     routed: BTreeSet<IpAddr>,
 }
@@ -100,14 +100,14 @@ impl VipAnnouncements {
     }
 
     /// Reclaims the local VIPs from a node that may be about to isolate itself, and would release them without notice.
-    pub(super) fn reclaim_later(&mut self, now: Duration) {
+    pub(super) fn reclaim_later(&mut self, now: Uptime) {
         if now >= self.late_reclaim_blocked_until {
             self.late_reclaim_at = Some(now + LATE_RECLAIM_DELAY);
             self.late_reclaim_blocked_until = now + LATE_RECLAIM_INTERVAL;
         }
     }
 
-    pub(super) fn reannounce_due(&mut self, now: Duration, pace: &mut RoutinePace, effects: &mut EffectQueue) {
+    pub(super) fn reannounce_due(&mut self, now: Uptime, pace: &mut RoutinePace, effects: &mut EffectQueue) {
         if std::mem::take(&mut effects.is_refresh_requested) {
             self.schedule.refresh(now);
         }
@@ -121,7 +121,7 @@ impl VipAnnouncements {
         }
     }
 
-    pub(super) fn next_deadline(&self) -> Option<Duration> {
+    pub(super) fn next_deadline(&self) -> Option<Uptime> {
         self.schedule
             .next_deadline()
             .into_iter()

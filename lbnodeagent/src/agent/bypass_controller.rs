@@ -71,7 +71,7 @@ impl PodBypassController {
         }
 
         let is_member = |name: &str| ctx.peer_view.live_members.contains_key(name) || name == ctx.node_name();
-        let has_expired = ctx.now.uptime > OwnedTable::Bypass.element_timeout();
+        let has_expired = ctx.now.uptime.since_start() > OwnedTable::Bypass.element_timeout();
         let has_full_view = has_expired || cluster.nodes().all(|(name, _)| is_member(name));
         if let Some(desired) = self.bypass.desired_ports(has_full_view) {
             self.bypassed.take_if(|previous| *previous != desired);

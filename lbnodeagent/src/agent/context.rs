@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crds::lbnode::RoutingDaemon;
 use daemon::Now;
+use decisions::Uptime;
 use decisions::placement::api_cache::{ApiCache, WatchEvent};
 use decisions::placement::reconcile_scope::LinkAddress;
 
@@ -66,7 +67,7 @@ pub struct PeerView {
     /// The penalties that the targets' heartbeats carry.
     pub peer_penalties: BTreeMap<ProbeTarget, u8>,
     /// The last answers of the targets that are silent now.
-    pub last_seen: BTreeMap<ProbeTarget, Duration>,
+    pub last_seen: BTreeMap<ProbeTarget, Uptime>,
     /// In IPVS mode: the interfaces on which the kernel answers ARP for the addresses of all others (ip-sysctl,
     /// `arp_ignore`).
     pub arp_flux_interfaces: BTreeSet<String>,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crds::event::Notice;
 use daemon::Timers;
+use decisions::Uptime;
 use decisions::placement::reconcile_scope::ReconcileScope;
 use k8s_openapi::api::core::v1::ObjectReference;
 
@@ -26,12 +27,12 @@ pub(super) struct EffectQueue {
     pub(super) is_reannounce_requested: bool,
     /// The same if that is unlikely, so that the VIPs are announced one after the other.
     pub(super) is_refresh_requested: bool,
-    full_sync_at: Option<Duration>,
-    vip_timers: Timers<IpAddr, Duration>,
+    full_sync_at: Option<Uptime>,
+    vip_timers: Timers<IpAddr, Uptime>,
     /// VIPs to reconcile in the next step, in addition to those of changed Services.
     dirty: BTreeSet<IpAddr>,
     /// VIPs of changed Services wait until then.
-    batch_until: Duration,
+    batch_until: Uptime,
 }
 
 impl EffectQueue {
@@ -53,12 +54,12 @@ impl EffectQueue {
     }
 
     /// Schedules a full sync, unless an earlier one is scheduled.
-    pub(super) fn requeue_all(&mut self, deadline: Duration) {
+    pub(super) fn requeue_all(&mut self, deadline: Uptime) {
         self.full_sync_at = Some(self.full_sync_at.map_or(deadline, |earlier| earlier.min(deadline)));
     }
 
     /// Schedules the reconciliation of a VIP, unless an earlier one is scheduled.
-    pub(super) fn requeue_vip(&mut self, vip: IpAddr, deadline: Duration) {
+    pub(super) fn requeue_vip(&mut self, vip: IpAddr, deadline: Uptime) {
         self.vip_timers.set_if_earlier(vip, deadline);
     }
 
@@ -68,11 +69,11 @@ impl EffectQueue {
     }
 
     /// Delays further changes of Services by [`BATCH_DELAY`].
-    pub(super) fn start_batching(&mut self, now: Duration) {
+    pub(super) fn start_batching(&mut self, now: Uptime) {
         self.batch_until = now + BATCH_DELAY;
     }
 
-    pub(super) fn next_deadline(&self) -> Option<Duration> {
+    pub(super) fn next_deadline(&self) -> Option<Uptime> {
         let next_vip = self.vip_timers.next_deadline();
         self.full_sync_at.into_iter().chain(next_vip).min()
     }
@@ -80,7 +81,7 @@ impl EffectQueue {
     /// Removes and returns the VIPs to reconcile now. `scope` has the VIPs of changed Services.
     pub(super) fn take_due_scope(
         &mut self,
-        now: Duration,
+        now: Uptime,
         mut scope: ReconcileScope,
         is_full_sync: bool,
     ) -> ReconcileScope {

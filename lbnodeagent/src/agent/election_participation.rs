@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crds::problem::ProblemReason;
+use decisions::Uptime;
 use decisions::placement::config::NodeConfig;
 use decisions::placement::health::{HealthCheck, SubnetHealth};
 use decisions::placement::node_problem::ServiceProxy;
@@ -77,13 +78,13 @@ pub(super) struct ElectionParticipation {
     /// Whether the failure detector answers probes. `None` before the first step.
     is_answering: Option<bool>,
     /// Why this node cannot pass connections on, and when that is reported.
-    not_ready: Option<(NotReadyReason, Duration)>,
+    not_ready: Option<(NotReadyReason, Uptime)>,
     /// Whether this node could pass connections on at any time since this process started, or before.
     has_served: bool,
     /// The last healthy answer of this node's proxy. A replacement of kube-proxy needs no rules, also while it
     /// restarts.
     healthy_answer: Option<ProxyProbeResult>,
-    participating_since: Option<Duration>,
+    participating_since: Option<Uptime>,
     /// The metadata last sent to the members.
     meta: NodeMeta,
 }
@@ -171,9 +172,10 @@ impl ElectionParticipation {
                 let mut peers = ctx.other_members().map(|peer| &peer.meta);
                 peers.any(|meta| meta.takes_part() && !meta.is_starting)
             };
-            let is_adoption_done = unadopted == 0 || (uptime >= ADOPTION_TIMEOUT && !has_active_peer());
-            let knows_members =
-                ctx.peers.is_empty() || members > 1 || (uptime >= MEMBER_WAIT_TIMEOUT && refusal.is_none());
+            let is_adoption_done = unadopted == 0 || (uptime.since_start() >= ADOPTION_TIMEOUT && !has_active_peer());
+            let knows_members = ctx.peers.is_empty()
+                || members > 1
+                || (uptime.since_start() >= MEMBER_WAIT_TIMEOUT && refusal.is_none());
             self.has_joined = knows_members && is_adoption_done;
             if self.has_joined {
                 tracing::info!(members, "ready");
@@ -206,7 +208,7 @@ impl ElectionParticipation {
         } else {
             RETRY_DELAY
         };
-        effects.requeue_all(MEMBER_WAIT_TIMEOUT.max(uptime + recheck_in));
+        effects.requeue_all((uptime + recheck_in).max(Uptime::ZERO + MEMBER_WAIT_TIMEOUT));
         self.has_joined
     }
 
@@ -622,7 +624,7 @@ mod tests {
             (has_joined, participation.is_ready)
         };
         // Whether a new agent takes part, and whether it is ready.
-        let start = |ctx: &mut Context, at: Duration, names: &[&str]| {
+        let start = |ctx: &mut Context, at: Uptime, names: &[&str]| {
             ctx.now = Now {
                 uptime: at,
                 ..Now::START
@@ -632,12 +634,15 @@ mod tests {
         };
 
         assert_eq!(
-            start(&mut ctx, ADOPTION_TIMEOUT * 60, &["a", "b"]),
+            start(&mut ctx, Uptime::ZERO + ADOPTION_TIMEOUT * 60, &["a", "b"]),
             (false, false),
             "b may hold it"
         );
-        assert_eq!(start(&mut ctx, ADOPTION_TIMEOUT / 2, &["a"]), (false, false));
-        let when_all_wait = start(&mut ctx, ADOPTION_TIMEOUT, &["a", "starting"]);
+        assert_eq!(
+            start(&mut ctx, Uptime::ZERO + ADOPTION_TIMEOUT / 2, &["a"]),
+            (false, false)
+        );
+        let when_all_wait = start(&mut ctx, Uptime::ZERO + ADOPTION_TIMEOUT, &["a", "starting"]);
         assert_eq!(when_all_wait, (true, false), "nobody else would announce anything");
 
         let mut participation = ElectionParticipation::new(1, true);
@@ -646,6 +651,9 @@ mod tests {
         ctx.cluster
             .apply_event(service(json!([allocated, condition(crds::record::GRANTED)])));
         assert_eq!(try_join(&ctx, &mut participation), (true, true));
-        assert_eq!(start(&mut ctx, MEMBER_WAIT_TIMEOUT, &["a", "b"]), (true, true));
+        assert_eq!(
+            start(&mut ctx, Uptime::ZERO + MEMBER_WAIT_TIMEOUT, &["a", "b"]),
+            (true, true)
+        );
     }
 }

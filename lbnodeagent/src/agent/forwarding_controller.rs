@@ -9,6 +9,7 @@ use crds::lbnode::{
     ForwardingReason, ForwardingStatus, POD_AFFINITY_PREFERRED, POD_AFFINITY_REQUIRED, QUERIES_OFF_CAUSE,
 };
 use crds::{Family, ServiceKey};
+use decisions::Uptime;
 use decisions::placement::config::NodeConfig;
 use decisions::placement::endpoint_slice::{NodeNameHash, SliceEndpoints};
 use decisions::placement::health::HealthCheck;
@@ -58,7 +59,7 @@ pub(super) struct ForwardingController {
     reported: Option<ForwardingStatus>,
     /// Silent nodes whose VIPs this node has just taken over, and until when they count as dead. Otherwise the first
     /// packets would be lost in queries to them.
-    presumed_dead: BTreeMap<String, Duration>,
+    presumed_dead: BTreeMap<String, Uptime>,
 }
 
 impl ForwardingController {
@@ -236,9 +237,9 @@ impl ForwardingController {
     }
 
     /// The next update of the kernel's table, if any.
-    pub(super) fn next_update(&mut self, now: Duration, is_enabled: bool, mode: WriteMode) -> Option<TableUpdate> {
+    pub(super) fn next_update(&mut self, now: Uptime, is_enabled: bool, mode: WriteMode) -> Option<TableUpdate> {
         if !is_enabled {
-            if now < REMOVAL_DELAY {
+            if now.since_start() < REMOVAL_DELAY {
                 return None;
             }
             self.forwarder.clear();
@@ -248,8 +249,8 @@ impl ForwardingController {
 
     /// Schedules the removal of a disabled table, and that of absent peers.
     pub(super) fn schedule_removals(&self, ctx: &Context, effects: &mut EffectQueue) {
-        if !ctx.settings.forward_connections && ctx.now.uptime < REMOVAL_DELAY {
-            effects.requeue_all(REMOVAL_DELAY);
+        if !ctx.settings.forward_connections && ctx.now.uptime.since_start() < REMOVAL_DELAY {
+            effects.requeue_all(Uptime::ZERO + REMOVAL_DELAY);
         }
         let peer_removal = self.forwarder.peers.next_removal();
         if let Some(deadline) = peer_removal.filter(|_| ctx.tables.has_table(OwnedTable::Flows)) {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crds::Family;
+use decisions::Uptime;
 use decisions::placement::config::NodeConfig;
 use decisions::placement::health::{HealthCheck, SubnetHealth};
 use decisions::placement::plan;
@@ -33,8 +34,8 @@ pub(super) struct HealthController {
     /// The number of subnets in which other members pass the check of the firewall.
     open_firewalls: usize,
     rounds: u64,
-    next_round_at: Duration,
-    next_request_at: Duration,
+    next_round_at: Uptime,
+    next_request_at: Uptime,
 }
 
 impl HealthController {
@@ -81,11 +82,11 @@ impl HealthController {
     }
 
     /// `is_needed` asks for rounds even without VIPs.
-    pub(super) fn next_deadline(&self, is_needed: bool) -> Option<Duration> {
+    pub(super) fn next_deadline(&self, is_needed: bool) -> Option<Uptime> {
         (is_needed || !self.in_use.is_empty()).then_some(self.next_round_at)
     }
 
-    pub(super) fn is_due(&self, now: Duration) -> bool {
+    pub(super) fn is_due(&self, now: Uptime) -> bool {
         now >= self.next_round_at
     }
 
@@ -120,7 +121,7 @@ impl HealthController {
         ctx: &Context,
         round: &HealthRound,
         readings: &HealthReadings,
-    ) -> Option<Duration> {
+    ) -> Option<Uptime> {
         for (family, query) in &round.hosts {
             if let Some((host, reading)) = self.hosts.get_mut(family).zip(readings.hosts.get(family)) {
                 host.record(query, reading);

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use decisions::Uptime;
 use decisions::placement::health::{HealthCheck, SubnetHealth};
 use decisions::placement::holders::{HolderTable, ListStatus};
 use decisions::placement::plan::{self, CandidateNode, MemberState, Placement, UnannouncedReason, VipPlan};
@@ -37,8 +38,8 @@ pub(super) struct HolderController {
     /// VIPs to announce again once the peers have confirmed that this node still owns them.
     deferred_announcements: BTreeSet<IpAddr>,
     /// Announcements that were sent only once, and when to repeat them.
-    pending_repeats: Option<(Duration, Vec<AnnounceTarget>)>,
-    deadline: Option<Duration>,
+    pending_repeats: Option<(Uptime, Vec<AnnounceTarget>)>,
+    deadline: Option<Uptime>,
 }
 
 impl HolderController {
@@ -52,7 +53,7 @@ impl HolderController {
         self.exchange.table()
     }
 
-    pub(super) const fn next_deadline(&self) -> Option<Duration> {
+    pub(super) const fn next_deadline(&self) -> Option<Uptime> {
         self.deadline
     }
 
@@ -73,14 +74,14 @@ impl HolderController {
     }
 
     /// Peers repeat the notice for a while, even after this node has yielded all of its VIPs.
-    pub(super) fn handle_takeover_notice(&mut self, now: Duration) {
+    pub(super) fn handle_takeover_notice(&mut self, now: Uptime) {
         if !self.table().local.vips.is_empty() {
             self.confirm_ownership(now);
         }
     }
 
     /// Asks the peers whether they have taken VIPs from this node.
-    fn confirm_ownership(&mut self, now: Duration) {
+    fn confirm_ownership(&mut self, now: Uptime) {
         self.exchange.catch_up(now, |status| status == ListStatus::Current);
     }
 
@@ -230,7 +231,7 @@ impl HolderController {
         deferred.iter().filter_map(|vip| announced.get(vip).copied()).collect()
     }
 
-    pub(super) fn send_due_requests(&mut self, now: Duration, effects: &mut EffectQueue) {
+    pub(super) fn send_due_requests(&mut self, now: Uptime, effects: &mut EffectQueue) {
         for (address, request) in self.exchange.take_due_requests(now) {
             effects.push(Effect::SendHolderMessage(address, request));
         }
@@ -239,7 +240,7 @@ impl HolderController {
     }
 
     /// Reports no VIPs and tracks no peers from now on.
-    pub(super) fn withdraw_all(&mut self, now: Duration) {
+    pub(super) fn withdraw_all(&mut self, now: Uptime) {
         self.record_plan(&VipPlan::default(), &ReconcileScope::All);
         self.exchange.set_peers(now, BTreeMap::new());
     }

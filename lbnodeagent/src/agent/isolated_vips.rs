@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::Family;
+use decisions::Uptime;
 use decisions::placement::plan::{CandidateNode, Placement, VipPlan};
 
 use super::effect::Effect;
@@ -35,7 +36,7 @@ pub(super) struct IsolatedVipProber {
     counts_nodes_only: bool,
     /// The VIPs of the probe in progress.
     pending_targets: Option<Vec<AnnounceTarget>>,
-    next_probe_at: Duration,
+    next_probe_at: Uptime,
     turn: usize,
 }
 
@@ -72,7 +73,7 @@ impl IsolatedVipProber {
         self.uncontested.retain(|ip| families.contains(&Family::of(*ip)));
         self.contested.retain(|ip, _| families.contains(&Family::of(*ip)));
         self.families.clone_from(families);
-        self.next_probe_at = Duration::ZERO;
+        self.next_probe_at = Uptime::ZERO;
     }
 
     /// Yields a VIP to another node that has announced it. Returns false unless this node is isolated.
@@ -85,7 +86,7 @@ impl IsolatedVipProber {
 
     pub(super) fn probe_if_due(
         &mut self,
-        now: Duration,
+        now: Uptime,
         mut probe: ConflictProbeParams,
         detects_conflicts: bool,
         effects: &mut EffectQueue,
@@ -113,7 +114,7 @@ impl IsolatedVipProber {
     /// `hosts` has the host that answers for each VIP.
     pub(super) fn handle_probe_result(
         &mut self,
-        now: Duration,
+        now: Uptime,
         hosts: &BTreeMap<IpAddr, Mac>,
         effects: &mut EffectQueue,
     ) {

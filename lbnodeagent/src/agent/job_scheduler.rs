@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crds::lbnode::LBNodeStatus;
+use decisions::Uptime;
 use decisions::placement::reconcile_scope::LinkAddress;
 
 use super::context::Context;
@@ -92,11 +93,11 @@ impl JobScheduler {
     }
 
     /// Whether a [`Job::CheckTables`] is due.
-    pub(super) fn start_table_check(&mut self, now: Duration, has_table: bool) -> bool {
+    pub(super) fn start_table_check(&mut self, now: Uptime, has_table: bool) -> bool {
         self.tables.try_start(now, has_table.then_some(now))
     }
 
-    pub(super) fn next_deadline(&self) -> Option<Duration> {
+    pub(super) fn next_deadline(&self) -> Option<Uptime> {
         let deadlines = [
             self.lbnode.next_deadline(),
             self.suspects.next_deadline(),

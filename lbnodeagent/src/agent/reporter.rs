@@ -9,6 +9,7 @@ use crds::conflict::Conflict;
 use crds::event::{Notice, Reason};
 use crds::lbnode::LBNodeStatus;
 use crds::{LBNodeAgent, ServiceKey};
+use decisions::Uptime;
 use decisions::placement::config::namespaced_name;
 use decisions::placement::election;
 use decisions::placement::plan::{Placement, UnannouncedReason};
@@ -43,8 +44,8 @@ pub(super) struct NodeReporter {
     pub(super) history: AnnouncementHistory,
     /// The last status of the LBNode.
     pub(super) status: Option<Arc<LBNodeStatus>>,
-    status_built_at: Option<Duration>,
-    status_deadline: Option<Duration>,
+    status_built_at: Option<Uptime>,
+    status_deadline: Option<Uptime>,
 }
 
 impl NodeReporter {
@@ -62,7 +63,7 @@ impl NodeReporter {
     }
 
     /// Updates the status of the LBNode. Its pointer changes only if the status does.
-    pub(super) fn set_status(&mut self, now: Duration, status: LBNodeStatus) {
+    pub(super) fn set_status(&mut self, now: Uptime, status: LBNodeStatus) {
         self.status_built_at = Some(now);
         self.status_deadline = None;
         if self.status.as_deref() != Some(&status) {
@@ -70,19 +71,19 @@ impl NodeReporter {
         }
     }
 
-    pub(super) fn request_status_update(&mut self, now: Duration) {
+    pub(super) fn request_status_update(&mut self, now: Uptime) {
         self.status_deadline.get_or_insert(now);
     }
 
     /// Whether to rebuild the status now. Changes are batched, since a rebuild visits all VIPs.
-    pub(super) fn is_status_due(&mut self, now: Duration, vip_count: usize) -> bool {
+    pub(super) fn is_status_due(&mut self, now: Uptime, vip_count: usize) -> bool {
         let interval = status_interval(vip_count);
-        let earliest = self.status_built_at.map_or(Duration::ZERO, |at| at + interval);
+        let earliest = self.status_built_at.map_or(Uptime::ZERO, |at| at + interval);
         self.status_deadline = self.status_deadline.map(|deadline| deadline.max(earliest));
         self.status_deadline.is_some_and(|deadline| deadline <= now)
     }
 
-    pub(super) const fn next_deadline(&self) -> Option<Duration> {
+    pub(super) const fn next_deadline(&self) -> Option<Uptime> {
         self.status_deadline
     }
 
@@ -261,10 +262,10 @@ impl NodeReporter {
     }
 
     /// Counts and logs the VIPs that this node has taken over. `started_at` is the time of the decision.
-    pub(super) fn record_takeovers(&mut self, ctx: &Context, decision: &PlacementDecision, started_at: Duration) {
+    pub(super) fn record_takeovers(&mut self, ctx: &Context, decision: &PlacementDecision, started_at: Uptime) {
         for (ip, takeover) in &decision.takeovers {
             let silence = takeover.owner_silent_for(ctx);
-            let time = silence.unwrap_or(ctx.now.uptime.saturating_sub(started_at));
+            let time = silence.unwrap_or(ctx.now.uptime.saturating_duration_since(started_at));
             let from = &takeover.previous_owner;
             let cause: &str = takeover.cause.into();
             let milliseconds = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crds::prefix::{can_be_followed, is_global};
+use decisions::Uptime;
 use decisions::placement::config::NodeConfig;
 use decisions::placement::plan;
 use ipnet::{IpNet, Ipv6Net};
@@ -26,7 +27,7 @@ pub(super) struct StalePrefixDetector {
     /// The prefixes of the last solicitation.
     solicited: BTreeSet<LinkPrefix>,
     is_soliciting: bool,
-    next_solicitation: Duration,
+    next_solicitation: Uptime,
 }
 
 impl StalePrefixDetector {
@@ -49,7 +50,7 @@ impl StalePrefixDetector {
     /// Marks the node's addresses in stale prefixes as deprecated, and solicits the routers of `links` if that is due.
     fn mark_and_solicit(
         &mut self,
-        now: Duration,
+        now: Uptime,
         links: &BTreeSet<u32>,
         kernel: &mut KernelSnapshot,
         effects: &mut EffectQueue,
@@ -80,7 +81,7 @@ impl StalePrefixDetector {
     /// Records the prefixes that routers have advertised. If no router answers on a link, nothing changes there.
     pub(super) fn handle_advertisements(
         &mut self,
-        now: Duration,
+        now: Uptime,
         advertised: &BTreeSet<LinkPrefix>,
         effects: &mut EffectQueue,
     ) {
@@ -130,7 +131,7 @@ mod tests {
     /// prefixes.
     fn run_step<'a>(
         prefixes: &mut StalePrefixDetector,
-        now: Duration,
+        now: Uptime,
         node_prefixes: &[&'a str],
     ) -> (bool, Vec<&'a str>) {
         let address = |prefix: &&str| KernelAddress {
@@ -150,7 +151,7 @@ mod tests {
         (!effects.take_effects().is_empty(), deprecated.copied().collect())
     }
 
-    fn advertise(prefixes: &mut StalePrefixDetector, now: Duration, advertised: &[&str]) {
+    fn advertise(prefixes: &mut StalePrefixDetector, now: Uptime, advertised: &[&str]) {
         let advertised = advertised.iter().map(|prefix| (2, prefix.parse().unwrap())).collect();
         prefixes.handle_advertisements(now, &advertised, &mut EffectQueue::default());
     }
@@ -172,7 +173,7 @@ mod tests {
             (&[ULA_PREFIX], &[]),
             (&[], &[]),
         ] {
-            let (mut prefixes, now) = (StalePrefixDetector::default(), Duration::ZERO);
+            let (mut prefixes, now) = (StalePrefixDetector::default(), Uptime::ZERO);
             assert_eq!(run_step(&mut prefixes, now, &[OLD_PREFIX, ULA_PREFIX]), (false, vec![]));
             assert_eq!(
                 run_step(&mut prefixes, now, &[OLD_PREFIX, NEW_PREFIX, ULA_PREFIX]),
@@ -189,7 +190,7 @@ mod tests {
     #[test]
     fn prefix_stays_stale_until_advertised() {
         let mut prefixes = StalePrefixDetector::default();
-        let mut now = Duration::ZERO;
+        let mut now = Uptime::ZERO;
         for (node_prefixes, advertised, expected) in [
             (&[OLD_PREFIX, NEW_PREFIX][..], &[NEW_PREFIX][..], &[OLD_PREFIX][..]),
             (&[OLD_PREFIX, NEW_PREFIX], &[], &[OLD_PREFIX]),

@@ -2,7 +2,8 @@
 //! there. If none answers, the link is *cut off*, and the node takes no VIPs on it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+
+use decisions::Uptime;
 
 use super::context::Context;
 use super::effect_queue::EffectQueue;
@@ -19,16 +20,16 @@ pub(super) struct TakeoverGuard {
     unresponsive: BTreeSet<ProbeTarget>,
     cut_off: BTreeMap<u32, CutOffLink>,
     /// When a gateway was last asked, and whether a host has answered then.
-    gateway_result: Option<(Duration, bool)>,
+    gateway_result: Option<(Uptime, bool)>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct CutOffLink {
-    since: Duration,
+    since: Uptime,
     /// `None` until a frame arrives.
-    blocked_until: Option<Duration>,
+    blocked_until: Option<Uptime>,
     /// Set when a host has answered.
-    ends_at: Option<Duration>,
+    ends_at: Option<Uptime>,
     has_had_round: bool,
 }
 
@@ -125,7 +126,7 @@ impl TakeoverGuard {
 
             let has_answer = readings.answers.iter().any(|(other, _)| other == link)
                 || (now > state.since + DOUBLE_FAILURE_DELAY && ctx.hears_peer_on(*link));
-            let deadline = now + now.saturating_sub(state.since).min(MAX_RECOVERY_DELAY);
+            let deadline = now + now.saturating_duration_since(state.since).min(MAX_RECOVERY_DELAY);
             if has_answer {
                 effects.requeue_all(*state.ends_at.get_or_insert(deadline));
             } else if state.blocked_until.is_none() && readings.active_links.contains(link) {
@@ -137,7 +138,7 @@ impl TakeoverGuard {
     /// Returns the links on which this node must not take VIPs now.
     pub(super) fn update_blocked_links(
         &mut self,
-        now: Duration,
+        now: Uptime,
         health: &HealthController,
         effects: &mut EffectQueue,
     ) -> BTreeSet<u32> {

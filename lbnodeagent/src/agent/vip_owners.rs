@@ -53,7 +53,11 @@ impl Takeover {
     /// How long the previous owner has been silent, if that is the cause.
     pub(super) fn owner_silent_for(&self, ctx: &Context) -> Option<Duration> {
         let target = self.target.as_ref().filter(|_| self.cause == TakeoverCause::Silent)?;
-        Some(ctx.now.uptime.saturating_sub(*ctx.peer_view.last_seen.get(target)?))
+        Some(
+            ctx.now
+                .uptime
+                .saturating_duration_since(*ctx.peer_view.last_seen.get(target)?),
+        )
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crds::servicegroup::Group;
 use crds::{Family, ServiceKey};
+use decisions::Uptime;
 use decisions::placement::config::NodeConfig;
 use decisions::placement::election::ElectionCache;
 use decisions::placement::plan::{
@@ -52,10 +53,10 @@ pub(super) struct VipPlanner {
     announced: BTreeMap<IpAddr, AnnouncedVip>,
     refused: BTreeMap<IpAddr, RefusedAddressChange>,
     /// Addresses that another node has won, and until when they stay here.
-    lingering: BTreeMap<LinkAddress, Duration>,
+    lingering: BTreeMap<LinkAddress, Uptime>,
     pub(super) isolated: IsolatedVipProber,
     pub(super) announcements: VipAnnouncements,
-    pub(super) last_takeover_at: Option<Duration>,
+    pub(super) last_takeover_at: Option<Uptime>,
     /// A node outside the gossip that has claimed a VIP of this one.
     rival: Option<String>,
     /// The nodes that take part, on both sides of a split. While there is a rival, departed ones are not forgotten.
@@ -85,7 +86,7 @@ struct RefusedAddressChange {
     change: AddressChange,
     error: String,
     backoff: Duration,
-    retry_at: Duration,
+    retry_at: Uptime,
 }
 
 /// The placement of some or all VIPs in one step.
@@ -380,7 +381,7 @@ impl VipPlanner {
     /// Keeps addresses that another node has won for [`HANDOVER_DELAY`], until that node has announced them.
     fn delay_lost_vip_removal(
         &mut self,
-        now: Duration,
+        now: Uptime,
         plan: &VipPlan,
         kernel: &KernelSnapshot,
         desired: &mut BTreeSet<VipAddress>,

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use decisions::Uptime;
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use tokio::time::sleep;
@@ -42,8 +43,8 @@ pub(super) struct ConflictMonitor {
     listeners: Vec<ClaimListener>,
     probe: Option<LocalBoxFuture<'static, Option<ForeignHost>>>,
     /// A foreign host, and when it was detected.
-    foreign_host: Option<(ForeignHost, Duration)>,
-    next_defense_at: Duration,
+    foreign_host: Option<(ForeignHost, Uptime)>,
+    next_defense_at: Uptime,
 }
 
 impl ConflictMonitor {
@@ -55,7 +56,7 @@ impl ConflictMonitor {
             listeners: listeners.collect::<io::Result<_>>()?,
             probe: None,
             foreign_host: None,
-            next_defense_at: Duration::ZERO,
+            next_defense_at: Uptime::ZERO,
         })
     }
 
@@ -67,7 +68,7 @@ impl ConflictMonitor {
         }
     }
 
-    pub(super) fn finish_probe(&mut self, now: Duration, result: Option<ForeignHost>, election: &mut Election) {
+    pub(super) fn finish_probe(&mut self, now: Uptime, result: Option<ForeignHost>, election: &mut Election) {
         self.probe = None;
         self.foreign_host = result.map(|host| (host, now));
         if result.is_none() {
@@ -79,7 +80,7 @@ impl ConflictMonitor {
     /// `node_macs` those of this node and its peers. Returns whether to defend the address.
     pub(super) fn handle_claims(
         &mut self,
-        now: Duration,
+        now: Uptime,
         election: &mut Election,
         held: &[VipAddress],
         node_macs: &BTreeSet<Mac>,
@@ -121,7 +122,7 @@ impl ConflictMonitor {
     /// Probes while the election needs it.
     pub(super) fn update_probe(
         &mut self,
-        now: Duration,
+        now: Uptime,
         election: &Election,
         state: &SegmentState,
         node_macs: BTreeSet<Mac>,

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use decisions::Uptime;
 use decisions::placement::peer_state::PeerState;
 use serde::{Deserialize, Serialize};
 
@@ -146,8 +147,8 @@ pub struct ElectionInput {
 #[derive(Clone, Copy, Debug)]
 struct Peer {
     status: NodeStatus,
-    beacon_at: Duration,
-    expires_at: Duration,
+    beacon_at: Uptime,
+    expires_at: Uptime,
 }
 
 #[derive(Clone, Debug)]
@@ -156,14 +157,14 @@ pub struct Election {
     status: NodeStatus,
     peers: BTreeMap<IpAddr, Peer>,
     highest_term: u64,
-    last_step_at: Duration,
-    listen_until: Duration,
+    last_step_at: Uptime,
+    listen_until: Uptime,
     /// Until then, the address may be taken without a check for foreign hosts.
-    checked_until: Duration,
+    checked_until: Uptime,
     /// Since when this node may take the address, if no standby before it does.
-    vacant_since: Option<Duration>,
+    vacant_since: Option<Uptime>,
     /// Since when another node's health outranks this holder's.
-    outranked_since: Option<Duration>,
+    outranked_since: Option<Uptime>,
     /// The other node that had the address last.
     last_holder: Option<IpAddr>,
     /// The last holder's process is gone, and its kernel has refused a connection.
@@ -174,7 +175,7 @@ pub struct Election {
 
 impl Election {
     /// With `has_address`, this node continues to hold the address that its previous process left.
-    pub fn new(now: Duration, node: IpAddr, has_address: bool) -> Self {
+    pub fn new(now: Uptime, node: IpAddr, has_address: bool) -> Self {
         let mut status = NodeStatus::default();
         if has_address {
             status.role = NodeRole::Holder;
@@ -186,7 +187,7 @@ impl Election {
             highest_term: 0,
             last_step_at: now,
             listen_until: now + LISTEN_TIME,
-            checked_until: Duration::ZERO,
+            checked_until: Uptime::ZERO,
             vacant_since: None,
             outranked_since: None,
             last_holder: None,
@@ -196,11 +197,11 @@ impl Election {
     }
 
     /// Gives up the address, and listens again before taking part.
-    pub fn restart(&mut self, now: Duration) {
+    pub fn restart(&mut self, now: Uptime) {
         *self = Self::new(now, self.node, false);
     }
 
-    pub fn handle_beacon(&mut self, now: Duration, sender: IpAddr, status: NodeStatus) {
+    pub fn handle_beacon(&mut self, now: Uptime, sender: IpAddr, status: NodeStatus) {
         self.highest_term = self.highest_term.max(status.term);
         if status.role.has_address() {
             self.checked_until = now + FAILOVER_WINDOW;
@@ -215,7 +216,7 @@ impl Election {
     }
 
     /// Handles the failure detector's current result for a holder. The result overrides the beacon timeout.
-    pub fn handle_holder_state(&mut self, now: Duration, holder: IpAddr, state: PeerState) {
+    pub fn handle_holder_state(&mut self, now: Uptime, holder: IpAddr, state: PeerState) {
         if state == PeerState::Silent {
             self.peers.remove(&holder);
         } else if let Some(peer) = self.peers.get_mut(&holder).filter(|_| state.is_answering()) {
@@ -234,14 +235,14 @@ impl Election {
     }
 
     /// Handles a check that found no foreign host with the address.
-    pub fn handle_free_address(&mut self, now: Duration) {
+    pub fn handle_free_address(&mut self, now: Uptime) {
         self.checked_until = self.checked_until.max(now + CONFLICT_CHECK_VALIDITY);
     }
 
     /// Decides this node's role. Pass all received beacons in first.
-    pub fn step(&mut self, now: Duration, input: ElectionInput) -> NodeStatus {
+    pub fn step(&mut self, now: Uptime, input: ElectionInput) -> NodeStatus {
         // The address has expired during a pause this long.
-        let has_paused = now.saturating_sub(self.last_step_at) >= ADDRESS_LIFETIME;
+        let has_paused = now.saturating_duration_since(self.last_step_at) >= ADDRESS_LIFETIME;
         if input.is_link_down || has_paused {
             self.restart(now);
         }
@@ -258,7 +259,7 @@ impl Election {
         self.status
     }
 
-    fn step_holder(&mut self, now: Duration, input: ElectionInput) {
+    fn step_holder(&mut self, now: Uptime, input: ElectionInput) {
         self.checked_until = now + FAILOVER_WINDOW;
         let is_followed = self.peers().any(|(_, peer)| peer.follows == Some(self.node));
         if self.status.term == 0 && self.is_confirmed && is_followed {
@@ -284,7 +285,7 @@ impl Election {
         }
     }
 
-    fn step_standby(&mut self, now: Duration, input: ElectionInput) {
+    fn step_standby(&mut self, now: Uptime, input: ElectionInput) {
         self.status.term = self.highest_term;
         self.status.follows = self.other_holder().map(|(holder, _)| holder);
         self.status.role = if input.is_stopping || now < self.listen_until {
@@ -345,7 +346,7 @@ impl Election {
     }
 
     /// Whether only a check for foreign hosts keeps this node from competing for the address.
-    pub fn needs_conflict_check(&self, now: Duration) -> bool {
+    pub fn needs_conflict_check(&self, now: Uptime) -> bool {
         self.is_vacant() && now >= self.checked_until
     }
 
@@ -355,7 +356,7 @@ impl Election {
     }
 
     /// The holder, if it sends no beacons although its kernel has the address: its process was killed, or hangs.
-    pub fn orphaned_holder(&self, now: Duration) -> Option<IpAddr> {
+    pub fn orphaned_holder(&self, now: Uptime) -> Option<IpAddr> {
         let holder = self.status.follows?;
         let beacon_at = self.peers.get(&holder)?.beacon_at;
         (now >= beacon_at + BEACON_INTERVAL * 3 / 2).then_some(holder)

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use crds::Family;
+use decisions::Uptime;
 use futures::FutureExt;
 use futures::future::{BoxFuture, OptionFuture, select_all};
 use tokio::net::TcpStream;
@@ -72,7 +73,7 @@ impl HolderMonitor {
         }
     }
 
-    pub(super) fn pass_results(&mut self, now: Duration, election: &mut Election) {
+    pub(super) fn pass_results(&mut self, now: Uptime, election: &mut Election) {
         for (target, state) in &*self.peer_states.borrow_and_update() {
             if self.targets.contains_key(target) {
                 election.handle_holder_state(now, target.address, *state);
@@ -84,7 +85,7 @@ impl HolderMonitor {
     }
 
     /// Probes the current holder: its process, and whether its kernel has the address.
-    pub(super) fn update(&mut self, now: Duration, election: &Election, peer_link: &PeerLink) {
+    pub(super) fn update(&mut self, now: Uptime, election: &Election, peer_link: &PeerLink) {
         self.allowlist.set(election.peers().map(|(peer, _)| peer).collect());
 
         let holder = election.status().follows.map(|address| {

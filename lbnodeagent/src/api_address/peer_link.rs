@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::Context;
+use decisions::Uptime;
 use nix::sys::socket::{setsockopt, sockopt};
 use prometheus_client::metrics::counter::Counter;
 use socket2::{Domain, SockFilter, Socket, Type};
@@ -44,7 +45,7 @@ const WARNING_INTERVAL: Duration = Duration::from_mins(1);
 struct VerifiedPeer {
     session: u64,
     mac: Mac,
-    beacon_at: Duration,
+    beacon_at: Uptime,
     one_way_beacons: u32,
 }
 
@@ -56,11 +57,11 @@ pub(super) struct PeerLink {
     sequence: u64,
     replay_window: ReplayWindow,
     /// The sessions of recent beacons, verified or not, with the time of the last one.
-    sessions: BTreeMap<u64, Duration>,
+    sessions: BTreeMap<u64, Uptime>,
     peers: BTreeMap<IpAddr, VerifiedPeer>,
-    last_beacon: Option<(Beacon, Duration)>,
+    last_beacon: Option<(Beacon, Uptime)>,
     refused: Counter,
-    next_warning_at: Duration,
+    next_warning_at: Uptime,
 }
 
 impl PeerLink {
@@ -81,7 +82,7 @@ impl PeerLink {
             peers: BTreeMap::new(),
             last_beacon: None,
             refused,
-            next_warning_at: Duration::ZERO,
+            next_warning_at: Uptime::ZERO,
         })
     }
 
@@ -90,7 +91,7 @@ impl PeerLink {
     }
 
     /// Reads the waiting messages, and returns those of verified peers.
-    pub(super) fn receive(&mut self, now: Duration) -> Vec<PeerMessage> {
+    pub(super) fn receive(&mut self, now: Uptime) -> Vec<PeerMessage> {
         self.sessions.retain(|_, at| now < *at + SESSION_RETENTION);
         self.peers.retain(|_, peer| now < peer.beacon_at + PEER_RETENTION);
 
@@ -116,7 +117,7 @@ impl PeerLink {
     }
 
     /// Returns whether a signed message is new, and from a peer that has named this node's session.
-    fn verify(&mut self, now: Duration, message: &PeerMessage) -> bool {
+    fn verify(&mut self, now: Uptime, message: &PeerMessage) -> bool {
         let sender = message.sender;
         let session = message.session;
         let own = self.segment.own_address;
@@ -159,7 +160,7 @@ impl PeerLink {
     }
 
     /// Broadcasts a beacon if it has changed or is due. Returns when the next one is due.
-    pub(super) fn send_beacon(&mut self, now: Duration, status: NodeStatus) -> Duration {
+    pub(super) fn send_beacon(&mut self, now: Uptime, status: NodeStatus) -> Uptime {
         let beacon = Beacon {
             status,
             mac: self.segment.mac,

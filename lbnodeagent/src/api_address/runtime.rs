@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use decisions::Uptime;
 use futures::FutureExt;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -139,9 +140,9 @@ struct Participant<'p, 'a> {
     conflict_monitor: ConflictMonitor,
     takeover_probe: Option<TakeoverProbe>,
     /// When to refresh the lifetime; `None` while the kernel does not have the address.
-    refresh_at: Option<Duration>,
+    refresh_at: Option<Uptime>,
     kernel_error: Option<String>,
-    list_at: Duration,
+    list_at: Uptime,
 }
 
 impl<'p, 'a> Participant<'p, 'a> {
@@ -160,8 +161,8 @@ impl<'p, 'a> Participant<'p, 'a> {
 
         tracing::info!(interface = segment.interface, %node, "listening for the other nodes");
         Ok(Self {
-            election: Election::new(process.started.elapsed(), node, state.is_held),
-            refresh_at: state.is_held.then_some(Duration::ZERO),
+            election: Election::new(Uptime::ZERO + process.started.elapsed(), node, state.is_held),
+            refresh_at: state.is_held.then_some(Uptime::ZERO),
             process,
             segment,
             state,
@@ -170,7 +171,7 @@ impl<'p, 'a> Participant<'p, 'a> {
             conflict_monitor,
             takeover_probe: None,
             kernel_error: None,
-            list_at: Duration::ZERO,
+            list_at: Uptime::ZERO,
         })
     }
 
@@ -180,7 +181,9 @@ impl<'p, 'a> Participant<'p, 'a> {
         let mut next_snapshot_at = Instant::now();
         loop {
             let stopping_since = *self.process.stopping_since.borrow_and_update();
-            let next_step_at = self.step(started.elapsed(), stopping_since.is_some()).await;
+            let next_step_at = self
+                .step(Uptime::ZERO + started.elapsed(), stopping_since.is_some())
+                .await;
 
             let awaits_successor = self.refresh_at.is_some() && self.election.standbys().next().is_some();
             if stopping_since.is_some_and(|since| !awaits_successor || since.elapsed() > HANDOVER_TIMEOUT) {
@@ -192,17 +195,17 @@ impl<'p, 'a> Participant<'p, 'a> {
 
             let kernel_changed = sleep_until(next_snapshot_at).then(|()| self.process.kernel.changed());
             tokio::select! {
-                () = sleep_until(started + next_step_at) => {}
+                () = sleep_until(started + next_step_at.since_start()) => {}
                 () = self.peer_link.readable() => {}
                 () = self.holder_monitor.changed() => {}
                 Ok(()) = self.process.health.changed() => {}
                 Ok(()) = self.process.stopping_since.changed() => {}
                 result = self.conflict_monitor.probe_result() => {
-                    self.conflict_monitor.finish_probe(started.elapsed(), result, &mut self.election);
+                    self.conflict_monitor.finish_probe(Uptime::ZERO + started.elapsed(), result, &mut self.election);
                 }
                 () = kernel_changed => {
                     next_snapshot_at = Instant::now() + SNAPSHOT_INTERVAL;
-                    if !self.read_kernel(started.elapsed()).await {
+                    if !self.read_kernel(Uptime::ZERO + started.elapsed()).await {
                         return;
                     }
                 }
@@ -211,7 +214,7 @@ impl<'p, 'a> Participant<'p, 'a> {
     }
 
     /// Returns whether the segment is still the same. Otherwise the address is released.
-    async fn read_kernel(&mut self, now: Duration) -> bool {
+    async fn read_kernel(&mut self, now: Uptime) -> bool {
         match self.process.find_segment().await {
             Ok((segment, state)) if segment == self.segment => {
                 if state.vips != self.state.vips {
@@ -238,7 +241,7 @@ impl<'p, 'a> Participant<'p, 'a> {
     }
 
     /// Returns when the next step is due.
-    async fn step(&mut self, now: Duration, is_stopping: bool) -> Duration {
+    async fn step(&mut self, now: Uptime, is_stopping: bool) -> Uptime {
         self.holder_monitor.pass_results(now, &mut self.election);
         self.receive_messages(now);
 
@@ -281,7 +284,7 @@ impl<'p, 'a> Participant<'p, 'a> {
         }
     }
 
-    fn receive_messages(&mut self, now: Duration) {
+    fn receive_messages(&mut self, now: Uptime) {
         let peer_count = self.election.peers().count();
         for message in self.peer_link.receive(now) {
             match message.body {
@@ -296,7 +299,7 @@ impl<'p, 'a> Participant<'p, 'a> {
         }
     }
 
-    fn update_address(&mut self, now: Duration) {
+    fn update_address(&mut self, now: Uptime) {
         if !self.election.status().role.has_address() {
             if self.refresh_at.take().is_some() {
                 self.release_address(now);
@@ -322,7 +325,7 @@ impl<'p, 'a> Participant<'p, 'a> {
     }
 
     /// Removes the address, and closes its sockets.
-    fn release_address(&mut self, now: Duration) {
+    fn release_address(&mut self, now: Uptime) {
         // A local IPv6 client also sends from the address, so no other node can wake it. Closing the server's end
         // resets it.
         let flags = self.process.flags;
@@ -346,7 +349,7 @@ impl<'p, 'a> Participant<'p, 'a> {
         }
     }
 
-    fn check_takeover(&mut self, now: Duration, peer_macs: &BTreeSet<Mac>) {
+    fn check_takeover(&mut self, now: Uptime, peer_macs: &BTreeSet<Mac>) {
         if !self.election.needs_takeover_check() {
             return;
         }
@@ -371,7 +374,7 @@ impl<'p, 'a> Participant<'p, 'a> {
         }
     }
 
-    async fn announce_and_wake(&mut self, now: Duration, should_defend: bool) {
+    async fn announce_and_wake(&mut self, now: Uptime, should_defend: bool) {
         let may_announce = self.refresh_at.is_some() && !self.election.needs_takeover_check();
         let should_defend = should_defend && may_announce;
         let has_rival = self.election.other_holder().is_some();
@@ -393,7 +396,7 @@ impl<'p, 'a> Participant<'p, 'a> {
         }
     }
 
-    fn send_clients(&mut self, now: Duration) {
+    fn send_clients(&mut self, now: Uptime) {
         let peers: Vec<IpAddr> = self.election.peers().map(|(peer, _)| peer).collect();
         if now < self.list_at || peers.is_empty() {
             return;
@@ -413,7 +416,7 @@ impl<'p, 'a> Participant<'p, 'a> {
         self.list_at = now + CLIENT_LIST_INTERVAL;
     }
 
-    fn report(&mut self, now: Duration) {
+    fn report(&mut self, now: Uptime) {
         let conflict = self.conflict_monitor.describe_conflict(&self.election, &self.state);
         self.process.reporter.conflict.set(conflict.is_some().into());
 

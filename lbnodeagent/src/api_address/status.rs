@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use decisions::Uptime;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -20,12 +21,12 @@ const OUTAGE_WARNING_INTERVAL: Duration = Duration::from_mins(10);
 #[derive(Debug, Default)]
 struct OutageTimer {
     /// The start of the outage, and the time of the next warning.
-    outage: Option<(Duration, Duration)>,
+    outage: Option<(Uptime, Uptime)>,
 }
 
 impl OutageTimer {
     /// Returns the length of the outage if a warning is due.
-    fn poll(&mut self, now: Duration, is_any_serving: bool) -> Option<Duration> {
+    fn poll(&mut self, now: Uptime, is_any_serving: bool) -> Option<Duration> {
         if is_any_serving {
             self.outage = None;
             return None;
@@ -34,7 +35,7 @@ impl OutageTimer {
         let (since, warn_at) = self.outage.get_or_insert((now, now + OUTAGE_WARNING_DELAY));
         (now >= *warn_at).then(|| {
             *warn_at = now + OUTAGE_WARNING_INTERVAL;
-            now.saturating_sub(*since)
+            now.saturating_duration_since(*since)
         })
     }
 }
@@ -88,7 +89,7 @@ impl StatusReporter {
     }
 
     /// Warns if no node has had a ready API server for minutes. The address then stays wherever it is.
-    pub(super) fn warn_of_outage(&mut self, now: Duration, election: &Election, health: &HealthReport) {
+    pub(super) fn warn_of_outage(&mut self, now: Uptime, election: &Election, health: &HealthReport) {
         let is_any_serving = health.health.is_serving() || election.peers().any(|(_, peer)| peer.health.is_serving());
         if let Some(outage) = self.outage_timer.poll(now, is_any_serving) {
             tracing::warn!(
@@ -144,7 +145,7 @@ mod tests {
         let mut timer = OutageTimer::default();
         let is_due = |minute: &u64| {
             timer
-                .poll(Duration::from_mins(*minute), is_serving_at(*minute))
+                .poll(Uptime::ZERO + Duration::from_mins(*minute), is_serving_at(*minute))
                 .is_some()
         };
         (0..60).filter(is_due).collect()

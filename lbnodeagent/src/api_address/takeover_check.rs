@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use decisions::Uptime;
+
 /// Time for an answer to the probe. It delays each failover, and kernels on one link answer within a millisecond.
 const ANSWER_WAIT: Duration = Duration::from_millis(10);
 /// A link counts as interrupted if the first evidence takes longer.
@@ -33,14 +35,14 @@ pub enum CheckAction {
 
 #[derive(Clone, Copy, Debug)]
 pub struct TakeoverCheck {
-    started_at: Duration,
-    next_probe_at: Duration,
-    connected_at: Option<Duration>,
+    started_at: Uptime,
+    next_probe_at: Uptime,
+    connected_at: Option<Uptime>,
     is_contested: bool,
 }
 
 impl TakeoverCheck {
-    pub const fn new(now: Duration) -> Self {
+    pub const fn new(now: Uptime) -> Self {
         Self {
             started_at: now,
             next_probe_at: now,
@@ -49,7 +51,7 @@ impl TakeoverCheck {
         }
     }
 
-    pub fn poll(&mut self, now: Duration, evidence: LinkEvidence) -> CheckAction {
+    pub fn poll(&mut self, now: Uptime, evidence: LinkEvidence) -> CheckAction {
         self.is_contested |= evidence.is_contested;
         if let Some(connected_at) = self.connected_at {
             // An answer only delays: a host that sends no beacons must be made to defend the address, or to lose it.
@@ -71,7 +73,7 @@ impl TakeoverCheck {
     }
 
     /// Whether the next poll is due in milliseconds, rather than with the next beacon.
-    pub fn is_busy(&self, now: Duration) -> bool {
+    pub fn is_busy(&self, now: Uptime) -> bool {
         self.connected_at.is_some() || now < self.started_at + EVIDENCE_TIMEOUT
     }
 }
@@ -82,13 +84,13 @@ mod tests {
 
     /// Polls every 10 ms, and returns the time of the confirmation in milliseconds.
     fn time_to_confirm(connected_from: u64, is_contested: bool) -> Option<u64> {
-        let mut check = TakeoverCheck::new(Duration::ZERO);
+        let mut check = TakeoverCheck::new(Uptime::ZERO);
         (0..60_000).step_by(10).find(|millis| {
             let evidence = LinkEvidence {
                 is_connected: *millis >= connected_from,
                 is_contested,
             };
-            check.poll(Duration::from_millis(*millis), evidence) == CheckAction::Confirm
+            check.poll(Uptime::from_millis(*millis), evidence) == CheckAction::Confirm
         })
     }
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::time::Duration;
 
+use decisions::Uptime;
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteFlags};
 
 use super::segment::Segment;
@@ -33,7 +33,7 @@ pub(super) struct TakeoverProbe {
 
 impl TakeoverProbe {
     pub(super) fn open(
-        now: Duration,
+        now: Uptime,
         segment: &Segment,
         address: IpAddr,
         neighbors: BTreeSet<IpAddr>,
@@ -50,7 +50,7 @@ impl TakeoverProbe {
     }
 
     /// Returns whether the check has confirmed the takeover.
-    pub(super) fn poll(&mut self, now: Duration, peer_macs: &BTreeSet<Mac>, announcer: &NeighborAnnouncer) -> bool {
+    pub(super) fn poll(&mut self, now: Uptime, peer_macs: &BTreeSet<Mac>, announcer: &NeighborAnnouncer) -> bool {
         let listeners = self.listeners.iter();
         let claims = listeners.flat_map(|listener| listener.read_claims(MAX_FRAMES_PER_POLL));
         let claims = claims.filter(|(link, _, mac)| *link == self.segment.link && *mac != self.segment.mac);

@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use decisions::Uptime;
+
 use super::message::ClientConnection;
 
 /// Most connections that a holder lists, and that a node remembers.
@@ -50,23 +52,25 @@ pub struct WakeWork {
 #[derive(Debug, Default)]
 pub struct WakeSchedule {
     /// Connections of former holders, with the `list_clock` of their last listing.
-    listed: BTreeMap<ClientConnection, Duration>,
+    listed: BTreeMap<ClientConnection, Uptime>,
     /// Advances only while lists arrive.
-    list_clock: Duration,
-    last_list_at: Duration,
+    list_clock: Uptime,
+    last_list_at: Uptime,
     has_new_list: bool,
     /// The number of rounds since the takeover or the last list, and the time of the last one. `None` on a standby.
-    rounds: Option<(usize, Duration)>,
+    rounds: Option<(usize, Uptime)>,
     /// The rest of the current round.
     queue: Vec<ClientConnection>,
     /// When the token bucket is full again.
-    refilled_at: Duration,
+    refilled_at: Uptime,
 }
 
 impl WakeSchedule {
     /// Records a part of a list. Even an empty one shows that clients may have learned another node's MAC.
-    pub fn record_list(&mut self, now: Duration, connections: &[ClientConnection]) {
-        self.list_clock += now.saturating_sub(self.last_list_at).min(CLIENT_LIST_INTERVAL);
+    pub fn record_list(&mut self, now: Uptime, connections: &[ClientConnection]) {
+        self.list_clock += now
+            .saturating_duration_since(self.last_list_at)
+            .min(CLIENT_LIST_INTERVAL);
         self.last_list_at = now;
 
         let oldest = self.list_clock.saturating_sub(LIST_RETENTION);
@@ -98,7 +102,7 @@ impl WakeSchedule {
     }
 
     /// While another node has the address too (`has_rival`), its lists start no rounds.
-    pub fn poll(&mut self, now: Duration, has_address: bool, has_rival: bool) -> WakeWork {
+    pub fn poll(&mut self, now: Uptime, has_address: bool, has_rival: bool) -> WakeWork {
         if !has_address {
             (self.rounds, self.queue) = (None, Vec::new());
             return WakeWork::default();
@@ -164,15 +168,17 @@ mod tests {
 
     /// Polls as the only holder, and returns the polls that had work, with their times in milliseconds.
     fn run(schedule: &mut WakeSchedule, millis: std::ops::Range<u32>) -> Vec<(u32, WakeWork)> {
-        let polls = millis.step_by(10).map(|at| (at, schedule.poll(at * MS, true, false)));
+        let polls = millis
+            .step_by(10)
+            .map(|at| (at, schedule.poll(Uptime::ZERO + at * MS, true, false)));
         polls.filter(|(_, work)| *work != WakeWork::default()).collect()
     }
 
     #[test]
     fn takeover_wakes_three_times_and_announces_longer() {
         let mut schedule = WakeSchedule::default();
-        schedule.record_list(Duration::ZERO, &clients(0..5));
-        assert_eq!(schedule.poll(Duration::ZERO, false, false), WakeWork::default());
+        schedule.record_list(Uptime::ZERO, &clients(0..5));
+        assert_eq!(schedule.poll(Uptime::ZERO, false, false), WakeWork::default());
 
         let work = run(&mut schedule, 1000..130_000);
         let rounds: Vec<_> = work.iter().map(|(at, work)| (*at, work.connections.len())).collect();
@@ -188,28 +194,37 @@ mod tests {
         let mut schedule = WakeSchedule::default();
         run(&mut schedule, 0..10_000);
 
-        schedule.record_list(10_000 * MS, &clients(0..1));
-        assert_eq!(schedule.poll(10_000 * MS, true, true), WakeWork::default());
-        let work = schedule.poll(10_010 * MS, true, false);
+        schedule.record_list(Uptime::from_millis(10_000), &clients(0..1));
+        assert_eq!(
+            schedule.poll(Uptime::from_millis(10_000), true, true),
+            WakeWork::default()
+        );
+        let work = schedule.poll(Uptime::from_millis(10_010), true, false);
         assert!(work.should_announce && work.connections == clients(0..1), "{work:?}");
     }
 
     #[test]
     fn unlisted_connections_are_forgotten() {
         let mut schedule = WakeSchedule::default();
-        schedule.record_list(Duration::ZERO, &clients(0..2));
+        schedule.record_list(Uptime::ZERO, &clients(0..2));
         for second in 1..=4 {
-            schedule.record_list(Duration::from_secs(second), &clients(1..2));
+            schedule.record_list(Uptime::from_secs(second), &clients(1..2));
         }
-        assert_eq!(schedule.poll(60_000 * MS, true, false).connections, clients(1..2));
+        assert_eq!(
+            schedule.poll(Uptime::from_millis(60_000), true, false).connections,
+            clients(1..2)
+        );
     }
 
     #[test]
     fn time_without_lists_forgets_nothing() {
         let mut schedule = WakeSchedule::default();
-        schedule.record_list(Duration::ZERO, &clients(0..1));
-        schedule.record_list(60_000 * MS, &[]);
-        assert_eq!(schedule.poll(60_000 * MS, true, false).connections, clients(0..1));
+        schedule.record_list(Uptime::ZERO, &clients(0..1));
+        schedule.record_list(Uptime::from_millis(60_000), &[]);
+        assert_eq!(
+            schedule.poll(Uptime::from_millis(60_000), true, false).connections,
+            clients(0..1)
+        );
     }
 
     #[test]
@@ -217,21 +232,30 @@ mod tests {
         let mut schedule = WakeSchedule::default();
         schedule.record_release(&clients(0..2));
         schedule.record_release(&clients(2..3));
-        assert_eq!(schedule.poll(20_000 * MS, true, false).connections.len(), 3);
+        assert_eq!(
+            schedule
+                .poll(Uptime::from_millis(20_000), true, false)
+                .connections
+                .len(),
+            3
+        );
     }
 
     #[test]
     fn released_clients_displace_full_list() {
         let mut schedule = WakeSchedule::default();
-        schedule.record_list(Duration::ZERO, &clients(1..10_000));
+        schedule.record_list(Uptime::ZERO, &clients(1..10_000));
         schedule.record_release(&clients(0..1));
-        assert_eq!(schedule.poll(MS, true, false).connections, clients(0..1));
+        assert_eq!(
+            schedule.poll(Uptime::from_millis(1), true, false).connections,
+            clients(0..1)
+        );
     }
 
     #[test]
     fn repeated_rounds_wake_clients_for_two_minutes() {
         let mut schedule = WakeSchedule::default();
-        schedule.record_list(Duration::ZERO, &clients(0..1));
+        schedule.record_list(Uptime::ZERO, &clients(0..1));
         run(&mut schedule, 0..60_000);
 
         schedule.repeat_rounds();
@@ -243,7 +267,7 @@ mod tests {
     #[test]
     fn full_list_is_woken_within_half_a_second() {
         let mut schedule = WakeSchedule::default();
-        schedule.record_list(Duration::ZERO, &clients(0..10_000));
+        schedule.record_list(Uptime::ZERO, &clients(0..10_000));
         let woken = run(&mut schedule, 0..500)
             .into_iter()
             .flat_map(|(_, work)| work.connections);
@@ -255,8 +279,8 @@ mod tests {
         let mut schedule = WakeSchedule::default();
         let mut segments_by_second = [0; 20];
         for poll in 0..2000 {
-            schedule.record_list(10 * poll * MS, &clients(20 * poll..20 * poll + 20));
-            let work = schedule.poll(10 * poll * MS, true, false);
+            schedule.record_list(Uptime::ZERO + 10 * poll * MS, &clients(20 * poll..20 * poll + 20));
+            let work = schedule.poll(Uptime::ZERO + 10 * poll * MS, true, false);
             segments_by_second[poll as usize / 100] += work.connections.len();
         }
 

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use crds::Family;
 use crds::lbnode::{ESTABLISHED, RoutingDaemon, Session};
+use decisions::Uptime;
 use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
@@ -322,7 +323,7 @@ fn has_covering_prefix(prefixes: &BTreeSet<IpNet>, ip: IpAddr) -> bool {
 pub struct UnadvertisedDebouncer {
     causes: BTreeMap<IpAddr, UnadvertisedCause>,
     /// Changed causes, each with the time of the change.
-    pending: BTreeMap<IpAddr, (Option<&'static str>, Duration)>,
+    pending: BTreeMap<IpAddr, (Option<&'static str>, Uptime)>,
 }
 
 impl UnadvertisedDebouncer {
@@ -330,7 +331,7 @@ impl UnadvertisedDebouncer {
     /// first report until its neighbors change, since sessions that are down cycle through their states.
     pub fn update(
         &mut self,
-        now: Duration,
+        now: Uptime,
         current: BTreeMap<IpAddr, Option<UnadvertisedCause>>,
     ) -> Option<&BTreeMap<IpAddr, UnadvertisedCause>> {
         let previous_count = self.causes.len();
@@ -353,7 +354,7 @@ impl UnadvertisedDebouncer {
             if pending.0 != name {
                 *pending = (name, now);
             }
-            if now.saturating_sub(pending.1) >= REPORT_DELAY {
+            if now.saturating_duration_since(pending.1) >= REPORT_DELAY {
                 has_changed = true;
                 self.pending.remove(&ip);
                 match cause {
@@ -606,7 +607,7 @@ mod tests {
             (90, None, None),
         ] {
             let current = [(ip, current)].into();
-            let reported = debouncer.update(Duration::from_secs(second), current);
+            let reported = debouncer.update(Uptime::from_secs(second), current);
             let reported = reported.map(|causes| causes.get(&ip).map_or("", UnadvertisedCause::name));
             assert_eq!(reported, expected, "after {second} s");
         }
@@ -619,7 +620,7 @@ mod tests {
             let causes = |neighbor| unadvertised_causes(&vips, &Ok(vec![session(neighbor, Family::V4, exported)]));
             let mut debouncer = UnadvertisedDebouncer::default();
             for (step, neighbor) in (0..).zip(["old", "old", "new", "new"]) {
-                debouncer.update(step * REPORT_DELAY, causes(neighbor));
+                debouncer.update(Uptime::ZERO + step * REPORT_DELAY, causes(neighbor));
             }
             assert!(
                 debouncer.causes.values().eq(causes("new").values().flatten()),
@@ -632,13 +633,21 @@ mod tests {
     fn removed_vip_loses_its_cause() {
         let mut debouncer = UnadvertisedDebouncer::default();
         let current = || unadvertised_causes(&ips("10.0.0.1 10.0.0.2"), &Err("no such file".into()));
-        assert!(debouncer.update(Duration::ZERO, current()).is_none());
-        assert_eq!(debouncer.update(REPORT_DELAY, current()).unwrap().len(), 2);
+        assert!(debouncer.update(Uptime::ZERO, current()).is_none());
+        assert_eq!(
+            debouncer.update(Uptime::ZERO + REPORT_DELAY, current()).unwrap().len(),
+            2
+        );
         assert_eq!(debouncer.counts()["no-answer"], 2);
-        assert!(debouncer.update(REPORT_DELAY, current()).is_none());
+        assert!(debouncer.update(Uptime::ZERO + REPORT_DELAY, current()).is_none());
         let single = unadvertised_causes(&ips("10.0.0.2"), &Err("no such file".into()));
-        assert_eq!(debouncer.update(REPORT_DELAY, single).unwrap().len(), 1);
-        assert!(debouncer.update(REPORT_DELAY, BTreeMap::new()).unwrap().is_empty());
+        assert_eq!(debouncer.update(Uptime::ZERO + REPORT_DELAY, single).unwrap().len(), 1);
+        assert!(
+            debouncer
+                .update(Uptime::ZERO + REPORT_DELAY, BTreeMap::new())
+                .unwrap()
+                .is_empty()
+        );
         assert_eq!(debouncer.counts()["no-answer"], 0);
     }
 

@@ -31,6 +31,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crds::Family;
+use decisions::Uptime;
 use decisions::placement::plan::{ForwardingMode, Placement};
 use decisions::placement::reconcile_scope::ReconcileScope;
 
@@ -139,7 +140,7 @@ pub struct ForwardingPlanner {
     health: ForwardingHealth,
     /// The port of a VIP with which the peers of each link and family are probed, and when the next ones are chosen.
     probe_targets: BTreeMap<(u32, Family), SocketAddr>,
-    rotate_targets_at: Duration,
+    rotate_targets_at: Uptime,
     /// The counters at the last check.
     last_counters: Option<BTreeMap<Family, CounterValues>>,
     /// kube-proxy's marks at the last check.
@@ -147,9 +148,9 @@ pub struct ForwardingPlanner {
     /// See [`TableUpdate::new_marks`].
     new_marks: BTreeSet<Family>,
     /// Until when addresses with the policy Local follow their Pods, because a connection had a helper.
-    helper_hold_until: Option<Duration>,
+    helper_hold_until: Option<Uptime>,
     /// Until when the flow table is reported as full.
-    flows_full_until: Option<Duration>,
+    flows_full_until: Option<Uptime>,
     /// Failed insertions into the flow table. Each check forgets one.
     recent_overflows: u64,
     /// Whether the VIPs are known. Until then the kernel keeps the table of the previous process.
@@ -166,7 +167,7 @@ impl ForwardingPlanner {
     /// Updates the VIPs in `scope` from their placements and their ports.
     pub fn update_vips<'a>(
         &mut self,
-        now: Duration,
+        now: Uptime,
         scope: &ReconcileScope,
         placements: &BTreeMap<IpAddr, Placement>,
         ports: impl FnMut(&PeerList, IpAddr) -> Vec<PortWithBackends<'a>>,
@@ -179,7 +180,7 @@ impl ForwardingPlanner {
     }
 
     /// Records that a VIP has moved here. `previous_owner` is none if that node is dead.
-    pub(crate) fn record_takeover(&mut self, now: Duration, vip: IpAddr, previous_owner: Option<&str>) {
+    pub(crate) fn record_takeover(&mut self, now: Uptime, vip: IpAddr, previous_owner: Option<&str>) {
         let unreachable = self.peers_with_fault(&[ProbeFault::Dropped]);
         let previous = previous_owner.and_then(|name| self.peers.get(name));
         let previous = previous.filter(|peer| !peer.seems_dead && !unreachable.contains(&peer.number));
@@ -223,7 +224,7 @@ impl ForwardingPlanner {
     }
 
     /// Records that a node cannot serve, which explains the failed connections around this time.
-    pub(crate) fn excuse_failures(&mut self, now: Duration) {
+    pub(crate) fn excuse_failures(&mut self, now: Uptime) {
         self.health.excuse_failures(now);
     }
 
@@ -246,7 +247,7 @@ impl ForwardingPlanner {
     }
 
     /// Begins a check, and returns its probes.
-    pub(crate) fn begin_check(&mut self, now: Duration, may_probe: bool) -> Vec<HopProbe> {
+    pub(crate) fn begin_check(&mut self, now: Uptime, may_probe: bool) -> Vec<HopProbe> {
         if now >= self.rotate_targets_at {
             self.rotate_targets_at = now + PROBE_INTERVAL;
             let subnets = &self.peers.local().subnets;
@@ -269,7 +270,7 @@ impl ForwardingPlanner {
     }
 
     /// Records the result of a check. Returns the increase of the counters since the last one.
-    pub(crate) fn finish_check(&mut self, now: Duration, check: &ForwardingCheckResult) -> CounterValues {
+    pub(crate) fn finish_check(&mut self, now: Uptime, check: &ForwardingCheckResult) -> CounterValues {
         self.are_peers_stale |= !check.probes.is_empty();
         for (probe, result) in check.probes.iter().copied() {
             self.health.record_probe(now, probe, result);
@@ -313,7 +314,7 @@ impl ForwardingPlanner {
         // New UDP flows must not wait for answers that a firewall drops.
         let are_searches_lost = counts.get(FlowCounter::Resolved) < counts.get(FlowCounter::Searched) / 2;
         self.vips
-            .expire_moves(if are_searches_lost { Duration::MAX } else { now });
+            .expire_moves(if are_searches_lost { Uptime::MAX } else { now });
         counts
     }
 
@@ -325,7 +326,7 @@ impl ForwardingPlanner {
     }
 
     /// The next update of the kernel's table, if any. The first one replaces the table of the previous process.
-    pub fn next_update(&mut self, now: Duration, mode: WriteMode) -> Option<TableUpdate> {
+    pub fn next_update(&mut self, now: Uptime, mode: WriteMode) -> Option<TableUpdate> {
         if !self.is_synced {
             return None;
         }

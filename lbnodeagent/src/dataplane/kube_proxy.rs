@@ -12,6 +12,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use crds::Family;
+use decisions::Uptime;
 pub use decisions::placement::node_problem::KubeProxyFault;
 use nix::net::if_::if_nametoindex;
 
@@ -68,7 +69,7 @@ pub struct ProxyHealthTracker {
     had_rules_at_start: bool,
     has_answered: bool,
     was_healthy: bool,
-    failing_since: Option<Duration>,
+    failing_since: Option<Uptime>,
 }
 
 impl ProxyHealthTracker {
@@ -80,8 +81,8 @@ impl ProxyHealthTracker {
     }
 
     /// Time until the next probe. After a boot the node waits for the first healthy answer, so it is short until then.
-    pub fn probe_interval(&self, now: Duration) -> Duration {
-        if !self.was_healthy && now < STARTUP_PERIOD {
+    pub fn probe_interval(&self, now: Uptime) -> Duration {
+        if !self.was_healthy && now.since_start() < STARTUP_PERIOD {
             FAST_POLL_INTERVAL
         } else {
             PROBE_INTERVAL
@@ -89,7 +90,7 @@ impl ProxyHealthTracker {
     }
 
     /// Returns kube-proxy's fault, if there is one to report.
-    pub fn record_probe(&mut self, now: Duration, result: ProxyProbeResult) -> Option<KubeProxyFault> {
+    pub fn record_probe(&mut self, now: Uptime, result: ProxyProbeResult) -> Option<KubeProxyFault> {
         let fault = match result {
             ProxyProbeResult::Healthy | ProxyProbeResult::Replacement => None,
             ProxyProbeResult::Unhealthy => Some(KubeProxyFault::Unhealthy),
@@ -110,7 +111,7 @@ impl ProxyHealthTracker {
         // A restarted agent reports an absent kube-proxy at once, so that the report of the previous process has no
         // gap.
         fault.filter(|fault| {
-            let failing_for = now.saturating_sub(*self.failing_since.get_or_insert(now));
+            let failing_for = now.saturating_duration_since(*self.failing_since.get_or_insert(now));
             *fault == KubeProxyFault::NeverAnswered || failing_for >= FAULT_REPORT_DELAY
         })
     }
@@ -121,7 +122,7 @@ impl ProxyHealthTracker {
 pub struct ProxyRulesTracker {
     has_rules: Option<bool>,
     /// Since when they are missing after they were there.
-    missing_since: Option<Duration>,
+    missing_since: Option<Uptime>,
 }
 
 impl ProxyRulesTracker {
@@ -141,12 +142,12 @@ impl ProxyRulesTracker {
     }
 
     /// Returns whether the rules count as present. A reading of `None` is inconclusive and changes nothing.
-    pub fn record_reading(&mut self, now: Duration, reading: Option<bool>) -> Option<bool> {
+    pub fn record_reading(&mut self, now: Uptime, reading: Option<bool>) -> Option<bool> {
         match reading {
             None => {}
             Some(false) if self.has_rules == Some(true) => {
                 let since = *self.missing_since.get_or_insert(now);
-                if now.saturating_sub(since) >= RULES_LOSS_DELAY {
+                if now.saturating_duration_since(since) >= RULES_LOSS_DELAY {
                     self.has_rules = reading;
                 }
             }
@@ -286,7 +287,7 @@ mod tests {
                 .iter()
                 .rfind(|(second, _)| *second <= now)
                 .map_or(result, |change| change.1);
-            let fault = health.record_probe(Duration::from_secs(now), result);
+            let fault = health.record_probe(Uptime::from_secs(now), result);
             if fault != previous {
                 reported.push((now, fault));
             }
@@ -469,7 +470,7 @@ mod tests {
             let mut rules = ProxyRulesTracker::default();
             let mut last = None;
             for (second, reading) in readings {
-                last = rules.record_reading(Duration::from_secs(second), reading);
+                last = rules.record_reading(Uptime::from_secs(second), reading);
             }
             assert_eq!(last, expected, "{name}");
         }

@@ -13,6 +13,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
+use decisions::Uptime;
+
 use super::owned_table::{OwnedTable, TableFingerprint};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -47,8 +49,8 @@ struct TableState {
     /// `None` if the kernel's table is unknown.
     fingerprint: Option<TableFingerprint>,
     /// When its elements have to be renewed. `None` if the last write has left no table.
-    renew_at: Option<Duration>,
-    paused_until: Option<Duration>,
+    renew_at: Option<Uptime>,
+    paused_until: Option<Uptime>,
     running_write: Option<WriteMode>,
     was_lost: bool,
     /// Why the kernel has refused the last replacement.
@@ -63,7 +65,7 @@ impl TableWriter {
     /// [`Self::finish_write`].
     pub fn begin_write<T>(
         &mut self,
-        now: Duration,
+        now: Uptime,
         table: OwnedTable,
         content: impl FnOnce(WriteMode) -> Option<T>,
     ) -> Option<T> {
@@ -81,7 +83,7 @@ impl TableWriter {
         content(mode).inspect(|_| state.running_write = Some(mode))
     }
 
-    pub fn finish_write(&mut self, now: Duration, table: OwnedTable, outcome: WriteOutcome) {
+    pub fn finish_write(&mut self, now: Uptime, table: OwnedTable, outcome: WriteOutcome) {
         let state = self.0.entry(table).or_default();
         let mode = state.running_write.take();
         let fingerprint = state.fingerprint.take();
@@ -145,7 +147,7 @@ impl TableWriter {
     }
 
     /// When a table has to be written, even if no content changes.
-    pub fn next_deadline(&self) -> Option<Duration> {
+    pub fn next_deadline(&self) -> Option<Uptime> {
         let idle = self.0.values().filter(|state| state.running_write.is_none());
         idle.filter_map(|state| state.paused_until.or(state.renew_at)).min()
     }
@@ -159,7 +161,7 @@ mod tests {
     use super::WriteMode::{Renew, Replace, Update};
     use super::*;
 
-    const START: Duration = Duration::ZERO;
+    const START: Uptime = Uptime::ZERO;
 
     fn fingerprint(handle: u64) -> TableFingerprint {
         TableFingerprint(vec![(Family::V4, handle, 0, 1)])
@@ -174,7 +176,7 @@ mod tests {
     }
 
     /// Writes changed content with this outcome, if the writer allows it.
-    fn write(writer: &mut TableWriter, now: Duration, table: OwnedTable, outcome: WriteOutcome) -> Option<WriteMode> {
+    fn write(writer: &mut TableWriter, now: Uptime, table: OwnedTable, outcome: WriteOutcome) -> Option<WriteMode> {
         let mode = writer.begin_write(now, table, Some)?;
         assert_eq!(writer.begin_write(now, table, Some), None, "one write at a time");
         writer.finish_write(now, table, outcome);
@@ -188,7 +190,7 @@ mod tests {
             assert_eq!(write(&mut writer, START, table, created(1)), Some(Replace));
 
             let mut renewed = START;
-            for now in (1..3_600).map(Duration::from_secs) {
+            for now in (1..3_600).map(Uptime::from_secs) {
                 if write(&mut writer, now, table, WriteOutcome::Written(None)) == Some(Renew) {
                     renewed = now;
                 }
@@ -201,10 +203,13 @@ mod tests {
     fn empty_table_is_retried_but_not_renewed() {
         let mut writer = TableWriter::default();
         write(&mut writer, START, Ports, refused());
-        assert_eq!(writer.next_deadline(), Some(RETRY_INTERVAL));
+        assert_eq!(writer.next_deadline(), Some(Uptime::ZERO + RETRY_INTERVAL));
 
         let deleted = WriteOutcome::Written(Some(TableFingerprint::default()));
-        assert_eq!(write(&mut writer, RETRY_INTERVAL, Ports, deleted), Some(Replace));
+        assert_eq!(
+            write(&mut writer, Uptime::ZERO + RETRY_INTERVAL, Ports, deleted),
+            Some(Replace)
+        );
         assert!(!writer.has_table(Ports) && writer.fingerprints().is_empty());
         assert_eq!(writer.next_deadline(), None);
     }
@@ -213,16 +218,19 @@ mod tests {
     fn failed_update_is_replaced_at_once_and_refusal_is_delayed() {
         let mut writer = TableWriter::default();
         write(&mut writer, START, Flows, created(1));
-        assert_eq!(writer.next_deadline(), Some(Flows.element_timeout() / 3));
+        assert_eq!(writer.next_deadline(), Some(Uptime::ZERO + Flows.element_timeout() / 3));
 
         assert_eq!(write(&mut writer, START, Flows, refused()), Some(Update));
         assert_eq!(writer.error(Flows), None);
         assert_eq!(write(&mut writer, START, Flows, refused()), Some(Replace));
         assert!(writer.error(Flows).is_some() && !writer.has_table(Flows));
-        assert_eq!(writer.next_deadline(), Some(RETRY_INTERVAL));
+        assert_eq!(writer.next_deadline(), Some(Uptime::ZERO + RETRY_INTERVAL));
         assert_eq!(write(&mut writer, START, Flows, created(2)), None);
 
-        assert_eq!(write(&mut writer, RETRY_INTERVAL, Flows, created(2)), Some(Replace));
+        assert_eq!(
+            write(&mut writer, Uptime::ZERO + RETRY_INTERVAL, Flows, created(2)),
+            Some(Replace)
+        );
         assert!(writer.error(Flows).is_none() && writer.has_table(Flows));
     }
 
@@ -239,7 +247,7 @@ mod tests {
         );
         writer.record_mismatch(Flows, &fingerprint(2));
         assert_eq!(write(&mut writer, START, Flows, created(3)), Some(Replace));
-        assert_eq!(writer.next_deadline(), Some(RENEW_INTERVAL_AFTER_REPAIR));
+        assert_eq!(writer.next_deadline(), Some(Uptime::ZERO + RENEW_INTERVAL_AFTER_REPAIR));
     }
 
     #[test]
@@ -247,9 +255,9 @@ mod tests {
         let mut writer = TableWriter::default();
         write(&mut writer, START, Bypass, created(1));
         assert_eq!(write(&mut writer, START, Bypass, created(2)), None);
-        assert_eq!(writer.next_deadline(), Some(MIN_BYPASS_INTERVAL));
+        assert_eq!(writer.next_deadline(), Some(Uptime::ZERO + MIN_BYPASS_INTERVAL));
         assert_eq!(
-            write(&mut writer, MIN_BYPASS_INTERVAL, Bypass, created(2)),
+            write(&mut writer, Uptime::ZERO + MIN_BYPASS_INTERVAL, Bypass, created(2)),
             Some(Update)
         );
     }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crds::legacy_text::CLOSED_PORT_MARKER;
+use decisions::Uptime;
 use decisions::placement::health::HealthCheck;
 use decisions::placement::node_problem::join_or_none;
 
@@ -25,17 +26,17 @@ pub struct BlockedPortDetector {
 
 #[derive(Debug)]
 struct SilentTarget {
-    since: Duration,
+    since: Uptime,
     is_overruled: bool,
 }
 
 #[derive(Debug)]
 struct BlockedTarget {
-    since: Duration,
+    since: Uptime,
     is_reported: bool,
     has_kernel_answer: bool,
     /// Since when its agent answers.
-    recovered_at: Option<Duration>,
+    recovered_at: Option<Uptime>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -50,7 +51,7 @@ impl BlockedPortDetector {
     /// report the same peer.
     pub fn review_peer_states(
         &mut self,
-        now: Duration,
+        now: Uptime,
         members: &LiveMembers,
         states: &mut PeerStates,
         is_continuous: impl Fn(&ProbeTarget) -> bool,
@@ -61,12 +62,7 @@ impl BlockedPortDetector {
         review
     }
 
-    fn overrule_by_gossip(
-        &mut self,
-        now: Duration,
-        members: &LiveMembers,
-        states: &mut PeerStates,
-    ) -> OverruledTargets {
+    fn overrule_by_gossip(&mut self, now: Uptime, members: &LiveMembers, states: &mut PeerStates) -> OverruledTargets {
         let mut review = OverruledTargets::default();
         let is_silent = |target: &ProbeTarget| states.get(target) == Some(&PeerState::Silent);
         self.silent
@@ -81,7 +77,7 @@ impl BlockedPortDetector {
                 is_overruled: false,
             });
 
-            let age = now.saturating_sub(silence.since);
+            let age = now.saturating_duration_since(silence.since);
             if age < OVERRULE_DELAY {
                 let wait = OVERRULE_DELAY.saturating_sub(age);
                 review.recheck_in = review.recheck_in.into_iter().chain([wait]).min();
@@ -99,7 +95,7 @@ impl BlockedPortDetector {
     /// Updates which nodes do not answer, and which do again. Returns the time until a report begins or ends.
     fn update_blocked(
         &mut self,
-        now: Duration,
+        now: Uptime,
         members: &LiveMembers,
         states: &PeerStates,
         is_continuous: impl Fn(&ProbeTarget) -> bool,
@@ -126,9 +122,9 @@ impl BlockedPortDetector {
     }
 
     /// Returns the time until the report of the target ends.
-    fn record_answer(&mut self, now: Duration, target: &ProbeTarget) -> Option<Duration> {
+    fn record_answer(&mut self, now: Uptime, target: &ProbeTarget) -> Option<Duration> {
         let entry = self.blocked.get_mut(target)?;
-        let age = now.saturating_sub(*entry.recovered_at.get_or_insert(now));
+        let age = now.saturating_duration_since(*entry.recovered_at.get_or_insert(now));
         if entry.is_reported && age < REPORT_DELAY {
             return Some(REPORT_DELAY.saturating_sub(age));
         }
@@ -137,7 +133,7 @@ impl BlockedPortDetector {
     }
 
     /// Returns the time until the target is reported.
-    fn record_no_answer(&mut self, now: Duration, target: &ProbeTarget, has_kernel_answer: bool) -> Option<Duration> {
+    fn record_no_answer(&mut self, now: Uptime, target: &ProbeTarget, has_kernel_answer: bool) -> Option<Duration> {
         let entry = self.blocked.entry(target.clone()).or_insert(BlockedTarget {
             since: now,
             is_reported: false,
@@ -146,7 +142,7 @@ impl BlockedPortDetector {
         });
 
         (entry.has_kernel_answer, entry.recovered_at) = (has_kernel_answer, None);
-        let age = now.saturating_sub(entry.since);
+        let age = now.saturating_duration_since(entry.since);
         entry.is_reported |= age >= REPORT_DELAY;
         (!entry.is_reported).then(|| REPORT_DELAY.saturating_sub(age))
     }
@@ -206,8 +202,8 @@ mod tests {
     use super::*;
     use crate::liveness::members::{Member, NodeMeta};
 
-    const fn secs(seconds: u64) -> Duration {
-        Duration::from_secs(seconds)
+    const fn secs(seconds: u64) -> Uptime {
+        Uptime::from_secs(seconds)
     }
 
     fn target(node: &str) -> ProbeTarget {

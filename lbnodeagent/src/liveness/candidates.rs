@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use decisions::Uptime;
 use decisions::placement::neighbor::Mac;
 use decisions::placement::plan::{CandidateNode, DepartureAge, MemberState};
 
@@ -28,7 +29,7 @@ struct MemberRecord {
     former_macs: BTreeSet<Mac>,
     gossip_address: IpAddr,
     /// `None` while it is a member.
-    departed_at: Option<Duration>,
+    departed_at: Option<Uptime>,
 }
 
 impl MemberRecord {
@@ -59,7 +60,7 @@ impl MemberHistory {
     /// or ignore it if it is unknown. They release a VIP only once the other node has it.
     pub fn update_candidates(
         &mut self,
-        now: Duration,
+        now: Uptime,
         local_node: &str,
         is_newcomer: bool,
         live_members: &LiveMembers,
@@ -90,7 +91,7 @@ impl MemberHistory {
         self.members.retain(|name, record| match record.departed_at {
             Some(at) if !live_members.contains_key(name) => {
                 let retention = DEPARTED_RETENTION.max(record.restart_grace());
-                !record.meta.is_leaving && (now.saturating_sub(at) < retention || answers(name))
+                !record.meta.is_leaving && (now.saturating_duration_since(at) < retention || answers(name))
             }
             _ => true,
         });
@@ -120,7 +121,7 @@ impl MemberHistory {
                 advertises_all: record.meta.advertises_all,
                 is_restarting: record.departed_at.is_some() && live_members.contains_key(name),
                 state: record.departed_at.map_or(MemberState::Member, |at| {
-                    MemberState::Departed(match now.saturating_sub(at) {
+                    MemberState::Departed(match now.saturating_duration_since(at) {
                         age if age < FIRST_PROBE_GRACE => DepartureAge::JustNow,
                         age if age < record.restart_grace() => DepartureAge::Recently,
                         _ => DepartureAge::LongAgo,
@@ -142,11 +143,11 @@ impl MemberHistory {
     }
 
     /// Time until the grace period of a departed node ends.
-    pub(crate) fn next_change_in(&self, now: Duration) -> Option<Duration> {
+    pub(crate) fn next_change_in(&self, now: Uptime) -> Option<Duration> {
         let records = self.members.values();
         let departures = records.filter_map(|record| Some((record.departed_at?, record.restart_grace())));
         let grace_ends = departures.flat_map(|(at, restart_grace)| [at + FIRST_PROBE_GRACE, at + restart_grace]);
-        let waits = grace_ends.map(|end| end.saturating_sub(now));
+        let waits = grace_ends.map(|end| end.saturating_duration_since(now));
         waits.filter(|wait| !wait.is_zero()).min()
     }
 }
@@ -164,7 +165,7 @@ mod tests {
     use crate::liveness::detector::ProbeTarget;
     use crate::liveness::members::Member;
 
-    const NOW: Duration = Duration::from_secs(10);
+    const NOW: Uptime = Uptime::from_secs(10);
 
     /// Members by name, generation, and whether they are leaving.
     fn live_members(metas: &[(&str, u64, bool)]) -> LiveMembers {
@@ -188,7 +189,7 @@ mod tests {
     /// Updates the candidates of node "me", without results of the failure detector.
     fn update(
         departed: &mut MemberHistory,
-        now: Duration,
+        now: Uptime,
         is_newcomer: bool,
         metas: &[(&str, u64, bool)],
     ) -> BTreeMap<String, CandidateNode> {

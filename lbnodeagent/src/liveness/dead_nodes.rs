@@ -17,6 +17,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crds::Family;
+use decisions::Uptime;
 use decisions::placement::endpoint_slice::NodeNameHash;
 use decisions::placement::peer_state::OFF_LINK_INDEX;
 
@@ -42,13 +43,13 @@ pub struct SuspectNode {
     /// The address of its agent.
     pub address: SocketAddr,
     /// The start of the suspicion, which also identifies it.
-    pub since: Duration,
+    pub since: Uptime,
 }
 
 /// Nodes that may be dead, by name.
 pub type SuspectNodes = BTreeMap<String, SuspectNode>;
 /// The start of each suspicion, and whether the suspect has answered its last probe.
-pub type SuspectProbeResults = BTreeMap<String, (Duration, bool)>;
+pub type SuspectProbeResults = BTreeMap<String, (Uptime, bool)>;
 
 #[derive(Debug, Default)]
 pub struct DeadNodeDetector {
@@ -58,13 +59,13 @@ pub struct DeadNodeDetector {
     /// Suspects of the failure detector.
     silent: BTreeSet<String>,
     /// Suspects that did not answer a probe, and since when they answer again.
-    recovering: BTreeMap<String, Option<Duration>>,
+    recovering: BTreeMap<String, Option<Uptime>>,
 }
 
 impl DeadNodeDetector {
     pub fn update_suspects(
         &mut self,
-        now: Duration,
+        now: Uptime,
         local_node: &str,
         members: &LiveMembers,
         peer_states: &PeerStates,
@@ -115,7 +116,7 @@ impl DeadNodeDetector {
     /// The dead nodes, and when to call this again. Open connections are reset after `reset_after`, if at all.
     pub fn find_dead_nodes(
         &mut self,
-        now: Duration,
+        now: Uptime,
         results: &SuspectProbeResults,
         reset_after: Option<Duration>,
     ) -> (DeadNodes, Option<Duration>) {
@@ -131,7 +132,7 @@ impl DeadNodeDetector {
 
             if self.seems_dead(name, results) {
                 dead.nodes.insert(id);
-                match reset_after.map(|after| (suspect.since + after).saturating_sub(now)) {
+                match reset_after.map(|after| (suspect.since + after).saturating_duration_since(now)) {
                     // Only a probed node's connections are reset.
                     Some(Duration::ZERO) if has_answered.is_some() => _ = dead.resetting.insert(id),
                     remaining => waits.extend(remaining),
@@ -139,7 +140,7 @@ impl DeadNodeDetector {
             } else if has_answered == Some(true)
                 && let Some(since) = self.recovering.get_mut(name)
             {
-                let remaining = (*since.get_or_insert(now) + RECOVERY_DELAY).saturating_sub(now);
+                let remaining = (*since.get_or_insert(now) + RECOVERY_DELAY).saturating_duration_since(now);
                 if remaining.is_zero() {
                     self.recovering.remove(name);
                 } else {

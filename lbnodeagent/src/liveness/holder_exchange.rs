@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use decisions::Uptime;
 use decisions::placement::holders::{HeldVips, HolderTable, ListStatus};
 use ipnet::IpNet;
 
@@ -48,11 +49,11 @@ struct PeerSession {
     received: ListVersion,
     /// The version of this node's list that the peer has.
     acknowledged: ListVersion,
-    last_request_at: Duration,
-    unanswered_since: Option<Duration>,
+    last_request_at: Uptime,
+    unanswered_since: Option<Uptime>,
     wait: Option<ListWait>,
     /// The failure detector finds a returning peer in one subnet after the other. This limits the wait for the last.
-    recovers_until: Option<Duration>,
+    recovers_until: Option<Uptime>,
     has_timed_out: bool,
 }
 
@@ -60,7 +61,7 @@ struct PeerSession {
 /// count it as a holder.
 #[derive(Clone, Copy, Debug)]
 struct ListWait {
-    since: Duration,
+    since: Uptime,
     has_reply: bool,
 }
 
@@ -74,7 +75,7 @@ impl PeerSession {
             },
             received: ListVersion::default(),
             acknowledged: ListVersion::default(),
-            last_request_at: Duration::ZERO,
+            last_request_at: Uptime::ZERO,
             unanswered_since: None,
             wait: None,
             recovers_until: None,
@@ -91,7 +92,7 @@ impl PeerSession {
         }
     }
 
-    const fn start_wait(&mut self, now: Duration) {
+    const fn start_wait(&mut self, now: Uptime) {
         self.wait = Some(ListWait {
             since: now,
             has_reply: false,
@@ -100,7 +101,7 @@ impl PeerSession {
         self.has_timed_out = false;
     }
 
-    fn timeout_at(&self, takeover_delay: Duration) -> Option<Duration> {
+    fn timeout_at(&self, takeover_delay: Duration) -> Option<Uptime> {
         match self.wait {
             Some(wait) if wait.has_reply || self.contact.is_reachable => {
                 Some(wait.since + LIST_TIMEOUT + takeover_delay)
@@ -113,7 +114,7 @@ impl PeerSession {
         }
     }
 
-    fn request_at(&self, version: ListVersion, poll_interval: Duration) -> Option<Duration> {
+    fn request_at(&self, version: ListVersion, poll_interval: Duration) -> Option<Uptime> {
         let pause = match self.status() {
             ListStatus::LastKnown => return None,
             ListStatus::Unavailable => poll_interval,
@@ -138,8 +139,8 @@ pub(crate) struct HolderExchange {
     is_cut_off: bool,
     /// Set while this node waits for lists because it may have missed a takeover itself.
     is_catching_up: bool,
-    startup_grace_ends_at: Option<Duration>,
-    subnet_grace_ends_at: BTreeMap<IpNet, Duration>,
+    startup_grace_ends_at: Option<Uptime>,
+    subnet_grace_ends_at: BTreeMap<IpNet, Uptime>,
 }
 
 impl HolderExchange {
@@ -184,7 +185,7 @@ impl HolderExchange {
     }
 
     /// Replaces the tracked peers, and waits for the lists of those that have become reachable.
-    pub(crate) fn set_peers(&mut self, now: Duration, peers: BTreeMap<String, PeerContact>) {
+    pub(crate) fn set_peers(&mut self, now: Uptime, peers: BTreeMap<String, PeerContact>) {
         let was_alone = !self.has_reachable_peer();
         self.sessions.retain(|name, _| peers.contains_key(name));
         self.table.peers.retain(|name, _| peers.contains_key(name));
@@ -216,7 +217,7 @@ impl HolderExchange {
     }
 
     /// Records whether this node may be cut off from its peers and clients.
-    pub(crate) fn set_cut_off(&mut self, now: Duration, is_cut_off: bool) {
+    pub(crate) fn set_cut_off(&mut self, now: Uptime, is_cut_off: bool) {
         let was_cut_off = std::mem::replace(&mut self.is_cut_off, is_cut_off);
         if is_cut_off {
             self.set_epoch(CUT_OFF_EPOCH);
@@ -226,13 +227,13 @@ impl HolderExchange {
     }
 
     /// Gives the other agents some time to start too.
-    pub(crate) fn start_startup_grace(&mut self, now: Duration) {
+    pub(crate) fn start_startup_grace(&mut self, now: Uptime) {
         self.startup_grace_ends_at = Some(now + RETURN_GRACE);
         self.table.has_just_started = true;
     }
 
     /// Gives the peers some time to regain this subnet too.
-    pub(crate) fn start_subnet_grace(&mut self, now: Duration, subnet: IpNet) {
+    pub(crate) fn start_subnet_grace(&mut self, now: Uptime, subnet: IpNet) {
         self.subnet_grace_ends_at.insert(subnet, now + RETURN_GRACE);
         self.table.regained_subnets.insert(subnet);
         if self.is_cut_off {
@@ -241,7 +242,7 @@ impl HolderExchange {
     }
 
     /// Waits for new lists from the peers with a matching status, because this node may have missed a takeover.
-    pub(crate) fn catch_up(&mut self, now: Duration, matches: impl Fn(ListStatus) -> bool) {
+    pub(crate) fn catch_up(&mut self, now: Uptime, matches: impl Fn(ListStatus) -> bool) {
         for (name, session) in &mut self.sessions {
             if matches(session.status())
                 && let Some(entry) = self.table.peers.get_mut(name)
@@ -254,7 +255,7 @@ impl HolderExchange {
     }
 
     /// Ends the waits that are over. Returns whether any status has changed.
-    pub(crate) fn update_statuses(&mut self, now: Duration) -> bool {
+    pub(crate) fn update_statuses(&mut self, now: Uptime) -> bool {
         let mut is_changed = self.startup_grace_ends_at.take_if(|at| *at <= now).is_some();
         self.table.has_just_started = self.startup_grace_ends_at.is_some();
         for (subnet, _) in self.subnet_grace_ends_at.extract_if(.., |_, at| *at <= now) {
@@ -393,7 +394,7 @@ impl HolderExchange {
     }
 
     /// The requests to send now, each with its destination.
-    pub(crate) fn take_due_requests(&mut self, now: Duration) -> Vec<(IpAddr, HolderMessage)> {
+    pub(crate) fn take_due_requests(&mut self, now: Uptime) -> Vec<(IpAddr, HolderMessage)> {
         let poll_interval = self.poll_interval();
         let mut due = Vec::new();
         for session in self.sessions.values_mut() {
@@ -427,7 +428,7 @@ impl HolderExchange {
         LIST_POLL_INTERVAL.max(POLL_INTERVAL_PER_PEER.saturating_mul(peer_count))
     }
 
-    pub(crate) fn next_deadline(&self) -> Option<Duration> {
+    pub(crate) fn next_deadline(&self) -> Option<Uptime> {
         let poll_interval = self.poll_interval();
         let deadlines = self.sessions.values().flat_map(|session| {
             [

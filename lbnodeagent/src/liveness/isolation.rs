@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crds::Family;
+use decisions::Uptime;
 use kube::Client;
 use tokio::time::timeout;
 
@@ -39,7 +40,7 @@ impl ContactEvidence {
 /// Since when this node is isolated, for each family.
 #[derive(Clone, Debug, Default)]
 pub struct IsolationTracker {
-    since: BTreeMap<Family, Duration>,
+    since: BTreeMap<Family, Uptime>,
     /// Families by which packets of other nodes have ever arrived.
     families_with_traffic: BTreeSet<Family>,
 }
@@ -56,7 +57,7 @@ pub enum IsolationAction {
 
 impl IsolationTracker {
     /// Decides whether to release the local VIPs of a family, and if not, when to check again.
-    pub fn decide_release(&mut self, now: Duration, family: Family, evidence: ContactEvidence) -> IsolationAction {
+    pub fn decide_release(&mut self, now: Uptime, family: Family, evidence: ContactEvidence) -> IsolationAction {
         if evidence.has_peer_traffic {
             self.families_with_traffic.insert(family);
         }
@@ -69,7 +70,7 @@ impl IsolationTracker {
         }
 
         let since = *self.since.entry(family).or_insert(now);
-        match (since + ISOLATION_TIMEOUT).checked_sub(now) {
+        match (since + ISOLATION_TIMEOUT).checked_duration_since(now) {
             Some(remaining) if !remaining.is_zero() => IsolationAction::KeepFor(remaining),
             _ => IsolationAction::Release,
         }
@@ -127,16 +128,18 @@ mod tests {
 
     #[test]
     fn releases_after_losing_peers_and_api_server() {
-        let second = Duration::from_secs(1);
         for (name, has_peer_traffic, api, expected) in [
             ("members", true, false, IsolationAction::Keep),
             ("the API server", false, true, IsolationAction::Keep),
             ("neither", false, false, IsolationAction::Release),
         ] {
             let mut isolation = IsolationTracker::default();
-            let _ = isolation.decide_release(second, Family::V4, evidence(has_peer_traffic, api));
-            let action =
-                isolation.decide_release(second + ISOLATION_TIMEOUT, Family::V4, evidence(has_peer_traffic, api));
+            let _ = isolation.decide_release(Uptime::from_secs(1), Family::V4, evidence(has_peer_traffic, api));
+            let action = isolation.decide_release(
+                Uptime::from_secs(1) + ISOLATION_TIMEOUT,
+                Family::V4,
+                evidence(has_peer_traffic, api),
+            );
             assert_eq!(action, expected, "{name}");
         }
     }
@@ -152,7 +155,6 @@ mod tests {
 
     #[test]
     fn families_are_isolated_independently() {
-        let second = Duration::from_secs(1);
         let v6_evidence = |has_peer_traffic| ContactEvidence {
             is_gossip_family: false,
             ..evidence(has_peer_traffic, false)
@@ -166,16 +168,28 @@ mod tests {
             action.map(|action| action == IsolationAction::Release)
         };
 
-        assert_eq!(evaluate(second, false, false), [false, false]);
+        assert_eq!(evaluate(Uptime::from_secs(1), false, false), [false, false]);
         assert_eq!(
-            evaluate(second + ISOLATION_TIMEOUT, false, false),
+            evaluate(Uptime::from_secs(1) + ISOLATION_TIMEOUT, false, false),
             [true, false],
             "never heard by IPv6"
         );
-        assert_eq!(evaluate(second + ISOLATION_TIMEOUT, true, true), [false, false]);
-        assert_eq!(evaluate(2 * ISOLATION_TIMEOUT, true, false), [false, false]);
-        assert_eq!(evaluate(3 * ISOLATION_TIMEOUT, true, false), [false, true]);
-        assert_eq!(evaluate(3 * ISOLATION_TIMEOUT, true, true), [false, false]);
+        assert_eq!(
+            evaluate(Uptime::from_secs(1) + ISOLATION_TIMEOUT, true, true),
+            [false, false]
+        );
+        assert_eq!(
+            evaluate(Uptime::ZERO + 2 * ISOLATION_TIMEOUT, true, false),
+            [false, false]
+        );
+        assert_eq!(
+            evaluate(Uptime::ZERO + 3 * ISOLATION_TIMEOUT, true, false),
+            [false, true]
+        );
+        assert_eq!(
+            evaluate(Uptime::ZERO + 3 * ISOLATION_TIMEOUT, true, true),
+            [false, false]
+        );
     }
 
     #[test]
@@ -183,14 +197,17 @@ mod tests {
         let second = Duration::from_secs(1);
         let mut isolation = IsolationTracker::default();
         let mut evaluate = |now, api| isolation.decide_release(now, Family::V4, evidence(false, api));
-        assert_eq!(evaluate(second, false), IsolationAction::KeepFor(ISOLATION_TIMEOUT));
         assert_eq!(
-            evaluate(2 * second, false),
+            evaluate(Uptime::from_secs(1), false),
+            IsolationAction::KeepFor(ISOLATION_TIMEOUT)
+        );
+        assert_eq!(
+            evaluate(Uptime::from_secs(2), false),
             IsolationAction::KeepFor(ISOLATION_TIMEOUT.saturating_sub(second))
         );
-        assert_eq!(evaluate(3 * second, true), IsolationAction::Keep);
+        assert_eq!(evaluate(Uptime::from_secs(3), true), IsolationAction::Keep);
         assert_eq!(
-            evaluate(second + ISOLATION_TIMEOUT, false),
+            evaluate(Uptime::from_secs(1) + ISOLATION_TIMEOUT, false),
             IsolationAction::KeepFor(ISOLATION_TIMEOUT)
         );
     }

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use decisions::Uptime;
 use ipnet::IpNet;
 
 use crate::liveness::timers::{LOSS_PROPAGATION_TIME, MAX_HOLD_DOWN, MEMBER_DISCOVERY_DELAY, MIN_HOLD_DOWN};
@@ -22,20 +23,20 @@ pub struct LinkDamper {
     subnets: BTreeMap<(u32, IpNet), SubnetDampingState>,
     is_initialized: bool,
     /// Since when there has been another member.
-    first_peer_at: Option<Duration>,
+    first_peer_at: Option<Uptime>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LinkDampingState {
     Unusable,
-    UpSince(Duration),
+    UpSince(Uptime),
     Stable,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SubnetDampingState {
-    GoneSince(Duration),
-    AddedAt(Duration),
+    GoneSince(Uptime),
+    AddedAt(Uptime),
     Stable,
 }
 
@@ -45,7 +46,7 @@ impl LinkDamper {
     /// become routed ones. Returns when to check again.
     pub(crate) fn damp_links(
         &mut self,
-        now: Duration,
+        now: Uptime,
         snapshot: &mut KernelSnapshot,
         peers: PeerPresence,
     ) -> Option<Duration> {
@@ -53,7 +54,7 @@ impl LinkDamper {
 
         self.first_peer_at = (peers == PeerPresence::Connected).then(|| self.first_peer_at.unwrap_or(now));
         let first_peer_at = self.first_peer_at;
-        let hold_down_end = |since: Duration| match peers {
+        let hold_down_end = |since: Uptime| match peers {
             PeerPresence::NoPeers => since,
             PeerPresence::Connected => (since + MIN_HOLD_DOWN)
                 .max(first_peer_at.unwrap_or_default() + MEMBER_DISCOVERY_DELAY)
@@ -77,7 +78,7 @@ impl LinkDamper {
 
             let state = match state {
                 LinkDampingState::UpSince(since) if hold_down_end(since) > now => {
-                    waits.push(hold_down_end(since).saturating_sub(now));
+                    waits.push(hold_down_end(since).saturating_duration_since(now));
                     link.delayed_carrier = Some(false);
                     state
                 }
@@ -94,10 +95,10 @@ impl LinkDamper {
 
     fn damp_subnets(
         &mut self,
-        now: Duration,
+        now: Uptime,
         snapshot: &mut KernelSnapshot,
         stable_links: &BTreeSet<u32>,
-        hold_down_end: impl Fn(Duration) -> Duration,
+        hold_down_end: impl Fn(Uptime) -> Uptime,
         peers: PeerPresence,
     ) -> Option<Duration> {
         use SubnetDampingState::{AddedAt, GoneSince, Stable};
@@ -108,7 +109,8 @@ impl LinkDamper {
             offered.extend(subnets.into_iter().map(|net| (link.index, net)));
         }
 
-        let is_old = |at: Duration| peers == PeerPresence::Connected && now.saturating_sub(at) >= LOSS_PROPAGATION_TIME;
+        let is_old =
+            |at: Uptime| peers == PeerPresence::Connected && now.saturating_duration_since(at) >= LOSS_PROPAGATION_TIME;
         self.subnets
             .retain(|(link, _), state| self.links.contains_key(link) && !matches!(state, GoneSince(at) if is_old(*at)));
         for (key, state) in &mut self.subnets {
@@ -123,7 +125,7 @@ impl LinkDamper {
             let state = match self.subnets.get(&key) {
                 _ if !stable_links.contains(&key.0) => Stable,
                 None => AddedAt(now),
-                Some(GoneSince(at)) if now.saturating_sub(*at) >= ADDRESS_SWAP_WINDOW => AddedAt(now),
+                Some(GoneSince(at)) if now.saturating_duration_since(*at) >= ADDRESS_SWAP_WINDOW => AddedAt(now),
                 Some(AddedAt(since)) if hold_down_end(*since) > now => AddedAt(*since),
                 Some(_) => Stable,
             };
@@ -131,7 +133,7 @@ impl LinkDamper {
             if let AddedAt(since) = state
                 && hold_down_end(since) > now
             {
-                waits.push(hold_down_end(since).saturating_sub(now));
+                waits.push(hold_down_end(since).saturating_duration_since(now));
                 snapshot.damped_subnets.insert(key);
             }
             self.subnets.insert(key, state);
@@ -166,12 +168,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     /// Returns whether eth0 is offered, and when to check again.
-    fn damp_link(
-        damper: &mut LinkDamper,
-        now: Duration,
-        carrier: bool,
-        peers: PeerPresence,
-    ) -> (bool, Option<Duration>) {
+    fn damp_link(damper: &mut LinkDamper, now: Uptime, carrier: bool, peers: PeerPresence) -> (bool, Option<Duration>) {
         let mut snapshot = KernelSnapshot {
             links: vec![Link {
                 index: 2,
@@ -189,40 +186,43 @@ mod tests {
     fn recovered_link_is_held_down() {
         let mut damper = LinkDamper::default();
         assert_eq!(
-            damp_link(&mut damper, SECOND, true, Connected),
+            damp_link(&mut damper, Uptime::from_secs(1), true, Connected),
             (true, None),
             "at start"
         );
-        assert_eq!(damp_link(&mut damper, 2 * SECOND, false, Connected), (false, None));
         assert_eq!(
-            damp_link(&mut damper, 10 * SECOND, true, Disconnected),
+            damp_link(&mut damper, Uptime::from_secs(2), false, Connected),
+            (false, None)
+        );
+        assert_eq!(
+            damp_link(&mut damper, Uptime::from_secs(10), true, Disconnected),
             (false, Some(MAX_HOLD_DOWN))
         );
         assert_eq!(
-            damp_link(&mut damper, 11 * SECOND, true, Connected),
+            damp_link(&mut damper, Uptime::from_secs(11), true, Connected),
             (false, Some(MIN_HOLD_DOWN.saturating_sub(SECOND)))
         );
         assert_eq!(
-            damp_link(&mut damper, 10 * SECOND + MIN_HOLD_DOWN, true, Connected),
+            damp_link(&mut damper, Uptime::from_secs(10) + MIN_HOLD_DOWN, true, Connected),
             (true, None)
         );
         assert_eq!(
-            damp_link(&mut damper, 12 * SECOND, true, Disconnected),
+            damp_link(&mut damper, Uptime::from_secs(12), true, Disconnected),
             (true, None),
             "and stays so"
         );
 
-        damp_link(&mut damper, 20 * SECOND, false, Disconnected);
-        damp_link(&mut damper, 21 * SECOND, true, Disconnected);
+        damp_link(&mut damper, Uptime::from_secs(20), false, Disconnected);
+        damp_link(&mut damper, Uptime::from_secs(21), true, Disconnected);
         assert_eq!(
-            damp_link(&mut damper, 21 * SECOND + MAX_HOLD_DOWN, true, Disconnected),
+            damp_link(&mut damper, Uptime::from_secs(21) + MAX_HOLD_DOWN, true, Disconnected),
             (true, None)
         );
 
         // The first member appears late, and the second a moment later.
-        damp_link(&mut damper, 30 * SECOND, false, Disconnected);
-        damp_link(&mut damper, 31 * SECOND, true, Disconnected);
-        let first = 34 * SECOND;
+        damp_link(&mut damper, Uptime::from_secs(30), false, Disconnected);
+        damp_link(&mut damper, Uptime::from_secs(31), true, Disconnected);
+        let first = Uptime::from_secs(34);
         assert_eq!(
             damp_link(&mut damper, first, true, Connected),
             (false, Some(MEMBER_DISCOVERY_DELAY))
@@ -234,12 +234,7 @@ mod tests {
     }
 
     /// Returns the subnets that eth0 offers with these addresses, and those that are withheld.
-    fn damp_subnets(
-        damper: &mut LinkDamper,
-        now: Duration,
-        addresses: &[&str],
-        peers: PeerPresence,
-    ) -> (String, String) {
+    fn damp_subnets(damper: &mut LinkDamper, now: Uptime, addresses: &[&str], peers: PeerPresence) -> (String, String) {
         let mut snapshot = KernelSnapshot {
             links: vec![Link {
                 index: 2,
@@ -276,7 +271,7 @@ mod tests {
         let nothing = String::new();
         let mut damper = LinkDamper::default();
         let mut damp_at = |tenths: u64, addresses: &[&str], peers| {
-            damp_subnets(&mut damper, Duration::from_millis(tenths * 100), addresses, peers)
+            damp_subnets(&mut damper, Uptime::from_millis(tenths * 100), addresses, peers)
         };
 
         assert_eq!(
@@ -323,7 +318,10 @@ mod tests {
     #[test]
     fn single_node_has_no_hold_down() {
         let mut damper = LinkDamper::default();
-        damp_link(&mut damper, SECOND, false, NoPeers);
-        assert_eq!(damp_link(&mut damper, 2 * SECOND, true, NoPeers), (true, None));
+        damp_link(&mut damper, Uptime::from_secs(1), false, NoPeers);
+        assert_eq!(
+            damp_link(&mut damper, Uptime::from_secs(2), true, NoPeers),
+            (true, None)
+        );
     }
 }

@@ -9,6 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use decisions::Uptime;
+
 use crate::liveness::detector::{PeerState, PeerStates, ProbeTarget};
 use crate::liveness::members::LiveMembers;
 use crate::vips::kernel::Link;
@@ -37,7 +39,7 @@ pub(crate) struct PauseFilter {
 struct Failures<K> {
     series: BTreeMap<K, OutageSeries>,
     /// The failures whose delay is still running, each with the time at which its delay ends.
-    withheld: BTreeMap<K, Duration>,
+    withheld: BTreeMap<K, Uptime>,
 }
 
 impl<K> Default for Failures<K> {
@@ -51,7 +53,7 @@ impl<K> Default for Failures<K> {
 
 impl<K: Ord + Clone> Failures<K> {
     /// Replaces the present failures.
-    fn update(&mut self, now: Duration, delay: Duration, present: impl Iterator<Item = K>) {
+    fn update(&mut self, now: Uptime, delay: Duration, present: impl Iterator<Item = K>) {
         let present: BTreeSet<K> = present.collect();
         self.series.retain(|key, series| {
             if !present.contains(key) {
@@ -78,16 +80,16 @@ impl<K: Ord + Clone> Failures<K> {
 /// Outages of one peer or link, each of which began while an earlier one was still remembered.
 #[derive(Debug)]
 struct OutageSeries {
-    started_at: Duration,
+    started_at: Uptime,
     /// The start of the current outage.
-    down_since: Option<Duration>,
+    down_since: Option<Uptime>,
     /// How many more outages get the whole delay, including the current one. Later ones count from `started_at`.
     pauses_left: u32,
-    remembered_until: Duration,
+    remembered_until: Uptime,
 }
 
 impl OutageSeries {
-    const fn new(now: Duration) -> Self {
+    const fn new(now: Uptime) -> Self {
         Self {
             started_at: now,
             down_since: None,
@@ -97,17 +99,18 @@ impl OutageSeries {
     }
 
     /// Returns when the delay of the current outage ends.
-    fn record_down(&mut self, now: Duration, delay: Duration) -> Duration {
+    fn record_down(&mut self, now: Uptime, delay: Duration) -> Uptime {
         let down_since = *self.down_since.get_or_insert(now);
         self.delay_end(down_since, delay)
     }
 
-    fn delay_end(&self, down_since: Duration, delay: Duration) -> Duration {
+    fn delay_end(&self, down_since: Uptime, delay: Duration) -> Uptime {
         let is_flapping = self.pauses_left == 0;
-        delay + if is_flapping { self.started_at } else { down_since }
+        let start = if is_flapping { self.started_at } else { down_since };
+        start + delay
     }
 
-    fn record_up(&mut self, now: Duration, delay: Duration) {
+    fn record_up(&mut self, now: Uptime, delay: Duration) {
         let Some(down_since) = self.down_since.take() else {
             return;
         };
@@ -120,7 +123,7 @@ impl OutageSeries {
         }
 
         self.pauses_left = self.pauses_left.saturating_sub(1);
-        let length = now.saturating_sub(down_since);
+        let length = now.saturating_duration_since(down_since);
         let memory = (length * OUTAGE_MEMORY_FACTOR).max(MIN_OUTAGE_MEMORY).min(delay);
         self.remembered_until = self.remembered_until.max(now + memory);
     }
@@ -136,7 +139,7 @@ impl PauseFilter {
     }
 
     /// Gives targets that have just fallen silent their state in `previous`, the last result of this function.
-    pub(crate) fn filter_states(&mut self, now: Duration, previous: &PeerStates, states: &mut PeerStates) {
+    pub(crate) fn filter_states(&mut self, now: Uptime, previous: &PeerStates, states: &mut PeerStates) {
         let silent = states.iter().filter(|(_, state)| **state == PeerState::Silent);
         let silent = silent.map(|(target, _)| target.clone());
         self.silent.update(now, self.delay, silent);
@@ -148,7 +151,7 @@ impl PauseFilter {
     }
 
     /// Keeps members of `previous` that have just vanished, unless their agents have announced that they stop.
-    pub(crate) fn filter_members(&mut self, now: Duration, previous: &LiveMembers, members: &mut LiveMembers) {
+    pub(crate) fn filter_members(&mut self, now: Uptime, previous: &LiveMembers, members: &mut LiveMembers) {
         let running = previous.values();
         let running = running.filter(|member| member.meta.takes_part() && !member.meta.keeps_addresses);
         let vanished = running.filter(|member| !members.contains_key(&member.name));
@@ -160,7 +163,7 @@ impl PauseFilter {
     }
 
     /// Marks links that have just lost their carrier as having one. A link that was set down is down at once.
-    pub(crate) fn filter_links(&mut self, now: Duration, links: &mut [Link]) {
+    pub(crate) fn filter_links(&mut self, now: Uptime, links: &mut [Link]) {
         let lost = links.iter().filter(|link| link.is_up && !link.has_carrier);
         let was_usable = |index: &u32| self.usable_links.contains(index) || self.without_carrier.is_present(index);
         let lost: Vec<u32> = lost.map(|link| link.index).filter(was_usable).collect();
@@ -187,7 +190,7 @@ impl PauseFilter {
     }
 
     /// The first end of a delay after `now`.
-    pub(crate) fn next_deadline(&self, now: Duration) -> Option<Duration> {
+    pub(crate) fn next_deadline(&self, now: Uptime) -> Option<Uptime> {
         let peers = self.silent.withheld.values().chain(self.vanished.withheld.values());
         let ends = peers.chain(self.without_carrier.withheld.values());
         ends.copied().filter(|at| *at > now).min()
@@ -207,7 +210,7 @@ mod tests {
                 has_carrier: !outages.iter().any(|(from, until)| (from..until).contains(&second)),
                 ..Link::default()
             }];
-            filter.filter_links(Duration::from_secs(*second), &mut links);
+            filter.filter_links(Uptime::from_secs(*second), &mut links);
             !links[0].is_usable()
         };
         (0..60).filter(is_down).collect()

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use crds::lbnode::RoutingDaemon;
+use decisions::Uptime;
 use tokio::time::timeout;
 
 use crate::bgp::daemon_client::query_daemon;
@@ -63,7 +64,7 @@ impl DaemonSnapshot {
 #[derive(Debug, Default)]
 pub struct DaemonMonitor {
     timer: JobTimer,
-    next_poll: Duration,
+    next_poll: Uptime,
     debouncer: UnadvertisedDebouncer,
     has_answered: bool,
     /// The prefixes sent to each neighbor, as the metrics have them.
@@ -72,7 +73,7 @@ pub struct DaemonMonitor {
 
 impl DaemonMonitor {
     /// Whether to read the daemon now.
-    pub fn start_if_due(&mut self, now: Duration, has_vips: bool) -> bool {
+    pub fn start_if_due(&mut self, now: Uptime, has_vips: bool) -> bool {
         if has_vips {
             self.next_poll = self.next_poll.min(now + POLL_INTERVAL);
         }
@@ -82,7 +83,7 @@ impl DaemonMonitor {
     /// Returns the daemon's status, and why VIPs are not advertised if that has changed.
     pub fn record_snapshot(
         &mut self,
-        now: Duration,
+        now: Uptime,
         snapshot: DaemonSnapshot,
         previous: Option<&RoutingDaemon>,
         metrics: &AgentMetrics,
@@ -112,7 +113,7 @@ impl DaemonMonitor {
         (daemon, causes)
     }
 
-    pub const fn next_deadline(&self) -> Option<Duration> {
+    pub const fn next_deadline(&self) -> Option<Uptime> {
         self.timer.next_deadline()
     }
 }

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use decisions::Uptime;
 use decisions::placement::neighbor::{RoutinePace, RoutineSender};
 
 use crate::vips::neighbor::AnnounceTarget;
@@ -30,7 +31,7 @@ const RECLAIM_WAITS: [Duration; 3] = [
 /// Decides when VIPs are announced again.
 #[derive(Debug, Default)]
 pub struct ReannounceSchedule {
-    deadline: Option<Duration>,
+    deadline: Option<Uptime>,
     /// The number of rounds that were sent, while VIPs are reclaimed.
     reclaim_rounds: Option<usize>,
     is_reclaim_requested: bool,
@@ -40,7 +41,7 @@ pub struct ReannounceSchedule {
 
 impl ReannounceSchedule {
     /// Begins a refresh now, unless announcements are under way.
-    pub fn refresh(&mut self, now: Duration) {
+    pub fn refresh(&mut self, now: Uptime) {
         if self.reclaim_rounds.is_none() && self.pending.is_empty() {
             self.deadline = Some(now);
         }
@@ -49,7 +50,7 @@ impl ReannounceSchedule {
     /// Returns the VIPs to announce now. `reclaim` requests rounds of all of them. A refresh takes one after the other.
     pub fn poll(
         &mut self,
-        now: Duration,
+        now: Uptime,
         announced: &AnnouncedVips,
         reclaim: bool,
         pace: &mut RoutinePace,
@@ -99,7 +100,7 @@ impl ReannounceSchedule {
     }
 
     /// When to call [`Self::poll`] again.
-    pub const fn next_deadline(&self) -> Option<Duration> {
+    pub const fn next_deadline(&self) -> Option<Uptime> {
         self.deadline
     }
 }
@@ -126,7 +127,7 @@ mod tests {
 
     fn poll(
         schedule: &mut ReannounceSchedule,
-        now: Duration,
+        now: Uptime,
         announced: &AnnouncedVips,
         reclaim: bool,
     ) -> Vec<AnnounceTarget> {
@@ -137,7 +138,10 @@ mod tests {
     fn next_polls<const N: usize>(schedule: &mut ReannounceSchedule, announced: &AnnouncedVips) -> [(u128, usize); N] {
         [(); N].map(|()| {
             let now = schedule.next_deadline().unwrap();
-            (now.as_millis(), poll(schedule, now, announced, false).len())
+            (
+                now.since_start().as_millis(),
+                poll(schedule, now, announced, false).len(),
+            )
         })
     }
 
@@ -145,7 +149,7 @@ mod tests {
     fn refresh_covers_all_vips_one_a_second() {
         for count in [1, 3, 201, 2000] {
             let (mut schedule, announced) = (ReannounceSchedule::default(), announced_vips(count));
-            let (mut now, mut pace, mut sent) = (Duration::ZERO, RoutinePace::default(), Vec::new());
+            let (mut now, mut pace, mut sent) = (Uptime::ZERO, RoutinePace::default(), Vec::new());
             while sent.len() < 2 * announced.len() {
                 let targets = schedule.poll(now, &announced, false, &mut pace);
                 sent.extend(targets.into_iter().map(|target| (now, target.ip)));
@@ -162,14 +166,17 @@ mod tests {
                 sent.windows(2)
                     .all(|pair| matches!(pair, [(a, _), (b, _)] if *b >= *a + Duration::from_secs(1)))
             );
-            assert!(now <= 3 * REFRESH_INTERVAL + Duration::from_secs(2) * count, "{count}");
+            assert!(
+                now <= Uptime::ZERO + 3 * REFRESH_INTERVAL + Duration::from_secs(2) * count,
+                "{count}"
+            );
         }
     }
 
     #[test]
     fn moved_vip_is_not_reannounced() {
         let mut schedule = ReannounceSchedule::default();
-        poll(&mut schedule, Duration::ZERO, &announced_vips(2), false);
+        poll(&mut schedule, Uptime::ZERO, &announced_vips(2), false);
         assert_eq!(next_polls(&mut schedule, &announced_vips(2)), [(120_000, 1)]);
         assert_eq!(
             next_polls(&mut schedule, &announced_vips(1)),
@@ -182,9 +189,15 @@ mod tests {
     #[test]
     fn reclaim_interrupts_refresh_with_three_rounds() {
         let (mut schedule, announced) = (ReannounceSchedule::default(), announced_vips(5));
-        assert!(poll(&mut schedule, Duration::ZERO, &announced, false).is_empty());
-        assert_eq!(poll(&mut schedule, REFRESH_INTERVAL, &announced, false).len(), 1);
-        assert_eq!(poll(&mut schedule, REFRESH_INTERVAL, &announced, true).len(), 5);
+        assert!(poll(&mut schedule, Uptime::ZERO, &announced, false).is_empty());
+        assert_eq!(
+            poll(&mut schedule, Uptime::ZERO + REFRESH_INTERVAL, &announced, false).len(),
+            1
+        );
+        assert_eq!(
+            poll(&mut schedule, Uptime::ZERO + REFRESH_INTERVAL, &announced, true).len(),
+            5
+        );
         assert_eq!(
             next_polls(&mut schedule, &announced),
             [(120_250, 5), (121_000, 5), (122_000, 0), (242_000, 1)]
@@ -197,7 +210,7 @@ mod tests {
         assert!(!schedule.is_reclaiming());
 
         for millis in (0..3000).step_by(50) {
-            poll(&mut schedule, Duration::from_millis(millis), &announced, true);
+            poll(&mut schedule, Uptime::from_millis(millis), &announced, true);
             assert!(schedule.is_reclaiming(), "{millis}");
         }
 
@@ -208,8 +221,8 @@ mod tests {
     #[test]
     fn request_during_reclaim_adds_three_rounds() {
         let (mut schedule, announced) = (ReannounceSchedule::default(), announced_vips(1));
-        poll(&mut schedule, Duration::ZERO, &announced, true);
-        assert!(poll(&mut schedule, Duration::from_millis(100), &announced, true).is_empty());
+        poll(&mut schedule, Uptime::ZERO, &announced, true);
+        assert!(poll(&mut schedule, Uptime::from_millis(100), &announced, true).is_empty());
         assert_eq!(
             next_polls(&mut schedule, &announced),
             [(250, 1), (1000, 1), (2000, 1), (2250, 1), (3000, 1), (4000, 0)]

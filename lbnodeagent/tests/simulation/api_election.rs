@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use decisions::Uptime;
 use lbnodeagent::api_address::election::{
     ADDRESS_LIFETIME, BEACON_INTERVAL, Election, ElectionInput, NodeStatus, ServerHealth,
 };
@@ -26,20 +27,20 @@ struct SimulatedNode {
     /// The node's firewall drops all beacons.
     is_deaf: bool,
     /// When the kernel removes the address.
-    expires_at: Duration,
-    last_beacon: (NodeStatus, Duration),
+    expires_at: Uptime,
+    last_beacon: (NodeStatus, Uptime),
     /// The probed holder, and its last answer.
-    probed: Option<(usize, Duration)>,
-    check_started_at: Option<Duration>,
+    probed: Option<(usize, Uptime)>,
+    check_started_at: Option<Uptime>,
     /// The check, and the answers to its last probe.
     takeover_check: Option<(TakeoverCheck, LinkEvidence)>,
 }
 
 struct Cluster {
-    now: Duration,
+    now: Uptime,
     nodes: Vec<SimulatedNode>,
     /// Time of arrival, sender, receiver and content.
-    beacons: Vec<(Duration, usize, usize, NodeStatus)>,
+    beacons: Vec<(Uptime, usize, usize, NodeStatus)>,
     rng: Rng,
     loss_percent: u64,
     has_foreign_host: bool,
@@ -56,7 +57,7 @@ impl Cluster {
     /// Starts all nodes within a second.
     fn start(size: usize, seed: u64, health: ServerHealth) -> Self {
         let mut cluster = Self {
-            now: Duration::ZERO,
+            now: Uptime::ZERO,
             nodes: (0..size).map(|_| SimulatedNode::default()).collect(),
             beacons: Vec::new(),
             rng: Rng(seed),
@@ -121,7 +122,7 @@ impl Cluster {
             assert!(self.now < start + 20 * SECOND, "the address does not move");
             self.run(TICK);
         }
-        self.now.saturating_sub(start)
+        self.now.saturating_duration_since(start)
     }
 
     fn step(&mut self, node: usize, mut election: Election) {

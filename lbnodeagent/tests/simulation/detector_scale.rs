@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::Family;
+use decisions::Uptime;
 use decisions::placement::plan::{CandidateNode, DepartureAge, MemberState};
 use lbnodeagent::liveness::detector::packet::node_id;
 use lbnodeagent::liveness::detector::{
@@ -25,7 +26,7 @@ const MAX_SUCCESSORS: usize = 12;
 /// The number of nodes whose assignment is computed.
 const MAX_SAMPLED_NODES: usize = 100;
 /// Time without failures at the start.
-const WARMUP_TIME: Duration = Duration::from_secs(6);
+const WARMUP_END: Uptime = Uptime::from_secs(6);
 
 /// A segment on which one node dies. Only its probers and some successors are simulated, since the other nodes do not
 /// affect them.
@@ -92,7 +93,7 @@ impl LargeSegment {
         ring
     }
 
-    /// Probers after [`WARMUP_TIME`], and the probes and answers per node in its last second.
+    /// Probers at [`WARMUP_END`], and the probes and answers per node in its last second.
     fn warmed_up_probers(&self) -> (Vec<SimProber>, usize) {
         // Only nodes near it in the ring, since each assignment visits all nodes.
         let names: Vec<&str> = self.ring().into_iter().skip(1).rev().take(MAX_SAMPLED_NODES).collect();
@@ -131,7 +132,7 @@ struct SimProber {
 
 impl SimProber {
     /// Sends the due packets. Live nodes answer the probes.
-    fn poll(&mut self, now: Duration, is_alive: impl Fn(&str) -> bool) -> (Vec<OutgoingMessage>, Vec<u64>) {
+    fn poll(&mut self, now: Uptime, is_alive: impl Fn(&str) -> bool) -> (Vec<OutgoingMessage>, Vec<u64>) {
         let sent = self.detector.poll(now);
         for message in &sent {
             if let OutgoingMessage::Probe {
@@ -163,20 +164,20 @@ impl SimProber {
         (sent, answers)
     }
 
-    fn next_deadline(&self) -> Option<Duration> {
+    fn next_deadline(&self) -> Option<Uptime> {
         let agents = self.peers.values().filter_map(FailureDetector::next_deadline);
         agents.chain(self.detector.next_deadline()).min()
     }
 }
 
-/// Returns a prober after [`WARMUP_TIME`], and the number of probes and answers in its last second.
+/// Returns a prober at [`WARMUP_END`], and the number of probes and answers in its last second.
 fn warm_up(assignment: &ProbeAssignment) -> (SimProber, usize) {
-    let (mut prober, mut now, mut packets) = (SimProber::default(), Duration::ZERO, 0);
+    let (mut prober, mut now, mut packets) = (SimProber::default(), Uptime::ZERO, 0);
     prober.detector.set_targets(now, assignment);
 
-    while now < WARMUP_TIME {
+    while now < WARMUP_END {
         let (sent, answers) = prober.poll(now, |_| true);
-        if now + SECOND >= WARMUP_TIME {
+        if now + SECOND >= WARMUP_END {
             packets += sent.len() + answers.len();
         }
         for sequence in answers {
@@ -196,18 +197,18 @@ fn detection_times(
     loss_percent: u64,
     rng: &mut Rng,
 ) -> Vec<Duration> {
-    let death = WARMUP_TIME + rng.between(MS, 50 * MS);
+    let death = WARMUP_END + rng.between(MS, 50 * MS);
     let mut queue = BinaryHeap::new();
     // Each entry has a node, and the answer or the alert that arrives there.
     let mut count = 0_u64;
     let mut push =
-        |queue: &mut BinaryHeap<_>, at: Duration, to: usize, packet: (Option<u64>, Option<([u8; 16], Duration)>)| {
+        |queue: &mut BinaryHeap<_>, at: Uptime, to: usize, packet: (Option<u64>, Option<([u8; 16], Duration)>)| {
             count += 1;
             queue.push(Reverse((at, count, to, packet)));
         };
 
     for node in 0..nodes.len() {
-        push(&mut queue, WARMUP_TIME, node, (None, None));
+        push(&mut queue, WARMUP_END, node, (None, None));
     }
 
     let mut detected_after: Vec<Option<Duration>> = vec![None; nodes.len()];
@@ -235,7 +236,7 @@ fn detection_times(
                 .count()
                 == dead.len()
             {
-                detected_after[node] = Some(now.saturating_sub(death));
+                detected_after[node] = Some(now.saturating_duration_since(death));
             }
             if let Some(assignment) = assign(node, &peer_states) {
                 prober.detector.set_targets(now, &assignment);
@@ -341,7 +342,7 @@ fn death_just_after_an_alert_is_detected_at_every_ring_position() {
     let detection_time = |standby: &str, first_cut: u32, death: u32, departure: u32| {
         let (mut prober, _) = warm_up(&as_successor(&member.assign(standby, &PeerStates::new())));
         let detected_at = (0..20_000).find(|&millisecond| {
-            let now = WARMUP_TIME + MS * millisecond;
+            let now = WARMUP_END + MS * millisecond;
             if [0, death + 75].contains(&millisecond) {
                 prober.detector.handle_alert(now, &node_id(DEAD_NODE), 75 * MS);
             }
@@ -380,11 +381,11 @@ fn peers_take_turns_when_an_agent_restarts_repeatedly() {
     let last = member.ring()[1];
     let assign = |segment: &LargeSegment| as_successor(&segment.assign(last, &PeerStates::new()));
     let (mut prober, _) = warm_up(&assign(&member));
-    prober.detector.handle_alert(WARMUP_TIME, &node_id(DEAD_NODE), 75 * MS);
+    prober.detector.handle_alert(WARMUP_END, &node_id(DEAD_NODE), 75 * MS);
 
     for second in 0..4 {
         let is_running = second % 2 == 0;
-        let start = WARMUP_TIME + SECOND * second;
+        let start = WARMUP_END + SECOND * second;
         prober
             .detector
             .set_targets(start, &assign(if is_running { &member } else { &departed }));

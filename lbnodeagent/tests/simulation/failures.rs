@@ -110,7 +110,7 @@ fn failover_precedes_kernel_snapshot() {
         vips: 8,
         loss_percent: 0,
         scenario: Scenario::LateProxy,
-        duration: FAULT_WINDOW.1 + SECOND,
+        duration: FAULT_WINDOW.1.since_start() + SECOND,
     };
 
     simulate(10, options, |sim| {

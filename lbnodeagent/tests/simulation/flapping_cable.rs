@@ -2,7 +2,7 @@
 //!
 //! The harness fails each run in which a node reports a conflict.
 
-use std::time::Duration;
+use decisions::Uptime;
 
 use super::harness::event::SimEvent;
 use super::harness::rng::Rng;
@@ -11,10 +11,10 @@ use super::harness::topology::Topology;
 use super::harness::{MS, SECOND, Simulation, simulate, simulate_seeds};
 
 /// The first probes of all addresses are over by then.
-const FIRST_CUT_AT: Duration = Duration::from_secs(6);
+const FIRST_CUT_AT: Uptime = Uptime::from_secs(6);
 
 /// The cable of node 0 is cut and returns in turn at these times. It ends connected.
-fn options(times: &[Duration]) -> SimOptions {
+fn options(times: &[Uptime]) -> SimOptions {
     let events = [SimEvent::Disconnect(0), SimEvent::Reconnect(0)].into_iter().cycle();
     let script: Vec<_> = times.iter().copied().zip(events).collect();
     SimOptions {
@@ -25,7 +25,7 @@ fn options(times: &[Duration]) -> SimOptions {
             script: script.leak(),
             ..Topology::PLAIN
         }),
-        duration: *times.last().unwrap() + 12 * SECOND,
+        duration: times.last().unwrap().since_start() + 12 * SECOND,
     }
 }
 
@@ -43,7 +43,7 @@ fn former_owner_that_is_cut_during_a_probe_is_no_foreign_host() {
 
 fn early_cut(seed: u64) -> SimOptions {
     let mut rng = Rng(seed);
-    let cut_at = rng.between(300 * MS, 1900 * MS);
+    let cut_at = rng.time_between(Uptime::from_millis(300), Uptime::from_millis(1900));
     options(&[cut_at, cut_at + rng.between(100 * MS, 2 * SECOND)])
 }
 
@@ -70,7 +70,7 @@ fn nodes_that_have_not_met_share_vips_only_until_they_gossip() {
 /// After the first cut the node ranks last and releases its VIPs. Its demotion ends during the second cut, so its peers
 /// give the VIPs back as soon as it answers.
 fn second_long_cut(_seed: u64) -> SimOptions {
-    options(&[6000, 7200, 8500, 22_000].map(Duration::from_millis))
+    options(&[6000, 7200, 8500, 22_000].map(Uptime::from_millis))
 }
 
 #[test]

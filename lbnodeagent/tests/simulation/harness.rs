@@ -26,6 +26,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use crds::Family;
+use decisions::Uptime;
 use lbnodeagent::agent::AgentInput;
 use lbnodeagent::liveness::detector::packet::node_id;
 use lbnodeagent::liveness::members::HolderMessage;
@@ -48,14 +49,14 @@ pub(crate) struct Simulation {
     ranks_by_health: bool,
     cuts: BTreeSet<Cut>,
     /// When a router that limits ARP has used up the requests so far.
-    router_busy_until: Duration,
+    router_busy_until: Uptime,
     pub(crate) rules: RuleMonitor,
     /// The results of running conflict probes, each with the generation of its agent.
     probe_results: BTreeMap<u64, (u64, AgentInput)>,
     /// The lists of held VIPs that are in flight.
     holder_messages: BTreeMap<u64, HolderMessage>,
     /// When the router has changed its entry for a VIP, and to which node.
-    pub(crate) redirects: Vec<(Duration, IpAddr, usize)>,
+    pub(crate) redirects: Vec<(Uptime, IpAddr, usize)>,
     /// Full syncs and requests of health checks since the end of `FAULT_WINDOW`.
     pub(crate) full_syncs: u32,
     pub(crate) health_requests: u32,
@@ -65,12 +66,12 @@ pub(crate) struct Simulation {
     pub(crate) dead_nodes: BTreeSet<String>,
     /// Whether any node has ever gossiped that.
     pub(crate) has_forwarding_failed: bool,
-    pub(crate) now: Duration,
-    queue: BinaryHeap<Reverse<(Duration, u64, SimEvent)>>,
+    pub(crate) now: Uptime,
+    queue: BinaryHeap<Reverse<(Uptime, u64, SimEvent)>>,
     event_count: u64,
     pub(crate) nodes: Vec<SimNode>,
     /// Addresses that each node reports as announced, and since when.
-    reports: BTreeMap<usize, BTreeMap<IpAddr, Duration>>,
+    reports: BTreeMap<usize, BTreeMap<IpAddr, Uptime>>,
     /// The node whose agent waits for the allocator to adopt the Service's addresses.
     awaiting_adoption: Option<usize>,
     service_generation: u64,
@@ -96,22 +97,22 @@ pub(crate) struct Simulation {
     /// Takeovers from owners that were alive and reachable.
     pub(crate) wrong_takeovers: u32,
     /// Since when no client could reach an owner of a VIP.
-    unowned_since: BTreeMap<IpAddr, Duration>,
+    unowned_since: BTreeMap<IpAddr, Uptime>,
     pub(crate) longest_outage: Duration,
     /// The same without the time in which a node could serve the VIP, but the router had an outdated MAC address.
-    vacant_since: BTreeMap<IpAddr, Duration>,
+    vacant_since: BTreeMap<IpAddr, Uptime>,
     pub(crate) longest_vacancy: Duration,
     /// The number of faults in [`Scenario::RandomFailures`].
     pub(crate) random_faults: u64,
     /// Since when two nodes have announced a VIP.
-    overlap_since: BTreeMap<IpAddr, Duration>,
+    overlap_since: BTreeMap<IpAddr, Uptime>,
     pub(crate) longest_overlap: Duration,
     /// Effects of agents that came too early or too late.
     misordered_effects: u32,
     /// Whether the first change of addresses in `FAULT_WINDOW` came after a snapshot of the kernel.
     pub(crate) snapshot_came_first: Option<bool>,
     /// When addresses were changed, and how many.
-    pub(crate) address_changes: Vec<(Duration, usize)>,
+    pub(crate) address_changes: Vec<(Uptime, usize)>,
 }
 
 impl Simulation {
@@ -130,7 +131,7 @@ impl Simulation {
             options,
             ranks_by_health,
             cuts: cuts.into_iter().collect(),
-            router_busy_until: Duration::ZERO,
+            router_busy_until: Uptime::ZERO,
             rules: RuleMonitor::default(),
             probe_results: BTreeMap::new(),
             holder_messages: BTreeMap::new(),
@@ -140,7 +141,7 @@ impl Simulation {
             problems: BTreeSet::new(),
             dead_nodes: BTreeSet::new(),
             has_forwarding_failed: false,
-            now: Duration::ZERO,
+            now: Uptime::ZERO,
             queue: BinaryHeap::new(),
             event_count: 0,
             nodes,
@@ -203,8 +204,12 @@ impl Simulation {
     }
 
     pub(crate) fn schedule(&mut self, wait: Duration, event: SimEvent) {
+        self.schedule_at(self.now + wait, event);
+    }
+
+    fn schedule_at(&mut self, at: Uptime, event: SimEvent) {
         self.event_count += 1;
-        self.queue.push(Reverse((self.now + wait, self.event_count, event)));
+        self.queue.push(Reverse((at, self.event_count, event)));
     }
 
     fn is_paused(&self, node: usize) -> bool {
@@ -213,7 +218,7 @@ impl Simulation {
 
     /// If the node's agent is paused, repeats the event when it resumes, and returns true.
     fn defer_while_paused(&mut self, node: usize, event: SimEvent) -> bool {
-        let wait = self.nodes[node].paused_until.saturating_sub(self.now);
+        let wait = self.nodes[node].paused_until.saturating_duration_since(self.now);
         if !wait.is_zero() {
             self.schedule(wait, event);
         }

@@ -1,7 +1,8 @@
 //! Second links, cuts between single hosts, routers that limit ARP, and healthy nodes with an unusual set-up.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+
+use decisions::Uptime;
 
 use super::harness::event::SimEvent;
 use super::harness::scenario::{Illness, Scenario, SimOptions};
@@ -15,8 +16,8 @@ const IPV4: Topology = Topology {
 pub(super) const TWO_LINKS: Topology = Topology { links: 2, ..IPV4 };
 const TRUNK: Topology = Topology { links: 9, ..IPV4 };
 
-const fn at(seconds: u64, event: SimEvent) -> (Duration, SimEvent) {
-    (Duration::from_secs(seconds), event)
+const fn at(seconds: u64, event: SimEvent) -> (Uptime, SimEvent) {
+    (Uptime::from_secs(seconds), event)
 }
 
 pub(super) fn options(nodes: usize, topology: Topology, seconds: u32) -> SimOptions {
@@ -113,7 +114,7 @@ fn every_cut_of_three_nodes_on_two_links() {
 
 #[test]
 fn isolated_ports_leave_one_holder() {
-    const ISOLATE: &[(Duration, SimEvent)] = &[
+    const ISOLATE: &[(Uptime, SimEvent)] = &[
         at(4, SimEvent::SetCut((1, 0, 1), true)),
         at(4, SimEvent::SetCut((1, 0, 2), true)),
         at(4, SimEvent::SetCut((1, 1, 2), true)),
@@ -139,7 +140,7 @@ fn isolated_ports_leave_one_holder() {
 
 #[test]
 fn smaller_side_of_a_split_yields() {
-    const SPLIT: &[(Duration, SimEvent)] = &[
+    const SPLIT: &[(Uptime, SimEvent)] = &[
         at(4, SimEvent::SetCut((0, 0, 1), true)),
         at(4, SimEvent::SetCut((0, 0, 2), true)),
     ];
@@ -170,13 +171,13 @@ fn smaller_side_of_a_split_yields() {
 /// When node 0 leaves the gossip, node 1 announces its three VIPs again, at most four seconds apart.
 #[test]
 fn owner_reannounces_vips_that_a_detached_node_has_released() {
-    const AT_ONCE: &[(Duration, SimEvent)] = &[
+    const AT_ONCE: &[(Uptime, SimEvent)] = &[
         at(4, SimEvent::SetCut((1, 0, 1), true)),
         at(4, SimEvent::SetCut((0, 0, 1), true)),
         at(4, SimEvent::SetCut((0, 0, 2), true)),
         at(4, SimEvent::SetCut((0, 0, ROUTER), true)),
     ];
-    const IN_TURN: &[(Duration, SimEvent)] = &[
+    const IN_TURN: &[(Uptime, SimEvent)] = &[
         at(4, SimEvent::SetCut((1, 0, 1), true)),
         at(5, SimEvent::SetCut((0, 0, 1), true)),
         at(5, SimEvent::SetCut((0, 0, 2), true)),
@@ -215,7 +216,7 @@ fn unusual_nodes_keep_their_vips() {
 
 #[test]
 fn bastion_of_three_nodes_demotes_nobody_while_a_node_is_down() {
-    const SCRIPT: &[(Duration, SimEvent)] = &[at(6, SimEvent::Crash(2))];
+    const SCRIPT: &[(Uptime, SimEvent)] = &[at(6, SimEvent::Crash(2))];
     let topology = Topology {
         setup: NodeSetup::Bastion,
         script: SCRIPT,
@@ -237,7 +238,7 @@ fn bastion_of_three_nodes_demotes_nobody_while_a_node_is_down() {
 
 #[test]
 fn unselected_node_leaves_the_ranking_on() {
-    const SCRIPT: &[(Duration, SimEvent)] = &[at(4, SimEvent::SetIllness(1, Some(Illness::NoForwarding)))];
+    const SCRIPT: &[(Uptime, SimEvent)] = &[at(4, SimEvent::SetIllness(1, Some(Illness::NoForwarding)))];
     let topology = Topology {
         setup: NodeSetup::Unselected,
         script: SCRIPT,
@@ -260,7 +261,7 @@ fn unselected_node_leaves_the_ranking_on() {
 
 #[test]
 fn demotion_ends_without_a_witness() {
-    const SCRIPT: &[(Duration, SimEvent)] = &[
+    const SCRIPT: &[(Uptime, SimEvent)] = &[
         at(3, SimEvent::SetIllness(0, Some(Illness::NoForwarding))),
         at(3, SimEvent::SetIllness(1, Some(Illness::NoForwarding))),
         at(9, SimEvent::SetIllness(2, Some(Illness::NoForwarding))),
@@ -321,7 +322,7 @@ fn reboot_of_the_router_moves_nothing() {
 
 #[test]
 fn router_that_missed_a_takeover_learns_of_it() {
-    const SCRIPT: &[(Duration, SimEvent)] = &[
+    const SCRIPT: &[(Uptime, SimEvent)] = &[
         at(3, SimEvent::SetCut((0, 0, ROUTER), true)),
         at(10, SimEvent::Crash(1)),
         at(16, SimEvent::SetCut((0, 0, ROUTER), false)),
@@ -345,7 +346,7 @@ fn router_that_missed_a_takeover_learns_of_it() {
 }
 
 fn killed_agent(nodes: usize, topology: Topology) -> SimOptions {
-    const SCRIPT: &[(Duration, SimEvent)] = &[at(8, SimEvent::Kill(0)), at(13, SimEvent::Restart(0))];
+    const SCRIPT: &[(Uptime, SimEvent)] = &[at(8, SimEvent::Kill(0)), at(13, SimEvent::Restart(0))];
     options(
         nodes,
         Topology {
@@ -396,8 +397,8 @@ fn late_kernel_reply_makes_each_peer_probe_once() {
 
 #[test]
 fn trunk_finds_a_dead_node_and_a_lost_gateway() {
-    const CRASH: &[(Duration, SimEvent)] = &[at(8, SimEvent::Crash(0))];
-    const LOST_GATEWAY: &[(Duration, SimEvent)] = &[
+    const CRASH: &[(Uptime, SimEvent)] = &[at(8, SimEvent::Crash(0))];
+    const LOST_GATEWAY: &[(Uptime, SimEvent)] = &[
         at(8, SimEvent::SetCut((4, 0, ROUTER), true)),
         at(8, SimEvent::SetCut((4, 1, ROUTER), true)),
     ];

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use decisions::Uptime;
+
 use super::harness::event::SimEvent;
 use super::harness::rng::Rng;
 use super::harness::scenario::{Scenario, SimOptions};
@@ -11,7 +13,7 @@ use super::harness::{MS, SECOND, Simulation, seeds, simulate, simulate_twins};
 const DELAY: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_secs(8);
 /// All nodes have their VIPs and have passed their health checks by then.
-const FAULT_AT: Duration = Duration::from_secs(7);
+const FAULT_AT: Uptime = Uptime::from_secs(7);
 
 /// The seed chooses the size of the cluster, and shifts the script against the rounds of the agents.
 fn options(seed: u64, script: &[(Duration, SimEvent)]) -> SimOptions {
@@ -21,7 +23,7 @@ fn options(seed: u64, script: &[(Duration, SimEvent)]) -> SimOptions {
         nodes: 2 + usize::try_from(seed % 4).unwrap(),
         vips: 6,
         loss_percent: 0,
-        duration: script.iter().map(|(at, _)| *at).max().unwrap() + DELAY + 3 * SECOND,
+        duration: script.iter().map(|(at, _)| *at).max().unwrap().since_start() + DELAY + 3 * SECOND,
         scenario: Scenario::Network(Topology {
             links: 1 + usize::from(seed % 3 == 1),
             has_ipv6: seed.is_multiple_of(2),

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use decisions::Uptime;
+
 use super::harness::cases::{Fault, Network, run_cases};
 use super::harness::event::SimEvent;
 use super::harness::topology::{NodeSetup, Topology};
@@ -57,7 +59,7 @@ impl fmt::Display for Case {
 
 impl Case {
     fn run(&self, seed: u64) {
-        const ABSENT: &[(Duration, SimEvent)] = &[(NOW, SimEvent::Crash(0))];
+        const ABSENT: &[(Uptime, SimEvent)] = &[(Uptime::ZERO, SimEvent::Crash(0))];
         let topology = Topology {
             preempt: matches!(self.story, Story::Switch),
             script: if matches!(self.story, Story::Join) { ABSENT } else { &[] },

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use decisions::Uptime;
+
 use super::harness::event::SimEvent;
 use super::harness::scenario::{ALLOCATOR_DOWNTIME, FAULT_WINDOW, IMAGE_PULL_TIME, MAX_OVERLAP, Scenario, SimOptions};
 use super::harness::topology::Topology;
@@ -31,7 +33,7 @@ fn rolling_upgrade_causes_no_outage() {
 /// The node may go off as soon as its agent has exited.
 #[test]
 fn stopping_agent_outlasts_paced_announcements() {
-    const STOP: &[(Duration, SimEvent)] = &[(Duration::from_secs(12), SimEvent::Stop(0))];
+    const STOP: &[(Uptime, SimEvent)] = &[(Uptime::from_secs(12), SimEvent::Stop(0))];
     let options = |seed: u64| SimOptions {
         nodes: 2 + usize::from(seed % 2 == 1),
         vips: 8,
@@ -105,7 +107,7 @@ fn mixed_releases_agree_on_one_owner() {
                 vips: 4,
                 loss_percent: 0,
                 scenario,
-                duration: FAULT_WINDOW.0 + 7 * SECOND * u32::try_from(nodes).unwrap() + 15 * SECOND,
+                duration: FAULT_WINDOW.0.since_start() + 7 * SECOND * u32::try_from(nodes).unwrap() + 15 * SECOND,
             }
         };
 

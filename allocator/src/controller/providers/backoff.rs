@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use decisions::Uptime;
+
 use crate::controller::context::Context;
 use crate::controller::timer_key::{ProviderCallKey, ProviderMethod, TimerKey};
 use crate::ipam::IpamError;
@@ -15,7 +17,7 @@ const PERSISTENT_BACKOFF: (Duration, Duration) = (Duration::from_secs(10), Durat
 #[derive(Debug)]
 struct CallBackoff {
     failures: u32,
-    until: Duration,
+    until: Uptime,
     error: Option<IpamError>,
 }
 

@@ -1,7 +1,7 @@
 use super::*;
 
-const fn secs(seconds: u64) -> Duration {
-    Duration::from_secs(seconds)
+const fn secs(seconds: u64) -> Uptime {
+    Uptime::from_secs(seconds)
 }
 
 fn report_with_members(members: u32) -> HealthReport {

@@ -544,11 +544,11 @@ fn address_that_no_node_takes_is_unannounced() {
     ]);
 
     assert_eq!(
-        nodes.expire_moves(Duration::ZERO),
-        (BTreeSet::new(), Some(MOVE_TIMEOUT))
+        nodes.expire_moves(Uptime::ZERO),
+        (BTreeSet::new(), Some(Uptime::ZERO + MOVE_TIMEOUT))
     );
     assert_eq!(status(&nodes), Some(announced_by_node("a", "eth0")));
-    assert_eq!(nodes.expire_moves(MOVE_TIMEOUT), ([ip].into(), None));
+    assert_eq!(nodes.expire_moves(Uptime::ZERO + MOVE_TIMEOUT), ([ip].into(), None));
     assert!(matches!(status(&nodes), Some(Voice::Nobody { .. })));
 
     nodes.apply_report("b", announcing_report(&[LOCAL_VIP]), |_| true);

@@ -216,7 +216,7 @@ fn interface_address_reserved_unless_foreign_vip() {
             .map(ToString::to_string)
     };
 
-    reserved.set_interfaces(Duration::ZERO, "n1", vec![vip, kube_vip]);
+    reserved.set_interfaces(Uptime::ZERO, "n1", vec![vip, kube_vip]);
     reserved.mark_foreign_vip(kube_vip);
     reserved.mark_foreign_vip(ip("10.0.0.102"));
     reserved.refresh();
@@ -236,18 +236,20 @@ fn interface_address_reserved_unless_foreign_vip() {
     assert_eq!(reserved.in_range(&range).len(), 1);
 
     // keepalived moves it. It stays reserved, whichever node reports first.
-    let second = Duration::from_secs(1);
-    reserved.set_interfaces(second, "n1", Vec::new());
+    reserved.set_interfaces(Uptime::from_secs(1), "n1", Vec::new());
     reserved.refresh();
     assert_eq!(
         reason_for(&reserved, vip).as_deref(),
         Some("is on an interface of Node n1")
     );
     assert_eq!(reason_for(&reserved, kube_vip), None, "its Service may have it at once");
-    assert_eq!(reserved.expire_removed(second), Some(second + MOVE_GRACE_PERIOD));
+    assert_eq!(
+        reserved.expire_removed(Uptime::from_secs(1)),
+        Some(Uptime::from_secs(1) + MOVE_GRACE_PERIOD)
+    );
 
-    reserved.set_interfaces(2 * second, "n2", vec![vip]);
-    assert_eq!(reserved.expire_removed(2 * second), None);
+    reserved.set_interfaces(Uptime::from_secs(2), "n2", vec![vip]);
+    assert_eq!(reserved.expire_removed(Uptime::from_secs(2)), None);
     reserved.refresh();
     assert_eq!(
         reason_for(&reserved, vip).as_deref(),
@@ -255,20 +257,20 @@ fn interface_address_reserved_unless_foreign_vip() {
     );
 
     // A new address is checked again.
-    reserved.set_interfaces(2 * second, "n1", vec![kube_vip]);
+    reserved.set_interfaces(Uptime::from_secs(2), "n1", vec![kube_vip]);
     reserved.refresh();
     assert!(reason_for(&reserved, kube_vip).is_some());
 
     for (seconds, node) in [(3, "n1"), (4, "n2")] {
-        reserved.set_interfaces(seconds * second, node, Vec::new());
+        reserved.set_interfaces(Uptime::from_secs(seconds), node, Vec::new());
     }
     reserved.refresh();
     assert_eq!(reserved.in_range(&range).len(), 2);
     assert_eq!(
-        reserved.expire_removed(3 * second + MOVE_GRACE_PERIOD),
-        Some(4 * second + MOVE_GRACE_PERIOD)
+        reserved.expire_removed(Uptime::from_secs(3) + MOVE_GRACE_PERIOD),
+        Some(Uptime::from_secs(4) + MOVE_GRACE_PERIOD)
     );
-    assert_eq!(reserved.expire_removed(4 * second + MOVE_GRACE_PERIOD), None);
+    assert_eq!(reserved.expire_removed(Uptime::from_secs(4) + MOVE_GRACE_PERIOD), None);
     reserved.refresh();
     assert_eq!(reserved.in_range(&range), []);
 }
@@ -278,7 +280,7 @@ fn removed_interface_addresses_are_bounded() {
     let mut reserved = ReservedAddresses::default();
     for net in 0..100 {
         let addresses = (0..=255).map(|last| IpAddr::from([10, 0, net, last]));
-        reserved.set_interfaces(Duration::ZERO, "n", addresses.take(MOST_ADDRESSES).collect());
+        reserved.set_interfaces(Uptime::ZERO, "n", addresses.take(MOST_ADDRESSES).collect());
     }
     reserved.refresh();
     assert_eq!(reserved.interface_ips.len(), 2 * MOST_ADDRESSES);
@@ -301,12 +303,12 @@ fn node_or_namespace_cannot_reserve_whole_pool() {
     assert_eq!(reserved.in_range(&range).len(), MAX_NODE_ADDRESSES);
 
     reserved.set_node("n", None);
-    reserved.set_interfaces(Duration::ZERO, "n", addresses.clone());
+    reserved.set_interfaces(Uptime::ZERO, "n", addresses.clone());
     reserved.refresh();
     assert_eq!(reserved.in_range(&range).len(), 5);
 
-    reserved.set_interfaces(Duration::ZERO, "n", Vec::new());
-    reserved.expire_removed(MOVE_GRACE_PERIOD);
+    reserved.set_interfaces(Uptime::ZERO, "n", Vec::new());
+    reserved.expire_removed(Uptime::ZERO + MOVE_GRACE_PERIOD);
     reserved.refresh();
     let external_ips = addresses;
     for name in ["one", "two"] {
@@ -333,7 +335,7 @@ fn api_address_is_revoked_despite_weaker_reasons() {
     };
     reserved.set_node("n", Some(node(vec![ip("10.0.0.1")])));
     reserved.set_node("n", Some(node(vec![ip("10.0.0.1"), address])));
-    reserved.set_interfaces(Duration::ZERO, "n", vec![address]);
+    reserved.set_interfaces(Uptime::ZERO, "n", vec![address]);
     reserved.mark_foreign_vip(address);
 
     assert!(reserved.add_api_address("n", address));

@@ -17,25 +17,25 @@ fn addresses(range: u8, count: u8) -> BTreeSet<LinkAddress> {
 #[derive(Default)]
 struct Node {
     detector: ConflictDetector,
-    now: Duration,
+    now: Uptime,
     announced: BTreeSet<LinkAddress>,
     blocked: BTreeSet<LinkAddress>,
     upcoming: BTreeSet<LinkAddress>,
     foreign: BTreeMap<IpAddr, Mac>,
-    timers: BTreeMap<IpAddr, Duration>,
-    preprobe_at: Option<Duration>,
+    timers: BTreeMap<IpAddr, Uptime>,
+    preprobe_at: Option<Uptime>,
     /// Repeated announcements ask for every turn.
-    announce_at: Option<Duration>,
-    announcements: Vec<Duration>,
+    announce_at: Option<Uptime>,
+    announcements: Vec<Uptime>,
     /// The end of each running probe, its addresses, and the hosts that have answered at its start.
-    running: Vec<(Duration, Vec<LinkAddress>, BTreeMap<IpAddr, Mac>)>,
-    probes: BTreeMap<LinkAddress, Vec<Duration>>,
+    running: Vec<(Uptime, Vec<LinkAddress>, BTreeMap<IpAddr, Mac>)>,
+    probes: BTreeMap<LinkAddress, Vec<Uptime>>,
     /// The times of all frames for which no announcement waits.
-    routine_frames: Vec<Duration>,
+    routine_frames: Vec<Uptime>,
 }
 
 impl Node {
-    fn run_until(&mut self, end: Duration) {
+    fn run_until(&mut self, end: Uptime) {
         loop {
             let ends = self.running.iter().map(|(at, ..)| *at);
             let deadlines = self.timers.values().copied().chain(ends);
@@ -93,7 +93,7 @@ impl Node {
         let scope = ReconcileScope::Vips(dirty);
         let (due, waits) = self.detector.due_probes(self.now, &scope, &owned, &self.blocked);
         for (ip, wait) in waits {
-            let at = self.timers.entry(ip).or_insert(Duration::MAX);
+            let at = self.timers.entry(ip).or_insert(Uptime::MAX);
             *at = (self.now + wait).min(*at);
         }
         self.start_probe(due);
@@ -113,10 +113,12 @@ impl Node {
     }
 
     /// The longest time without one of these events.
-    fn longest_gap(&self, times: &[Duration]) -> Duration {
-        let starts = [Duration::ZERO].into_iter().chain(times.iter().copied());
+    fn longest_gap(&self, times: &[Uptime]) -> Duration {
+        let starts = [Uptime::ZERO].into_iter().chain(times.iter().copied());
         let ends = times.iter().copied().chain([self.now]);
-        let gaps = starts.zip(ends).map(|(start, end)| end.saturating_sub(start));
+        let gaps = starts
+            .zip(ends)
+            .map(|(start, end)| end.saturating_duration_since(start));
         gaps.max().unwrap()
     }
 }
@@ -127,13 +129,13 @@ fn busy_node(blocked: u8, contested: u8, upcoming: u8, spacing: Duration) -> Nod
         announced: addresses(0, contested),
         blocked: addresses(1, blocked),
         upcoming: addresses(2, upcoming),
-        preprobe_at: Some(Duration::ZERO),
-        announce_at: Some(Duration::ZERO),
+        preprobe_at: Some(Uptime::ZERO),
+        announce_at: Some(Uptime::ZERO),
         ..Node::default()
     };
     for (position, (_, ip)) in (0..).zip(node.announced.union(&node.blocked)) {
         node.foreign.insert(*ip, MAC);
-        node.timers.insert(*ip, spacing * position);
+        node.timers.insert(*ip, Uptime::ZERO + spacing * position);
     }
     node
 }
@@ -142,11 +144,11 @@ fn busy_node(blocked: u8, contested: u8, upcoming: u8, spacing: Duration) -> Nod
 fn probes_of_blocked_addresses_are_spread_out() {
     for (blocked, max_per_second) in [(15, 4), (40, 4), (100, 10)] {
         let mut node = busy_node(blocked, 0, 0, Duration::ZERO);
-        node.run_until(SECOND);
+        node.run_until(Uptime::from_secs(1));
         node.probes.clear();
-        node.run_until(Duration::from_mins(2));
+        node.run_until(Uptime::ZERO + Duration::from_mins(2));
 
-        let mut times: Vec<Duration> = node.probes.values().flatten().copied().collect();
+        let mut times: Vec<Uptime> = node.probes.values().flatten().copied().collect();
         times.sort();
         assert!(times.len() >= 10 * usize::from(blocked));
         for probes in times.windows(max_per_second + 1) {
@@ -166,7 +168,7 @@ proptest! {
     ) {
         let mut node = busy_node(blocked, contested, upcoming, Duration::from_millis(spacing));
         let candidates: Vec<_> = node.blocked.iter().copied().collect();
-        node.run_until(15 * SECOND);
+        node.run_until(Uptime::from_secs(15));
 
         for (index, delay) in released {
             node.run_until(node.now + Duration::from_millis(delay));
@@ -183,7 +185,7 @@ proptest! {
         spacing in 0..300_u64,
     ) {
         let mut node = busy_node(blocked, contested, upcoming, Duration::from_millis(spacing));
-        node.run_until(Duration::from_mins(15));
+        node.run_until(Uptime::ZERO + Duration::from_mins(15));
 
         // Each of the three senders has a turn in this time.
         let round = 5 * SECOND;

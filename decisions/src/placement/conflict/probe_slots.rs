@@ -3,25 +3,27 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::Uptime;
+
 const SLOT_LENGTH: Duration = Duration::from_millis(500);
 /// A slot takes more probes only if all slots are this full. No probe is ever postponed.
 const PROBES_PER_SLOT: usize = 2;
 
 /// The number of planned probes, by the start of their time slot.
 #[derive(Debug, Default)]
-pub(super) struct ProbeSlots(BTreeMap<Duration, usize>);
+pub(super) struct ProbeSlots(BTreeMap<Uptime, usize>);
 
 impl ProbeSlots {
     /// Plans a probe, and returns its time: the last slot up to `deadline` that has room, or else the emptiest one.
-    pub(super) fn reserve(&mut self, now: Duration, deadline: Duration) -> Duration {
+    pub(super) fn reserve(&mut self, now: Uptime, deadline: Uptime) -> Uptime {
         self.0.retain(|start, _| *start > now);
 
-        let next_second = Duration::from_secs(deadline.as_secs() + 1);
+        let next_second = Uptime::from_secs(deadline.since_start().as_secs() + 1);
         let starts = std::iter::successors(Some(next_second), |start| start.checked_sub(SLOT_LENGTH));
         let starts = starts
             .skip_while(|start| *start > deadline)
             .take_while(|start| *start > now);
-        let excess = |start: &Duration| {
+        let excess = |start: &Uptime| {
             self.0
                 .get(start)
                 .map_or(0, |probes| (probes + 1).saturating_sub(PROBES_PER_SLOT))

@@ -6,7 +6,7 @@ const MAC: Mac = [2; 6];
 /// The probes that are due, and the time until the next.
 fn due_probes_at(
     detector: &mut ConflictDetector,
-    now: Duration,
+    now: Uptime,
     owned: &BTreeSet<LinkAddress>,
     pending: &BTreeSet<LinkAddress>,
 ) -> (Vec<LinkAddress>, Option<Duration>) {
@@ -28,15 +28,19 @@ fn taken_addresses(detector: &ConflictDetector, addresses: &[LinkAddress]) -> Ve
 fn probe_repeats_only_while_address_is_taken() {
     let mut detector = ConflictDetector::default();
     let both = link_addresses(&[1, 2]);
-    let (due, _) = due_probes_at(&mut detector, SECOND, &both, &both);
+    let (due, _) = due_probes_at(&mut detector, Uptime::from_secs(1), &both, &both);
     assert_eq!(due.len(), 2);
     assert_eq!(
-        due_probes_at(&mut detector, SECOND, &both, &both),
+        due_probes_at(&mut detector, Uptime::from_secs(1), &both, &both),
         (vec![], None),
         "the question is under way"
     );
 
-    detector.record_results(2 * SECOND, &due, &BTreeMap::from([(IpAddr::from([10, 0, 0, 2]), MAC)]));
+    detector.record_results(
+        Uptime::from_secs(2),
+        &due,
+        &BTreeMap::from([(IpAddr::from([10, 0, 0, 2]), MAC)]),
+    );
     assert_eq!(
         detector.result_for(2, IpAddr::from([10, 0, 0, 1])),
         Some(ProbeResult::Free)
@@ -46,14 +50,14 @@ fn probe_repeats_only_while_address_is_taken() {
         Some(ProbeResult::Taken(MAC))
     );
 
-    let (due, next_due) = due_probes_at(&mut detector, 7 * SECOND, &both, &link_addresses(&[2]));
+    let (due, next_due) = due_probes_at(&mut detector, Uptime::from_secs(7), &both, &link_addresses(&[2]));
     assert_eq!(
         (due.len(), next_due),
         (0, Some(DEFEND_INTERVAL.saturating_sub(5 * SECOND)))
     );
     let (due, _) = due_probes_at(
         &mut detector,
-        2 * SECOND + DEFEND_INTERVAL,
+        Uptime::from_secs(2) + DEFEND_INTERVAL,
         &both,
         &link_addresses(&[2]),
     );
@@ -65,7 +69,7 @@ fn probe_repeats_only_while_address_is_taken() {
         "until it is answered"
     );
 
-    detector.record_results(60 * SECOND, &due, &BTreeMap::new());
+    detector.record_results(Uptime::from_secs(60), &due, &BTreeMap::new());
     assert_eq!(detector.result_for(2, ip), Some(ProbeResult::Free));
 }
 
@@ -74,7 +78,7 @@ fn announced_address_is_rechecked_periodically() {
     let mut detector = ConflictDetector::default();
     let (single, none) = (link_addresses(&[1]), link_addresses(&[]));
     let ip = IpAddr::from([10, 0, 0, 1]);
-    let mut now = SECOND;
+    let mut now = Uptime::from_secs(1);
     assert_eq!(
         due_probes_at(&mut detector, now, &single, &none),
         (vec![], Some(FIRST_PROBE_DELAY))
@@ -108,38 +112,38 @@ fn claims_are_checked_once_per_defend_interval() {
     let (single, none) = (link_addresses(&[1]), link_addresses(&[]));
     let (address, ip) = ((2, IpAddr::from([10, 0, 0, 1])), IpAddr::from([10, 0, 0, 1]));
     assert!(
-        !detector.record_foreign_claim(SECOND, address),
+        !detector.record_foreign_claim(Uptime::from_secs(1), address),
         "this node does not announce it"
     );
-    due_probes_at(&mut detector, SECOND, &single, &none);
+    due_probes_at(&mut detector, Uptime::from_secs(1), &single, &none);
 
     let mut checks = Vec::new();
     for now in (2..=32).step_by(3) {
-        if detector.record_foreign_claim(now * SECOND, address) {
+        if detector.record_foreign_claim(Uptime::from_secs(now), address) {
             checks.push(now);
             assert!(
-                !detector.record_foreign_claim(now * SECOND, address),
+                !detector.record_foreign_claim(Uptime::from_secs(now), address),
                 "the question is under way"
             );
-            detector.record_results(now * SECOND, &[address], &BTreeMap::from([(ip, MAC)]));
+            detector.record_results(Uptime::from_secs(now), &[address], &BTreeMap::from([(ip, MAC)]));
             assert_eq!(taken_addresses(&detector, &[address]), [ip]);
         }
     }
     assert_eq!(checks, [2, 14, 26]);
 
     // The host answers no probe.
-    detector.record_results(40 * SECOND, &[address], &BTreeMap::new());
+    detector.record_results(Uptime::from_secs(40), &[address], &BTreeMap::new());
     assert_eq!(
         taken_addresses(&detector, &[address]),
         [ip],
         "it claimed the address eight seconds ago"
     );
-    detector.record_results(32 * SECOND + FOREIGN_CLAIM_TTL, &[address], &BTreeMap::new());
+    detector.record_results(Uptime::from_secs(32) + FOREIGN_CLAIM_TTL, &[address], &BTreeMap::new());
     assert_eq!(detector.result_for(2, ip), Some(ProbeResult::Free));
 
     // A node took the address over.
-    assert!(detector.record_foreign_claim(200 * SECOND, address));
-    detector.record_results(201 * SECOND, &[address], &BTreeMap::new());
+    assert!(detector.record_foreign_claim(Uptime::from_secs(200), address));
+    detector.record_results(Uptime::from_secs(201), &[address], &BTreeMap::new());
     assert_eq!(taken_addresses(&detector, &[address]), [] as [IpAddr; 0]);
 }
 
@@ -147,14 +151,19 @@ fn claims_are_checked_once_per_defend_interval() {
 fn probes_are_batched() {
     let mut detector = ConflictDetector::default();
     let (single, three) = (link_addresses(&[1]), link_addresses(&[1, 2, 3]));
-    assert_eq!(due_probes_at(&mut detector, SECOND, &single, &single).0.len(), 1);
-    let later = SECOND + Duration::from_millis(100);
+    assert_eq!(
+        due_probes_at(&mut detector, Uptime::from_secs(1), &single, &single)
+            .0
+            .len(),
+        1
+    );
+    let later = Uptime::from_secs(1) + Duration::from_millis(100);
     assert_eq!(
         due_probes_at(&mut detector, later, &three, &three),
         (vec![], Some(Duration::from_millis(150)))
     );
     assert_eq!(
-        due_probes_at(&mut detector, SECOND + BATCH_INTERVAL, &three, &three)
+        due_probes_at(&mut detector, Uptime::from_secs(1) + BATCH_INTERVAL, &three, &three)
             .0
             .len(),
         2
@@ -166,27 +175,30 @@ fn preprobe_result_is_used_and_rechecked() {
     let mut detector = ConflictDetector::default();
     let (single, none) = (link_addresses(&[1]), link_addresses(&[]));
     let ip = IpAddr::from([10, 0, 0, 1]);
-    let (due, _) = detector.due_preprobes(SECOND, &single);
+    let (due, _) = detector.due_preprobes(Uptime::from_secs(1), &single);
     assert_eq!(due.len(), 1);
     assert_eq!(
-        detector.due_preprobes(SECOND, &single),
+        detector.due_preprobes(Uptime::from_secs(1), &single),
         (vec![], None),
         "the question is under way"
     );
 
-    detector.record_results(2 * SECOND, &due, &BTreeMap::new());
+    detector.record_results(Uptime::from_secs(2), &due, &BTreeMap::new());
     assert_eq!(detector.result_for(2, ip), Some(ProbeResult::Free));
     assert_eq!(
-        detector.due_preprobes(3 * SECOND, &single),
+        detector.due_preprobes(Uptime::from_secs(3), &single),
         (vec![], Some(PREPROBE_INTERVAL.saturating_sub(SECOND)))
     );
     assert_eq!(
-        detector.due_preprobes(2 * SECOND + PREPROBE_INTERVAL, &single).0.len(),
+        detector
+            .due_preprobes(Uptime::from_secs(2) + PREPROBE_INTERVAL, &single)
+            .0
+            .len(),
         1
     );
-    detector.record_results(2 * SECOND + PREPROBE_INTERVAL, &due, &BTreeMap::new());
+    detector.record_results(Uptime::from_secs(2) + PREPROBE_INTERVAL, &due, &BTreeMap::new());
 
-    let now = 60 * SECOND + PREPROBE_INTERVAL;
+    let now = Uptime::from_secs(60) + PREPROBE_INTERVAL;
     assert_eq!(due_probes_at(&mut detector, now, &single, &none).0.len(), 1);
     assert_eq!(detector.result_for(2, ip), Some(ProbeResult::Free), "meanwhile");
     assert_eq!(detector.due_preprobes(now, &single), (vec![], None), "a Service has it");
@@ -226,18 +238,22 @@ fn preprobe_result_is_used_and_rechecked() {
 fn assignment_waits_for_running_preprobe() {
     let mut detector = ConflictDetector::default();
     let single = link_addresses(&[1]);
-    let (due, _) = detector.due_preprobes(SECOND, &single);
+    let (due, _) = detector.due_preprobes(Uptime::from_secs(1), &single);
     assert_eq!(
-        due_probes_at(&mut detector, 2 * SECOND, &single, &single),
+        due_probes_at(&mut detector, Uptime::from_secs(2), &single, &single),
         (vec![], None)
     );
-    detector.record_results(2 * SECOND, &due, &BTreeMap::from([(IpAddr::from([10, 0, 0, 1]), MAC)]));
+    detector.record_results(
+        Uptime::from_secs(2),
+        &due,
+        &BTreeMap::from([(IpAddr::from([10, 0, 0, 1]), MAC)]),
+    );
     assert_eq!(
         detector.result_for(2, IpAddr::from([10, 0, 0, 1])),
         Some(ProbeResult::Taken(MAC))
     );
     assert_eq!(
-        due_probes_at(&mut detector, 2 * SECOND, &single, &single),
+        due_probes_at(&mut detector, Uptime::from_secs(2), &single, &single),
         (vec![], Some(DEFEND_INTERVAL))
     );
 }
@@ -246,17 +262,23 @@ fn assignment_waits_for_running_preprobe() {
 fn preprobe_result_expires() {
     let mut detector = ConflictDetector::default();
     let (single, ip) = (link_addresses(&[1]), IpAddr::from([10, 0, 0, 1]));
-    let (due, _) = detector.due_preprobes(SECOND, &single);
-    detector.record_results(SECOND, &due, &BTreeMap::new());
+    let (due, _) = detector.due_preprobes(Uptime::from_secs(1), &single);
+    detector.record_results(Uptime::from_secs(1), &due, &BTreeMap::new());
 
-    detector.expire(PREPROBE_RESULT_TTL);
+    detector.expire(Uptime::ZERO + PREPROBE_RESULT_TTL);
     assert_eq!(detector.result_for(2, ip), Some(ProbeResult::Free));
-    detector.expire(SECOND + PREPROBE_RESULT_TTL);
+    detector.expire(Uptime::from_secs(1) + PREPROBE_RESULT_TTL);
     assert_eq!(detector.result_for(2, ip), None);
 
-    assert_eq!(detector.due_preprobes(SECOND + PREPROBE_RESULT_TTL, &single).0.len(), 1);
-    detector.record_results(SECOND + PREPROBE_RESULT_TTL, &due, &BTreeMap::new());
-    detector.due_preprobes(SECOND + PREPROBE_RESULT_TTL, &link_addresses(&[2]));
+    assert_eq!(
+        detector
+            .due_preprobes(Uptime::from_secs(1) + PREPROBE_RESULT_TTL, &single)
+            .0
+            .len(),
+        1
+    );
+    detector.record_results(Uptime::from_secs(1) + PREPROBE_RESULT_TTL, &due, &BTreeMap::new());
+    detector.due_preprobes(Uptime::from_secs(1) + PREPROBE_RESULT_TTL, &link_addresses(&[2]));
     assert_eq!(detector.result_for(2, ip), None, "it is not next any more");
 }
 
@@ -264,20 +286,25 @@ fn preprobe_result_expires() {
 fn result_is_dropped_when_owner_changes() {
     let mut detector = ConflictDetector::default();
     let single = link_addresses(&[1]);
-    let (due, _) = due_probes_at(&mut detector, SECOND, &single, &single);
-    detector.record_results(SECOND, &due, &BTreeMap::new());
+    let (due, _) = due_probes_at(&mut detector, Uptime::from_secs(1), &single, &single);
+    detector.record_results(Uptime::from_secs(1), &due, &BTreeMap::new());
 
     let (ip, other) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
     for (scope, has_result) in [
         (ReconcileScope::Vips(BTreeSet::from([other])), true),
         (ReconcileScope::Vips(BTreeSet::from([ip])), false),
     ] {
-        detector.due_probes(SECOND, &scope, &link_addresses(&[]), &link_addresses(&[]));
+        detector.due_probes(Uptime::from_secs(1), &scope, &link_addresses(&[]), &link_addresses(&[]));
         assert_eq!(detector.result_for(2, ip).is_some(), has_result, "{scope:?}");
     }
 
-    detector.record_results(SECOND, &due, &BTreeMap::new());
-    detector.due_probes(SECOND, &ReconcileScope::All, &link_addresses(&[]), &link_addresses(&[]));
+    detector.record_results(Uptime::from_secs(1), &due, &BTreeMap::new());
+    detector.due_probes(
+        Uptime::from_secs(1),
+        &ReconcileScope::All,
+        &link_addresses(&[]),
+        &link_addresses(&[]),
+    );
     assert_eq!(detector.result_for(2, ip), None);
 }
 
@@ -288,9 +315,9 @@ fn assumed_address_is_probed_at_once_and_can_be_refuted() {
     detector.assume_free((2, ip));
     assert_eq!(detector.result_for(2, ip), Some(ProbeResult::Free));
 
-    let (due, _) = due_probes_at(&mut detector, SECOND, &owned, &BTreeSet::new());
+    let (due, _) = due_probes_at(&mut detector, Uptime::from_secs(1), &owned, &BTreeSet::new());
     assert_eq!(due, [(2, ip)]);
-    detector.record_results(2 * SECOND, &due, &BTreeMap::from([(ip, MAC)]));
+    detector.record_results(Uptime::from_secs(2), &due, &BTreeMap::from([(ip, MAC)]));
     assert_eq!(detector.late_conflict_mac(2, ip), Some(MAC));
 }
 
@@ -305,14 +332,14 @@ fn retained_address_waits_until_it_would_have_expired() {
         (RETAINED_REPORT_DELAY, Some(MAC)),
         (lifetime, Some(MAC)),
     ] {
-        let (due, _) = due_probes_at(&mut detector, elapsed, &owned, &owned);
+        let (due, _) = due_probes_at(&mut detector, Uptime::ZERO + elapsed, &owned, &owned);
         assert_eq!(due, [(2, ip)]);
-        assert!(detector.record_retained(elapsed, (2, ip), MAC));
+        assert!(detector.record_retained(Uptime::ZERO + elapsed, (2, ip), MAC));
         assert_eq!(detector.result_for(2, ip), None);
         assert_eq!(detector.retaining_node((2, ip)), reported);
     }
-    assert!(!detector.record_retained(lifetime + SECOND, (2, ip), MAC));
+    assert!(!detector.record_retained(Uptime::ZERO + lifetime + SECOND, (2, ip), MAC));
 
-    detector.record_results(lifetime + SECOND, &[(2, ip)], &BTreeMap::new());
+    detector.record_results(Uptime::ZERO + lifetime + SECOND, &[(2, ip)], &BTreeMap::new());
     assert_eq!(detector.retaining_node((2, ip)), None);
 }

@@ -10,6 +10,7 @@ use serde_json::json;
 use super::DepartureAge::{JustNow, LongAgo, Recently};
 use super::interfaces::usable_interfaces;
 use super::*;
+use crate::Uptime;
 use crate::fixtures::{parse_group, parse_groups};
 use crate::placement::endpoint_slice;
 use crate::placement::kernel::{DefaultRoute, IPVS_INTERFACE, KernelAddress, Link};
@@ -1184,7 +1185,7 @@ fn new_vip_is_probed_before_announcement() {
 
     cluster
         .conflicts
-        .record_results(std::time::Duration::ZERO, &[(2, ip)], &BTreeMap::from([(ip, [7; 6])]));
+        .record_results(Uptime::ZERO, &[(2, ip)], &BTreeMap::from([(ip, [7; 6])]));
     assert_eq!(cluster.describe("v1", "10.31.188.64"), "conflict 10.31.188.64 eth0 7");
     assert_eq!(
         describe(&cluster.place_service(&service_owned_by(NODES[0]))),
@@ -1193,7 +1194,7 @@ fn new_vip_is_probed_before_announcement() {
     );
     cluster
         .conflicts
-        .record_results(std::time::Duration::ZERO, &[(2, ip)], &BTreeMap::new());
+        .record_results(Uptime::ZERO, &[(2, ip)], &BTreeMap::new());
     assert_eq!(cluster.describe("v1", "10.31.188.64"), here);
 
     cluster.conflicts = ConflictDetector::default();

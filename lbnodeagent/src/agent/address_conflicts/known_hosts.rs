@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use decisions::Uptime;
+
 use crate::vips::conflict_probe::AnsweringHost;
 use crate::vips::neighbor::frame::Mac;
 
@@ -21,7 +23,7 @@ const HOST_TTL: Duration = Duration::from_mins(1);
 pub(super) struct KnownHosts {
     hosts: BTreeMap<Mac, KnownHost>,
     node_addresses: BTreeSet<IpAddr>,
-    next_question_at: Duration,
+    next_question_at: Uptime,
 }
 
 #[derive(Debug)]
@@ -29,15 +31,15 @@ struct KnownHost {
     node_address: Option<IpAddr>,
     /// Selects the node address for the next question.
     questions: usize,
-    asked_at: Duration,
-    probed_at: Duration,
+    asked_at: Uptime,
+    probed_at: Uptime,
 }
 
 impl KnownHosts {
     /// Returns the known hosts among those that are `expected` to answer a probe, each with the address to ask it for.
     pub(super) fn plan_questions(
         &mut self,
-        now: Duration,
+        now: Uptime,
         expected: &BTreeSet<Mac>,
         node_addresses: &BTreeSet<IpAddr>,
     ) -> BTreeMap<Mac, Option<IpAddr>> {
@@ -68,7 +70,7 @@ impl KnownHosts {
     }
 
     /// Records the hosts that have answered a probe, and adds the node addresses that earlier probes have found.
-    pub(super) fn merge_answers(&mut self, now: Duration, answers: &mut BTreeMap<IpAddr, AnsweringHost>) {
+    pub(super) fn merge_answers(&mut self, now: Uptime, answers: &mut BTreeMap<IpAddr, AnsweringHost>) {
         for (ip, answer) in answers {
             let host = self.hosts.entry(answer.mac).or_insert(KnownHost {
                 node_address: None,
@@ -97,12 +99,12 @@ mod tests {
     }
 
     fn plan(hosts: &mut KnownHosts, second: u64, nodes: [u8; 2]) -> BTreeMap<Mac, Option<IpAddr>> {
-        hosts.plan_questions(Duration::from_secs(second), &[MAC].into(), &nodes.map(ip).into())
+        hosts.plan_questions(Uptime::from_secs(second), &[MAC].into(), &nodes.map(ip).into())
     }
 
     fn merge(hosts: &mut KnownHosts, vip: IpAddr, node_address: Option<IpAddr>) -> Option<IpAddr> {
         let mut answers = [(vip, AnsweringHost { mac: MAC, node_address })].into();
-        hosts.merge_answers(Duration::ZERO, &mut answers);
+        hosts.merge_answers(Uptime::ZERO, &mut answers);
         answers[&vip].node_address
     }
 

@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use decisions::Uptime;
+
 use super::counters::{CounterValues, FlowCounter};
 
 /// Time from a failure to the early retry.
@@ -17,9 +19,9 @@ const FAILED_RETRY_PROBATION: Duration = Duration::from_mins(10);
 
 #[derive(Debug, Default)]
 pub(super) struct ClientRetry {
-    due_at: Option<Duration>,
+    due_at: Option<Uptime>,
     /// Failures before this time show that the last retry has failed.
-    probation_until: Duration,
+    probation_until: Uptime,
     /// Samples of the last interval that have not ended yet.
     open_samples: u64,
     /// The retries so far.
@@ -28,7 +30,7 @@ pub(super) struct ClientRetry {
 
 impl ClientRetry {
     /// Records the counters of one interval, and schedules a retry if a client has failed.
-    pub(super) fn record(&mut self, now: Duration, counts: &CounterValues, has_worked: bool) {
+    pub(super) fn record(&mut self, now: Uptime, counts: &CounterValues, has_worked: bool) {
         let ended = counts.get(FlowCounter::SampledCompleted) + counts.get(FlowCounter::SampledDelivered);
         let has_failure = counts.get(FlowCounter::Rescued) > 0 || self.open_samples > ended;
         let ended_at_once = ended.saturating_sub(self.open_samples);
@@ -45,12 +47,12 @@ impl ClientRetry {
     }
 
     /// Replaces the scheduled retry, if any.
-    pub(super) const fn reschedule(&mut self, due_at: Option<Duration>) {
+    pub(super) const fn reschedule(&mut self, due_at: Option<Uptime>) {
         self.due_at = due_at;
     }
 
     /// Returns whether a retry begins now.
-    pub(super) fn begin_if_due(&mut self, now: Duration) -> bool {
+    pub(super) fn begin_if_due(&mut self, now: Uptime) -> bool {
         let is_due = self.due_at.take_if(|due_at| *due_at <= now).is_some();
         if is_due {
             self.count += 1;

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crds::Family;
+use decisions::Uptime;
 
 use super::client_retry::{ClientRetry, EARLY_RETRY_DELAY, RETRY_PROBATION};
 use super::counters::{CounterValues, FlowCounter};
@@ -98,7 +99,7 @@ struct HopProbeState {
     misses: u32,
     last_miss: Option<(SocketAddr, ProbeFault)>,
     /// When it was last probed. None if it is to be probed at once.
-    probed_at: Option<Duration>,
+    probed_at: Option<Uptime>,
     has_passed: bool,
 }
 
@@ -108,7 +109,7 @@ impl HopProbeState {
     }
 
     /// Whether a hop that is new or has missed a probe is due.
-    fn needs_probe_now(&self, now: Duration) -> bool {
+    fn needs_probe_now(&self, now: Uptime) -> bool {
         let backoff = match self.misses.checked_sub(MAX_MISSED_PROBES) {
             Some(failures) => Duration::from_secs(2 << failures.min(8)).min(MAX_PROBE_BACKOFF),
             None => Duration::ZERO,
@@ -149,13 +150,13 @@ impl FailureScore {
 /// back. A SYN flood lowers the share of completed ones in both groups alike.
 #[derive(Debug, Default)]
 struct ConnectionSamples {
-    since: Duration,
+    since: Uptime,
     totals: CounterValues,
 }
 
 impl ConnectionSamples {
     /// Returns whether the forwarded ones complete clearly less often, and then starts anew.
-    fn record(&mut self, now: Duration, counts: &CounterValues) -> bool {
+    fn record(&mut self, now: Uptime, counts: &CounterValues) -> bool {
         // Connections of the last interval may still complete, so they are evaluated with the next one.
         let [sampled, held] = [FlowCounter::Sampled, FlowCounter::Held].map(|counter| self.totals.get(counter));
         let held_completed = self.totals.get(FlowCounter::HeldCompleted);
@@ -172,7 +173,7 @@ impl ConnectionSamples {
         is_failing
     }
 
-    fn restart(&mut self, now: Duration) {
+    fn restart(&mut self, now: Uptime) {
         (self.since, self.totals) = (now, CounterValues::default());
     }
 }
@@ -181,21 +182,21 @@ impl ConnectionSamples {
 #[derive(Debug, Default)]
 pub struct ForwardingHealth {
     hops: BTreeMap<PeerHop, HopProbeState>,
-    next_round: Duration,
+    next_round: Uptime,
     /// Clients with a connection that completed on this node after its forwarded SYNs got no answer.
     rescued: FailureScore,
-    last_rescue_at: Duration,
+    last_rescue_at: Uptime,
     /// Repeated SYNs that this node cannot serve. A client can cause them at will, so they only move the address to its
     /// Pods.
     unanswered: FailureScore,
     samples: ConnectionSamples,
     /// The last full pause after failed connections.
     pause: Duration,
-    paused_until: Option<Duration>,
+    paused_until: Option<Uptime>,
     /// Whether forwarding has worked since the last pause, so that the next one may end with an early retry.
     has_worked: bool,
     /// The end of the last pause.
-    resumed_at: Duration,
+    resumed_at: Uptime,
     /// Recent pauses that ended with an early retry.
     short_pauses: u8,
     client_retry: ClientRetry,
@@ -203,10 +204,10 @@ pub struct ForwardingHealth {
     rescue_retries: u8,
     has_rescue_since_retry: bool,
     /// Until when addresses with the policy Local follow their Pods.
-    held_down_until: Option<Duration>,
-    held_down_since: Duration,
+    held_down_until: Option<Uptime>,
+    held_down_since: Uptime,
     /// Until when failed connections are no evidence.
-    excused_until: Duration,
+    excused_until: Uptime,
 }
 
 impl ForwardingHealth {
@@ -218,7 +219,7 @@ impl ForwardingHealth {
     /// may concern it alone.
     pub(super) fn due_probes(
         &mut self,
-        now: Duration,
+        now: Uptime,
         candidates: &BTreeSet<PeerHop>,
     ) -> Vec<(PeerHop, Option<SocketAddr>)> {
         for hop in candidates {
@@ -238,7 +239,7 @@ impl ForwardingHealth {
         due.into_iter().map(with_target).collect()
     }
 
-    pub(super) fn record_probe(&mut self, now: Duration, probe: HopProbe, result: Result<(), ProbeFault>) {
+    pub(super) fn record_probe(&mut self, now: Uptime, probe: HopProbe, result: Result<(), ProbeFault>) {
         let Some(state) = self.hops.get_mut(&probe.hop) else {
             return;
         };
@@ -265,7 +266,7 @@ impl ForwardingHealth {
     }
 
     /// Records what the kernel has counted since the last call, and ends pauses that are over.
-    pub(super) fn record_counts(&mut self, now: Duration, counts: &CounterValues) {
+    pub(super) fn record_counts(&mut self, now: Uptime, counts: &CounterValues) {
         self.paused_until.take_if(|until| *until <= now);
         if self.client_retry.begin_if_due(now) {
             // The same clients may now fail again, and each must still count only once.
@@ -321,7 +322,7 @@ impl ForwardingHealth {
         }
     }
 
-    fn begin_pause(&mut self, now: Duration) {
+    fn begin_pause(&mut self, now: Uptime) {
         if now >= self.resumed_at + CONNECTION_HOLD_DOWN {
             self.short_pauses = 0;
         }
@@ -348,7 +349,7 @@ impl ForwardingHealth {
         self.client_retry.count
     }
 
-    pub(super) fn excuse_failures(&mut self, now: Duration) {
+    pub(super) fn excuse_failures(&mut self, now: Uptime) {
         if now < self.held_down_since + EXCUSED_PERIOD {
             *self = Self {
                 hops: std::mem::take(&mut self.hops),
@@ -360,7 +361,7 @@ impl ForwardingHealth {
         self.excused_until = now + EXCUSED_PERIOD;
     }
 
-    fn hold_down(&mut self, until: Duration) {
+    fn hold_down(&mut self, until: Uptime) {
         self.held_down_until = self.held_down_until.max(Some(until));
     }
 
@@ -406,7 +407,7 @@ mod tests {
     #[derive(Default)]
     struct HealthFixture {
         health: ForwardingHealth,
-        now: Duration,
+        now: Uptime,
         probes: usize,
     }
 

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::Family;
+use decisions::Uptime;
 use decisions::placement::endpoint_slice::NodeNameHash;
 use ipnet::IpNet;
 use sha2::{Digest, Sha256};
@@ -159,7 +160,7 @@ pub struct LocalNode {
 struct PeerEntry {
     peer: ForwardingPeer,
     /// Since when it is no member, or a member without an address on a shared subnet.
-    missing_since: Option<Duration>,
+    missing_since: Option<Uptime>,
     /// Whether its agent runs, has written its table, and is of a release whose table answers probes.
     answers_probes: bool,
 }
@@ -170,13 +171,13 @@ pub struct PeerList {
     local: LocalNode,
     entries: BTreeMap<String, PeerEntry>,
     /// Peers that seem dead, though gossip may not have noticed, and since when.
-    dead_since: BTreeMap<String, Duration>,
+    dead_since: BTreeMap<String, Uptime>,
     has_changed: bool,
 }
 
 impl PeerList {
     /// Updates this node, and the peers from the list of members.
-    pub fn update(&mut self, now: Duration, local: LocalNode, members: &LiveMembers) {
+    pub fn update(&mut self, now: Uptime, local: LocalNode, members: &LiveMembers) {
         self.has_changed |= local != self.local;
         self.local = local;
 
@@ -267,7 +268,7 @@ impl PeerList {
     /// Adds the `previous` peers that are among these nodes and no peers yet. Returns their names.
     pub(crate) fn adopt<'a>(
         &mut self,
-        now: Duration,
+        now: Uptime,
         previous: &[ForwardingPeer],
         nodes: impl Iterator<Item = &'a String>,
     ) -> Vec<String> {
@@ -312,7 +313,7 @@ impl PeerList {
 
     /// Updates which peers seem dead. New connections go to others at once. Packets of open ones are still sent there
     /// until their timeout, since the peer may be alive; then clients get a reset.
-    pub(crate) fn mark_dead(&mut self, now: Duration, timeouts: DeadPeerTimeouts, is_dead: impl Fn(&str) -> bool) {
+    pub(crate) fn mark_dead(&mut self, now: Uptime, timeouts: DeadPeerTimeouts, is_dead: impl Fn(&str) -> bool) {
         self.dead_since.retain(|name, _| is_dead(name));
         for (name, PeerEntry { peer, .. }) in &mut self.entries {
             let seems_dead = is_dead(name);
@@ -375,7 +376,7 @@ impl PeerList {
     }
 
     /// When [`Self::mark_dead`] has to run again.
-    pub(crate) fn next_dead_timeout(&self, now: Duration, timeouts: DeadPeerTimeouts) -> Option<Duration> {
+    pub(crate) fn next_dead_timeout(&self, now: Uptime, timeouts: DeadPeerTimeouts) -> Option<Uptime> {
         let deadlines = self.dead_since.iter().filter_map(|(name, since)| {
             let node = &self.get(name)?.node;
             Some([*since + timeouts.max_delay(node), *since + timeouts.removal])
@@ -384,7 +385,7 @@ impl PeerList {
     }
 
     /// When the next peer without an agent is removed.
-    pub(crate) fn next_removal(&self) -> Option<Duration> {
+    pub(crate) fn next_removal(&self) -> Option<Uptime> {
         let missing = self.entries.values().filter_map(|entry| entry.missing_since);
         missing.map(|since| since + ABSENCE_TIMEOUT).min()
     }

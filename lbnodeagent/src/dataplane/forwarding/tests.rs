@@ -96,7 +96,7 @@ fn http_ports() -> Vec<PortWithBackends<'static>> {
 #[derive(Default)]
 struct PlannerFixture {
     forwarder: ForwardingPlanner,
-    now: Duration,
+    now: Uptime,
 }
 
 impl PlannerFixture {
@@ -316,11 +316,11 @@ fn waits_for_silent_peer(reset_after: Option<u16>, is_leaving: bool) -> (u64, u6
     let peers = &mut fixture.forwarder.peers;
     let timeouts = DeadPeerTimeouts::from_setting(reset_after);
 
-    let (mut now, mut late_until) = (Duration::ZERO, Duration::ZERO);
+    let (mut now, mut late_until) = (Uptime::ZERO, Uptime::ZERO);
     loop {
         peers.mark_dead(now, timeouts, |_| true);
         let Some(peer) = peers.get("beside") else {
-            return (late_until.as_secs(), now.as_secs());
+            return (late_until.since_start().as_secs(), now.since_start().as_secs());
         };
         now = peers.next_dead_timeout(now, timeouts).unwrap();
         if peer.may_be_late {

@@ -7,6 +7,7 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use crds::Family;
+use decisions::Uptime;
 use decisions::placement::endpoint_slice::{TCP, UDP};
 use decisions::placement::plan::{ForwardingMode, Placement, UnannouncedReason};
 use decisions::placement::reconcile_scope::ReconcileScope;
@@ -110,7 +111,7 @@ pub(super) struct VipTable {
     totals: PortTotals,
     backends: BackendsIdAllocator,
     /// The end of [`ForwardedVip::has_moved`].
-    move_deadlines: BTreeMap<IpAddr, Duration>,
+    move_deadlines: BTreeMap<IpAddr, Uptime>,
     /// The kernel's data about VIPs that have changed since the last update.
     changed: BTreeMap<IpAddr, Option<ForwardedVip>>,
 }
@@ -118,7 +119,7 @@ pub(super) struct VipTable {
 impl VipTable {
     pub(super) fn update<'a>(
         &mut self,
-        now: Duration,
+        now: Uptime,
         scope: &ReconcileScope,
         placements: &BTreeMap<IpAddr, Placement>,
         peers: &PeerList,
@@ -217,7 +218,7 @@ impl VipTable {
     }
 
     /// Records that packets of a VIP begin to arrive here.
-    pub(super) fn record_takeover(&mut self, now: Duration, ip: IpAddr, previous_owner: Option<u32>) {
+    pub(super) fn record_takeover(&mut self, now: Uptime, ip: IpAddr, previous_owner: Option<u32>) {
         if self.contains(ip) {
             self.move_deadlines.insert(ip, now + MOVE_TIMEOUT);
             self.modify(ip, |vip| (vip.previous_owner, vip.has_moved) = (previous_owner, true));
@@ -225,14 +226,14 @@ impl VipTable {
     }
 
     /// Records that nodes have joined or left, so that routers may choose other next hops.
-    pub(super) fn record_next_hop_change(&mut self, now: Duration) {
+    pub(super) fn record_next_hop_change(&mut self, now: Uptime) {
         for ip in self.matching_vips(ForwardedVip::has_routed_udp) {
             self.record_takeover(now, ip, None);
         }
     }
 
     /// Applies [`SHORT_MOVE_TIMEOUT`].
-    pub(super) fn shorten_move_timeouts(&mut self, now: Duration) {
+    pub(super) fn shorten_move_timeouts(&mut self, now: Uptime) {
         for (ip, until) in &mut self.move_deadlines {
             if !self.vips.get(ip).is_some_and(ForwardedVip::has_forced_udp) {
                 *until = (*until).min(now + SHORT_MOVE_TIMEOUT);
@@ -241,7 +242,7 @@ impl VipTable {
     }
 
     /// Ends the moves whose deadline is not after `now`.
-    pub(super) fn expire_moves(&mut self, now: Duration) {
+    pub(super) fn expire_moves(&mut self, now: Uptime) {
         let ended: Vec<_> = self.move_deadlines.extract_if(.., |_, until| *until <= now).collect();
         for (ip, _) in ended {
             self.modify(ip, |vip| vip.has_moved = false);

@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use decisions::Uptime;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -27,18 +28,18 @@ const SLOW_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub struct SuspectProber {
     /// Timer and start of the last probe, by node and start of the suspicion.
-    probes: BTreeMap<(String, Duration), (JobTimer, Duration)>,
+    probes: BTreeMap<(String, Uptime), (JobTimer, Uptime)>,
 }
 
 impl SuspectProber {
     /// The suspects to probe now. Removes the results of suspicions that are over.
     pub fn start_due_probes(
         &mut self,
-        now: Duration,
+        now: Uptime,
         suspects: &SuspectNodes,
         results: &mut SuspectProbeResults,
     ) -> SuspectNodes {
-        let is_current = |name: &str, since: Duration| suspects.get(name).is_some_and(|suspect| suspect.since == since);
+        let is_current = |name: &str, since: Uptime| suspects.get(name).is_some_and(|suspect| suspect.since == since);
         results.retain(|name, (since, _)| is_current(name, *since));
         self.probes.retain(|(name, since), _| is_current(name, *since));
 
@@ -71,7 +72,7 @@ impl SuspectProber {
         results.insert(name, result) != Some(result)
     }
 
-    pub fn next_deadline(&self) -> Option<Duration> {
+    pub fn next_deadline(&self) -> Option<Uptime> {
         let probes = self.probes.values();
         probes.filter_map(|(timer, _)| timer.next_deadline()).min()
     }
@@ -93,22 +94,23 @@ pub async fn probe_host(address: SocketAddr) -> bool {
 mod tests {
     use super::*;
 
-    fn single_suspect(since: Duration) -> SuspectNodes {
+    fn single_suspect(since: Uptime) -> SuspectNodes {
         let address = ([192, 0, 2, 1], 7934).into();
         [("a".to_owned(), SuspectNode { address, since })].into()
     }
 
     #[test]
     fn long_answering_suspect_is_probed_less_often() {
-        for (has_answered, now, interval) in [
+        for (has_answered, elapsed, interval) in [
             (true, PROBE_INTERVAL, PROBE_INTERVAL),
             (false, 2 * SLOW_PROBE_AFTER, PROBE_INTERVAL),
             (true, 2 * SLOW_PROBE_AFTER, SLOW_PROBE_INTERVAL),
         ] {
+            let now = Uptime::ZERO + elapsed;
             let (mut probes, mut results, suspects) = (
                 SuspectProber::default(),
                 SuspectProbeResults::new(),
-                single_suspect(PROBE_INTERVAL),
+                single_suspect(Uptime::ZERO + PROBE_INTERVAL),
             );
             assert_eq!(probes.start_due_probes(now, &suspects, &mut results), suspects);
             assert!(
@@ -124,10 +126,11 @@ mod tests {
     #[test]
     fn result_of_earlier_suspicion_is_ignored() {
         let (mut probes, mut results) = (SuspectProber::default(), SuspectProbeResults::new());
-        let first = probes.start_due_probes(PROBE_INTERVAL, &single_suspect(PROBE_INTERVAL), &mut results);
+        let (earlier, later) = (Uptime::ZERO + PROBE_INTERVAL, Uptime::ZERO + SLOW_PROBE_AFTER);
+        let first = probes.start_due_probes(earlier, &single_suspect(earlier), &mut results);
         assert_eq!(
             probes
-                .start_due_probes(SLOW_PROBE_AFTER, &single_suspect(SLOW_PROBE_AFTER), &mut results)
+                .start_due_probes(later, &single_suspect(later), &mut results)
                 .len(),
             1
         );

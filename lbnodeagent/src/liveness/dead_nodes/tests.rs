@@ -2,7 +2,7 @@ use super::*;
 use crate::liveness::detector::ProbeTarget;
 use crate::liveness::members::{Member, NodeMeta};
 
-const NOW: Duration = Duration::from_secs(100);
+const NOW: Uptime = Uptime::from_secs(100);
 const SECOND: Duration = Duration::from_secs(1);
 const RESET_AFTER: Option<Duration> = Some(Duration::from_secs(30));
 

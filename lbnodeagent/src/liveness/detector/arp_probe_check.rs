@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use decisions::Uptime;
 use decisions::placement::peer_state::NeighborProbeParams;
 
 use crate::vips::neighbor::frame::Mac;
@@ -28,7 +29,7 @@ pub(super) type LinkProbe = (u32, NeighborProbeParams);
 pub(super) struct ArpProbeCheck {
     links: BTreeMap<u32, LinkResult>,
     unanswered: Option<LinkProbe>,
-    next_poll_at: Duration,
+    next_poll_at: Uptime,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -36,7 +37,7 @@ struct LinkResult {
     /// Also selects the next peer. Ports may be configured differently, so a peer is probed until it replies.
     replies: usize,
     misses: u32,
-    due_at: Duration,
+    due_at: Uptime,
 }
 
 impl ArpProbeCheck {
@@ -45,12 +46,12 @@ impl ArpProbeCheck {
         result.is_some_and(|result| result.replies > 0 && result.misses < MAX_MISSES)
     }
 
-    pub(super) fn is_due(&self, now: Duration) -> bool {
+    pub(super) fn is_due(&self, now: Uptime) -> bool {
         now >= self.next_poll_at
     }
 
     /// Returns the probe to send now. `healthy` has a probe for each peer whose heartbeats arrive.
-    pub(super) fn poll(&mut self, now: Duration, healthy: &[LinkProbe]) -> Option<LinkProbe> {
+    pub(super) fn poll(&mut self, now: Uptime, healthy: &[LinkProbe]) -> Option<LinkProbe> {
         self.next_poll_at = now + REPLY_TIMEOUT;
 
         // A peer that has failed in the meantime says nothing about the switch.
@@ -75,7 +76,7 @@ impl ArpProbeCheck {
     }
 
     /// Handles an ARP reply to 0.0.0.0.
-    pub(super) fn handle_reply(&mut self, now: Duration, link: u32, ip: IpAddr, mac: Mac) {
+    pub(super) fn handle_reply(&mut self, now: Uptime, link: u32, ip: IpAddr, mac: Mac) {
         let is_answered = |(probed_link, probe): &mut LinkProbe| (*probed_link, probe.ip, probe.mac) == (link, ip, mac);
         if self.unanswered.take_if(is_answered).is_none() {
             return;
@@ -117,7 +118,7 @@ mod tests {
     /// Polls once a second, and returns the number of probes.
     fn run(check: &mut ArpProbeCheck, seconds: Range<u64>, healthy: &[LinkProbe], replying: &[LinkProbe]) -> usize {
         let mut sent = 0;
-        for now in seconds.map(Duration::from_secs) {
+        for now in seconds.map(Uptime::from_secs) {
             let probe = check.poll(now, healthy);
             sent += usize::from(probe.is_some());
             if let Some((link, probe)) = probe.filter(|probe| replying.contains(probe)) {

@@ -6,6 +6,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use decisions::Uptime;
+
 use super::packet;
 pub use crate::liveness::timers::HEARTBEAT_INTERVAL;
 
@@ -54,11 +56,11 @@ struct HeartbeatSubscription {
     /// The answers still to send, with the repeats of the last one.
     remaining: u32,
     repeats: u32,
-    next_at: Duration,
+    next_at: Uptime,
 }
 
 impl HeartbeatSender {
-    pub(super) fn subscribe(&mut self, now: Duration, mut probe: IncomingProbe) {
+    pub(super) fn subscribe(&mut self, now: Uptime, mut probe: IncomingProbe) {
         // No agent requests a shorter interval.
         if !probe.answer_interval.is_zero() {
             probe.answer_interval = probe.answer_interval.max(HEARTBEAT_INTERVAL);
@@ -89,12 +91,12 @@ impl HeartbeatSender {
         });
     }
 
-    pub(super) fn next_deadline(&self) -> Option<Duration> {
+    pub(super) fn next_deadline(&self) -> Option<Uptime> {
         self.0.iter().map(|subscription| subscription.next_at).min()
     }
 
     /// Answers to send now: each probe with the sequence number of this answer.
-    pub(super) fn poll(&mut self, now: Duration) -> Vec<IncomingProbe> {
+    pub(super) fn poll(&mut self, now: Uptime) -> Vec<IncomingProbe> {
         let mut answered = Vec::new();
         for subscription in self.0.iter_mut().filter(|subscription| subscription.next_at <= now) {
             answered.push(subscription.probe);
@@ -110,8 +112,8 @@ impl HeartbeatSender {
 }
 
 /// The next moment that is a multiple of an interval.
-fn next_tick(now: Duration, answer_interval: Duration) -> Duration {
-    let past = now.as_nanos().checked_rem(answer_interval.as_nanos());
+fn next_tick(now: Uptime, answer_interval: Duration) -> Uptime {
+    let past = now.since_start().as_nanos().checked_rem(answer_interval.as_nanos());
     now + answer_interval.saturating_sub(Duration::from_nanos_u128(past.unwrap_or_default()))
 }
 
@@ -131,7 +133,7 @@ mod tests {
     }
 
     /// Returns the time and the sequence number of all remaining answers.
-    fn drain(mut heartbeats: HeartbeatSender) -> Vec<(Duration, u64)> {
+    fn drain(mut heartbeats: HeartbeatSender) -> Vec<(Uptime, u64)> {
         let mut answered = Vec::new();
         while let Some(now) = heartbeats.next_deadline() {
             answered.extend(heartbeats.poll(now).into_iter().map(|probe| (now, probe.sequence)));
@@ -142,14 +144,15 @@ mod tests {
     #[test]
     fn heartbeats_are_aligned_and_only_the_very_last_is_repeated() {
         let mut heartbeats = HeartbeatSender::default();
-        heartbeats.subscribe(3 * MS, probe(7, Duration::ZERO));
-        assert_eq!(drain(heartbeats), [(3 * MS, 7)]);
+        heartbeats.subscribe(Uptime::from_millis(3), probe(7, Duration::ZERO));
+        assert_eq!(drain(heartbeats), [(Uptime::from_millis(3), 7)]);
 
         let mut heartbeats = HeartbeatSender::default();
-        heartbeats.subscribe(3 * MS, probe(100, 50 * MS));
-        heartbeats.subscribe(49 * MS, probe(200, 50 * MS));
-        let expected = (1..=20).flat_map(|tick| [100, 200].map(|first| (50 * MS * tick, first + u64::from(tick) - 1)));
-        let repeats = (21..=30).map(|tick| (50 * MS * tick, 219));
+        heartbeats.subscribe(Uptime::from_millis(3), probe(100, 50 * MS));
+        heartbeats.subscribe(Uptime::from_millis(49), probe(200, 50 * MS));
+        let expected =
+            (1..=20).flat_map(|tick| [100, 200].map(|first| (Uptime::from_millis(50 * tick), first + tick - 1)));
+        let repeats = (21..=30).map(|tick| (Uptime::from_millis(50 * tick), 219));
         assert_eq!(drain(heartbeats), expected.chain(repeats).collect::<Vec<_>>());
     }
 
@@ -157,10 +160,10 @@ mod tests {
     fn probe_flood_is_not_amplified() {
         let mut heartbeats = HeartbeatSender::default();
         for sequence in 0..10_000 {
-            heartbeats.subscribe(Duration::ZERO, probe(u64::MAX - sequence, 10 * MS));
+            heartbeats.subscribe(Uptime::ZERO, probe(u64::MAX - sequence, 10 * MS));
         }
 
-        assert_eq!(heartbeats.poll(Duration::ZERO).len(), 10_000 - MAX_SUBSCRIPTIONS);
+        assert_eq!(heartbeats.poll(Uptime::ZERO).len(), 10_000 - MAX_SUBSCRIPTIONS);
         assert_eq!(drain(heartbeats).len(), MAX_SUBSCRIPTIONS * 20);
     }
 }

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crds::Family;
+use decisions::Uptime;
 
 use super::target_monitor::{KERNEL_ANSWER_TTL, SUSPECT_PROBE_INTERVAL};
 
@@ -21,25 +22,25 @@ pub(super) type Peer = (String, Family);
 pub(super) struct KernelProbeBudget {
     /// Whether all peers share [`MAX_PROBES`], also with loss. Detection then takes longer.
     pub(super) is_paced: bool,
-    pub(super) loss_seen_at: Option<Duration>,
-    recent: VecDeque<(Duration, Peer)>,
+    pub(super) loss_seen_at: Option<Uptime>,
+    recent: VecDeque<(Uptime, Peer)>,
 }
 
 impl KernelProbeBudget {
     /// The unanswered probes that are enough evidence of a failure.
-    pub(super) fn probes_needed(&self, now: Duration) -> usize {
+    pub(super) fn probes_needed(&self, now: Uptime) -> usize {
         let is_lossy = self.loss_seen_at.is_some_and(|at| now < at + LOSS_MEMORY);
         if is_lossy { MAX_PROBES_WITH_LOSS } else { MAX_PROBES }
     }
 
     /// The time that the probes beyond [`MAX_PROBES`] take.
-    pub(super) fn loss_margin(&self, now: Duration) -> Duration {
+    pub(super) fn loss_margin(&self, now: Uptime) -> Duration {
         SUSPECT_PROBE_INTERVAL * u32::try_from(self.probes_needed(now) - MAX_PROBES).unwrap_or(0)
     }
 
-    pub(super) fn is_exhausted(&mut self, now: Duration, peer: &Peer) -> bool {
+    pub(super) fn is_exhausted(&mut self, now: Uptime, peer: &Peer) -> bool {
         self.recent.retain(|(at, _)| now < *at + KERNEL_ANSWER_TTL);
-        let counts = |(_, other): &&(Duration, Peer)| other == peer || (self.is_paced && other.1 == peer.1);
+        let counts = |(_, other): &&(Uptime, Peer)| other == peer || (self.is_paced && other.1 == peer.1);
         let limit = if self.is_paced {
             MAX_PROBES
         } else {
@@ -49,8 +50,8 @@ impl KernelProbeBudget {
     }
 
     /// Records a probe, unless the peer has got one a moment ago. Returns whether to send it.
-    pub(super) fn try_spend(&mut self, now: Duration, peer: Peer) -> bool {
-        let is_too_soon = |(at, other): &(Duration, Peer)| *other == peer && now < *at + SUSPECT_PROBE_INTERVAL * 4 / 5;
+    pub(super) fn try_spend(&mut self, now: Uptime, peer: Peer) -> bool {
+        let is_too_soon = |(at, other): &(Uptime, Peer)| *other == peer && now < *at + SUSPECT_PROBE_INTERVAL * 4 / 5;
         let is_allowed = !self.recent.iter().any(is_too_soon);
         self.recent.extend(is_allowed.then_some((now, peer)));
         is_allowed

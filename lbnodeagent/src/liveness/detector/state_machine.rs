@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use crds::Family;
+use decisions::Uptime;
 use decisions::placement::peer_state::{PeerState, PeerStates, ProbeTarget};
 use ipnet::IpNet;
 
@@ -42,7 +43,7 @@ pub struct FailureDetector {
     /// By the node's id in packets.
     indexes_by_node: HashMap<[u8; 16], Vec<usize>>,
     /// By sequence number: the index of the monitor, and when the answer is due.
-    pending_answers: BTreeMap<u64, (usize, Duration)>,
+    pending_answers: BTreeMap<u64, (usize, Uptime)>,
     /// Heartbeats for nodes that probe this one.
     heartbeats: HeartbeatSender,
     /// The penalties of this node. Heartbeats carry them, so that peers know them without gossip.
@@ -52,7 +53,7 @@ pub struct FailureDetector {
     /// Sequence number of the last requested answer.
     sequence: u64,
     /// When [`FailureDetector::poll`] should be called next.
-    poll_deadline: Option<Duration>,
+    poll_deadline: Option<Uptime>,
     /// The greatest delay behind `poll_deadline` since the last poll.
     lag: Duration,
     mean_lag: Duration,
@@ -82,7 +83,7 @@ impl FailureDetector {
     }
 
     /// Monitors of targets that stay keep their state.
-    pub fn set_targets(&mut self, now: Duration, assignment: &ProbeAssignment) {
+    pub fn set_targets(&mut self, now: Uptime, assignment: &ProbeAssignment) {
         self.revision += 1;
         let count = |targets: usize| u32::try_from(targets).unwrap_or(u32::MAX);
         let count_per_family = |mode: ProbeMode| {
@@ -148,7 +149,7 @@ impl FailureDetector {
     }
 
     /// Drops the state of a target. For silences that a fault of this node has caused.
-    pub fn reset_target(&mut self, now: Duration, target: &ProbeTarget) {
+    pub fn reset_target(&mut self, now: Uptime, target: &ProbeTarget) {
         if let Some(index) = self.index_of(target)
             && let Some((_, monitor)) = self.monitors.get_mut(index)
         {
@@ -158,7 +159,7 @@ impl FailureDetector {
     }
 
     /// Handles an authenticated alert: a node has not answered the sender for this long.
-    pub fn handle_alert(&mut self, now: Duration, node: &[u8; 16], silence: Duration) {
+    pub fn handle_alert(&mut self, now: Uptime, node: &[u8; 16], silence: Duration) {
         self.discount_lag(now);
         self.update_alert_timeout();
         for index in self.indexes_by_node.get(node).into_iter().flatten() {
@@ -179,12 +180,12 @@ impl FailureDetector {
 
     /// Handles an authenticated probe of another agent. The next poll answers it, and later ones send the requested
     /// heartbeats.
-    pub fn handle_probe(&mut self, now: Duration, probe: IncomingProbe) {
+    pub fn handle_probe(&mut self, now: Uptime, probe: IncomingProbe) {
         self.heartbeats.subscribe(now, probe);
     }
 
     /// Handles an authenticated answer to a probe of this process.
-    pub fn handle_agent_answer(&mut self, now: Duration, sequence: u64, penalty: u8) {
+    pub fn handle_agent_answer(&mut self, now: Uptime, sequence: u64, penalty: u8) {
         self.discount_lag(now);
         // Each answer counts once, except the last heartbeat while the next ones are outstanding.
         let pending = self.pending_answers.remove(&sequence);
@@ -192,7 +193,7 @@ impl FailureDetector {
             return;
         };
 
-        if now.saturating_sub(at) < MAX_ANSWER_AGE
+        if now.saturating_duration_since(at) < MAX_ANSWER_AGE
             && let Some((_, monitor)) = self.monitors.get_mut(index)
         {
             // A heartbeat is lost if the second one after it has come. Several in a row are an outage.
@@ -216,7 +217,7 @@ impl FailureDetector {
     }
 
     /// The index of the monitor whose target may repeat this heartbeat, and since when.
-    fn find_repeated_heartbeat(&self, sequence: u64) -> Option<(usize, Duration)> {
+    fn find_repeated_heartbeat(&self, sequence: u64) -> Option<(usize, Uptime)> {
         self.active.iter().find_map(|index| {
             let (repeated, since) = self.monitors.get(*index)?.1.repeated_heartbeat?;
             (repeated == sequence).then_some((*index, since))
@@ -225,7 +226,7 @@ impl FailureDetector {
 
     /// Handles an ARP reply or a neighbour advertisement. An answer also counts for the node's other addresses of the
     /// family, except those with an unanswered probe.
-    pub fn handle_kernel_answer(&mut self, now: Duration, link: u32, ip: IpAddr, mac: Mac) {
+    pub fn handle_kernel_answer(&mut self, now: Uptime, link: u32, ip: IpAddr, mac: Mac) {
         self.discount_lag(now);
         let answered = self.find_probed(now, link, mac, |probed_ip| probed_ip == ip);
         let node_count = u32::try_from(self.indexes_by_node.len()).unwrap_or(u32::MAX);
@@ -247,7 +248,7 @@ impl FailureDetector {
 
     /// Handles any other packet of a node whose kernel was probed. It only delays the timeout, because a node that
     /// receives nothing still sends.
-    pub fn handle_peer_traffic(&mut self, now: Duration, link: u32, family: Family, mac: Mac) {
+    pub fn handle_peer_traffic(&mut self, now: Uptime, link: u32, family: Family, mac: Mac) {
         self.discount_lag(now);
         let sender = self.find_probed(now, link, mac, |probed_ip| Family::of(probed_ip) == family);
         let monitors = self.monitors_of(sender.as_ref());
@@ -263,7 +264,7 @@ impl FailureDetector {
     }
 
     /// The target at this Ethernet address whose kernel was probed a moment ago.
-    fn find_probed(&self, now: Duration, link: u32, mac: Mac, matches: impl Fn(IpAddr) -> bool) -> Option<ProbeTarget> {
+    fn find_probed(&self, now: Uptime, link: u32, mac: Mac, matches: impl Fn(IpAddr) -> bool) -> Option<ProbeTarget> {
         let mut active = self.active.iter().filter_map(|index| self.monitors.get(*index));
         let (target, _) = active.find(|(target, monitor)| {
             let probe = monitor.config.neighbor_probe;
@@ -294,9 +295,9 @@ impl FailureDetector {
     }
 
     /// Subtracts the time in which this node did not run from every silence.
-    fn discount_lag(&mut self, now: Duration) {
+    fn discount_lag(&mut self, now: Uptime) {
         let Some(due) = self.poll_deadline else { return };
-        let lag = now.saturating_sub(due);
+        let lag = now.saturating_duration_since(due);
         self.lag = self.lag.max(lag);
         if lag > TIMER_SLACK {
             self.poll_deadline = Some(now);
@@ -309,7 +310,7 @@ impl FailureDetector {
     }
 
     /// Returns the messages to send now. Pass all received packets in first, or unread answers count as silence.
-    pub fn poll(&mut self, now: Duration) -> Vec<OutgoingMessage> {
+    pub fn poll(&mut self, now: Uptime) -> Vec<OutgoingMessage> {
         let is_due = self.poll_deadline.is_some_and(|at| at <= now);
         self.discount_lag(now);
         if is_due {
@@ -341,7 +342,7 @@ impl FailureDetector {
         }
 
         while let Some(oldest) = self.pending_answers.first_entry()
-            && now.saturating_sub(oldest.get().1) >= MAX_ANSWER_AGE
+            && now.saturating_duration_since(oldest.get().1) >= MAX_ANSWER_AGE
         {
             oldest.remove();
         }
@@ -353,7 +354,7 @@ impl FailureDetector {
     /// which an alert is due, each with its silence.
     fn poll_monitors(
         &mut self,
-        now: Duration,
+        now: Uptime,
         is_due: bool,
         messages: &mut Vec<OutgoingMessage>,
     ) -> BTreeMap<String, Duration> {
@@ -361,7 +362,7 @@ impl FailureDetector {
         let mut idle = Vec::new();
         let mut alerts = BTreeMap::new();
         let mut changed_nodes = BTreeSet::new();
-        let mut kernel_targets: BTreeMap<Peer, Vec<(Option<Duration>, usize)>> = BTreeMap::new();
+        let mut kernel_targets: BTreeMap<Peer, Vec<(Option<Uptime>, usize)>> = BTreeMap::new();
         for index in &self.active {
             let Some((target, monitor)) = self.monitors.get_mut(*index) else {
                 continue;
@@ -369,7 +370,7 @@ impl FailureDetector {
             monitor.update_state(now, timing);
             let state = monitor.current_state();
             if monitor.reported_state != state {
-                let is_brief = now.saturating_sub(monitor.silent_since) < FALSE_ALARM_WINDOW;
+                let is_brief = now.saturating_duration_since(monitor.silent_since) < FALSE_ALARM_WINDOW;
                 self.false_alarms += u64::from(monitor.reported_state == PeerState::Silent && is_brief);
                 if monitor.is_unresponsive() || monitor.turn.is_some() || monitor.reported_state == PeerState::Silent {
                     changed_nodes.insert(node_id(&target.node));
@@ -424,9 +425,9 @@ impl FailureDetector {
     /// and the index of the monitor. Without budget, their timeouts are postponed until enough probes have failed.
     fn probe_kernel(
         &mut self,
-        now: Duration,
+        now: Uptime,
         peer: Peer,
-        targets: &[(Option<Duration>, usize)],
+        targets: &[(Option<Uptime>, usize)],
     ) -> Option<OutgoingMessage> {
         let is_exhausted = self.kernel_probes.is_exhausted(now, &peer);
         let is_sent = !is_exhausted && self.kernel_probes.try_spend(now, peer);
@@ -454,7 +455,7 @@ impl FailureDetector {
     }
 
     /// Returns the probe that [`ArpProbeCheck`] sends now. It needs no deadline, because healthy peers send heartbeats.
-    pub(super) fn poll_arp_probe_check(&mut self, now: Duration) -> Option<LinkProbe> {
+    pub(super) fn poll_arp_probe_check(&mut self, now: Uptime) -> Option<LinkProbe> {
         if !self.arp_probe_check.is_due(now) {
             return None;
         }
@@ -475,7 +476,7 @@ impl FailureDetector {
 
     /// While a node is silent at one of its addresses, it is probed at the others too. If it is unresponsive at more
     /// than two of a family, these take turns.
-    fn probe_other_addresses(&mut self, now: Duration, node: &[u8; 16]) {
+    fn probe_other_addresses(&mut self, now: Uptime, node: &[u8; 16]) {
         let Some(indexes) = self.indexes_by_node.get(node) else {
             return;
         };
@@ -509,7 +510,7 @@ impl FailureDetector {
 
     /// When to call [`FailureDetector::poll`] next if no packet arrives. `None` while there is nothing to probe or
     /// answer.
-    pub fn next_deadline(&self) -> Option<Duration> {
+    pub fn next_deadline(&self) -> Option<Uptime> {
         let active = self.active.iter().filter_map(|index| self.monitors.get(*index));
         let active = active.map(|(_, monitor)| monitor.next_deadline(self.timing));
         active.chain(self.heartbeats.next_deadline()).min()
@@ -539,14 +540,14 @@ impl FailureDetector {
     }
 
     /// Last answers of silent nodes.
-    pub fn last_seen(&self) -> impl Iterator<Item = (ProbeTarget, Duration)> {
+    pub fn last_seen(&self) -> impl Iterator<Item = (ProbeTarget, Uptime)> {
         let monitors = self.monitors.iter();
         let silent = monitors.filter(|(_, monitor)| monitor.state == PeerState::Silent);
         silent.map(|(target, monitor)| (target.clone(), monitor.silent_since))
     }
 
     /// The start of each monitor, and its timeout.
-    pub(crate) fn timings(&self) -> impl Iterator<Item = (ProbeTarget, Duration, Duration)> {
+    pub(crate) fn timings(&self) -> impl Iterator<Item = (ProbeTarget, Uptime, Duration)> {
         let monitors = self.monitors.iter();
         monitors.map(|(target, monitor)| {
             let timeout = match monitor.config.mode {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use decisions::Uptime;
 use decisions::placement::peer_state::{NeighborProbeParams, PeerState, ProbeTarget};
 
 use super::adaptive_timeout::{AnswerGapStats, MAX_EXTRA_TIMEOUT, min_timeout};
@@ -114,16 +115,16 @@ pub(super) struct TargetMonitor {
     /// The target answered before its mode became continuous.
     has_answered_before: bool,
     /// Start of the check after an alert, until the target answers or times out. May be in the future.
-    check_started_at: Option<Duration>,
+    check_started_at: Option<Uptime>,
     /// How long the target had been silent for the alert's sender by then.
     silence_at_check: Duration,
     /// When the target last answered after an alert.
-    alert_refuted_at: Option<Duration>,
+    alert_refuted_at: Option<Uptime>,
     /// The last alert about the target, unless its agent or kernel has answered since.
-    pub(super) unanswered_alert_at: Option<Duration>,
+    pub(super) unanswered_alert_at: Option<Uptime>,
     /// Alerts sent since the target's last answer.
     alerts_sent: u8,
-    pub(super) kernel_probed_at: Option<Duration>,
+    pub(super) kernel_probed_at: Option<Uptime>,
     /// Probes to its kernel, at any address of the family, since its last answer.
     pub(super) unanswered_kernel_probes: usize,
     /// The penalty in the target's last answer.
@@ -134,26 +135,26 @@ pub(super) struct TargetMonitor {
     /// The state at the last poll.
     pub(super) reported_state: PeerState,
     /// This and the next two times move forward by the time in which this node did not run.
-    pub(super) started_at: Duration,
-    agent_seen_at: Option<Duration>,
+    pub(super) started_at: Uptime,
+    agent_seen_at: Option<Uptime>,
     /// In the future while an answer of the kernel counts.
-    pub(super) kernel_seen_at: Option<Duration>,
-    probed_at: Option<Duration>,
+    pub(super) kernel_seen_at: Option<Uptime>,
+    probed_at: Option<Uptime>,
     /// Sequence number of the last requested heartbeat.
     pub(super) last_heartbeat: u64,
     /// The same for the request before, and the time of the new one, until a newer answer comes. The target repeats that
     /// heartbeat while the new request is delayed.
-    pub(super) repeated_heartbeat: Option<(u64, Duration)>,
-    pub(super) next_probe_at: Duration,
+    pub(super) repeated_heartbeat: Option<(u64, Uptime)>,
+    pub(super) next_probe_at: Uptime,
     pub(super) gaps: AnswerGapStats,
     answer_streak: u32,
-    takeover_notice_until: Duration,
+    takeover_notice_until: Uptime,
     /// The last answer before the target became silent.
-    pub(super) silent_since: Duration,
+    pub(super) silent_since: Uptime,
 }
 
 impl TargetMonitor {
-    pub(super) fn new(first_probe_at: Duration, config: ProbeConfig) -> Self {
+    pub(super) fn new(first_probe_at: Uptime, config: ProbeConfig) -> Self {
         Self {
             config,
             is_partly_silent: false,
@@ -178,12 +179,12 @@ impl TargetMonitor {
             next_probe_at: first_probe_at,
             gaps: AnswerGapStats::default(),
             answer_streak: 0,
-            takeover_notice_until: Duration::ZERO,
-            silent_since: Duration::ZERO,
+            takeover_notice_until: Uptime::ZERO,
+            silent_since: Uptime::ZERO,
         }
     }
 
-    pub(super) fn configure(&mut self, now: Duration, config: ProbeConfig, is_paced: bool) {
+    pub(super) fn configure(&mut self, now: Uptime, config: ProbeConfig, is_paced: bool) {
         let previous_mode = std::mem::replace(&mut self.config, config).mode;
         if previous_mode == ProbeMode::OnAlert {
             self.penalty = 0;
@@ -192,7 +193,7 @@ impl TargetMonitor {
             && let Some(check_started_at) = self.check_started_at.filter(|at| *at > now)
         {
             self.check_started_at = Some(now);
-            let skipped_delay = check_started_at.saturating_sub(now);
+            let skipped_delay = check_started_at.saturating_duration_since(now);
             self.silence_at_check = self.silence_at_check.saturating_sub(skipped_delay);
             self.next_probe_at = now;
         }
@@ -228,7 +229,7 @@ impl TargetMonitor {
     }
 
     /// Has the kernel count as alive until it is this node's turn to probe it.
-    pub(super) fn await_turn(&mut self, now: Duration) {
+    pub(super) fn await_turn(&mut self, now: Uptime) {
         let position = self.config.alert_delay.div_duration_f64(ALERT_STAGGER);
         if position > 0.0 {
             self.extend_kernel_life(now + KERNEL_PROBE_STAGGER.mul_f64(position));
@@ -236,7 +237,7 @@ impl TargetMonitor {
     }
 
     /// Drops the state and the times of all answers.
-    pub(super) fn reset(&mut self, now: Duration) {
+    pub(super) fn reset(&mut self, now: Uptime) {
         self.state = PeerState::Unknown;
         self.has_answered_before = false;
         self.started_at = now;
@@ -264,7 +265,7 @@ impl TargetMonitor {
     }
 
     /// Whether it needs probes or a decision.
-    pub(super) fn is_active(&self, now: Duration) -> bool {
+    pub(super) fn is_active(&self, now: Uptime) -> bool {
         self.is_probed_without_alert() || self.check_started_at.is_some() || now < self.takeover_notice_until
     }
 
@@ -277,7 +278,7 @@ impl TargetMonitor {
     }
 
     /// Schedules a check after an alert, at once for a successor. Returns false if the alert is ignored.
-    pub(super) fn start_alert_check(&mut self, now: Duration, silence: Duration, delay: Duration) -> bool {
+    pub(super) fn start_alert_check(&mut self, now: Uptime, silence: Duration, delay: Duration) -> bool {
         let is_refuted = is_recent(self.alert_refuted_at, now, ALERT_COOLDOWN);
         if self.is_continuous() || self.is_unresponsive() || self.check_started_at.is_some() || is_refuted {
             return false;
@@ -295,7 +296,7 @@ impl TargetMonitor {
     }
 
     /// Returns the silence of a continuous target, if an alert about it is due.
-    pub(super) fn take_due_alert(&mut self, now: Duration, timing: ProbeIntervals) -> Option<Duration> {
+    pub(super) fn take_due_alert(&mut self, now: Uptime, timing: ProbeIntervals) -> Option<Duration> {
         if self.config.mode != ProbeMode::Continuous || matches!(self.state, PeerState::Unknown | PeerState::Unheard) {
             return None;
         }
@@ -314,9 +315,9 @@ impl TargetMonitor {
         is_due.then_some(silence)
     }
 
-    pub(super) fn handle_agent_answer(&mut self, now: Duration, interval: Duration) {
+    pub(super) fn handle_agent_answer(&mut self, now: Uptime, interval: Duration) {
         let is_unresponsive = self.is_unresponsive();
-        let gap = self.agent_seen_at.map(|at| now.saturating_sub(at));
+        let gap = self.agent_seen_at.map(|at| now.saturating_duration_since(at));
         // The gap of a false alarm counts too, and extends the timeout. Answers between two heartbeats do not count.
         let samples = interval * 3 / 4..FALSE_ALARM_WINDOW;
         if let Some(gap) = gap.filter(|gap| self.config.mode == ProbeMode::Continuous && samples.contains(gap)) {
@@ -353,7 +354,7 @@ impl TargetMonitor {
     }
 
     /// Whether the kernel is to be probed. The agent is probed first, because that needs no ARP.
-    pub(super) fn needs_kernel_probe(&self, now: Duration, timing: ProbeIntervals) -> bool {
+    pub(super) fn needs_kernel_probe(&self, now: Uptime, timing: ProbeIntervals) -> bool {
         let suspect_at = match self.check_started_at {
             Some(started_at) => Some(started_at).filter(|at| self.kernel_seen_at < Some(*at)),
             None => self.silence_start().map(|start| {
@@ -364,18 +365,18 @@ impl TargetMonitor {
     }
 
     /// Whether the last probe of the kernel is recent, and has no answer yet.
-    pub(super) fn awaits_kernel(&self, now: Duration) -> bool {
+    pub(super) fn awaits_kernel(&self, now: Uptime) -> bool {
         is_recent(self.kernel_probed_at, now, MAX_ANSWER_AGE) && self.kernel_probed_at >= self.kernel_seen_at
     }
 
     /// Whether the agent has fallen silent only a moment ago, and the kernel has been probed since.
-    pub(super) fn may_be_delayed(&self, now: Duration, probed_at: Option<Duration>) -> bool {
+    pub(super) fn may_be_delayed(&self, now: Uptime, probed_at: Option<Uptime>) -> bool {
         let is_recent = self.state == PeerState::Agent || is_recent(self.agent_seen_at, now, FALSE_ALARM_WINDOW);
         is_recent && probed_at > self.agent_seen_at
     }
 
     /// Has the kernel count as seen until then.
-    pub(super) fn extend_kernel_life(&mut self, until: Duration) {
+    pub(super) fn extend_kernel_life(&mut self, until: Uptime) {
         if !self.is_unresponsive() {
             self.kernel_seen_at = self.kernel_seen_at.max(Some(until));
             self.alerts_sent = 0;
@@ -383,8 +384,8 @@ impl TargetMonitor {
     }
 
     /// Discounts time in which this node did not run.
-    pub(super) fn discount_lag(&mut self, now: Duration, lag: Duration) {
-        let shift = |at: Duration| (at + lag).min(now);
+    pub(super) fn discount_lag(&mut self, now: Uptime, lag: Duration) {
+        let shift = |at: Uptime| (at + lag).min(now);
         self.started_at = shift(self.started_at);
         self.check_started_at = self.check_started_at.map(|at| at.max(shift(at)));
         self.agent_seen_at = self.agent_seen_at.map(shift);
@@ -396,11 +397,11 @@ impl TargetMonitor {
         self.gaps.silence_timeout(timing.interval) + timing.loss_margin
     }
 
-    fn silence_since(&self, now: Duration, since: Option<Duration>) -> Duration {
-        now.saturating_sub(since.unwrap_or(self.started_at))
+    fn silence_since(&self, now: Uptime, since: Option<Uptime>) -> Duration {
+        now.saturating_duration_since(since.unwrap_or(self.started_at))
     }
 
-    pub(super) fn update_state(&mut self, now: Duration, timing: ProbeIntervals) {
+    pub(super) fn update_state(&mut self, now: Uptime, timing: ProbeIntervals) {
         if self.is_unresponsive() {
             let timeout = self.timeout(timing);
             if self.silence_since(now, self.agent_seen_at) >= timeout {
@@ -433,9 +434,12 @@ impl TargetMonitor {
     }
 
     /// Ends the check after an alert, once it has timed out.
-    fn finish_alert_check(&mut self, now: Duration, timing: ProbeIntervals) {
+    fn finish_alert_check(&mut self, now: Uptime, timing: ProbeIntervals) {
         let timeout = timing.alert_timeout;
-        let Some(check_started_at) = self.check_started_at.take_if(|at| now.saturating_sub(*at) >= timeout) else {
+        let Some(check_started_at) = self
+            .check_started_at
+            .take_if(|at| now.saturating_duration_since(*at) >= timeout)
+        else {
             return;
         };
 
@@ -454,7 +458,7 @@ impl TargetMonitor {
     }
 
     /// The time from which the silence of a continuous target counts. `None` for other and for unresponsive targets.
-    fn silence_start(&self) -> Option<Duration> {
+    fn silence_start(&self) -> Option<Uptime> {
         let seen_at = match self.state {
             PeerState::Agent | PeerState::Unknown => self.agent_seen_at,
             PeerState::Node => self.kernel_seen_at,
@@ -463,17 +467,17 @@ impl TargetMonitor {
         self.is_continuous().then_some(seen_at.unwrap_or(self.started_at))
     }
 
-    fn is_suspect(&self, now: Duration, timing: ProbeIntervals) -> bool {
+    fn is_suspect(&self, now: Uptime, timing: ProbeIntervals) -> bool {
         if let Some(check_started_at) = self.check_started_at {
             return check_started_at <= now;
         }
-        let silence = self.silence_start().map(|start| now.saturating_sub(start));
+        let silence = self.silence_start().map(|start| now.saturating_duration_since(start));
         silence.is_some_and(|silence| silence >= self.gaps.suspicion_delay(timing.interval))
     }
 
     /// Returns whether to probe now, and brings the next probe forward if so. A poll at its deadline (`is_wakeup`) also
     /// probes healthy targets that are due soon, since waking up costs more than a probe.
-    pub(super) fn check_probe_due(&mut self, now: Duration, timing: ProbeIntervals, is_wakeup: bool) -> bool {
+    pub(super) fn check_probe_due(&mut self, now: Uptime, timing: ProbeIntervals, is_wakeup: bool) -> bool {
         if self.is_suspect(now, timing) {
             let last_probe_at = self.probed_at.unwrap_or(now);
             self.next_probe_at = self.next_probe_at.min(last_probe_at + SUSPECT_PROBE_INTERVAL);
@@ -487,7 +491,7 @@ impl TargetMonitor {
     /// Adds the probe of the agent to `messages`, and schedules the next one. Returns the interval of the requested answers.
     pub(super) fn send_probe(
         &mut self,
-        now: Duration,
+        now: Uptime,
         timing: ProbeIntervals,
         sequence: u64,
         target: &ProbeTarget,
@@ -522,7 +526,7 @@ impl TargetMonitor {
             // After a probe, this node's kernel sends ARP for that address for three seconds.
             self.turn
                 .map_or(SILENT_PROBE_INTERVAL.max(timing.interval), |(position, count)| {
-                    Duration::from_secs(count - (now.as_secs() + position) % count)
+                    Duration::from_secs(count - (now.since_start().as_secs() + position) % count)
                 })
         } else if self.is_unresponsive() {
             // Ends a false alarm sooner.
@@ -552,7 +556,7 @@ impl TargetMonitor {
         answer_interval
     }
 
-    pub(super) fn next_deadline(&self, timing: ProbeIntervals) -> Duration {
+    pub(super) fn next_deadline(&self, timing: ProbeIntervals) -> Uptime {
         if let Some(check_started_at) = self.check_started_at {
             return self.next_probe_at.min(check_started_at + timing.alert_timeout);
         }
@@ -564,7 +568,7 @@ impl TargetMonitor {
         let suspect_at = last + self.gaps.suspicion_delay(timing.interval);
         let is_suspected = self.probed_at.is_some_and(|at| at >= suspect_at);
         // A suspect target is probed again, but not right after the previous probe.
-        let earliest_probe_at = self.probed_at.map_or(Duration::ZERO, |at| at + SUSPECT_PROBE_INTERVAL);
+        let earliest_probe_at = self.probed_at.map_or(Uptime::ZERO, |at| at + SUSPECT_PROBE_INTERVAL);
         let suspect_at = suspect_at.max(earliest_probe_at);
 
         let timeout = self.timeout(timing);
@@ -583,6 +587,6 @@ impl TargetMonitor {
 }
 
 /// Whether something has happened `at` a time less than `window` ago.
-fn is_recent(at: Option<Duration>, now: Duration, window: Duration) -> bool {
-    at.is_some_and(|at| now.saturating_sub(at) < window)
+fn is_recent(at: Option<Uptime>, now: Uptime, window: Duration) -> bool {
+    at.is_some_and(|at| now.saturating_duration_since(at) < window)
 }

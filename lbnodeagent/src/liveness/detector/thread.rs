@@ -11,6 +11,7 @@ use std::sync::{Arc, Once};
 use std::time::{Duration, UNIX_EPOCH};
 
 use crds::Family;
+use decisions::Uptime;
 use decisions::placement::peer_state::{NeighborProbeParams, PeerState, PeerStates, ProbeTarget};
 use ipnet::IpNet;
 use nix::errno::Errno;
@@ -109,7 +110,7 @@ struct DetectorFindings {
 }
 
 /// Runs on the detector's thread, and gets the time on the detector's clock.
-type DetectorCommand = Box<dyn FnOnce(&mut DetectorThread, Duration) + Send>;
+type DetectorCommand = Box<dyn FnOnce(&mut DetectorThread, Uptime) + Send>;
 
 /// By node and address: since when a target is probed, and the silence after which it counts as silent.
 pub type TargetTimings = BTreeMap<(String, IpAddr), (Instant, Duration)>;
@@ -176,7 +177,7 @@ impl DetectorHandle {
         })
     }
 
-    fn send_command(&self, command: impl FnOnce(&mut DetectorThread, Duration) + Send + 'static) {
+    fn send_command(&self, command: impl FnOnce(&mut DetectorThread, Uptime) + Send + 'static) {
         let _ = self.commands.send(Box::new(command));
         // If the socket is full, the thread has a wakeup pending.
         let _ = (&self.waker).write(&[0]);
@@ -213,7 +214,10 @@ impl DetectorHandle {
         self.send_command(|thread, _| {
             let mut timings = TargetTimings::new();
             for (target, since, timeout) in thread.detector.timings() {
-                timings.insert((target.node, target.address), (thread.started + since, timeout));
+                timings.insert(
+                    (target.node, target.address),
+                    (thread.started + since.since_start(), timeout),
+                );
             }
             let _ = reply_tx.send(timings);
         });
@@ -268,12 +272,16 @@ struct DetectorThread {
 }
 
 impl DetectorThread {
+    fn now(&self) -> Uptime {
+        Uptime::ZERO + self.started.elapsed()
+    }
+
     /// Uses plain system calls, since tokio needs twice as many. This loop is most of an idle agent's work.
     fn run(mut self, command_rx: &mpsc::Receiver<DetectorCommand>, mut wake_rx: &UnixStream) {
         let mut published_revision = 0;
         loop {
             let deadline = self.detector.next_deadline();
-            let timeout = deadline.map(|at| at.saturating_sub(self.started.elapsed()));
+            let timeout = deadline.map(|at| at.saturating_duration_since(self.now()));
             let udp_fds = self.sockets.iter().map(|(_, socket)| socket.as_fd());
             let fds = std::iter::once(wake_rx.as_fd()).chain(udp_fds);
             let fds = fds.chain(self.kernel_prober.listeners.values().map(AsFd::as_fd));
@@ -286,7 +294,7 @@ impl DetectorThread {
             loop {
                 match command_rx.try_recv() {
                     Ok(command) => {
-                        let now = self.started.elapsed();
+                        let now = self.now();
                         command(&mut self, now);
                     }
                     Err(TryRecvError::Empty) => break,
@@ -300,12 +308,12 @@ impl DetectorThread {
             }
             for listener in self.kernel_prober.listeners.values() {
                 for (link, ip, mac) in listener.read_claims(MAX_READS_PER_POLL) {
-                    let now = self.started.elapsed();
+                    let now = self.now();
                     self.detector.handle_kernel_answer(now, link, ip, mac);
                 }
             }
 
-            let now = self.started.elapsed();
+            let now = self.now();
             for (family, (listener, _)) in &self.kernel_prober.traffic {
                 for (link, mac) in listener.read_senders() {
                     self.detector.handle_peer_traffic(now, link, *family, mac);
@@ -324,7 +332,7 @@ impl DetectorThread {
         }
     }
 
-    fn check_arp_probes(&mut self, now: Duration) {
+    fn check_arp_probes(&mut self, now: Uptime) {
         let check = &mut self.detector.arp_probe_check;
         if check.awaits_reply()
             && let Some(listener) = &self.kernel_prober.check_replies
@@ -343,7 +351,7 @@ impl DetectorThread {
         let false_alarms = self.detector.take_false_alarms();
         self.config.counters.false_alarms.inc_by(false_alarms);
         let last_seen = self.detector.last_seen();
-        let last_seen = last_seen.map(|(target, at)| (target, self.started + at));
+        let last_seen = last_seen.map(|(target, at)| (target, self.started + at.since_start()));
         self.findings.last_seen.send_replace(last_seen.collect());
 
         let penalties = self.detector.peer_penalties();
@@ -387,7 +395,7 @@ impl DetectorThread {
 
     /// Passes an authenticated packet to the detector. Returns false if the packet is refused.
     fn accept_packet(&mut self, packet: &DetectorPacket, from: SocketAddr) -> bool {
-        let now = self.started.elapsed();
+        let now = self.now();
         let session = packet.session;
         let sequence = packet.sequence;
         // Anybody can replay a captured packet.
@@ -420,7 +428,7 @@ impl DetectorThread {
         true
     }
 
-    fn send_message(&mut self, message: OutgoingMessage, now: Duration) {
+    fn send_message(&mut self, message: OutgoingMessage, now: Uptime) {
         let new_packet = |kind, sequence, node| DetectorPacket {
             kind,
             has_taken_over: false,
@@ -547,13 +555,13 @@ struct ArpNdProber {
     listeners: BTreeMap<Family, ClaimListener>,
     /// Listeners for all packets of the node that was probed last. They wake no thread.
     traffic: BTreeMap<Family, (ClaimListener, Mac)>,
-    last_used: Duration,
+    last_used: Uptime,
     /// Receives the replies to [`Self::send_check`]. It stays open, and wakes no thread.
     check_replies: Option<ClaimListener>,
 }
 
 impl ArpNdProber {
-    fn send_probe(&mut self, link: u32, probe: &NeighborProbeParams, now: Duration) {
+    fn send_probe(&mut self, link: u32, probe: &NeighborProbeParams, now: Uptime) {
         self.last_used = now;
         let is_v4 = probe.ip.is_ipv4();
         let family = Family::of(probe.ip);
@@ -610,8 +618,8 @@ impl ArpNdProber {
         }
     }
 
-    fn close_when_idle(&mut self, now: Duration) {
-        if now.saturating_sub(self.last_used) > PACKET_SOCKET_IDLE_TIMEOUT {
+    fn close_when_idle(&mut self, now: Uptime) {
+        if now.saturating_duration_since(self.last_used) > PACKET_SOCKET_IDLE_TIMEOUT {
             let closed = (std::mem::take(&mut self.listeners), std::mem::take(&mut self.traffic));
             // Closing a packet socket is slow, and must not delay this node's heartbeats.
             if !closed.0.is_empty() {

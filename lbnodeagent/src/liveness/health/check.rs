@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use decisions::Uptime;
+
 use super::answer_history::AnswerHistory;
 
 /// How long a check must pass until the node returns. It doubles with each demotion.
@@ -24,7 +26,7 @@ pub(super) struct Check {
     witnessed_failures: u32,
     hold_down: Duration,
     /// When a failure last had a witness.
-    failed_at: Duration,
+    failed_at: Uptime,
 }
 
 impl Check {
@@ -40,7 +42,7 @@ impl Check {
     }
 
     /// Begins a demotion after `max_failures`, or ends it.
-    pub(super) fn update_demotion(&mut self, now: Duration, has_witness: bool, max_failures: u32) {
+    pub(super) fn update_demotion(&mut self, now: Uptime, has_witness: bool, max_failures: u32) {
         if !has_witness {
             self.witnessed_failures = 0;
         }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use decisions::Uptime;
 use decisions::placement::health::{HealthCheck, SubnetHealth};
 use strum::VariantArray;
 
@@ -81,11 +82,11 @@ pub(crate) struct SubnetMonitor {
     loses_long_frames: bool,
     losses: LossMonitor,
     /// Since when a request to the gateway waits for its answer.
-    gateway_asked_at: Option<Duration>,
+    gateway_asked_at: Option<Uptime>,
     /// Counts the misses. Each selects the next gateway.
     gateway_index: usize,
     /// The last answer of the gateway.
-    gateway_seen_at: Duration,
+    gateway_seen_at: Uptime,
     /// Until this round, a peer may demote itself by this node's result, or VIPs may come here. So that must be fresh.
     in_doubt_until: u64,
     /// Until this round, the loss of a peer is recent.
@@ -93,8 +94,8 @@ pub(crate) struct SubnetMonitor {
     /// The rounds of the last requests to the gateway, and of the last beacon.
     asked_in: [u64; 2],
     heard_in: Option<u64>,
-    traffic: Option<(Duration, u64)>,
-    busy_until: Duration,
+    traffic: Option<(Uptime, u64)>,
+    busy_until: Uptime,
 }
 
 /// A request that waits for its turn.
@@ -170,7 +171,7 @@ impl SubnetMonitor {
         gateway.into_iter().chain(beacon)
     }
 
-    pub(crate) fn record_request(&mut self, now: Duration, request: NeighborRequest) {
+    pub(crate) fn record_request(&mut self, now: Uptime, request: NeighborRequest) {
         let [gateway, beacon] = &mut self.asked_in;
         if self.setup.beacon == Some(request) {
             *beacon = self.rounds;
@@ -199,10 +200,10 @@ impl SubnetMonitor {
     /// Evaluates a round. If the gateway has missed requests and answers again, returns the time of its answer before.
     pub(crate) fn record_round(
         &mut self,
-        now: Duration,
+        now: Uptime,
         facts: SubnetFacts,
         readings: &HealthReadings,
-    ) -> Option<Duration> {
+    ) -> Option<Uptime> {
         let until = self.rounds + u64::from(MAX_GATEWAY_MISSES);
         let has_lost_peer = facts.silent_targets > self.facts.silent_targets;
         if has_lost_peer {
@@ -232,7 +233,7 @@ impl SubnetMonitor {
         (had_missed && self.gateway_seen_at > seen_before).then_some(seen_before)
     }
 
-    fn update_check(&mut self, now: Duration, check: HealthCheck, readings: &HealthReadings) {
+    fn update_check(&mut self, now: Uptime, check: HealthCheck, readings: &HealthReadings) {
         // Clients can fill a link, so its losses must not move addresses.
         let may_be_full = now < self.busy_until && !self.check(HealthCheck::PacketLoss).is_passing();
         let host_failures = if self.is_on_probation { 1 } else { 4 };
@@ -287,7 +288,7 @@ impl SubnetMonitor {
 
     /// A node without routes has a fault only if it had a gateway before, or if a gateway is usual.
     #[expect(clippy::option_option, reason = "see the caller")]
-    fn sample_gateway(&mut self, now: Duration, readings: &HealthReadings) -> Option<Option<bool>> {
+    fn sample_gateway(&mut self, now: Uptime, readings: &HealthReadings) -> Option<Option<bool>> {
         let Some(gateway) = self.gateway() else {
             let is_expected = self.is_gateway_usual() || self.check(HealthCheck::Gateway).has_ever_passed;
             return (self.facts.lacks_route && is_expected).then_some(Some(false));
@@ -323,10 +324,11 @@ impl SubnetMonitor {
         (is_heard || (self.facts.peer_count > 0 && !is_awaited)).then_some(is_heard)
     }
 
-    fn record_traffic(&mut self, now: Duration, readings: &HealthReadings) {
+    fn record_traffic(&mut self, now: Uptime, readings: &HealthReadings) {
         let current = readings.traffic.get(&self.setup.interface).map(|bytes| (now, *bytes));
         if let Some(((then, before), (_, bytes))) = std::mem::replace(&mut self.traffic, current).zip(current)
-            && u128::from(bytes.saturating_sub(before)) > BUSY_RATE * now.saturating_sub(then).as_millis() / 1000
+            && u128::from(bytes.saturating_sub(before))
+                > BUSY_RATE * now.saturating_duration_since(then).as_millis() / 1000
         {
             self.busy_until = now + BUSY_MEMORY;
         }

@@ -1,6 +1,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use decisions::Uptime;
 use decisions::placement::health::HealthCheck;
 
 use super::check::Check;
@@ -39,7 +40,7 @@ fn run_rounds(bytes_per_round: u64, answers: impl Fn(u8, EchoCount) -> EchoCount
             traffic: [(String::new(), bytes_per_round * u64::from(round))].into(),
             ..HealthReadings::default()
         };
-        monitor.record_round(ROUND * round, facts.clone(), &readings);
+        monitor.record_round(Uptime::ZERO + ROUND * round, facts.clone(), &readings);
     }
     monitor
 }
@@ -92,12 +93,12 @@ fn is_steady_after(runs: &[(bool, usize)]) -> bool {
         .iter()
         .flat_map(|&(is_answered, count)| std::iter::repeat_n(is_answered, count));
     for (is_answered, round) in results.zip(0..) {
-        monitor.record_request(ROUND * round, gateway);
+        monitor.record_request(Uptime::ZERO + ROUND * round, gateway);
         let mut readings = HealthReadings::default();
         readings
             .answers
             .extend(is_answered.then_some((gateway.link, gateway.ip)));
-        monitor.record_round(ROUND * (round + 1), SubnetFacts::default(), &readings);
+        monitor.record_round(Uptime::ZERO + ROUND * (round + 1), SubnetFacts::default(), &readings);
     }
     monitor.is_gateway_steady()
 }
@@ -156,7 +157,7 @@ fn full_table_of_connections_is_reported() {
 
 #[test]
 fn hold_down_doubles_with_each_demotion() {
-    let (mut check, mut now) = (Check::default(), Duration::ZERO);
+    let (mut check, mut now) = (Check::default(), Uptime::ZERO);
     for seconds in [3, 6, 12, 24, 48, 60] {
         let failed_at = now;
         check.record(false);

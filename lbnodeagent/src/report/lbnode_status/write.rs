@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crds::lbnode::{FIELD_MANAGER, LBNode, LBNodeStatus, RENEW_SECONDS};
 use daemon::{ApiError, Backoff, remove_undeclared_field, send_request};
+use decisions::Uptime;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{OwnerReference, Time};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{Patch, PatchParams, PostParams};
@@ -28,14 +29,14 @@ pub struct StatusWriteScheduler {
     backoff: Backoff,
     /// The status of the last write, unless that failed, and its start.
     written: Option<Arc<LBNodeStatus>>,
-    started_at: Duration,
+    started_at: Uptime,
     /// Since when the status differs from the written one.
-    changed_at: Option<Duration>,
+    changed_at: Option<Uptime>,
 }
 
 impl StatusWriteScheduler {
     /// Whether to write this status now.
-    pub fn start_if_due(&mut self, now: Duration, status: &Arc<LBNodeStatus>) -> bool {
+    pub fn start_if_due(&mut self, now: Uptime, status: &Arc<LBNodeStatus>) -> bool {
         let written = self.written.as_ref();
         let deadline = if written.is_some_and(|written| Arc::ptr_eq(written, status) || written == status) {
             (self.written, self.changed_at) = (Some(status.clone()), None);
@@ -51,7 +52,7 @@ impl StatusWriteScheduler {
         is_started
     }
 
-    pub fn record_result(&mut self, now: Duration, result: Result<(), ApiError>) {
+    pub fn record_result(&mut self, now: Uptime, result: Result<(), ApiError>) {
         let Err(error) = result else {
             if self.backoff.record_success() > 0 {
                 tracing::info!("LBNode written again");
@@ -68,7 +69,7 @@ impl StatusWriteScheduler {
         }
     }
 
-    pub const fn next_deadline(&self) -> Option<Duration> {
+    pub const fn next_deadline(&self) -> Option<Uptime> {
         self.timer.next_deadline()
     }
 }
@@ -234,7 +235,7 @@ mod tests {
     fn simulate_writes(end: u32, local: impl Fn(u32) -> u32, error_at: impl Fn(u32) -> Option<u16>) -> Vec<(u32, u32)> {
         let (mut writer, mut attempts) = (StatusWriteScheduler::default(), Vec::new());
         for millis in (0..end).step_by(10) {
-            let (now, local) = (Duration::from_millis(millis.into()), local(millis));
+            let (now, local) = (Uptime::from_millis(millis.into()), local(millis));
             if writer.start_if_due(
                 now,
                 &Arc::new(LBNodeStatus {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crds::Family;
 use crds::event::Reason;
+use decisions::Uptime;
 use futures::FutureExt;
 use lbnodeagent::agent::{Agent, AgentInput, AgentSettings, Effect, HostOperations, Job, JobResult, Now, PeerView};
 use lbnodeagent::dataplane::forwarding::ForwardingCheckResult;
@@ -74,7 +75,7 @@ impl Simulation {
             deadline: None,
             is_leaving: false,
             busy_loops: 0,
-            last_step_at: Duration::ZERO,
+            last_step_at: Uptime::ZERO,
             shutdown_steps: VecDeque::new(),
             is_ready: false,
             announced: AnnouncedVips::new(),
@@ -82,7 +83,7 @@ impl Simulation {
             inbound: InboundTraffic::default(),
             watches: VecDeque::new(),
         });
-        if self.options.scenario == Scenario::LateAllocator && self.now > Duration::ZERO {
+        if self.options.scenario == Scenario::LateAllocator && self.now > Uptime::ZERO {
             self.awaiting_adoption = Some(node);
         }
 
@@ -92,7 +93,7 @@ impl Simulation {
         self.spread_membership_within(node, 300 * MS);
 
         let mut objects = self.initial_watch_events(node);
-        objects.retain(|_| self.options.scenario != Scenario::RebootWithoutApi || self.now.is_zero());
+        objects.retain(|_| self.options.scenario != Scenario::RebootWithoutApi || self.now == Uptime::ZERO);
         let rules = JobResult::ProxyRules(Some(self.nodes[node].has_proxy_rules));
         let process = self.nodes[node].process.as_mut().unwrap();
         process.handle_input(self.now, AgentInput::JobDone(rules));
@@ -164,7 +165,7 @@ impl Simulation {
             return;
         }
 
-        let wait = sim_node.paused_until.saturating_sub(now);
+        let wait = sim_node.paused_until.saturating_duration_since(now);
         if !wait.is_zero() {
             let retry = SimEvent::Step(node, is_full_sync || matches!(event, SimEvent::Step(_, true)));
             return self.schedule(wait, retry);
@@ -185,7 +186,7 @@ impl Simulation {
         members.map(|member| (member.name.clone(), member)).collect()
     }
 
-    fn peer_view(&self, node: usize, started: Duration) -> PeerView {
+    fn peer_view(&self, node: usize, started: Uptime) -> PeerView {
         let sim_node = &self.nodes[node];
         let last_seen = sim_node.detector.last_seen();
         PeerView {
@@ -193,7 +194,7 @@ impl Simulation {
             peer_states: sim_node.detector.peer_states(),
             peer_penalties: sim_node.detector.peer_penalties(),
             last_seen: last_seen
-                .map(|(target, at)| (target, at.saturating_sub(started)))
+                .map(|(target, at)| (target, Uptime::ZERO + at.saturating_duration_since(started)))
                 .collect(),
             ..PeerView::default()
         }
@@ -251,7 +252,7 @@ impl Simulation {
             .as_ref()
             .unwrap()
             .next_deadline()
-            .map(|at| process.started + at);
+            .map(|at| process.started + at.since_start());
         // A step may leave work for the next one.
         let before = if process.last_step_at == now {
             process.busy_loops
@@ -266,7 +267,7 @@ impl Simulation {
         if process.deadline != deadline {
             process.deadline = deadline;
             if let Some(deadline) = deadline {
-                self.schedule(deadline.saturating_sub(now), SimEvent::DeadlineReached(node));
+                self.schedule(deadline.saturating_duration_since(now), SimEvent::DeadlineReached(node));
             }
         }
     }
@@ -365,7 +366,7 @@ impl Simulation {
         let spacing = SECOND.checked_div(self.topology().arp_burst_rate).unwrap_or_default();
         let turn = self.nodes[node].next_announcement_at.max(self.now);
         self.nodes[node].next_announcement_at = turn + spacing * u32::try_from(frames).unwrap();
-        turn.saturating_sub(self.now)
+        turn.saturating_duration_since(self.now)
     }
 
     fn count_stale_entries(&mut self, node: usize) {
@@ -465,7 +466,7 @@ impl Simulation {
 pub(crate) struct SimHost<'a> {
     sim: &'a mut Simulation,
     node: usize,
-    started: Duration,
+    started: Uptime,
     phase: u32,
     has_snapshot: bool,
     results: Vec<JobResult>,

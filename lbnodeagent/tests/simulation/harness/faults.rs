@@ -15,9 +15,9 @@ impl Simulation {
             Scenario::BusyNodes | Scenario::PacedBusyNodes => {
                 for _ in 0..count * 10 {
                     let node = self.rng.index_below(count);
-                    let at = self.rng.between(begin, end);
+                    let at = self.rng.time_between(begin, end);
                     let time = self.rng.between(MS, 400 * MS);
-                    self.schedule(at, SimEvent::Pause(node, time));
+                    self.schedule_at(at, SimEvent::Pause(node, time));
                 }
             }
             Scenario::RandomFailures => {
@@ -27,44 +27,44 @@ impl Simulation {
                 }
             }
             Scenario::RecreatedService => {
-                let at = self.rng.between(begin, end);
-                self.schedule(at, SimEvent::RecreateService);
+                let at = self.rng.time_between(begin, end);
+                self.schedule_at(at, SimEvent::RecreateService);
             }
             Scenario::GrowingService => {
                 for i in 0..BURST_VIPS {
-                    self.schedule(begin + 5 * MS * i.into(), SimEvent::AddVips);
+                    self.schedule_at(begin + 5 * MS * i.into(), SimEvent::AddVips);
                 }
-                self.schedule(end, SimEvent::AddVips);
+                self.schedule_at(end, SimEvent::AddVips);
             }
             Scenario::FirewalledNode => {
                 let node = self.rng.index_below(count);
-                let at = self.rng.between(begin, end);
-                self.schedule(at, SimEvent::BlockDetector(node, true));
+                let at = self.rng.time_between(begin, end);
+                self.schedule_at(at, SimEvent::BlockDetector(node, true));
             }
             Scenario::LateProxy => {
                 let node = self.rng.index_below(count);
-                let at = self.rng.between(begin, end);
+                let at = self.rng.time_between(begin, end);
                 let back = at + self.rng.between(SECOND, 5 * SECOND);
-                self.schedule(at, SimEvent::Crash(node));
-                self.schedule(back, SimEvent::Restart(node));
+                self.schedule_at(at, SimEvent::Crash(node));
+                self.schedule_at(back, SimEvent::Restart(node));
                 let wait = self.rng.between(4 * SECOND, 10 * SECOND);
-                self.schedule(back + wait, SimEvent::ProxyReady(node));
+                self.schedule_at(back + wait, SimEvent::ProxyReady(node));
             }
             Scenario::IllNodes(_) | Scenario::SharedIllness(_) | Scenario::RebootWithoutApi => self.schedule_illness(),
             Scenario::NoProxy => {}
             Scenario::Network(topology) => self.schedule_network_faults(topology),
             Scenario::SlowUpgrade => {
-                let mut at = self.rng.between(begin, end);
+                let mut at = self.rng.time_between(begin, end);
                 for node in 0..count {
-                    self.schedule(at, SimEvent::Stop(node));
-                    self.schedule(at + IMAGE_PULL_TIME, SimEvent::Restart(node));
+                    self.schedule_at(at, SimEvent::Stop(node));
+                    self.schedule_at(at + IMAGE_PULL_TIME, SimEvent::Restart(node));
                     at += IMAGE_PULL_TIME + 4 * SECOND;
                 }
             }
             Scenario::LateAllocator => {
-                self.schedule(begin, SimEvent::Stop(0));
-                self.schedule(begin + 2 * SECOND, SimEvent::Restart(0));
-                self.schedule(begin + ALLOCATOR_DOWNTIME, SimEvent::AllocatorAdopts);
+                self.schedule_at(begin, SimEvent::Stop(0));
+                self.schedule_at(begin + 2 * SECOND, SimEvent::Restart(0));
+                self.schedule_at(begin + ALLOCATOR_DOWNTIME, SimEvent::AllocatorAdopts);
             }
             Scenario::ChangingLabels => {
                 for _ in 0..8 {
@@ -74,29 +74,29 @@ impl Simulation {
                     } else {
                         SimEvent::ChangeAffinity
                     };
-                    let at = self.rng.between(begin, end);
-                    self.schedule(at, event);
+                    let at = self.rng.time_between(begin, end);
+                    self.schedule_at(at, event);
                 }
             }
             Scenario::MovingPods => {
                 for _ in 0..6 {
-                    let at = self.rng.between(begin, end);
-                    self.schedule(at, SimEvent::MovePods);
+                    let at = self.rng.time_between(begin, end);
+                    self.schedule_at(at, SimEvent::MovePods);
                 }
             }
             Scenario::PreferredNodeCrashes => {
                 for node in (0..self.options.nodes).step_by(TIERS.len()) {
-                    let at = self.rng.between(begin, end);
-                    self.schedule(at, SimEvent::Crash(node));
-                    self.schedule(at + 4 * SECOND, SimEvent::Restart(node));
+                    let at = self.rng.time_between(begin, end);
+                    self.schedule_at(at, SimEvent::Crash(node));
+                    self.schedule_at(at + 4 * SECOND, SimEvent::Restart(node));
                 }
             }
             Scenario::RollingUpgrade | Scenario::SelectorUpgrade | Scenario::SelectorRollback => {
                 let mut at = begin;
                 for node in 0..self.options.nodes {
-                    self.schedule(at, SimEvent::Stop(node));
+                    self.schedule_at(at, SimEvent::Stop(node));
                     let time = self.rng.between(1000 * MS, 3000 * MS);
-                    self.schedule(at + time, SimEvent::Restart(node));
+                    self.schedule_at(at + time, SimEvent::Restart(node));
                     // A DaemonSet goes on when the Pod is ready.
                     at += time + 4 * SECOND;
                 }
@@ -106,7 +106,7 @@ impl Simulation {
 
     fn schedule_random_failure(&mut self) {
         let node = self.rng.index_below(self.options.nodes);
-        let at = self.rng.between(FAULT_WINDOW.0, FAULT_WINDOW.1);
+        let at = self.rng.time_between(FAULT_WINDOW.0, FAULT_WINDOW.1);
         let time = self.rng.between(20 * MS, 3000 * MS);
 
         let (fault, recovery) = match self.rng.below(7) {
@@ -125,8 +125,8 @@ impl Simulation {
             _ => (SimEvent::Pause(node, time), SimEvent::Resume(node)),
         };
 
-        self.schedule(at, fault);
-        self.schedule(at + time, recovery);
+        self.schedule_at(at, fault);
+        self.schedule_at(at + time, recovery);
     }
 
     pub(crate) fn apply_fault(&mut self, event: SimEvent) {

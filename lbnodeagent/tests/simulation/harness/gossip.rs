@@ -69,7 +69,7 @@ impl Simulation {
 
         if self.is_paused(at) {
             // A paused node detects failures only when it runs again.
-            let wait = self.nodes[at].paused_until.saturating_sub(self.now);
+            let wait = self.nodes[at].paused_until.saturating_duration_since(self.now);
             let wait = wait + self.rng.between(500 * MS, 950 * MS);
             self.schedule(wait, SimEvent::MembershipUpdate { at, about });
             return;

@@ -19,32 +19,32 @@ impl Simulation {
     pub(crate) fn schedule_illness(&mut self) {
         let count = self.nodes.len();
         let first = self.rng.index_below(count);
-        let at = self.rng.between(FAULT_WINDOW.0, FAULT_WINDOW.1);
+        let at = self.rng.time_between(FAULT_WINDOW.0, FAULT_WINDOW.1);
         match self.options.scenario {
             Scenario::IllNodes(illness) => {
-                self.schedule(at, SimEvent::SetIllness(first, Some(illness)));
+                self.schedule_at(at, SimEvent::SetIllness(first, Some(illness)));
                 if count > 3 {
-                    self.schedule(
+                    self.schedule_at(
                         at + 5 * SECOND,
                         SimEvent::SetIllness((first + 1) % count, Some(illness)),
                     );
                 }
                 // Without the API server, no agent could start there.
                 if illness != Illness::ReceivesNothing {
-                    self.schedule(at + 16 * SECOND, SimEvent::Stop(first));
-                    self.schedule(at + 18 * SECOND, SimEvent::Restart(first));
+                    self.schedule_at(at + 16 * SECOND, SimEvent::Stop(first));
+                    self.schedule_at(at + 18 * SECOND, SimEvent::Restart(first));
                 }
             }
             Scenario::SharedIllness(illness) => {
                 let end = at + self.rng.between(SECOND, 8 * SECOND);
                 for node in 0..count {
-                    self.schedule(at, SimEvent::SetIllness(node, Some(illness)));
-                    self.schedule(end, SimEvent::SetIllness(node, None));
+                    self.schedule_at(at, SimEvent::SetIllness(node, Some(illness)));
+                    self.schedule_at(end, SimEvent::SetIllness(node, None));
                 }
             }
             _ => {
-                self.schedule(at, SimEvent::Crash(first));
-                self.schedule(at + 3 * SECOND, SimEvent::Restart(first));
+                self.schedule_at(at, SimEvent::Crash(first));
+                self.schedule_at(at + 3 * SECOND, SimEvent::Restart(first));
             }
         }
     }
@@ -117,7 +117,7 @@ impl Simulation {
                 FirewallVerdict::Open
             },
             // The firewall or a network policy drops 50 connections a second.
-            reached: u64::try_from(self.now.as_millis() / 20).unwrap(),
+            reached: u64::try_from(self.now.since_start().as_millis() / 20).unwrap(),
             passed: 0,
         };
         let to_reading = |query: &HostQuery| HostReading {

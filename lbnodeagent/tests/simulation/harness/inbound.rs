@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::Family;
+use decisions::Uptime;
 use lbnodeagent::agent::AgentInput;
 
 use super::event::SimEvent;
@@ -22,8 +23,8 @@ const RECENT_PROBE_WINDOW: Duration = Duration::from_secs(3);
 pub(crate) struct InboundTraffic {
     /// The unread announcements in the socket, with the last sender for each VIP.
     claims: BTreeMap<IpAddr, usize>,
-    next_read_at: Duration,
-    pub(crate) probed_at: BTreeMap<Family, Duration>,
+    next_read_at: Uptime,
+    pub(crate) probed_at: BTreeMap<Family, Uptime>,
     gossip_bytes: u64,
     had_gossip: bool,
 }
@@ -56,7 +57,11 @@ impl Simulation {
             process.inbound.claims.insert(vip, by);
 
             if is_first {
-                let wait = process.inbound.next_read_at.saturating_sub(self.now).max(2 * MS);
+                let wait = process
+                    .inbound
+                    .next_read_at
+                    .saturating_duration_since(self.now)
+                    .max(2 * MS);
                 self.schedule(wait, SimEvent::ReadClaims(to));
             }
         }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crds::Family;
 use crds::event::Reason;
+use decisions::Uptime;
 use lbnodeagent::agent::{Effect, Job};
 
 use super::node::{DUMMY_LINK, SimNode, agent_time};
@@ -114,13 +115,13 @@ impl Simulation {
 
             if self.nodes.iter().filter(|node| node.announces(vip)).count() > 1 {
                 let since = *self.overlap_since.entry(vip).or_insert(self.now);
-                self.longest_overlap = self.longest_overlap.max(self.now.saturating_sub(since));
+                self.longest_overlap = self.longest_overlap.max(self.now.saturating_duration_since(since));
             } else {
                 self.overlap_since.remove(&vip);
             }
 
             if let Some(since) = self.vacant_since.get(&vip) {
-                self.longest_vacancy = self.longest_vacancy.max(self.now.saturating_sub(*since));
+                self.longest_vacancy = self.longest_vacancy.max(self.now.saturating_duration_since(*since));
             }
             if is_outage && !(0..self.nodes.len()).any(|node| self.can_serve(node, vip)) {
                 self.vacant_since.entry(vip).or_insert(self.now);
@@ -133,9 +134,9 @@ impl Simulation {
                     self.trace(|| format!("outage of {vip} begins"));
                 }
                 let since = *self.unowned_since.entry(vip).or_insert(self.now);
-                self.longest_outage = self.longest_outage.max(self.now.saturating_sub(since));
+                self.longest_outage = self.longest_outage.max(self.now.saturating_duration_since(since));
             } else if let Some(since) = self.unowned_since.remove(&vip) {
-                let outage = self.now.saturating_sub(since);
+                let outage = self.now.saturating_duration_since(since);
                 self.longest_outage = self.longest_outage.max(outage);
                 self.trace(|| format!("outage of {vip} ends after {outage:.2?}"));
             }
@@ -150,7 +151,7 @@ impl Simulation {
             return false;
         };
 
-        let has_settled = |since: &Duration| *since + MAX_SETTLE_TIME <= self.now;
+        let has_settled = |since: &Uptime| *since + MAX_SETTLE_TIME <= self.now;
         let has_joined = node.meta.generation > 0 && !node.meta.is_starting;
         (has_joined || has_settled(&process.started))
             && node.regained_at.get(&family).is_none_or(has_settled)

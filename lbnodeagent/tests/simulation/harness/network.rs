@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::Family;
+use decisions::Uptime;
 use lbnodeagent::agent::AgentInput;
 use lbnodeagent::liveness::detector::{DETECTOR_PORT, IncomingProbe, OutgoingMessage};
 use lbnodeagent::liveness::members::HolderMessage;
@@ -154,7 +155,7 @@ impl Simulation {
             return;
         }
 
-        let wait = self.nodes[node].paused_until.saturating_sub(now);
+        let wait = self.nodes[node].paused_until.saturating_duration_since(now);
         if !wait.is_zero() {
             // After the packets that wait in the socket.
             self.schedule_poll(node, now + wait + MS / 100);
@@ -281,9 +282,9 @@ impl Simulation {
         self.count_frame(by, Family::of(ip), "kernel", is_burst);
     }
 
-    fn schedule_poll(&mut self, node: usize, at: Duration) {
+    fn schedule_poll(&mut self, node: usize, at: Uptime) {
         if self.nodes[node].poll_at.replace(at) != Some(at) {
-            self.schedule(at.saturating_sub(self.now), SimEvent::PollDetector(node));
+            self.schedule(at.saturating_duration_since(self.now), SimEvent::PollDetector(node));
         }
     }
 

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
-use std::time::Duration;
 
 use crds::Family;
+use decisions::Uptime;
 use ipnet::IpNet;
 use k8s_openapi::jiff::Timestamp;
 use lbnodeagent::agent::{Agent, AgentInput, Effect, Now};
@@ -46,7 +46,7 @@ pub(crate) struct SimNode {
     /// Families of which it has lost its addresses.
     pub(crate) lost_families: BTreeSet<Family>,
     /// When it last got each back.
-    pub(crate) regained_at: BTreeMap<Family, Duration>,
+    pub(crate) regained_at: BTreeMap<Family, Uptime>,
     /// By IPv4 only its gossip is reachable, by IPv6 only its kernel.
     pub(crate) is_firewalled: bool,
     /// Its agent exchanges no IP packets with other hosts.
@@ -57,9 +57,9 @@ pub(crate) struct SimNode {
     pub(crate) has_proxy_rules: bool,
     pub(crate) process: Option<AgentProcess>,
     /// Its agent does not run until then.
-    pub(crate) paused_until: Duration,
+    pub(crate) paused_until: Uptime,
     pub(crate) detector: FailureDetector,
-    pub(crate) poll_at: Option<Duration>,
+    pub(crate) poll_at: Option<Uptime>,
     /// The revision of the detector that the agent knows.
     pub(crate) published_revision: u64,
     /// Polls in a row that ended with work due.
@@ -76,11 +76,11 @@ pub(crate) struct SimNode {
     /// Live members according to this node's gossip, with their metadata.
     pub(crate) live_members: BTreeMap<usize, NodeMeta>,
     /// When its gossip last removed each peer.
-    pub(crate) departed_at: BTreeMap<usize, Duration>,
+    pub(crate) departed_at: BTreeMap<usize, Uptime>,
     /// Addresses in the kernel, apart from the node's own.
     pub(crate) vips: BTreeMap<(u32, IpAddr), KernelAddress>,
     pub(crate) has_dummy: bool,
-    pub(crate) next_announcement_at: Duration,
+    pub(crate) next_announcement_at: Uptime,
 }
 
 impl SimNode {
@@ -114,7 +114,7 @@ impl SimNode {
             is_up: true,
             has_proxy_rules: true,
             process: None,
-            paused_until: Duration::ZERO,
+            paused_until: Uptime::ZERO,
             detector: FailureDetector::default(),
             poll_at: None,
             published_revision: 0,
@@ -128,7 +128,7 @@ impl SimNode {
             departed_at: BTreeMap::new(),
             vips: BTreeMap::new(),
             has_dummy: false,
-            next_announcement_at: Duration::ZERO,
+            next_announcement_at: Uptime::ZERO,
         }
     }
 
@@ -210,12 +210,12 @@ impl SimNode {
 pub(crate) struct AgentProcess {
     /// `None` during a step.
     pub(crate) agent: Option<Agent>,
-    pub(crate) started: Duration,
-    pub(crate) deadline: Option<Duration>,
+    pub(crate) started: Uptime,
+    pub(crate) deadline: Option<Uptime>,
     pub(crate) is_leaving: bool,
     /// Steps in a row, at the same time, that ended with work due.
     pub(crate) busy_loops: u32,
-    pub(crate) last_step_at: Duration,
+    pub(crate) last_step_at: Uptime,
     /// The remaining steps of an agent that shuts down.
     pub(crate) shutdown_steps: VecDeque<ShutdownStep>,
     pub(crate) is_ready: bool,
@@ -227,7 +227,7 @@ pub(crate) struct AgentProcess {
 }
 
 impl AgentProcess {
-    pub(crate) fn handle_input(&mut self, now: Duration, input: AgentInput) {
+    pub(crate) fn handle_input(&mut self, now: Uptime, input: AgentInput) {
         self.agent
             .as_mut()
             .unwrap()
@@ -246,10 +246,10 @@ pub(crate) fn mac(node: usize) -> [u8; 6] {
 }
 
 /// The time as an agent that was `started` then sees it.
-pub(crate) fn agent_time(now: Duration, started: Duration) -> Now {
+pub(crate) fn agent_time(now: Uptime, started: Uptime) -> Now {
     Now {
-        uptime: now.saturating_sub(started),
-        wall_clock: Timestamp::UNIX_EPOCH + now,
+        uptime: Uptime::ZERO + (now - started),
+        wall_clock: Timestamp::UNIX_EPOCH + now.since_start(),
     }
 }
 

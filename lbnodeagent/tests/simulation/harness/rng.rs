@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use decisions::Uptime;
+
 /// `SplitMix64`: small, and the same everywhere.
 pub(crate) struct Rng(pub(crate) u64);
 
@@ -25,6 +27,10 @@ impl Rng {
     pub(crate) fn between(&mut self, min: Duration, max: Duration) -> Duration {
         let range = u64::try_from((max.saturating_sub(min)).as_micros()).unwrap();
         min + Duration::from_micros(self.below(range + 1))
+    }
+
+    pub(crate) fn time_between(&mut self, earliest: Uptime, latest: Uptime) -> Uptime {
+        earliest + self.between(Duration::ZERO, latest - earliest)
     }
 
     pub(crate) fn with_percent_chance(&mut self, chance: u64) -> bool {

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crds::Family;
+use decisions::Uptime;
 
 use super::scenario::{FAULT_WINDOW, Illness};
 use super::topology::{ROUTER, link_of};
@@ -31,36 +32,36 @@ const OUTAGE_TOLERANCE: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(crate) struct RuleMonitor {
     /// The frames of the last second, by node and family.
-    frames: BTreeMap<(usize, Family), VecDeque<(Duration, &'static str)>>,
+    frames: BTreeMap<(usize, Family), VecDeque<(Uptime, &'static str)>>,
     /// The most frames of a node in a second, without any exception.
     pub(crate) peak_frames: usize,
     /// The kinds of all frames since the end of `FAULT_WINDOW`.
     pub(crate) frame_kinds: BTreeSet<&'static str>,
-    all_frames: BTreeMap<(usize, Family), VecDeque<(Duration, &'static str)>>,
+    all_frames: BTreeMap<(usize, Family), VecDeque<(Uptime, &'static str)>>,
     /// The most kernel probes of a node in a second and family, including bursts.
     pub(crate) peak_kernel_probes: usize,
     /// The last time at which a VIP has moved, or may have.
-    pub(crate) moved_at: Duration,
+    pub(crate) moved_at: Uptime,
     /// The last alert about each node. Every other node then probes its kernel.
-    pub(crate) alerted_at: BTreeMap<usize, Duration>,
+    pub(crate) alerted_at: BTreeMap<usize, Uptime>,
     /// The last kernel probe of each node to each other one, and whether it was a part of a burst.
-    pub(crate) kernel_probes: BTreeMap<(usize, usize, Family), (Duration, bool)>,
+    pub(crate) kernel_probes: BTreeMap<(usize, usize, Family), (Uptime, bool)>,
     /// When a cut has last dropped a heartbeat for each node.
-    pub(crate) heartbeat_lost_at: BTreeMap<usize, Duration>,
+    pub(crate) heartbeat_lost_at: BTreeMap<usize, Uptime>,
     /// When nodes have heard claims from outside their gossip.
-    pub(crate) outside_claims: BTreeSet<(usize, Duration)>,
+    pub(crate) outside_claims: BTreeSet<(usize, Uptime)>,
     /// Pairs of nodes of which one still considers the other drained.
     missed_undrains: BTreeSet<(usize, usize)>,
     /// Pairs of nodes that may have missed each other's announcements on a link without heartbeats.
     missed_claims: BTreeSet<(usize, usize)>,
     /// By when two holders of a VIP must agree.
-    shared_until: BTreeMap<(IpAddr, usize, usize), Duration>,
+    shared_until: BTreeMap<(IpAddr, usize, usize), Uptime>,
     /// For how long each VIP has not served clients behind the router.
     downtime: BTreeMap<IpAddr, Duration>,
     unserved: Vec<IpAddr>,
     /// Nodes, each with a peer that it lost from the gossip while that peer's agent was still starting.
     pub(crate) unmet_peers: BTreeSet<(usize, usize)>,
-    checked_at: Duration,
+    checked_at: Uptime,
 }
 
 impl Simulation {
@@ -90,7 +91,7 @@ impl Simulation {
 
     pub(crate) fn is_late_reclaim(&self, node: usize) -> bool {
         let mut claims = self.rules.outside_claims.iter();
-        claims.any(|(by, at)| *by == node && LATE_RECLAIM.contains(&self.now.saturating_sub(*at)))
+        claims.any(|(by, at)| *by == node && LATE_RECLAIM.contains(&self.now.saturating_duration_since(*at)))
     }
 
     pub(crate) fn has_vip_moved(&self) -> bool {
@@ -173,7 +174,7 @@ impl Simulation {
 
         let elapsed = self
             .now
-            .saturating_sub(std::mem::replace(&mut self.rules.checked_at, self.now));
+            .saturating_duration_since(std::mem::replace(&mut self.rules.checked_at, self.now));
         for vip in &self.rules.unserved {
             *self.rules.downtime.entry(*vip).or_default() += elapsed;
         }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use decisions::Uptime;
+
 use super::topology::Topology;
 
 /// Values of the label `place`. All but the last are selected, and the first is preferred.
@@ -12,7 +14,7 @@ pub(crate) const AGENT_RESTART_GRACE: Duration = Duration::from_secs(30);
 /// Longer than a killed agent may be away.
 pub(crate) const IMAGE_PULL_TIME: Duration = Duration::from_mins(1);
 /// When faults begin. By its start, agents run and the VIPs have owners.
-pub(crate) const FAULT_WINDOW: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(6));
+pub(crate) const FAULT_WINDOW: (Uptime, Uptime) = (Uptime::from_secs(2), Uptime::from_secs(6));
 pub(crate) const BURST_VIPS: u8 = 40;
 /// A VIP that moves is on two nodes until the winner is known, and lingers after that.
 pub(crate) const MAX_OVERLAP: Duration = Duration::from_millis(1_500);

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use crds::Family;
+use decisions::Uptime;
 use ipnet::IpNet;
 
 use super::event::SimEvent;
@@ -18,7 +19,7 @@ pub(crate) const ROUTER: usize = usize::MAX;
 pub(crate) const ROUTED_VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 200, 0, 1));
 
 /// When a router reboots. The gateways of all subnets have answered by then, so none can have missed a first announcement.
-const REBOOT_AT: Duration = Duration::from_secs(9);
+const REBOOT_AT: Uptime = Uptime::from_secs(9);
 
 /// A link, and two hosts that do not reach each other there, the lower number first.
 pub(crate) type Cut = (usize, usize, usize);
@@ -45,7 +46,7 @@ pub(crate) struct Topology {
     /// Begins after [`FAULT_WINDOW`].
     pub(crate) router: RouterFault,
     /// Events, each with its time.
-    pub(crate) script: &'static [(Duration, SimEvent)],
+    pub(crate) script: &'static [(Uptime, SimEvent)],
 }
 
 impl Topology {
@@ -194,8 +195,8 @@ impl Simulation {
         for cut in cuts {
             let at = self
                 .rng
-                .between(FAULT_WINDOW.0 + SECOND, FAULT_WINDOW.0 + SECOND + 50 * MS);
-            self.schedule(at, SimEvent::SetCut(cut, true));
+                .time_between(FAULT_WINDOW.0 + SECOND, FAULT_WINDOW.0 + SECOND + 50 * MS);
+            self.schedule_at(at, SimEvent::SetCut(cut, true));
         }
 
         if let RouterFault::Reboot(time) = topology.router {
@@ -204,15 +205,15 @@ impl Simulation {
                 .filter(|cut| cut.2 == ROUTER)
             {
                 let delay = SECOND * u32::try_from(node % 3).unwrap();
-                self.schedule(REBOOT_AT + delay, SimEvent::SetCut((link, node, ROUTER), true));
-                self.schedule(
+                self.schedule_at(REBOOT_AT + delay, SimEvent::SetCut((link, node, ROUTER), true));
+                self.schedule_at(
                     REBOOT_AT + time + (4 * SECOND).saturating_sub(delay),
                     SimEvent::SetCut((link, node, ROUTER), false),
                 );
             }
         }
         for (at, event) in topology.script {
-            self.schedule(*at, *event);
+            self.schedule_at(*at, *event);
         }
     }
 

@@ -36,7 +36,7 @@ impl Simulation {
         let message = message();
         (self.now, &message).hash(&mut *self.trace.digest.borrow_mut());
         if self.trace.is_verbose {
-            println!("{:9.3} {message}", self.now.as_secs_f64());
+            println!("{:9.3} {message}", self.now.since_start().as_secs_f64());
         }
     }
 

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crds::Family;
+use decisions::Uptime;
 use decisions::placement::api_cache::WatchEvent;
 use lbnodeagent::agent::AgentInput;
 
@@ -23,7 +24,7 @@ pub(crate) enum ApiFault {
 }
 
 /// The events that an agent has not received yet, each with the time at which it is due.
-pub(crate) type WatchBacklog = VecDeque<(Duration, WatchEvent)>;
+pub(crate) type WatchBacklog = VecDeque<(Uptime, WatchEvent)>;
 
 impl Simulation {
     /// A node reaches the API server while it reaches any host in the nodes' network.

@@ -54,13 +54,13 @@ fn to_incoming_probe(message: &OutgoingMessage) -> Option<IncomingProbe> {
 struct FakeAgents(FailureDetector);
 
 impl FakeAgents {
-    fn receive(&mut self, now: Duration, message: &OutgoingMessage) {
+    fn receive(&mut self, now: Uptime, message: &OutgoingMessage) {
         if let Some(probe) = to_incoming_probe(message) {
             self.0.handle_probe(now, probe);
         }
     }
 
-    fn poll_answers(&mut self, now: Duration) -> Vec<(IpAddr, u64)> {
+    fn poll_answers(&mut self, now: Uptime) -> Vec<(IpAddr, u64)> {
         let answers = self.0.poll(now).into_iter().filter_map(|message| match message {
             OutgoingMessage::Answer { to, sequence, .. } => Some((to.ip(), sequence)),
             _ => None,
@@ -69,7 +69,7 @@ impl FakeAgents {
     }
 
     /// The earliest deadline of the agents and the detector.
-    fn next_deadline(&self, detector: &FailureDetector) -> Duration {
+    fn next_deadline(&self, detector: &FailureDetector) -> Uptime {
         detector
             .next_deadline()
             .into_iter()
@@ -83,7 +83,7 @@ impl FakeAgents {
 struct ContinuousFixture {
     detector: FailureDetector,
     agent: FakeAgents,
-    now: Duration,
+    now: Uptime,
     /// Delay of each poll behind its deadline.
     lag: Duration,
     agent_answers: bool,
@@ -92,8 +92,8 @@ struct ContinuousFixture {
     dropped_sender: Option<IpAddr>,
     /// How long messages wait in the detector's queue, and those that wait, each with its time of arrival.
     queue_delay: Duration,
-    queue: Vec<(Duration, OutgoingMessage)>,
-    sent: Vec<(Duration, OutgoingMessage)>,
+    queue: Vec<(Uptime, OutgoingMessage)>,
+    sent: Vec<(Uptime, OutgoingMessage)>,
     answers_received: Vec<u64>,
     /// Whether the detector receives as many probes as it sends.
     is_mutual: bool,
@@ -103,13 +103,13 @@ impl ContinuousFixture {
     fn new() -> Self {
         let mut detector = FailureDetector::default();
         detector.set_targets(
-            Duration::ZERO,
+            Uptime::ZERO,
             &continuous_targets([(owner_target(), Some(neighbor_probe()))]),
         );
         Self {
             detector,
             agent: FakeAgents::default(),
-            now: Duration::ZERO,
+            now: Uptime::ZERO,
             lag: Duration::ZERO,
             agent_answers: true,
             kernel_answers: true,
@@ -166,7 +166,7 @@ impl ContinuousFixture {
             }
             self.now = (self.agent.next_deadline(&self.detector) + self.lag).min(start + time);
         }
-        self.now.saturating_sub(start)
+        self.now.saturating_duration_since(start)
     }
 
     fn state(&self) -> PeerState {
@@ -284,7 +284,7 @@ fn other_packets_delay_the_timeout_by_a_second_at_most() {
     assert!(
         fixture.now > start + 900 * MS,
         "{:?}",
-        fixture.now.saturating_sub(start)
+        fixture.now.saturating_duration_since(start)
     );
 }
 
@@ -294,7 +294,7 @@ fn packet_after_the_last_probe_delays_the_timeout_until_new_probes_fail() {
     fixture.run(Duration::from_secs(5), None);
     fixture.disconnect();
     fixture.sent.clear();
-    let is_probe = |(_, message): &&(Duration, OutgoingMessage)| matches!(message, OutgoingMessage::KernelProbe { .. });
+    let is_probe = |(_, message): &&(Uptime, OutgoingMessage)| matches!(message, OutgoingMessage::KernelProbe { .. });
     while fixture.sent.iter().filter(is_probe).count() < 3 {
         fixture.run(MS, None);
     }
@@ -359,7 +359,7 @@ fn only_agent_answers_end_silence() {
     assert!(fixture.run(Duration::from_secs(1), Some(PeerState::Agent)) <= 300 * MS);
     fixture.run(Duration::from_secs(3), None);
 
-    let notice_times: Vec<Duration> = fixture
+    let notice_times: Vec<Uptime> = fixture
         .sent
         .iter()
         .filter(|(_, message)| {
@@ -373,7 +373,7 @@ fn only_agent_answers_end_silence() {
         })
         .map(|(at, _)| *at)
         .collect();
-    let time = notice_times.last().unwrap().saturating_sub(notice_times[0]);
+    let time = notice_times.last().unwrap().saturating_duration_since(notice_times[0]);
     assert!(
         time >= Duration::from_secs(1) && time <= TAKEOVER_NOTICE_PERIOD,
         "{time:?}"
@@ -540,7 +540,7 @@ fn replays_delay_detection_only_between_two_requests_and_by_a_second_at_most() {
             }
             fixture.run(10 * MS, None);
         }
-        detections.push(fixture.now.saturating_sub(start));
+        detections.push(fixture.now.saturating_duration_since(start));
     }
 
     detections.sort_unstable();
@@ -581,18 +581,18 @@ fn answer_rate_stays_within_budget() {
             };
             (target, None)
         });
-        detector.set_targets(Duration::ZERO, &continuous_targets(wanted));
+        detector.set_targets(Uptime::ZERO, &continuous_targets(wanted));
 
         let mut agents = FakeAgents::default();
-        let mut now = Duration::ZERO;
+        let mut now = Uptime::ZERO;
         let mut answers_received = 0_u32;
-        while now < Duration::from_mins(1) {
+        while now < Uptime::ZERO + Duration::from_mins(1) {
             for message in detector.poll(now) {
                 agents.receive(now, &message);
             }
             for (_, sequence) in agents.poll_answers(now) {
                 detector.handle_agent_answer(now, sequence, 0);
-                answers_received += u32::from(now >= Duration::from_secs(10));
+                answers_received += u32::from(now >= Uptime::from_secs(10));
             }
             now = agents.next_deadline(&detector).max(now + MS / 1000);
         }
@@ -608,11 +608,8 @@ fn answer_rate_stays_within_budget() {
 #[test]
 fn no_targets_means_no_wakeups() {
     let mut detector = FailureDetector::default();
-    detector.set_targets(Duration::ZERO, &ProbeAssignment::new());
-    assert_eq!(
-        (detector.poll(Duration::ZERO), detector.next_deadline()),
-        (vec![], None)
-    );
+    detector.set_targets(Uptime::ZERO, &ProbeAssignment::new());
+    assert_eq!((detector.poll(Uptime::ZERO), detector.next_deadline()), (vec![], None));
 }
 
 #[test]
@@ -627,18 +624,18 @@ fn families_fail_independently() {
         ..neighbor_probe()
     };
     detector.set_targets(
-        Duration::ZERO,
+        Uptime::ZERO,
         &continuous_targets([(owner_target(), Some(neighbor_probe())), (v6.clone(), Some(v6_probe))]),
     );
 
-    let (mut agents, mut now) = (FakeAgents::default(), Duration::ZERO);
-    while now < Duration::from_secs(2) {
+    let (mut agents, mut now) = (FakeAgents::default(), Uptime::ZERO);
+    while now < Uptime::from_secs(2) {
         for message in detector.poll(now) {
             agents.receive(now, &message);
         }
         for (address, sequence) in agents.poll_answers(now) {
             // IPv4 fails after a second.
-            if address.is_ipv6() || now < Duration::from_secs(1) {
+            if address.is_ipv6() || now < Uptime::from_secs(1) {
                 detector.handle_agent_answer(now, sequence, 0);
             }
         }
@@ -673,11 +670,11 @@ fn answer_budget_is_per_family() {
 
     let mut detector = FailureDetector::default();
     detector.set_targets(
-        Duration::ZERO,
+        Uptime::ZERO,
         &continuous_targets(targets_in(true).chain(targets_in(false))),
     );
     assert_eq!(detector.timing.interval, HEARTBEAT_INTERVAL);
-    detector.set_targets(Duration::ZERO, &continuous_targets(targets_in(true)));
+    detector.set_targets(Uptime::ZERO, &continuous_targets(targets_in(true)));
     assert_eq!(detector.timing.interval, HEARTBEAT_INTERVAL);
 }
 
@@ -685,10 +682,10 @@ fn answer_budget_is_per_family() {
 struct OnAlertFixture {
     detector: FailureDetector,
     agents: FakeAgents,
-    now: Duration,
+    now: Uptime,
     /// Whether the agent and the kernel answer at each address.
     answers: BTreeMap<IpAddr, (bool, bool)>,
-    sent: Vec<(Duration, OutgoingMessage)>,
+    sent: Vec<(Uptime, OutgoingMessage)>,
     /// `None` for a successor.
     alert_delay: Option<Duration>,
 }
@@ -711,7 +708,7 @@ impl OnAlertFixture {
         let mut fixture = Self {
             detector: FailureDetector::default(),
             agents: FakeAgents::default(),
-            now: Duration::ZERO,
+            now: Uptime::ZERO,
             answers: [OWNER_V4, OWNER_V6, CONTINUOUS_PEER]
                 .map(|address| (address, (true, true)))
                 .into(),
@@ -825,7 +822,7 @@ fn non_successor_delays_alert_check() {
         }
 
         let check_start = alerted_at + successor_after.or(alert_delay).unwrap_or_default();
-        fixture.run((check_start + ALERT_CHECK_TIMEOUT + MS).saturating_sub(fixture.now));
+        fixture.run((check_start + ALERT_CHECK_TIMEOUT + MS).saturating_duration_since(fixture.now));
         assert_eq!(
             fixture.state(OWNER_V4),
             PeerState::Silent,
@@ -843,7 +840,7 @@ fn non_successor_delays_alert_check() {
             Some(check_start),
             "{alert_delay:?} {successor_after:?}"
         );
-        let last_seen: BTreeMap<ProbeTarget, Duration> = fixture.detector.last_seen().collect();
+        let last_seen: BTreeMap<ProbeTarget, Uptime> = fixture.detector.last_seen().collect();
         assert_eq!(
             last_seen[&target_at(OWNER_V4)],
             alerted_at.saturating_sub(75 * MS),
@@ -917,7 +914,7 @@ fn alert_is_verified_by_own_probes() {
         let expected = lost
             .first()
             .filter(|_| !answers.1)
-            .map(|_| Duration::from_millis(1000 - 75));
+            .map(|_| Uptime::from_millis(1000 - 75));
         assert_eq!(silent, expected, "{name}");
     }
 }
@@ -1012,7 +1009,7 @@ fn switch_to_continuous_needs_fresh_answer() {
     assert_eq!(fixture.state(OWNER_V4), PeerState::Unknown);
     fixture.run(2 * MS);
     assert_eq!(fixture.state(OWNER_V4), PeerState::Silent);
-    let is_alert = |(_, message): &&(Duration, OutgoingMessage)| matches!(message, OutgoingMessage::Alert { .. });
+    let is_alert = |(_, message): &&(Uptime, OutgoingMessage)| matches!(message, OutgoingMessage::Alert { .. });
     assert_eq!(fixture.sent.iter().filter(is_alert).count(), 1, "the others hear of it");
 }
 
@@ -1028,7 +1025,7 @@ fn alerts_are_sent_before_and_at_timeout() {
         .sent
         .iter()
         .filter_map(|(at, message)| match message {
-            OutgoingMessage::Alert { silence, .. } => Some((at.saturating_sub(disconnected_at), *silence)),
+            OutgoingMessage::Alert { silence, .. } => Some((at.saturating_duration_since(disconnected_at), *silence)),
             _ => None,
         })
         .collect();
@@ -1080,14 +1077,14 @@ fn latency_causes_no_delay_or_idle_polls() {
         let delay = MS * delay / 10;
         let mut detector = FailureDetector::default();
         detector.set_targets(
-            Duration::ZERO,
+            Uptime::ZERO,
             &continuous_targets(addresses.map(|(address, _)| (target_at(address), None))),
         );
 
-        let disconnected_at = Duration::from_secs(2);
-        let (mut now, mut polls) = (Duration::ZERO, 0);
+        let disconnected_at = Uptime::from_secs(2);
+        let (mut now, mut polls) = (Uptime::ZERO, 0);
         let mut agents = FakeAgents::default();
-        let mut answers: BTreeSet<(Duration, u64)> = BTreeSet::new();
+        let mut answers: BTreeSet<(Uptime, u64)> = BTreeSet::new();
         let is_all_silent =
             |detector: &FailureDetector| detector.peer_states().values().all(|state| *state == PeerState::Silent);
 
@@ -1122,7 +1119,7 @@ fn latency_causes_no_delay_or_idle_polls() {
         }
 
         assert!(polls < 40, "answers after {delay:?}: {polls} polls");
-        let time = now.saturating_sub(disconnected_at);
+        let time = now.saturating_duration_since(disconnected_at);
         assert!(time < 115 * MS, "answers after {delay:?}: {time:?}");
     }
 }
