@@ -155,8 +155,11 @@ impl Controller {
     }
 
     pub fn state(&self, now: Now) -> AllocatorState {
-        let waiting = self.assigner.waiting_services().iter();
-        let waiting = waiting.filter_map(|key| self.services.get(key));
+        let waiting = self
+            .assigner
+            .waiting_services()
+            .iter()
+            .filter_map(|key| self.services.get(key));
         let history = &self.history.entries;
         let now = now.wall_clock;
         state_report::leader_state(&self.ctx, &self.groups, &self.group_status, waiting, history, now)

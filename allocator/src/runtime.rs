@@ -181,8 +181,10 @@ impl EffectRunner {
 
     /// Groups with the same source share one provider, and so its concurrency limit.
     fn set_provider(&mut self, group: String, source: Source) {
-        let mut providers = self.providers.values();
-        let shared = providers.find(|(other, _)| is_same_provider(other, &source));
+        let shared = self
+            .providers
+            .values()
+            .find(|(other, _)| is_same_provider(other, &source));
         let provider = shared.map(|(_, provider)| provider.clone());
         let provider = provider.or_else(|| IpamProvider::new(&source, &self.netbox, &self.rpc_metrics).map(Arc::new));
         if let Some(provider) = provider {

@@ -71,10 +71,12 @@ impl AllocatorCommand {
 
 /// Connects to all targets, and prints the failures at the end, since the kubelet keeps only the last lines.
 async fn probe_addresses(targets: &[SocketAddr]) -> anyhow::Result<()> {
-    let attempts = stream::iter(targets.iter().copied())
+    let failures: Vec<(SocketAddr, String)> = stream::iter(targets.iter().copied())
         .map(try_connect)
-        .buffer_unordered(MAX_CONCURRENT_CONNECTS);
-    let failures: Vec<(SocketAddr, String)> = attempts.filter_map(std::future::ready).collect().await;
+        .buffer_unordered(MAX_CONCURRENT_CONNECTS)
+        .filter_map(std::future::ready)
+        .collect()
+        .await;
 
     for (target, reason) in &failures {
         println!("{target} {reason}");
@@ -151,6 +153,10 @@ fn pending_reason(service: &Service) -> String {
 }
 
 fn first_port(service: &Service) -> u16 {
-    let mut ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
-    ports.find_map(|port| u16::try_from(port.port).ok()).unwrap_or(80)
+    service
+        .spec
+        .iter()
+        .flat_map(|spec| spec.ports.iter().flatten())
+        .find_map(|port| u16::try_from(port.port).ok())
+        .unwrap_or(80)
 }

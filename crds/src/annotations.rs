@@ -130,8 +130,11 @@ pub const LONGEST_WRITTEN: usize = 8 * 1024;
 
 /// Returns the key if the programs read it.
 pub fn known(key: &str) -> Option<&'static str> {
-    let keys = WRITTEN_BY_AUTHORS.into_iter().chain(WRITTEN_BY_US);
-    keys.chain([LAST_ADDRESSES]).find(|known| *known == key)
+    WRITTEN_BY_AUTHORS
+        .into_iter()
+        .chain(WRITTEN_BY_US)
+        .chain([LAST_ADDRESSES])
+        .find(|known| *known == key)
 }
 
 /// Labels in the value of [`NODE_AFFINITY`]. None if it is something else.
@@ -207,8 +210,9 @@ fn similar_foreign_keys(name: &str) -> impl Iterator<Item = (&'static str, &'sta
 }
 
 fn similar_key(name: &str) -> Option<&'static str> {
-    let mut keys = WRITTEN_BY_AUTHORS.into_iter();
-    keys.find(|key| is_similar_name(name, strip_purelb_prefix(key)))
+    WRITTEN_BY_AUTHORS
+        .into_iter()
+        .find(|key| is_similar_name(name, strip_purelb_prefix(key)))
 }
 
 fn resembles_purelb(prefix: &str) -> bool {
@@ -241,8 +245,9 @@ fn suggest_key_without_prefix(name: &str) -> Option<&'static str> {
     }
 
     // A key without a prefix could belong to anyone, so only an exact match counts.
-    let mut keys = WRITTEN_BY_AUTHORS.into_iter();
-    keys.find(|key| name == normalize_name(strip_purelb_prefix(key)))
+    WRITTEN_BY_AUTHORS
+        .into_iter()
+        .find(|key| name == normalize_name(strip_purelb_prefix(key)))
 }
 
 /// Compares two names. Up to two letters may be wrong, or one in a short name.
@@ -254,8 +259,10 @@ fn is_similar_name(name: &str, expected: &str) -> bool {
 
 /// Removes case and separators.
 pub fn normalize_name(text: &str) -> String {
-    let letters = text.chars().filter(char::is_ascii_alphanumeric);
-    letters.map(|letter| letter.to_ascii_lowercase()).collect()
+    text.chars()
+        .filter(char::is_ascii_alphanumeric)
+        .map(|letter| letter.to_ascii_lowercase())
+        .collect()
 }
 
 fn strip_purelb_prefix(key: &str) -> &str {

@@ -76,14 +76,14 @@ pub fn read(service: &Service) -> BTreeMap<IpAddr, Conflict> {
         return BTreeMap::new();
     };
     if let Some(owners) = Owners::read(service) {
-        let entries = owners.addresses.iter();
-        return entries
+        return owners
+            .addresses
+            .iter()
             .filter_map(|(ip, owner)| Some((*ip, Conflict::parse(&owner.node, owner.foreign_host.as_ref()?)?)))
             .collect();
     }
 
-    let entries = legacy_text::parse_conflicts(&reported.message);
-    entries
+    legacy_text::parse_conflicts(&reported.message)
         .filter_map(|(ip, node, mac)| Some((ip, Conflict::parse(node, mac)?)))
         .collect()
 }

@@ -219,8 +219,11 @@ impl LBNodeStatus {
 
     /// The valid entries of `api_address`. A node holds at most one of each family.
     pub fn api_addresses(&self) -> impl Iterator<Item = (IpAddr, &Held)> {
-        let entries = self.api_address.iter().flat_map(|held| &held.addresses).take(2);
-        entries.filter_map(|held| Some((held.ip.parse().ok()?, held)))
+        self.api_address
+            .iter()
+            .flat_map(|held| &held.addresses)
+            .take(2)
+            .filter_map(|held| Some((held.ip.parse().ok()?, held)))
     }
 }
 

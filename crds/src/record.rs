@@ -177,8 +177,10 @@ impl Announced {
     /// Nodes that announce addresses on an interface of their subnet, as a Service's status says.
     pub fn owners(service: &Service) -> BTreeMap<IpAddr, (String, String)> {
         if let Some(owners) = Owners::read(service) {
-            let entries = owners.addresses.into_iter();
-            let local = entries.filter_map(|(ip, owner)| Some((ip, (owner.node, owner.interface?))));
+            let local = owners
+                .addresses
+                .into_iter()
+                .filter_map(|(ip, owner)| Some((ip, (owner.node, owner.interface?))));
             return local.collect();
         }
 
@@ -294,8 +296,11 @@ impl Owners {
 
 /// FNV-1a of a condition's message.
 fn checksum(condition: &Condition) -> u32 {
-    let bytes = condition.message.bytes().map(u32::from);
-    bytes.fold(0x811c_9dc5, |hash, byte| (hash ^ byte).wrapping_mul(0x0100_0193))
+    condition
+        .message
+        .bytes()
+        .map(u32::from)
+        .fold(0x811c_9dc5, |hash, byte| (hash ^ byte).wrapping_mul(0x0100_0193))
 }
 
 /// Replaces the separator of entries, so that the text stays one entry.

@@ -56,8 +56,10 @@ pub enum SelectorError {
 pub fn read(field: &'static str, selector: &LabelSelector) -> Result<Selector, SelectorError> {
     let labels = selector.match_labels.iter().flatten();
     let requirements = selector.match_expressions.iter().flatten();
-    let names = labels.clone().map(|(name, _)| name);
-    let mut names = names.chain(requirements.clone().map(|requirement| &requirement.key));
+    let mut names = labels
+        .clone()
+        .map(|(name, _)| name)
+        .chain(requirements.clone().map(|requirement| &requirement.key));
     if let Some(name) = names.find(|name| !is_name(name)) {
         let name = name.clone();
         return Err(SelectorError::Name { field, name });

@@ -92,8 +92,12 @@ pub const RESERVED: &str = "ipam.purelb.io/";
 pub const MOST_RESERVED: usize = 16;
 
 fn finalizer_groups(service: &Service) -> impl Iterator<Item = &str> {
-    let finalizers = service.metadata.finalizers.iter().flatten();
-    finalizers.filter_map(|finalizer| finalizer.strip_prefix(RESERVED))
+    service
+        .metadata
+        .finalizers
+        .iter()
+        .flatten()
+        .filter_map(|finalizer| finalizer.strip_prefix(RESERVED))
 }
 
 /// Whether a user added finalizers with the allocator's prefix. All of them are ignored then.

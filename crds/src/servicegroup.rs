@@ -399,8 +399,9 @@ pub struct OldPrefix {
 impl Detected {
     /// The narrowest subnet that contains a pool.
     pub fn subnet_of(&self, pool: &Pool) -> Option<IpNet> {
-        let subnets = self.subnets.iter().filter_map(|net| net.parse().ok());
-        subnets
+        self.subnets
+            .iter()
+            .filter_map(|net| net.parse().ok())
             .filter(|net| pool.range.is_inside(*net))
             .max_by_key(IpNet::prefix_len)
     }
@@ -498,8 +499,7 @@ impl NodeRules {
     }
 
     fn from_spec(spec: &ServiceGroupSpec) -> Result<Self, SelectorError> {
-        let preferred = spec.preferred_nodes.iter().flatten();
-        let preferred = preferred.map(|entry| {
+        let preferred = spec.preferred_nodes.iter().flatten().map(|entry| {
             let selector = selector::read("preferredNodes", &entry.preference)?;
             Ok((entry.weight, selector))
         });
@@ -773,8 +773,9 @@ impl Group {
 
         pools.extend(placed);
         let old = detected.old_prefixes.iter().take(prefix::MOST_OLD);
-        let old = old.filter_map(|old| Some((prefix::parse(&old.prefix)?, old.until.is_some())));
-        self.following.old = old.collect();
+        self.following.old = old
+            .filter_map(|old| Some((prefix::parse(&old.prefix)?, old.until.is_some())))
+            .collect();
         self.following.prefix = Some(prefix);
     }
 

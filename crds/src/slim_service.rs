@@ -463,10 +463,8 @@ mod tests {
 
     #[test]
     fn external_ips_and_selector_are_bounded() {
-        let labels = |count: usize| -> serde_json::Map<_, _> {
-            let entries = (0..count).map(|n| (n.to_string(), json!("x")));
-            entries.collect()
-        };
+        let labels =
+            |count: usize| -> serde_json::Map<_, _> { (0..count).map(|n| (n.to_string(), json!("x"))).collect() };
 
         for (type_, policy, count, expected) in [
             ("LoadBalancer", "Local", MAX_SELECTOR_LABELS, Some(MAX_SELECTOR_LABELS)),
@@ -493,8 +491,9 @@ mod tests {
     #[test]
     fn load_balancer_labels_are_bounded() {
         let labels = |count: usize, length: usize| -> serde_json::Map<_, _> {
-            let entries = (0..count).map(|n| (format!("{n:05}"), json!("x".repeat(length))));
-            entries.collect()
+            (0..count)
+                .map(|n| (format!("{n:05}"), json!("x".repeat(length))))
+                .collect()
         };
 
         for (type_, labels, expected) in [

@@ -365,8 +365,10 @@ mod tests {
 
         for step in 0..60_000 {
             let now = Uptime::from_millis(10 * step);
-            let batch = waiting.iter().copied().take(40);
-            let started: Vec<u32> = batch
+            let started: Vec<u32> = waiting
+                .iter()
+                .copied()
+                .take(40)
                 .filter(|key| try_begin(&mut limiter, *key, now) == WriteReadiness::Ready)
                 .collect();
             assert!(started.len() <= MAX_CONCURRENT_WRITES);

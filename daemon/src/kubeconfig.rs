@@ -35,8 +35,10 @@ pub fn config_for_context(mut file: Kubeconfig, context: Option<&str>) -> Result
         context.user = None;
     }
 
-    let mut users = file.auth_infos.iter_mut();
-    let user = users.find(|entry| Some(&entry.name) == context.user.as_ref());
+    let user = file
+        .auth_infos
+        .iter_mut()
+        .find(|entry| Some(&entry.name) == context.user.as_ref());
     if let Some(user) = user.and_then(|entry| entry.auth_info.as_mut()) {
         normalize_user(user);
     }

@@ -123,8 +123,9 @@ mod tests {
             let (start, limit) = (number("continue"), number("limit"));
 
             let end = (start + limit).min(sizes.len());
-            let objects = sizes[start..end].iter().zip(start..);
-            let items: Vec<_> = objects
+            let items: Vec<_> = sizes[start..end]
+                .iter()
+                .zip(start..)
                 .map(|(size, i)| json!({"metadata": {"name": i.to_string()}, "data": {"a": "x".repeat(*size)}}))
                 .collect();
             let next = if end < sizes.len() {

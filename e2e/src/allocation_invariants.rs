@@ -25,8 +25,10 @@ pub fn check_allocations<'a>(
     for service in services.into_iter().filter(|service| is_load_balancer(service)) {
         let key = ServiceKey::of(service);
         let sharing_key = annotation(service, annotations::ALLOW_SHARED_IP).filter(|key| !key.is_empty());
-        let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
-        let ports: BTreeSet<_> = ports
+        let ports: BTreeSet<_> = service
+            .spec
+            .iter()
+            .flat_map(|spec| spec.ports.iter().flatten())
             .map(|port| (port.protocol.as_deref().unwrap_or("TCP"), port.port))
             .collect();
 

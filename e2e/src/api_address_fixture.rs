@@ -103,8 +103,10 @@ impl<'a> ApiAddressFixture<'a> {
 
     /// Starts `lbnodeagent api-address` on every node.
     pub fn start_programs(&mut self) -> Result<()> {
-        let mut nodes = self.lab.nodes().iter();
-        nodes.try_for_each(|node| self.start_program(&node.ns))
+        self.lab
+            .nodes()
+            .iter()
+            .try_for_each(|node| self.start_program(&node.ns))
     }
 
     fn start_program(&mut self, node: &str) -> Result<()> {
@@ -144,8 +146,11 @@ impl<'a> ApiAddressFixture<'a> {
     /// Starts keepalived anew on every node, with the highest priority on `preferred_node`. It advertises every second,
     /// which is its default, and releases the address after two failed checks of the API server.
     pub async fn restart_keepalived(&mut self, preferred_node: &str) -> Result<()> {
-        let keys = self.lab.nodes().iter();
-        let keys = keys.map(|node| (Contender::Keepalived, node.ns.clone()));
+        let keys = self
+            .lab
+            .nodes()
+            .iter()
+            .map(|node| (Contender::Keepalived, node.ns.clone()));
         for process in keys.filter_map(|key| self.programs.get(&key)) {
             process.stop().await?;
         }

@@ -255,8 +255,12 @@ impl FakeNetbox {
                 &ADDRESSES_PATH[1..]
             )
         };
-        let page = matches.into_iter().skip(offset).take(limit);
-        let results: Vec<Value> = page.map(|(index, entry)| self.to_json(index, entry)).collect();
+        let results: Vec<Value> = matches
+            .into_iter()
+            .skip(offset)
+            .take(limit)
+            .map(|(index, entry)| self.to_json(index, entry))
+            .collect();
 
         json_response(
             StatusCode::OK,

@@ -43,8 +43,10 @@ fn render(template: &str, object: &Value) -> Result<String> {
     let mut rest = template;
     while let Some((text, after)) = rest.split_once('{') {
         let (path, after) = after.split_once('}').context("a path without its end")?;
-        let results = object.query(&format!("${path}"))?.into_iter();
-        let results = results.map(|value| value.as_str().map_or_else(|| value.to_string(), str::to_owned));
+        let results = object
+            .query(&format!("${path}"))?
+            .into_iter()
+            .map(|value| value.as_str().map_or_else(|| value.to_string(), str::to_owned));
 
         output += text;
         output += &results.collect::<Vec<_>>().join(" ");

@@ -70,7 +70,8 @@ impl HttpSession {
 }
 
 fn header_value(response: &str, name: &str) -> String {
-    let mut lines = response.lines();
-    let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+    let value = response
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
     value.unwrap_or_default().trim().to_owned()
 }

@@ -102,11 +102,14 @@ impl ReferenceIpamProvider {
                 }
                 Want::Families(families) => {
                     let wanted = [(families.want_ipv4, Family::V4), (families.want_ipv6, Family::V6)];
-                    let wanted = wanted.into_iter().filter(|(is_wanted, _)| *is_wanted);
-                    let addresses = wanted.map(|(_, family)| {
-                        let found = choose_address(ranges, allocations, request, family);
-                        found.ok_or_else(|| Status::resource_exhausted(format!("all {family} addresses are in use")))
-                    });
+                    let addresses = wanted
+                        .into_iter()
+                        .filter(|(is_wanted, _)| *is_wanted)
+                        .map(|(_, family)| {
+                            let found = choose_address(ranges, allocations, request, family);
+                            found
+                                .ok_or_else(|| Status::resource_exhausted(format!("all {family} addresses are in use")))
+                        });
                     addresses.collect::<Result<Vec<_>, _>>()?
                 }
             };
@@ -143,9 +146,11 @@ fn choose_address(
         return Some(*ip);
     }
 
-    let ranges = ranges.iter().filter(|range| range.family() == family);
-    let mut candidates = ranges.flat_map(range_addresses);
-    candidates.find(|ip| !allocations.contains_key(ip))
+    ranges
+        .iter()
+        .filter(|range| range.family() == family)
+        .flat_map(range_addresses)
+        .find(|ip| !allocations.contains_key(ip))
 }
 
 fn range_addresses(range: &AddressRange) -> impl Iterator<Item = IpAddr> + use<> {
@@ -193,12 +198,19 @@ impl Ipam for ReferenceIpamProvider {
         let ledger = self.ledger.lock().unwrap_or_else(PoisonError::into_inner);
 
         let in_use = |family| {
-            let allocations = ledger.get(pool).into_iter().flat_map(BTreeMap::keys);
-            allocations.filter(|ip| Family::of(**ip) == family).count() as u64
+            ledger
+                .get(pool)
+                .into_iter()
+                .flat_map(BTreeMap::keys)
+                .filter(|ip| Family::of(**ip) == family)
+                .count() as u64
         };
         let size = |family| {
-            let ranges = ranges.iter().filter(|range| range.family() == family);
-            ranges.map(|range| range_addresses(range).count() as u64).sum()
+            ranges
+                .iter()
+                .filter(|range| range.family() == family)
+                .map(|range| range_addresses(range).count() as u64)
+                .sum()
         };
         Ok(Response::new(StatsResponse {
             in_use_v4: in_use(Family::V4),

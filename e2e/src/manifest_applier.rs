@@ -97,9 +97,11 @@ pub(crate) fn is_unchanged_json(object: &[u8]) -> Result<bool> {
 }
 
 fn is_unchanged(metadata: &ObjectMeta) -> bool {
-    let mut managers = metadata.managed_fields.iter().flatten();
-    let has_only_lab_manager =
-        managers.all(|entry| entry.subresource.is_some() || entry.manager.as_deref() == Some(FIELD_MANAGER));
+    let has_only_lab_manager = metadata
+        .managed_fields
+        .iter()
+        .flatten()
+        .all(|entry| entry.subresource.is_some() || entry.manager.as_deref() == Some(FIELD_MANAGER));
     has_only_lab_manager && metadata.generation == Some(1)
 }
 

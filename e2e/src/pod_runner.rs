@@ -318,8 +318,10 @@ async fn start_pod(lab: &Lab, pod: &Pod, slot: &PodNetworkSlot) -> Result<Proces
 
 /// The ports its containers name; 80 where they name none.
 fn container_ports(pod: &Pod) -> BTreeSet<u16> {
-    let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
-    let ports: BTreeSet<u16> = containers
+    let ports: BTreeSet<u16> = pod
+        .spec
+        .iter()
+        .flat_map(|spec| &spec.containers)
         .flat_map(|container| container.ports.iter().flatten())
         .filter_map(|port| u16::try_from(port.container_port).ok())
         .collect();
@@ -503,8 +505,9 @@ fn describe_origin(pod: &Pod) -> String {
 }
 
 fn is_ready(pod: &Pod) -> bool {
-    let conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions
+    pod.status
+        .iter()
+        .flat_map(|status| status.conditions.iter().flatten())
         .into_iter()
         .any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }

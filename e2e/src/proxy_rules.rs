@@ -26,8 +26,11 @@ impl Lab {
     pub async fn wait_for_proxies(&self, ip: IpAddr) -> Result<()> {
         wait_until(&format!("each kube-proxy serves {ip}"), SYNC_TIMEOUT, async || {
             let rules = self.read_proxy_rules().await?;
-            let lagging = rules.iter().filter(|(_, rules)| !has_external_rule(rules, ip));
-            let lagging: Vec<_> = lagging.map(|(node, _)| node).collect();
+            let lagging: Vec<_> = rules
+                .iter()
+                .filter(|(_, rules)| !has_external_rule(rules, ip))
+                .map(|(node, _)| node)
+                .collect();
             ensure!(lagging.is_empty() || lagging.len() == rules.len(), "{lagging:?} do not");
             Ok(())
         })

@@ -138,8 +138,11 @@ impl Lab {
             &format!("{name} has a Pod on {node}"),
             Duration::from_secs(20),
             async || {
-                let mut pods = self.daemon_set_pods(name).await?.into_iter();
-                pods.find(|pod| target_node(pod) == Some(node)).context("no such Pod")
+                self.daemon_set_pods(name)
+                    .await?
+                    .into_iter()
+                    .find(|pod| target_node(pod) == Some(node))
+                    .context("no such Pod")
             },
         )
         .await
@@ -194,8 +197,10 @@ impl Lab {
             _ => unshare_command(MOUNT_SCRIPT),
         };
         for mount in container.volume_mounts.iter().flatten() {
-            let mut volumes = spec.volumes.iter().flatten();
-            let volume = volumes
+            let volume = spec
+                .volumes
+                .iter()
+                .flatten()
                 .find(|volume| volume.name == mount.name)
                 .context("no such volume")?;
             if let Some(path) = self.prepare_volume(volume, node).await? {
@@ -269,8 +274,10 @@ impl Lab {
     }
 
     fn container_env(container: &Container, node: &LabNode) -> Result<Vec<(String, String)>> {
-        let variables = container.env.iter().flatten();
-        variables
+        container
+            .env
+            .iter()
+            .flatten()
             .map(|variable| Ok((variable.name.clone(), env_value(variable, node)?)))
             .collect()
     }
@@ -296,10 +303,10 @@ pub fn node_path(node: &LabNode, path: &str) -> String {
 fn target_node(pod: &Pod) -> Option<&str> {
     let affinity = pod.spec.as_ref()?.affinity.as_ref()?.node_affinity.as_ref()?;
     let required = affinity.required_during_scheduling_ignored_during_execution.as_ref()?;
-    let mut fields = required
+    let name = required
         .node_selector_terms
         .iter()
-        .flat_map(|term| term.match_fields.iter().flatten());
-    let name = fields.find(|field| field.key == "metadata.name")?;
+        .flat_map(|term| term.match_fields.iter().flatten())
+        .find(|field| field.key == "metadata.name")?;
     name.values.as_ref()?.first().map(String::as_str)
 }

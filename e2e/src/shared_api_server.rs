@@ -237,8 +237,8 @@ impl SharedApiServer {
 
         let added = current
             .keys()
-            .filter(|key| !self.baseline.contains_key(*key) && !kept_crds.contains(*key) && !is_self_managed(key));
-        let added = added.map(delete_request);
+            .filter(|key| !self.baseline.contains_key(*key) && !kept_crds.contains(*key) && !is_self_managed(key))
+            .map(delete_request);
 
         let changed = self.baseline.iter().filter(|(key, (_, revision))| {
             let is_same = current
@@ -289,8 +289,7 @@ fn range_request((first, end): (&str, &str), keys_only: bool) -> Value {
 }
 
 fn parse_entries(response: &Value) -> Result<BTreeMap<Vec<u8>, (Value, Value)>> {
-    let entries = response["kvs"].as_array().into_iter().flatten();
-    let entries = entries.map(|entry| {
+    let entries = response["kvs"].as_array().into_iter().flatten().map(|entry| {
         let ByteString(key) = serde_json::from_value(entry["key"].clone())?;
         Ok((key, (entry["value"].clone(), entry["mod_revision"].clone())))
     });

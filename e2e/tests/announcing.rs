@@ -56,8 +56,9 @@ fn with_services(test: impl AsyncFnOnce(&Lab, ProductProcesses) -> Result<()> + 
                         let rules = lab
                             .exec(&node.ns, ["nft", "list", "table", family, "kube-proxy"])
                             .await?;
-                        let mut chains = rules.split("chain service-");
-                        let service = chains.find(|chain| chain.contains("-web/local/tcp/http {"));
+                        let service = rules
+                            .split("chain service-")
+                            .find(|chain| chain.contains("-web/local/tcp/http {"));
                         let has_three_endpoints = service.is_some_and(|chain| chain.contains("random mod 3 "));
                         ensure!(has_three_endpoints, "{}, {family}: {service:?}", node.ns);
                     }

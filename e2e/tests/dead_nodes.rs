@@ -310,9 +310,9 @@ async fn wait_until_settled(lab: &Lab) -> Result<()> {
             for node in NODES {
                 let host = lab.node(node)?.ipv4;
                 let text = lab.http_get(node, &format!("http://{host}:7472/metrics")).await?.body;
-                let mut lines = text.lines();
                 ensure!(
-                    lines.any(|line| line.starts_with("purelb_election_member_count") && line.ends_with(" 3")),
+                    text.lines()
+                        .any(|line| line.starts_with("purelb_election_member_count") && line.ends_with(" 3")),
                     "{node}"
                 );
             }

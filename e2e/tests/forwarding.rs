@@ -213,8 +213,12 @@ async fn set_ready(lab: &Lab, node: &str, is_ready: bool) -> Result<()> {
     let expected = if is_ready { 3 } else { 2 };
     wait_until("all nodes know it", LONG_TIMEOUT, async || {
         let opened = OpenSessions::open(lab)?;
-        let sessions = opened.0.values().flatten();
-        let nodes: BTreeSet<&str> = sessions.map(|session| session.node.as_str()).collect();
+        let nodes: BTreeSet<&str> = opened
+            .0
+            .values()
+            .flatten()
+            .map(|session| session.node.as_str())
+            .collect();
         ensure!(
             nodes.len() == expected && nodes.contains(name.as_str()) == is_ready,
             "{nodes:?}"

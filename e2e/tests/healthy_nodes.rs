@@ -351,11 +351,13 @@ async fn stay_quiet(lab: &Lab) -> Result<()> {
 
 /// Sends requests to all addresses, from the link and from behind the router.
 async fn send_traffic(lab: &Lab) -> Result<()> {
-    let pairs = VIPS.iter().flat_map(|(vip, _)| [("client", *vip), ("outside", *vip)]);
-    let clients = pairs.map(async |(client, vip)| {
-        let result = send_requests(lab, client, vip).await;
-        result.with_context(|| format!("from {client} to {vip}"))
-    });
+    let clients = VIPS
+        .iter()
+        .flat_map(|(vip, _)| [("client", *vip), ("outside", *vip)])
+        .map(async |(client, vip)| {
+            let result = send_requests(lab, client, vip).await;
+            result.with_context(|| format!("from {client} to {vip}"))
+        });
     try_join_all(clients).await.map(drop)
 }
 

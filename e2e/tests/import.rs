@@ -422,8 +422,10 @@ async fn wait_for_imported_services(lab: &Lab) -> Result<()> {
         let via = if name == "routed" { "w11" } else { "client" };
         wait_until(&format!("{name} is ours, and answers"), LONG_TIMEOUT, async || {
             let service = web_service_json(lab, name).await?;
-            let conditions = service["status"]["conditions"].as_array().into_iter().flatten();
-            let is_granted = conditions
+            let is_granted = service["status"]["conditions"]
+                .as_array()
+                .into_iter()
+                .flatten()
                 .filter(|condition| condition["type"] == "purelb.io/Granted")
                 .any(|condition| condition["message"].as_str().is_some_and(|text| text.starts_with(ip)));
             ensure!(is_granted, "{service}");

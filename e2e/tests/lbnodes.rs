@@ -26,8 +26,12 @@ async fn lbnode_status(lab: &Lab, ns: &str) -> Result<LBNodeStatus> {
 }
 
 fn announced_ips(status: &LBNodeStatus) -> BTreeSet<&str> {
-    let addresses = status.announcing.iter().flat_map(|interface| &interface.addresses);
-    addresses.map(|held| held.ip.as_str()).collect()
+    status
+        .announcing
+        .iter()
+        .flat_map(|interface| &interface.addresses)
+        .map(|held| held.ip.as_str())
+        .collect()
 }
 
 async fn wait_for_status(
@@ -56,8 +60,9 @@ async fn count_lbnode_writes(lab: &Lab) -> Result<u32> {
         .filter(|line| line.starts_with("apiserver_request_total{"));
     let lbnode_applies =
         requests.filter(|line| line.contains("resource=\"lbnodes\"") && line.contains("verb=\"APPLY\""));
-    let counts = lbnode_applies.map(|line| Ok(line.rsplit(' ').next().context(line.to_owned())?.parse::<f64>()?));
-    let counts: Vec<f64> = counts.collect::<Result<_>>()?;
+    let counts: Vec<f64> = lbnode_applies
+        .map(|line| Ok(line.rsplit(' ').next().context(line.to_owned())?.parse::<f64>()?))
+        .collect::<Result<_>>()?;
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a small count")]
     Ok(counts.iter().sum::<f64>() as u32)
 }

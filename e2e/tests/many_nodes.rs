@@ -78,8 +78,11 @@ impl<'a> ManyNodesFixture<'a> {
                 .lab
                 .exec(&node.ns, ["ip", "-o", "-4", "address", "show", "dev", "eth0"])
                 .await?;
-            let words = output.split_whitespace().filter_map(|word| word.split_once('/'));
-            let vips = words.map(|(ip, _)| ip).filter(|ip| is_vip(ip));
+            let vips = output
+                .split_whitespace()
+                .filter_map(|word| word.split_once('/'))
+                .map(|(ip, _)| ip)
+                .filter(|ip| is_vip(ip));
             held.insert(node.ns.clone(), vips.map(ToOwned::to_owned).collect());
         }
         Ok(held)
@@ -93,8 +96,12 @@ impl<'a> ManyNodesFixture<'a> {
                 let Some((time, rest)) = line.strip_prefix('[').and_then(|line| line.split_once(']')) else {
                     continue;
                 };
-                let words = rest.split_whitespace().filter_map(|word| word.split_once('/'));
-                let Some((ip, _)) = words.into_iter().find(|(ip, _)| is_vip(ip)) else {
+                let Some((ip, _)) = rest
+                    .split_whitespace()
+                    .filter_map(|word| word.split_once('/'))
+                    .into_iter()
+                    .find(|(ip, _)| is_vip(ip))
+                else {
                     continue;
                 };
 
@@ -171,8 +178,14 @@ impl<'a> ManyNodesFixture<'a> {
 fn cpu_times() -> Result<(u64, u64)> {
     let stat = std::fs::read_to_string("/proc/stat")?;
     // user, nice, system, idle, iowait, … (proc_stat(5))
-    let times = stat.lines().next().context("no times")?.split_whitespace().skip(1);
-    let times: Vec<u64> = times.map(str::parse).collect::<Result<_, _>>()?;
+    let times: Vec<u64> = stat
+        .lines()
+        .next()
+        .context("no times")?
+        .split_whitespace()
+        .skip(1)
+        .map(str::parse)
+        .collect::<Result<_, _>>()?;
     Ok((times.iter().skip(3).take(2).sum(), times.iter().sum()))
 }
 

@@ -388,8 +388,8 @@ fn first_vip_won_by_w11(lab: &Lab, base: &str) -> Result<(IpAddr, String)> {
         let vip: IpAddr = format!("{base}{last}").parse()?;
         let order = decisions::placement::election::rank_nodes(names.iter().copied(), vip);
         let ns = |name: Option<&&str>| {
-            let mut nodes = lab.nodes().iter();
-            nodes
+            lab.nodes()
+                .iter()
                 .find(|node| Some(&node.name.as_str()) == name)
                 .map(|node| node.ns.clone())
         };

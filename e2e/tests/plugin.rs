@@ -74,8 +74,11 @@ async fn run_check(lab: &Lab) -> Result<(Vec<(String, String, String)>, i32)> {
     let output = lab.run_plugin(["check", "-o", "json"]).await?;
     let report: Value = serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))?;
     let text = |finding: &Value, field: &str| finding[field].as_str().unwrap_or_default().to_owned();
-    let findings = report["findings"].as_array().context("no findings")?.iter();
-    let findings = findings.map(|finding| (text(finding, "code"), text(finding, "object"), text(finding, "message")));
+    let findings = report["findings"]
+        .as_array()
+        .context("no findings")?
+        .iter()
+        .map(|finding| (text(finding, "code"), text(finding, "object"), text(finding, "message")));
     Ok((findings.collect(), exit_code(&output)?))
 }
 

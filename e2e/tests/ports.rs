@@ -59,8 +59,10 @@ fn scan_ports(ip: IpAddr, ports: &[u16]) -> Vec<u16> {
             .iter()
             .map(|port| scope.spawn(move || is_open(*port).then_some(*port)))
             .collect();
-        let found = probes.into_iter().filter_map(|probe| probe.join().ok().flatten());
-        found.collect::<Vec<u16>>()
+        probes
+            .into_iter()
+            .filter_map(|probe| probe.join().ok().flatten())
+            .collect::<Vec<u16>>()
     })
 }
 
@@ -100,8 +102,9 @@ fn query_udp(lab: &Lab, ns: &str, server: SocketAddr) -> Result<Option<String>> 
 async fn wait_for_more_drops(lab: &Lab, previous: u64) -> Result<u64> {
     wait_until("the metric counts dropped packets", WAIT_TIMEOUT, async || {
         let metrics = lab.curl("m", "http://10.31.188.1:7472/metrics").await?;
-        let mut lines = metrics.lines();
-        let value = lines.find_map(|line| line.strip_prefix("purelb_lbnodeagent_port_filter_dropped_packets_total "));
+        let value = metrics
+            .lines()
+            .find_map(|line| line.strip_prefix("purelb_lbnodeagent_port_filter_dropped_packets_total "));
         let count: u64 = value.context("no such metric")?.parse()?;
         ensure!(count > previous, "{count} packets, after {previous}");
         Ok(count)

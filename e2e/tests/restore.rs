@@ -68,8 +68,8 @@ fn backup_command() -> Result<String> {
 
 /// The manual's commands that read the backup files, in order.
 fn restore_commands() -> Vec<&'static str> {
-    let parts = PAGE.split(['`', '\n']).map(str::trim);
-    parts
+    PAGE.split(['`', '\n'])
+        .map(str::trim)
         .filter(|part| part.starts_with("kubectl ") && part.contains("s.json"))
         .collect()
 }

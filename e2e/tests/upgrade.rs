@@ -241,10 +241,11 @@ impl<'a> RolloutFixture<'a> {
 
         for (address, owner) in owners {
             let from = format!("reply from {address} [");
-            let macs = answers
+            let macs: BTreeSet<String> = answers
                 .lines()
-                .filter_map(|line| line.split_once(&from)?.1.split(']').next());
-            let macs: BTreeSet<String> = macs.map(str::to_lowercase).collect();
+                .filter_map(|line| line.split_once(&from)?.1.split(']').next())
+                .map(str::to_lowercase)
+                .collect();
             let expected = self.lab.node(owner)?.mac();
             ensure!(
                 macs == [expected.clone()].into(),

@@ -28,8 +28,9 @@ use crate::pools_and_ipam::check_pool;
 pub(crate) fn fuzz_annotations(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let mut lines = text.split('\n');
-    let keys = WRITTEN_BY_AUTHORS.iter().chain(&WRITTEN_BY_US);
-    let annotations: Map<String, Value> = keys
+    let annotations: Map<String, Value> = WRITTEN_BY_AUTHORS
+        .iter()
+        .chain(&WRITTEN_BY_US)
         .filter_map(|key| Some(((*key).to_owned(), lines.next().filter(|line| !line.is_empty())?.into())))
         .collect();
 
@@ -125,10 +126,14 @@ fn check_service_limits(service: &Service) {
 }
 
 fn is_within_limits(service: &Service) -> bool {
-    let mut annotations = service.metadata.annotations.iter().flatten();
     let spec = service.spec.as_ref();
     let selector = spec.and_then(|spec| spec.selector.as_ref());
-    annotations.all(|(_, value)| value.len() <= LONGEST && line(value) == value.as_str())
+    service
+        .metadata
+        .annotations
+        .iter()
+        .flatten()
+        .all(|(_, value)| value.len() <= LONGEST && line(value) == value.as_str())
         && selector.is_none_or(|selector| selector.len() <= 32)
         && spec.is_none_or(|spec| spec.load_balancer_ip.as_ref().is_none_or(|text| text.len() <= LONGEST))
         && service

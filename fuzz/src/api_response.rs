@@ -124,8 +124,8 @@ fn to_json_value(field: &str, input: &[u8]) -> Vec<u8> {
 
 fn has_infinite_number(json: &[u8]) -> bool {
     let text = String::from_utf8_lossy(json);
-    let mut words = text.split(|c: char| !c.is_ascii_digit() && !"+-.eE".contains(c));
-    words.any(|word| word.parse().is_ok_and(f64::is_infinite))
+    text.split(|c: char| !c.is_ascii_digit() && !"+-.eE".contains(c))
+        .any(|word| word.parse().is_ok_and(f64::is_infinite))
 }
 
 /// Lists an object between two others. Then it sends the object and a third one in a watch that stays open.
@@ -139,8 +139,9 @@ fn fake_api_server(object: &[u8], frame_len: usize) -> Client {
     let respond = move |request: http::Request<Body>| {
         let is_watch = request.uri().query().is_some_and(|query| query.contains("watch=true"));
         let body = Bytes::copy_from_slice(if is_watch { &events } else { &list });
-        let starts = (0..body.len()).step_by(frame_len);
-        let frames = starts.map(move |start| body.slice(start..body.len().min(start + frame_len)));
+        let frames = (0..body.len())
+            .step_by(frame_len)
+            .map(move |start| body.slice(start..body.len().min(start + frame_len)));
 
         let frames = stream::iter(frames).chain(stream::pending().take(is_watch.into()));
         let body = StreamBody::new(frames.map(|data| Ok::<_, Infallible>(Frame::data(data))));

@@ -96,8 +96,10 @@ pub(crate) fn fuzz_packet(bytes: &[u8]) {
     if let Some(decrypted) = decrypted {
         assert_eq!(decrypted, bytes);
         if let Ok(messages) = MessagesDecoder::<String, SocketAddr, _>::new(decrypted) {
-            let parsed = messages.iter().map_while(Result::ok);
-            let parsed = parsed.filter_map(|message| Message::<String, SocketAddr>::from_ref(message).ok());
+            let parsed = messages
+                .iter()
+                .map_while(Result::ok)
+                .filter_map(|message| Message::<String, SocketAddr>::from_ref(message).ok());
             assert!(parsed.count() <= 255);
         }
     }

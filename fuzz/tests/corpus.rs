@@ -6,8 +6,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 fn list_dir(directory: &Path) -> BTreeSet<PathBuf> {
-    let entries = fs::read_dir(directory).unwrap();
-    entries.map(|entry| entry.unwrap().path()).collect()
+    fs::read_dir(directory)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .collect()
 }
 
 /// One test, since memory is counted for the whole process.

@@ -172,14 +172,18 @@ impl ClusterSnapshot {
 
     pub(crate) fn failed_read_messages(&self) -> Vec<String> {
         let reads = self.failed_reads.iter().map(ToString::to_string);
-        let states = self.program_states.failures.iter();
-        let states = states.map(|(reason, pods)| format!("the state of {}: {reason}", join_first(pods, 3, ", ")));
+        let states = self
+            .program_states
+            .failures
+            .iter()
+            .map(|(reason, pods)| format!("the state of {}: {reason}", join_first(pods, 3, ", ")));
         reads.chain(states).collect()
     }
 
     pub(crate) fn find_service(&self, key: &ServiceKey) -> Option<&Service> {
-        let mut services = self.services.iter();
-        services.find(|service| has_name(*service, &key.namespace, &key.name))
+        self.services
+            .iter()
+            .find(|service| has_name(*service, &key.namespace, &key.name))
     }
 
     /// Whether an object is in the install namespace.
@@ -188,8 +192,9 @@ impl ClusterSnapshot {
     }
 
     pub(crate) fn component_pods(&self, component: &str) -> impl Iterator<Item = &Pod> {
-        let pods = self.pods.iter();
-        pods.filter(move |pod| component_label(pod) == Some(component))
+        self.pods
+            .iter()
+            .filter(move |pod| component_label(pod) == Some(component))
     }
 
     /// The Pod template of the allocator's Deployment.
@@ -223,11 +228,15 @@ impl ClusterSnapshot {
     /// An environment variable of the allocator, from its Deployment or one of its Pods.
     pub(crate) fn allocator_env(&self, name: &str) -> Option<&str> {
         let pod_specs = self.component_pods("allocator").filter_map(|pod| pod.spec.as_ref());
-        let specs = self.allocator_template().into_iter().chain(pod_specs);
-        let containers = specs.flat_map(|spec| &spec.containers);
-        let variables = containers.flat_map(|container| container.env.iter().flatten());
-        let mut values = variables.filter(|variable| variable.name == name);
-        values.find_map(|variable| variable.value.as_deref())
+        let variables = self
+            .allocator_template()
+            .into_iter()
+            .chain(pod_specs)
+            .flat_map(|spec| &spec.containers)
+            .flat_map(|container| container.env.iter().flatten());
+        variables
+            .filter(|variable| variable.name == name)
+            .find_map(|variable| variable.value.as_deref())
     }
 }
 
@@ -243,8 +252,9 @@ pub(crate) fn pod_node(pod: &Pod) -> Option<&str> {
 }
 
 pub(crate) fn filter_by_namespace<'a, K: Resource>(objects: &'a [K], namespace: &str) -> impl Iterator<Item = &'a K> {
-    let objects = objects.iter();
-    objects.filter(move |object| object.meta().namespace.as_deref() == Some(namespace))
+    objects
+        .iter()
+        .filter(move |object| object.meta().namespace.as_deref() == Some(namespace))
 }
 
 pub(crate) fn has_name(object: &impl Resource, namespace: &str, name: &str) -> bool {
@@ -258,8 +268,11 @@ pub(crate) fn parse_service_key(text: &str, namespace: &str) -> ServiceKey {
 }
 
 pub(crate) fn tcp_ports(service: &Service) -> impl Iterator<Item = u16> {
-    let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
-    let tcp = ports.filter(|port| port.protocol.as_deref().is_none_or(|protocol| protocol == "TCP"));
+    let tcp = service
+        .spec
+        .iter()
+        .flat_map(|spec| spec.ports.iter().flatten())
+        .filter(|port| port.protocol.as_deref().is_none_or(|protocol| protocol == "TCP"));
     tcp.filter_map(|port| u16::try_from(port.port).ok())
 }
 

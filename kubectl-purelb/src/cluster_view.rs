@@ -74,8 +74,10 @@ impl<'a> ClusterView<'a> {
         let classes: Classes = classes.and_then(|names| names.parse().ok()).unwrap_or_default();
         let classes = classes.with_default(is_default);
 
-        let groups = cluster.groups.iter();
-        let groups = groups.map(|group| (object_key(group), Arc::new(group.clone())));
+        let groups = cluster
+            .groups
+            .iter()
+            .map(|group| (object_key(group), Arc::new(group.clone())));
         // The plugin cannot check for Netbox's token, which is in a Secret of the allocator.
         let group_validity = validate_groups(&groups.collect(), &cluster.namespace, |_| None);
         let mut ledger = build_ledger(cluster, &group_validity);
@@ -104,14 +106,16 @@ impl<'a> ClusterView<'a> {
 
     /// The agents that report, by node name.
     pub(crate) fn reporting_agents(&self) -> impl Iterator<Item = (&str, &AgentView<'a>)> {
-        let agents = self.agents.iter().map(|(name, agent)| (name.as_str(), agent));
-        agents.filter(|(_, agent)| agent.liveness == AgentLiveness::Reporting)
+        self.agents
+            .iter()
+            .map(|(name, agent)| (name.as_str(), agent))
+            .filter(|(_, agent)| agent.liveness == AgentLiveness::Reporting)
     }
 
     /// The statuses of the agents that report.
     pub(crate) fn agent_reports(&self) -> impl Iterator<Item = (&str, &'a LBNodeStatus)> {
-        let agents = self.reporting_agents();
-        agents.filter_map(|(name, agent)| Some((name, agent.status?)))
+        self.reporting_agents()
+            .filter_map(|(name, agent)| Some((name, agent.status?)))
     }
 
     /// The agents that announce addresses, or would.
@@ -135,8 +139,9 @@ impl<'a> ClusterView<'a> {
 
     /// Whether a node could announce all of a pool on an interface of its own.
     pub(crate) fn is_pool_on_link(&self, pool: &Pool) -> bool {
-        let mut nets = self.active_agents().flat_map(|(_, agent)| agent.subnets());
-        nets.any(|(_, net)| pool.range.is_inside(net))
+        self.active_agents()
+            .flat_map(|(_, agent)| agent.subnets())
+            .any(|(_, net)| pool.range.is_inside(net))
     }
 
     /// Addresses that their group no longer contains, by group, each with its Service.
@@ -159,11 +164,12 @@ impl<'a> ClusterView<'a> {
 
     /// The valid ServiceGroups of the install namespace.
     pub fn valid_groups(&self) -> impl Iterator<Item = (&str, &Group)> {
-        let groups = self.group_validity.iter();
-        groups.filter_map(|((_, name), validity)| match validity {
-            GroupValidity::Valid(group) => Some((name.as_str(), group)),
-            _ => None,
-        })
+        self.group_validity
+            .iter()
+            .filter_map(|((_, name), validity)| match validity {
+                GroupValidity::Valid(group) => Some((name.as_str(), group)),
+                _ => None,
+            })
     }
 
     pub(crate) fn services_without_address(&self) -> impl Iterator<Item = (&ServiceKey, &ServiceView<'a>)> {
@@ -215,8 +221,13 @@ impl<'a> ClusterView<'a> {
         let subnets = self.agents.get(owner)?.numbered_subnets();
         let address = subnets.iter().find(|(_, net)| net.contains(&ip));
         let address = address.map(|(_, net)| net.addr().to_string());
-        let mut watches = self.cluster.program_states.agents.get(prober)?.watches.iter();
-        watches.find(|watch| watch.node == owner && address.as_ref().is_none_or(|address| watch.address == *address))
+        self.cluster
+            .program_states
+            .agents
+            .get(prober)?
+            .watches
+            .iter()
+            .find(|watch| watch.node == owner && address.as_ref().is_none_or(|address| watch.address == *address))
     }
 
     /// Seconds since `then`, by the API server's clock.
@@ -273,8 +284,11 @@ fn build_ledger(cluster: &ClusterSnapshot, groups: &BTreeMap<GroupKey, GroupVali
 /// Builds the cache that an agent would have.
 fn build_api_cache(cluster: &ClusterSnapshot) -> ApiCache {
     let mut cache = ApiCache::new("", &cluster.namespace);
-    let nodes = cluster.nodes.iter().filter_map(|node| serde_json::to_value(node).ok());
-    let nodes = nodes.filter_map(|node| serde_json::from_value(node).ok());
+    let nodes = cluster
+        .nodes
+        .iter()
+        .filter_map(|node| serde_json::to_value(node).ok())
+        .filter_map(|node| serde_json::from_value(node).ok());
     load_objects(&mut cache, nodes, WatchEvent::Node);
 
     let services = cluster.services.iter().cloned().map(crds::SlimService);

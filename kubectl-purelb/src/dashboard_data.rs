@@ -420,8 +420,9 @@ fn build_vip_rows(
 
     for row in &mut rows {
         if let (Some(ip), Some(owner)) = (row.address, &row.owner) {
-            let mut all = segments.iter();
-            row.segment = all.position(|segment| segment.contains(ip) && segment.nodes.binary_search(owner).is_ok());
+            row.segment = segments
+                .iter()
+                .position(|segment| segment.contains(ip) && segment.nodes.binary_search(owner).is_ok());
         }
         row.more_services = Some(truncate_list(&mut row.services, MAX_LISTED_NAMES)).filter(|more| *more > 0);
         row.state = truncate_text(std::mem::take(&mut row.state));

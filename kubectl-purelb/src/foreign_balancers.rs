@@ -84,10 +84,14 @@ pub(crate) async fn read_foreign_objects(client: &Client) -> ForeignObjects {
     );
 
     // PureLB's workloads have the same names as Bellwether's, so only their images identify them.
-    let allocators = allocators.into_iter().flatten();
-    let allocators = allocators.map(|it| ("Deployment", object_key(&it), it.spec.unwrap_or_default().template));
-    let agents = agents.into_iter().flatten();
-    let agents = agents.map(|it| ("DaemonSet", object_key(&it), it.spec.unwrap_or_default().template));
+    let allocators = allocators
+        .into_iter()
+        .flatten()
+        .map(|it| ("Deployment", object_key(&it), it.spec.unwrap_or_default().template));
+    let agents = agents
+        .into_iter()
+        .flatten()
+        .map(|it| ("DaemonSet", object_key(&it), it.spec.unwrap_or_default().template));
     let mut other_balancers: Vec<ForeignBalancer> = cilium.into_iter().collect();
     let mut purelb_speaker = None;
     for (kind, key, template) in allocators.chain(agents) {
@@ -180,12 +184,19 @@ pub fn identify_balancer<'a>(
 /// The load-balancer class that a Pod of `MetalLB` or kube-vip is configured to serve.
 pub fn configured_class(pod: &PodSpec) -> Option<&str> {
     let mut classes = pod.containers.iter().filter_map(|container| {
-        let args = container.command.iter().chain(&container.args).flatten();
-        let mut args = args.flat_map(|arg| arg.splitn(2, '='));
+        let mut args = container
+            .command
+            .iter()
+            .chain(&container.args)
+            .flatten()
+            .flat_map(|arg| arg.splitn(2, '='));
         let class_flag = args.find(|arg| arg.trim_start_matches('-') == "lb-class");
 
-        let mut variables = container.env.iter().flatten();
-        let class_variable = variables.find(|variable| variable.name == "lb_class_name");
+        let class_variable = container
+            .env
+            .iter()
+            .flatten()
+            .find(|variable| variable.name == "lb_class_name");
         let from_flag = class_flag.and_then(|_| args.next());
         from_flag.or_else(|| class_variable?.value.as_deref())
     });

@@ -65,8 +65,10 @@ pub struct ImportResult {
 impl ImportResult {
     /// The ServiceGroups and LBNodeAgents.
     pub(crate) fn objects(&self) -> impl Iterator<Item = Value> {
-        let groups = self.groups.iter().map(|group| json!(group));
-        groups.chain(self.agents.iter().map(|agent| json!(agent)))
+        self.groups
+            .iter()
+            .map(|group| json!(group))
+            .chain(self.agents.iter().map(|agent| json!(agent)))
     }
 }
 
@@ -84,8 +86,10 @@ pub fn import_files(files: &InputFiles, options: &ImportOptions) -> ImportResult
 
     // The overlays of a directory often repeat an object.
     let mut seen = BTreeSet::new();
-    let documents = files.documents.iter();
-    let distinct = documents.filter(|document| seen.insert(document.value.to_string()));
+    let distinct = files
+        .documents
+        .iter()
+        .filter(|document| seen.insert(document.value.to_string()));
     let objects: Vec<Value> = distinct.map(document_to_object).collect();
     convert_objects(&objects, true, draft, options)
 }
@@ -159,8 +163,11 @@ fn convert_objects(
     import.groups.append(&mut draft.changed_groups);
     report_schema_errors(&import, &mut draft);
 
-    let fields = input.objects.iter().zip(objects);
-    let services = fields.filter(|(field, _)| field.is_kind("", "Service"));
+    let services = input
+        .objects
+        .iter()
+        .zip(objects)
+        .filter(|(field, _)| field.is_kind("", "Service"));
     import.services = service_annotations::annotate_services(services, &mut draft, &existing, options);
     if input.is_from_files {
         unread_fields::report_other_objects(&input.objects, balancers, &mut draft);

@@ -144,11 +144,13 @@ pub fn parse_documents(text: &str) -> Result<Vec<Value>> {
         _ => parse_yaml(text)?,
     };
 
-    let documents = documents.into_iter().filter(|document| !document.is_null());
-    let objects = documents.flat_map(|mut document| match document.get_mut("items") {
-        Some(Value::Array(items)) => std::mem::take(items),
-        _ => vec![document],
-    });
+    let objects = documents
+        .into_iter()
+        .filter(|document| !document.is_null())
+        .flat_map(|mut document| match document.get_mut("items") {
+            Some(Value::Array(items)) => std::mem::take(items),
+            _ => vec![document],
+        });
     Ok(objects.collect())
 }
 

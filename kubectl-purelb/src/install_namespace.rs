@@ -13,8 +13,10 @@ pub(crate) const ALLOCATOR_BINDING: &str = "purelb:allocator";
 
 /// The namespace of the binding's ServiceAccount, or the default one.
 pub(crate) fn bound_namespace(binding: Option<&ClusterRoleBinding>) -> String {
-    let mut subjects = binding.iter().flat_map(|binding| binding.subjects.iter().flatten());
-    let namespace = subjects.find_map(|subject| subject.namespace.clone());
+    let namespace = binding
+        .iter()
+        .flat_map(|binding| binding.subjects.iter().flatten())
+        .find_map(|subject| subject.namespace.clone());
     namespace.unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned())
 }
 

@@ -96,8 +96,11 @@ impl LogMerger {
 
     /// Removes the lines that have waited long enough, and all older ones, in the order of time.
     pub(crate) fn pop_ready(&mut self, now: Uptime) -> Vec<String> {
-        let mut pending = self.pending.iter();
-        let Some((&(time, sequence), _)) = pending.rfind(|(_, (received, _))| *received + REORDER_DELAY <= now) else {
+        let Some((&(time, sequence), _)) = self
+            .pending
+            .iter()
+            .rfind(|(_, (received, _))| *received + REORDER_DELAY <= now)
+        else {
             return Vec::new();
         };
         let later = self.pending.split_off(&(time, sequence + 1));

@@ -70,8 +70,12 @@ impl CheckedManifests {
         if !violations.errors.is_empty() {
             self.findings.push(PLB501.finding(&title, violations.errors.join("; ")));
         }
-        let unchecked = violations.unchecked.into_iter();
-        self.findings.extend(unchecked.map(|rule| PLB502.finding(&title, rule)));
+        self.findings.extend(
+            violations
+                .unchecked
+                .into_iter()
+                .map(|rule| PLB502.finding(&title, rule)),
+        );
     }
 
     fn store_object(&mut self, kind: &str, object: Value) -> serde_json::Result<()> {

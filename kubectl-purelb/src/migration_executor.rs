@@ -285,13 +285,13 @@ async fn release_from_foreign(client: &Client, key: &ServiceKey, annotations: &V
         .filter_map(|field| Some(((*field).to_owned(), spec.get(field)?.clone())));
     let saved_spec = Value::Object(fields.collect());
 
-    let mut ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+    let has_node_ports = service
+        .spec
+        .iter()
+        .flat_map(|spec| spec.ports.iter().flatten())
+        .any(|port| port.node_port.is_some());
     // Keep node ports working.
-    let type_ = if ports.any(|port| port.node_port.is_some()) {
-        "NodePort"
-    } else {
-        "ClusterIP"
-    };
+    let type_ = if has_node_ports { "NodePort" } else { "ClusterIP" };
 
     let mut annotations = annotations.clone();
     if let Some(annotations) = annotations.as_object_mut() {
@@ -356,8 +356,9 @@ async fn wait_until_announced(
             let service = get_service(client, key).await?;
 
             let condition = record::condition(&service, ANNOUNCED);
-            let mut owners = Announced::owners(&service).into_values();
-            let is_taken_over = owners.all(|(node, _)| node != PLACEHOLDER_OWNER);
+            let is_taken_over = Announced::owners(&service)
+                .into_values()
+                .all(|(node, _)| node != PLACEHOLDER_OWNER);
             let condition = condition.filter(|condition| condition.status == "True" && is_taken_over);
             if let (Some(granted), Some(condition)) = (Granted::read(&service), condition) {
                 addresses.extend(granted.addresses.into_iter().map(|(ip, _)| ip));

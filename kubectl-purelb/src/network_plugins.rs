@@ -44,8 +44,11 @@ impl CalicoDetection {
     /// The families that the container `calico-node` detects. Variables that come from other objects are not read.
     pub fn from_daemonset(daemonset: &DaemonSet) -> Vec<Self> {
         let pod = daemonset.spec.as_ref().and_then(|spec| spec.template.spec.as_ref());
-        let mut containers = pod.into_iter().flat_map(|pod| &pod.containers);
-        let Some(container) = containers.find(|container| container.name == "calico-node") else {
+        let Some(container) = pod
+            .into_iter()
+            .flat_map(|pod| &pod.containers)
+            .find(|container| container.name == "calico-node")
+        else {
             return Vec::new();
         };
 
@@ -81,14 +84,15 @@ impl CalicoDetection {
 
 /// Whether a name matches one of a comma-separated list of regular expressions.
 fn matches_any_pattern(name: &str, patterns: &str) -> bool {
-    let mut patterns = patterns.split(',').map(str::trim);
-    patterns.any(|pattern| regex::Regex::new(pattern).is_ok_and(|pattern| pattern.is_match(name)))
+    patterns
+        .split(',')
+        .map(str::trim)
+        .any(|pattern| regex::Regex::new(pattern).is_ok_and(|pattern| pattern.is_match(name)))
 }
 
 /// Empty if the variable is not set. `None` if its value comes from another object.
 fn literal_variable<'a>(container: &'a Container, name: &str) -> Option<&'a str> {
-    let mut variables = container.env.iter().flatten();
-    match variables.rfind(|variable| variable.name == name) {
+    match container.env.iter().flatten().rfind(|variable| variable.name == name) {
         Some(variable) if variable.value_from.is_some() => None,
         Some(variable) => Some(variable.value.as_deref().unwrap_or_default()),
         None => Some(""),
@@ -98,12 +102,13 @@ fn literal_variable<'a>(container: &'a Container, name: &str) -> Option<&'a str>
 /// The families that Cilium masquerades with eBPF, each with the name of its `ConfigMap`.
 pub fn ebpf_masquerade(config: &ConfigMap) -> Vec<(Family, String)> {
     let value = |key: &str| config.data.as_ref()?.get(key).map(|value| value == "true");
-    let families = [(Family::V4, "ipv4", true), (Family::V6, "ipv6", false)].into_iter();
-    let masqueraded = families.filter(|(_, name, is_default)| {
-        value("enable-bpf-masquerade") == Some(true)
-            && value(&format!("enable-{name}")).unwrap_or(*is_default)
-            && value(&format!("enable-{name}-masquerade")) != Some(false)
-    });
+    let masqueraded = [(Family::V4, "ipv4", true), (Family::V6, "ipv6", false)]
+        .into_iter()
+        .filter(|(_, name, is_default)| {
+            value("enable-bpf-masquerade") == Some(true)
+                && value(&format!("enable-{name}")).unwrap_or(*is_default)
+                && value(&format!("enable-{name}-masquerade")) != Some(false)
+        });
     masqueraded.map(|(family, ..)| (family, object_key(config))).collect()
 }
 

@@ -25,8 +25,10 @@ impl PurelbAdditions {
         let title = format!("{kind} {}", object_key(object).trim_start_matches('/'));
         if EGRESS_KINDS.contains(&kind) {
             let entries = object.data.pointer("/status/addresses").and_then(Value::as_array);
-            let addresses = entries.into_iter().flatten();
-            let addresses = addresses.filter_map(|entry| Some(entry.get("address")?.as_str()?.to_owned()));
+            let addresses = entries
+                .into_iter()
+                .flatten()
+                .filter_map(|entry| Some(entry.get("address")?.as_str()?.to_owned()));
             return self.egresses.push((title, addresses.collect()));
         }
 

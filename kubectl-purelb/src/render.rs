@@ -182,8 +182,11 @@ pub fn shell_command(words: &[&str]) -> String {
 }
 
 fn quote_word(word: &str) -> String {
-    let mut chars = word.chars();
-    if !word.is_empty() && chars.all(|c| c.is_ascii_alphanumeric() || "-_./:=,@+".contains(c)) {
+    if !word.is_empty()
+        && word
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-_./:=,@+".contains(c))
+    {
         return word.to_owned();
     }
     format!("'{}'", word.replace('\'', "'\\''"))
@@ -324,8 +327,11 @@ pub(crate) fn format_count(count: u64) -> String {
 /// One line for each request that failed.
 pub(crate) fn failed_read_lines(failures: &[String], style: TextStyle) -> String {
     let symbol = style.paint(TextColor::Yellow, "?");
-    let lines = failures.iter().map(|failure| format!("{symbol} not asked: {failure}"));
-    lines.map(|line| terminal_line(&line)).collect()
+    failures
+        .iter()
+        .map(|failure| format!("{symbol} not asked: {failure}"))
+        .map(|line| terminal_line(&line))
+        .collect()
 }
 
 /// Stands for a missing value.

@@ -119,18 +119,16 @@ impl KindSchema {
         let (parent, _) = error.schema_path().as_str().rsplit_once('/').unwrap_or_default();
         let schema = self.schema.pointer(parent).unwrap_or(&Value::Null);
         match error.kind() {
-            Violation::AdditionalProperties { unexpected } => {
-                let fields = unexpected.iter();
-                fields
-                    .map(|key| {
-                        format!(
-                            "{UNKNOWN_FIELD} {}{}",
-                            field_path(error, Some(key)),
-                            suggestion(schema, key)
-                        )
-                    })
-                    .collect()
-            }
+            Violation::AdditionalProperties { unexpected } => unexpected
+                .iter()
+                .map(|key| {
+                    format!(
+                        "{UNKNOWN_FIELD} {}{}",
+                        field_path(error, Some(key)),
+                        suggestion(schema, key)
+                    )
+                })
+                .collect(),
             Violation::Required { property } => vec![format!("{} is missing", field_path(error, property.as_str()))],
             Violation::PropertyNames { error: name } => {
                 let path = field_path(error, name.instance().as_str());
@@ -185,10 +183,11 @@ pub(crate) fn is_misspelling(written: &str, name: &str) -> bool {
 
 fn without_nulls(value: &Value) -> Value {
     match value {
-        Value::Object(fields) => {
-            let fields = fields.iter().filter(|(_, value)| !value.is_null());
-            fields.map(|(key, value)| (key.clone(), without_nulls(value))).collect()
-        }
+        Value::Object(fields) => fields
+            .iter()
+            .filter(|(_, value)| !value.is_null())
+            .map(|(key, value)| (key.clone(), without_nulls(value)))
+            .collect(),
         Value::Array(items) => items.iter().map(without_nulls).collect(),
         other => other.clone(),
     }
@@ -245,8 +244,13 @@ fn requirement(error: &ValidationError<'_>, schema: &Value) -> String {
     match error.kind() {
         Violation::Type { .. } => format!("be {}", type_description(schema)),
         Violation::Enum { options } => {
-            let words = options.as_array().into_iter().flatten().filter_map(Value::as_str);
-            let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
+            let words: Vec<&str> = options
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter_map(Value::as_str)
+                .filter(|word| !word.is_empty())
+                .collect();
             format!("be one of {}", words.join(", "))
         }
         Violation::Pattern { pattern } => format!("match {pattern}"),

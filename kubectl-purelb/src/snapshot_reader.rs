@@ -200,8 +200,10 @@ fn split_parse_faults<K: Resource<DynamicType = ()>>(
 /// The networks of cluster IPs by the names of their objects.
 async fn read_service_cidrs(client: &Client) -> BTreeMap<String, Vec<IpNet>> {
     let found = list_newest_version(client, "networking.k8s.io", &["v1", "v1beta1"], "ServiceCIDR", "").await;
-    let objects = found.iter().flat_map(|(_, objects)| objects);
-    let networks = objects.map(|object| (object.name_any(), from_service_cidr(object)));
+    let networks = found
+        .iter()
+        .flat_map(|(_, objects)| objects)
+        .map(|object| (object.name_any(), from_service_cidr(object)));
     networks.collect()
 }
 

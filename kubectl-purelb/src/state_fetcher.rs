@@ -35,9 +35,13 @@ fn is_running_program(pod: &Pod) -> bool {
 }
 
 fn env_value<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
-    let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
-    let mut variables = containers.flat_map(|container| container.env.iter().flatten());
-    variables.find(|variable| variable.name == name)?.value.as_deref()
+    pod.spec
+        .iter()
+        .flat_map(|spec| &spec.containers)
+        .flat_map(|container| container.env.iter().flatten())
+        .find(|variable| variable.name == name)?
+        .value
+        .as_deref()
 }
 
 /// Fetches the state of all running programs.
@@ -131,8 +135,10 @@ fn describe_failure(status: http::StatusCode, body: &[u8], namespace: &str) -> S
 /// Containers of the programs' Pods, and of the routing daemons beside them.
 pub(crate) fn pod_containers(pods: &[Pod]) -> impl Iterator<Item = (&Pod, &Container)> {
     pods.iter().flat_map(|pod| {
-        let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
-        containers.map(move |container| (pod, container))
+        pod.spec
+            .iter()
+            .flat_map(|spec| &spec.containers)
+            .map(move |container| (pod, container))
     })
 }
 

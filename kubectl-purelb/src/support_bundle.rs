@@ -176,8 +176,12 @@ pub async fn collect_logs(client: &Client, pods: &[Pod]) -> Vec<BundleFile> {
             continue;
         }
         reads.push(read_log(client, pod, &container.name, false));
-        let statuses = pod.status.iter().flat_map(|status| &status.container_statuses);
-        let mut statuses = statuses.flatten().filter(|status| status.name == container.name);
+        let mut statuses = pod
+            .status
+            .iter()
+            .flat_map(|status| &status.container_statuses)
+            .flatten()
+            .filter(|status| status.name == container.name);
         if statuses.any(|status| status.restart_count > 0) {
             reads.push(read_log(client, pod, &container.name, true));
         }

@@ -68,8 +68,11 @@ struct TextPopup {
 
 /// Whether a row's name, Services, group or nodes contain `filter`, which is in lower case.
 fn matches_filter(vip: &VipRow, filter: &str) -> bool {
-    let texts = [&vip.group, &vip.owner, &vip.standby].into_iter().flatten();
-    let mut texts = texts.chain(&vip.services).map(|text| text.to_lowercase());
+    let mut texts = [&vip.group, &vip.owner, &vip.standby]
+        .into_iter()
+        .flatten()
+        .chain(&vip.services)
+        .map(|text| text.to_lowercase());
     filter.is_empty() || vip.name().contains(filter) || texts.any(|text| text.contains(filter))
 }
 
@@ -93,8 +96,11 @@ impl TopScreen {
 
     fn filtered_rows(&self) -> Vec<&VipRow> {
         let filter = self.filter.to_lowercase();
-        let rows = self.data.iter().flat_map(|data| &data.vips);
-        rows.filter(|vip| matches_filter(vip, &filter)).collect()
+        self.data
+            .iter()
+            .flat_map(|data| &data.vips)
+            .filter(|vip| matches_filter(vip, &filter))
+            .collect()
     }
 
     /// The index of the selected row; 0 if that row is gone.

@@ -170,8 +170,11 @@ fn build_probe_job<'a>(
     source: ProbeOrigin,
 ) -> Result<Job> {
     let pod_specs = view.cluster.pods.iter().filter_map(|pod| pod.spec.as_ref());
-    let specs = view.cluster.allocator_template().into_iter().chain(pod_specs);
-    let (allocator_spec, container) = specs
+    let (allocator_spec, container) = view
+        .cluster
+        .allocator_template()
+        .into_iter()
+        .chain(pod_specs)
         .flat_map(|spec| spec.containers.iter().map(move |container| (spec, container)))
         .find(|(_, container)| container.name == "allocator")
         .context("the allocator's image is unknown: neither its Deployment nor its Pods can be read")?;
@@ -234,8 +237,10 @@ async fn wait_for_result(pods: &Api<Parsed<Pod>>, job: &str) -> Result<(String, 
 
             let waiting = state.and_then(|state| state.waiting.as_ref());
             let reason = waiting.and_then(|waiting| waiting.message.as_deref().or(waiting.reason.as_deref()));
-            let conditions = status.iter().flat_map(|status| status.conditions.iter().flatten());
-            let mut unmet = conditions.filter(|condition| condition.status == "False");
+            let mut unmet = status
+                .iter()
+                .flat_map(|status| status.conditions.iter().flatten())
+                .filter(|condition| condition.status == "False");
             let reason = reason.or_else(|| unmet.find_map(|condition| condition.message.as_deref()));
             reason.unwrap_or("its Pod runs still").clone_into(&mut wait_reason);
         }
@@ -249,8 +254,9 @@ async fn wait_for_result(pods: &Api<Parsed<Pod>>, job: &str) -> Result<(String, 
 
 /// Parses the targets that did not answer from the output of the allocator's `connect`. The first line may be cut off.
 fn parse_failures(message: &str) -> Vec<(SocketAddr, String)> {
-    let lines = message.lines().filter_map(|line| line.split_once(' '));
-    lines
+    message
+        .lines()
+        .filter_map(|line| line.split_once(' '))
         .filter_map(|(target, reason)| Some((target.parse().ok()?, reason.to_owned())))
         .collect()
 }

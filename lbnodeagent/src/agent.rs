@@ -669,8 +669,11 @@ impl Agent {
         self.reporter.record_local_addresses(ctx, &self.vips, kernel);
         let duplicates = self.vips.conflicts.refresh_duplicates(ctx);
 
-        let members = peer_view.live_members.keys().map(String::as_str);
-        let members = members.filter(|member| *member == ctx.node_name() || !self.peers.gossip_rx.is_silent());
+        let members = peer_view
+            .live_members
+            .keys()
+            .map(String::as_str)
+            .filter(|member| *member == ctx.node_name() || !self.peers.gossip_rx.is_silent());
         let proxy = self.participation.service_proxy(ctx, kernel);
         let input = StatusInput {
             node: ctx.node_name(),
@@ -690,8 +693,9 @@ impl Agent {
             reply_routing_problem: self.replies.problem(ctx, self.vips.announcements.local_vips(), proxy),
             watch_problem: ctx.interrupted_watches.problem(),
             answers_arp_for_all: config.is_some_and(|config| {
-                let mut offered = plan::subnets_by_interface(kernel, config).into_keys();
-                offered.any(|interface| peer_view.arp_flux_interfaces.contains(&interface))
+                plan::subnets_by_interface(kernel, config)
+                    .into_keys()
+                    .any(|interface| peer_view.arp_flux_interfaces.contains(&interface))
             }),
             config,
             kernel,

@@ -250,8 +250,11 @@ fn arp_flux_interfaces() -> BTreeSet<String> {
         return BTreeSet::new();
     }
 
-    let interfaces = std::fs::read_dir(conf).into_iter().flatten().flatten();
-    let names = interfaces.filter_map(|interface| interface.file_name().into_string().ok());
+    let names = std::fs::read_dir(conf)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|interface| interface.file_name().into_string().ok());
     names.filter(|name| answers_any_address(name)).collect()
 }
 

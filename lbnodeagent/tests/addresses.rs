@@ -44,8 +44,8 @@ fn adopt_none(_: &KernelAddress) -> bool {
 
 /// Addresses of eth0 in the kernel's order, without link-local ones.
 fn eth0_addresses() -> Vec<String> {
-    let infos = ip_addresses("eth0").into_iter();
-    infos
+    ip_addresses("eth0")
+        .into_iter()
         .filter(|info| info["scope"] == "global")
         .map(|info| info["local"].as_str().unwrap().to_owned())
         .collect()

@@ -32,9 +32,11 @@ fn list_ruleset() -> String {
     // How long an element has left is different each time.
     let text = run_command("nft", "list ruleset");
     let mut is_time = false;
-    let words = text.split_whitespace();
-    let words = words.filter(|word| !std::mem::replace(&mut is_time, *word == "expires"));
-    words.filter(|word| *word != "expires").collect::<Vec<_>>().join(" ")
+    text.split_whitespace()
+        .filter(|word| !std::mem::replace(&mut is_time, *word == "expires"))
+        .filter(|word| *word != "expires")
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 fn address(text: &str) -> IpAddr {

@@ -228,8 +228,11 @@ fn kernel_is_probed_from_own_address_and_only_replies_count() {
 
         let requests = capture.frames(far.index, |frame| frame[12..14] == [8, 6] && frame[21] == 1);
         let forms = [own_ip, [0; 4]].map(|sender| arp_request(own_mac, sender.into(), peer_ip.into(), Some(mac)));
-        let mut pairs = requests.iter().zip(forms.iter().cycle());
-        let forms_alternate = !requests.is_empty() && pairs.all(|(frame, form)| frame == form);
+        let forms_alternate = !requests.is_empty()
+            && requests
+                .iter()
+                .zip(forms.iter().cycle())
+                .all(|(frame, form)| frame == form);
         assert_eq!((forms_alternate, states.borrow()[&target]), (true, PeerState::Unheard));
     });
 }

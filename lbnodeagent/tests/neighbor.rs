@@ -172,8 +172,10 @@ fn listener_ignores_frames_for_other_hosts() {
                 announcer.try_send(eth0.index, &frame).unwrap();
 
                 // A frame is delivered when it is sent.
-                let claims = listener.read_claims(usize::MAX);
-                let claims: Vec<_> = claims.filter(|(link, ..)| *link == far0.index).collect();
+                let claims: Vec<_> = listener
+                    .read_claims(usize::MAX)
+                    .filter(|(link, ..)| *link == far0.index)
+                    .collect();
                 let expected = is_received.then_some((far0.index, vip, mac));
                 assert_eq!(claims, Vec::from_iter(expected), "{vip} to {to:?}");
             }

@@ -155,8 +155,10 @@ fn mentioned_paths_exist() {
 
 /// Source files of a program.
 fn source_files(directory: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
-    let (directories, files): (Vec<_>, Vec<_>) = entries.partition(|path| path.is_dir());
+    let (directories, files): (Vec<_>, Vec<_>) = fs::read_dir(directory)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .partition(|path| path.is_dir());
     files
         .into_iter()
         .chain(directories.iter().flat_map(|path| source_files(path)))

@@ -146,9 +146,10 @@ fn short_tiers_need_no_slow_tools_and_name_the_rest() {
 
 /// The commands of these targets that run tests with cargo.
 fn cargo_test_runs(targets: &str) -> Vec<String> {
-    let commands = make_dry_run(targets).into_iter();
-    let runs = commands.filter(|command| command.contains("cargo test") && !command.contains("--no-run"));
-    runs.collect()
+    make_dry_run(targets)
+        .into_iter()
+        .filter(|command| command.contains("cargo test") && !command.contains("--no-run"))
+        .collect()
 }
 
 /// The values of all occurrences of an option in a command.
@@ -257,8 +258,10 @@ fn ignored_tests(file: &str) -> Vec<String> {
 
     let source = fs::read_to_string(repo_root().join(file)).unwrap();
     let pattern = regex::Regex::new(r"(?ms)^ *#\[ignore.*?fn (\w+)").unwrap();
-    let names = pattern.captures_iter(&source);
-    names.map(|name| format!("{prefix}{}", &name[1])).collect()
+    pattern
+        .captures_iter(&source)
+        .map(|name| format!("{prefix}{}", &name[1]))
+        .collect()
 }
 
 #[test]
@@ -266,8 +269,10 @@ fn every_ignored_test_has_a_target() {
     let read = |file| fs::read_to_string(repo_root().join(file)).unwrap();
     let commands = read("Makefile") + &read("images/test-release");
     let arguments = commands.lines().filter_map(|line| line.split_once(" --ignored "));
-    let words = arguments.flat_map(|(_, arguments)| arguments.split(' '));
-    let filters: Vec<&str> = words.filter(|word| word.contains(['_', ':'])).collect();
+    let filters: Vec<&str> = arguments
+        .flat_map(|(_, arguments)| arguments.split(' '))
+        .filter(|word| word.contains(['_', ':']))
+        .collect();
 
     // `make simulation` runs all ignored tests of its program, and labs of the harness run their `child_lab` tests.
     let git = ["grep", "-l", "^ *#.ignore", "--", "*.rs", ":!*/simulation/*"];

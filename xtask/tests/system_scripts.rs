@@ -293,16 +293,18 @@ fn fetch(tools: &FakeTools, script: &str, kubernetes: &str) -> (bool, String, St
 /// The directories of the cache, each with its files.
 fn cached_files(tools: &FakeTools) -> Vec<(String, Vec<String>)> {
     let list = |directory: &Path| {
-        let names = fs::read_dir(directory).unwrap();
-        let names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-        let mut names: Vec<_> = names.filter(|name| !name.starts_with('.')).collect();
+        let mut names: Vec<_> = fs::read_dir(directory)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+            .filter(|name| !name.starts_with('.'))
+            .collect();
         names.sort();
         names
     };
 
     let cache = tools.directory.join("cache");
-    let directories = list(&cache).into_iter();
-    directories
+    list(&cache)
+        .into_iter()
         .map(|name| (name.clone(), list(&cache.join(name))))
         .collect()
 }

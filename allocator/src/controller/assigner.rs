@@ -262,8 +262,11 @@ impl StatusPatchBuilder<'_> {
         }
 
         // A group whose provider gave a pinned address was not ignored.
-        let mut groups = grant.groups.iter().filter_map(|name| ctx.ledger.group(name));
-        let is_external = groups.any(Group::is_elsewhere);
+        let is_external = grant
+            .groups
+            .iter()
+            .filter_map(|name| ctx.ledger.group(name))
+            .any(Group::is_elsewhere);
         for notice in &request.events {
             if !(is_external && notice.reason == Reason::ConfigurationWarning) {
                 events.emit_once(ctx, service, notice.clone());
@@ -279,8 +282,9 @@ impl StatusPatchBuilder<'_> {
 
     /// Reports contested addresses. `replacements` are the addresses that the Service has from now on.
     fn report_contested(&mut self, assignment: &AssignmentResult<'_>, replacements: &[IpAddr]) {
-        let contested = assignment.contested.iter();
-        let conflicts: Vec<_> = contested
+        let conflicts: Vec<_> = assignment
+            .contested
+            .iter()
             .map(|(ip, conflict)| notices::address_conflict(*ip, &conflict.refusal, replacements))
             .collect();
         self.events.emit_each_once(self.ctx, self.service, &conflicts);
@@ -308,8 +312,9 @@ impl StatusPatchBuilder<'_> {
     fn apply_refusal(&mut self, refusal: &Refusal, retained: Vec<IpAddr>) -> Option<Value> {
         let condition = AllocatedCondition::refused(refusal);
         if !condition.is_set_on(self.service) {
-            let mut groups = request::named_groups(self.service).into_iter();
-            let group = groups.find(|name| self.ctx.ledger.group(name).is_some());
+            let group = request::named_groups(self.service)
+                .into_iter()
+                .find(|name| self.ctx.ledger.group(name).is_some());
             self.ctx.metrics.record_rejection(refusal, group.as_deref());
         }
         self.set_failed_condition(&condition, notices::allocation_failed(self.service, refusal), retained)

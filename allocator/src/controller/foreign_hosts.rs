@@ -112,8 +112,10 @@ impl ForeignHostTracker {
 
     /// Lists the unresolved conflicts of a group, for its status.
     pub(super) fn group_warning(&self, group: &str) -> Option<String> {
-        let conflicts = self.unresolved_in(group);
-        let hosts: BTreeSet<String> = conflicts.map(|host| format!("{} has {}", host.mac, host.ip)).collect();
+        let hosts: BTreeSet<String> = self
+            .unresolved_in(group)
+            .map(|host| format!("{} has {}", host.mac, host.ip))
+            .collect();
         let hosts: Vec<String> = hosts.into_iter().take(message_parts::MAX_LISTED + 1).collect();
         (!hosts.is_empty()).then(|| events::foreign_hosts_message(&message_parts::join_limited(&hosts, ", ")))
     }

@@ -42,8 +42,9 @@ impl GroupCatalog {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&GroupKey, &ServiceGroup, &GroupValidity)> {
-        let groups = self.validity.iter();
-        groups.filter_map(|(key, validity)| Some((key, self.store.get(key)?.as_ref(), validity)))
+        self.validity
+            .iter()
+            .filter_map(|(key, validity)| Some((key, self.store.get(key)?.as_ref(), validity)))
     }
 
     pub(super) fn valid_groups(&self) -> impl Iterator<Item = (&str, &Group)> {
@@ -143,8 +144,9 @@ fn strip_out_of_scope(group: &mut ServiceGroup) {
 
 /// Why groups assign nothing, by name. A group of the install namespace takes precedence over its namesakes.
 fn rejection_reasons(groups: &ValidityByGroup) -> BTreeMap<String, String> {
-    let groups = groups.iter().chain(in_scope(groups));
     groups
+        .iter()
+        .chain(in_scope(groups))
         .filter_map(|((namespace, name), validity)| Some((name.to_string(), validity.problem(namespace)?)))
         .collect()
 }

@@ -207,6 +207,10 @@ fn changed_message<'a>(old: Option<&ServiceGroupStatus>, new: &'a ServiceGroupSt
 }
 
 fn condition_message<'a>(status: Option<&'a ServiceGroupStatus>, type_: &str) -> Option<&'a str> {
-    let mut conditions = status?.conditions.iter().flatten();
-    Some(&conditions.find(|condition| condition.type_ == type_)?.message)
+    let condition = status?
+        .conditions
+        .iter()
+        .flatten()
+        .find(|condition| condition.type_ == type_)?;
+    Some(&condition.message)
 }

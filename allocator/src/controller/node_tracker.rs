@@ -127,9 +127,8 @@ impl NodeTracker {
     /// How much longer the agents of a new installation may take to report; `None` if none is awaited.
     pub(super) fn wait_for_first_reports(&self, ctx: &Context) -> Option<Duration> {
         let remaining = self.agents_due_at.saturating_duration_since(ctx.now.uptime);
-        let mut nodes = self.labels.keys();
         let is_awaited = !remaining.is_zero()
-            && (!self.presence.has_reports() || nodes.any(|node| !self.presence.has_report_of(node)));
+            && (!self.presence.has_reports() || self.labels.keys().any(|node| !self.presence.has_report_of(node)));
         is_awaited.then_some(remaining)
     }
 

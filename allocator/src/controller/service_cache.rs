@@ -65,8 +65,11 @@ impl ServiceCache {
     }
 
     pub(super) fn keys(&self) -> impl Iterator<Item = ServiceKey> {
-        let keys = self.store.objects().keys().cloned();
-        keys.map(|(namespace, name)| ServiceKey::new(namespace, name))
+        self.store
+            .objects()
+            .keys()
+            .cloned()
+            .map(|(namespace, name)| ServiceKey::new(namespace, name))
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = KeyedService> {

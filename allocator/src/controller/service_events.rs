@@ -200,12 +200,15 @@ impl ServiceEventEmitter {
     /// The emitted events whose cause persists.
     fn ongoing_events(&self, service: &KeyedService) -> impl Iterator<Item = &Notice> {
         let is_waiting = condition_false_since(service, record::ALLOCATED).is_some();
-        let emitted = self.emitted.get(&service.key).into_iter().flatten();
-        emitted.filter(move |notice| match notice.reason {
-            Reason::AllocationFailed | Reason::StatusOverwritten => is_waiting,
-            Reason::NotAnnounced | Reason::NotWritten | Reason::PodsOutOfReach => true,
-            _ => false,
-        })
+        self.emitted
+            .get(&service.key)
+            .into_iter()
+            .flatten()
+            .filter(move |notice| match notice.reason {
+                Reason::AllocationFailed | Reason::StatusOverwritten => is_waiting,
+                Reason::NotAnnounced | Reason::NotWritten | Reason::PodsOutOfReach => true,
+                _ => false,
+            })
     }
 
     /// Sets the timer that repeats ongoing events, or cancels it if there are none.

@@ -77,8 +77,10 @@ impl ServiceFaultCounter {
         ctx.metrics.unannounced.set_counts(unannounced);
 
         let api_addresses = presence.api_address_holders();
-        let external_ips = self.external_ips.values();
-        let on_api_address = external_ips.filter(|ips| ips.iter().any(|ip| api_addresses.contains_key(ip)));
+        let on_api_address = self
+            .external_ips
+            .values()
+            .filter(|ips| ips.iter().any(|ip| api_addresses.contains_key(ip)));
         let refusals = self.faults.values().filter_map(|faults| faults.refusal);
         let reasons = refusals
             .chain(self.is_write_rejected.keys().map(|_| "NotWritten"))

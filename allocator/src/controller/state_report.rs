@@ -40,13 +40,17 @@ pub(super) fn leader_state(
     let groups = groups.validity_by_group().iter();
     let groups =
         groups.map(|(key, validity)| group_state(&ctx.ledger, key, validity, statuses.writes.last_written(key)));
-    let hosts = ctx.ledger.foreign_hosts().by_address().iter();
-    let hosts = hosts.map(|(ip, host)| ForeignHost {
-        ip: ip.to_string(),
-        mac: host.mac.to_string(),
-        node: host.node.clone(),
-        until: Some(Time(host.until)),
-    });
+    let hosts = ctx
+        .ledger
+        .foreign_hosts()
+        .by_address()
+        .iter()
+        .map(|(ip, host)| ForeignHost {
+            ip: ip.to_string(),
+            mac: host.mac.to_string(),
+            node: host.node.clone(),
+            until: Some(Time(host.until)),
+        });
     let assignments = history.latest_assignments().take(MOST_PAST);
 
     AllocatorState {
@@ -80,8 +84,10 @@ fn group_state(
         GroupValidity::Valid(_) => ledger.usage(name, family),
         _ => PoolUsage::default(),
     });
-    let conditions = status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let conditions = conditions.filter(|condition| condition.type_ != READY);
+    let conditions = status
+        .iter()
+        .flat_map(|status| status.conditions.iter().flatten())
+        .filter(|condition| condition.type_ != READY);
 
     Group {
         namespace: namespace.to_string(),

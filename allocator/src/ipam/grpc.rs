@@ -245,6 +245,9 @@ fn conflicting_addresses(query: &IpamQuery, addresses: &[String]) -> Vec<IpAddr>
     if matches!(query.requested, RequestedAddresses::Explicit(_)) {
         return Vec::new();
     }
-    let addresses = addresses.iter().filter_map(|text| text.parse().ok());
-    addresses.filter(|ip| query.avoid.contains(ip)).collect()
+    addresses
+        .iter()
+        .filter_map(|text| text.parse().ok())
+        .filter(|ip| query.avoid.contains(ip))
+        .collect()
 }

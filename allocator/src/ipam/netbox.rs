@@ -490,8 +490,9 @@ pub fn service_mark(service: &ServiceKey) -> String {
 
 /// Whether any Service's mark is in a description.
 pub fn has_service_mark(description: &str) -> bool {
-    let mut words = description.split_whitespace();
-    words.any(|word| word.starts_with('[') && word.ends_with(']') && word.contains('/'))
+    description
+        .split_whitespace()
+        .any(|word| word.starts_with('[') && word.ends_with(']') && word.contains('/'))
 }
 
 /// Appends a mark to a description.

@@ -71,8 +71,12 @@ async fn patch_pod_status(client: &Client, namespace: &str, name: &str, patch: V
 
 /// Namespace, name and patch for a Pod that is ready.
 fn not_ready_patch(pod: &SlimPod) -> Option<(String, String, Value)> {
-    let mut conditions = pod.status.as_ref()?.conditions.as_ref()?.iter();
-    conditions.find(|condition| condition.type_ == "Ready" && condition.status == "True")?;
+    pod.status
+        .as_ref()?
+        .conditions
+        .as_ref()?
+        .iter()
+        .find(|condition| condition.type_ == "Ready" && condition.status == "True")?;
 
     let metadata = &pod.metadata;
     let patch = json!({

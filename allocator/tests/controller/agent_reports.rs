@@ -67,11 +67,13 @@ fn agent_is_down_after_missed_write() {
 
 /// Runs the controller, and returns the status and the reason of the condition that it writes.
 fn next_readiness(cluster: &mut FakeCluster, seconds: u64) -> Option<String> {
-    let mut effects = cluster.run_for(Duration::from_secs(seconds)).into_iter();
-    let (key, status) = effects.find_map(|effect| match effect {
-        Effect::WriteAgentStatus(key, status) => Some((key, status)),
-        _ => None,
-    })?;
+    let (key, status) = cluster
+        .run_for(Duration::from_secs(seconds))
+        .into_iter()
+        .find_map(|effect| match effect {
+            Effect::WriteAgentStatus(key, status) => Some((key, status)),
+            _ => None,
+        })?;
     cluster.push_input(Input::AgentStatusWritten(key, Ok(())));
     let ready = status.conditions?.pop()?;
     Some(format!("{} {}", ready.status, ready.reason))

@@ -635,11 +635,12 @@ impl ClusterSimulation {
     /// Checks the reported state: waiting Services, their reasons, and the number of addresses in use.
     fn check_reported_state(&self, used: usize) -> Result<(), TestCaseError> {
         let state = self.cluster.controller.state(Now::START);
-        let waiting = self
+        let waiting: BTreeSet<String> = self
             .services()
             .iter()
-            .filter(|(_, service)| is_load_balancer(service) && Self::is_waiting(service));
-        let waiting: BTreeSet<String> = waiting.map(|(key, _)| key.to_string()).collect();
+            .filter(|(_, service)| is_load_balancer(service) && Self::is_waiting(service))
+            .map(|(key, _)| key.to_string())
+            .collect();
         let reported: BTreeSet<String> = state.waiting.iter().map(|waiting| waiting.service.clone()).collect();
         prop_assert_eq!(reported, waiting);
 
@@ -664,13 +665,13 @@ impl ClusterSimulation {
         prop_assert_eq!(ledger.addresses_of(key), &addresses[..], "{}", key);
 
         if !is_balancer || is_of_another_class(service) {
-            let annotations = service
+            let mut managed = service
                 .metadata
                 .annotations
                 .iter()
                 .flatten()
-                .map(|(key, _)| key.as_str());
-            let mut managed = annotations.filter(|key| WRITTEN_BY_US.contains(key));
+                .map(|(key, _)| key.as_str())
+                .filter(|key| WRITTEN_BY_US.contains(key));
             prop_assert_eq!(managed.next(), None, "{} is not managed", key);
 
             for type_ in [

@@ -297,8 +297,10 @@ impl FakeCluster {
             }
 
             Effect::ReadHistory => {
-                let segments = history::config_map_names().map(|name| self.history.get(&name).cloned());
-                let segments = segments.map(Option::unwrap_or_default).collect();
+                let segments = history::config_map_names()
+                    .map(|name| self.history.get(&name).cloned())
+                    .map(Option::unwrap_or_default)
+                    .collect();
                 self.inputs.push(Input::HistoryRead(Ok(segments)));
             }
             Effect::WriteHistory(writes) => {

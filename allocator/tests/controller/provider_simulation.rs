@@ -200,8 +200,12 @@ impl ProviderSimulation {
     fn check_invariants(&self) -> Result<(), TestCaseError> {
         for (key, service) in &self.cluster.services {
             let allocated: Vec<IpAddr> = self.provider.allocated.get(key).copied().into_iter().collect();
-            let mut finalizers = service.metadata.finalizers.iter().flatten();
-            let is_reserved = finalizers.any(|existing| *existing == format!("{RESERVED}default"));
+            let is_reserved = service
+                .metadata
+                .finalizers
+                .iter()
+                .flatten()
+                .any(|existing| *existing == format!("{RESERVED}default"));
             prop_assert!(service.metadata.deletion_timestamp.is_none(), "{} cannot go", key);
 
             if is_load_balancer(service) {

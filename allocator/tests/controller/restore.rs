@@ -127,10 +127,10 @@ fn site_services() -> Vec<Value> {
         shared,
         shared_in_both,
     ];
-    let pairs = kinds
+    kinds
         .into_iter()
-        .map(|kind| [with_port(kind.clone(), 80), with_port(kind, 81)]);
-    pairs.flatten().collect()
+        .flat_map(|kind| [with_port(kind.clone(), 80), with_port(kind, 81)])
+        .collect()
 }
 
 #[derive(Clone, Copy, Debug)]

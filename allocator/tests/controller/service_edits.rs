@@ -227,8 +227,10 @@ fn each_edit_takes_effect_or_is_answered() {
 #[test]
 fn edits_cover_all_annotations() {
     for key in WRITTEN_BY_AUTHORS {
-        let mut edits = EDITS.iter().flat_map(|(_, edits)| edits.iter());
-        let is_edited = edits.any(|(edit, _)| parse_settings(edit)["metadata"]["annotations"].get(key).is_some());
+        let is_edited = EDITS
+            .iter()
+            .flat_map(|(_, edits)| edits.iter())
+            .any(|(edit, _)| parse_settings(edit)["metadata"]["annotations"].get(key).is_some());
         assert!(is_edited, "{key}");
     }
 }

@@ -35,8 +35,10 @@ fn addresses(cluster: &FakeCluster) -> String {
 }
 
 fn deadlocked_services(cluster: &FakeCluster) -> String {
-    let services = cluster.services.iter();
-    let deadlocked = services.filter(|(_, service)| allocated_condition(service).unwrap().message.contains("deadlock"));
+    let deadlocked = cluster
+        .services
+        .iter()
+        .filter(|(_, service)| allocated_condition(service).unwrap().message.contains("deadlock"));
     join_all(deadlocked.map(|(key, _)| &key.name), " ")
 }
 

@@ -34,8 +34,10 @@ pub struct PresenceReport {
 
 impl PresenceReport {
     pub fn from_status(status: &LBNodeStatus) -> Self {
-        let interfaces = status.interfaces.iter();
-        let subnets = interfaces.flat_map(|interface| interface.subnets.iter().chain(&interface.unnumbered_subnets));
+        let subnets = status
+            .interfaces
+            .iter()
+            .flat_map(|interface| interface.subnets.iter().chain(&interface.unnumbered_subnets));
         Self {
             renewed: status.renewed.as_ref().map(|time| time.0),
             members: status.members,
@@ -106,8 +108,10 @@ impl AgentPresence {
 
     /// Finds the agents that have missed a deadline. Returns the next deadline.
     pub fn expire(&mut self, now: Uptime) -> Option<Uptime> {
-        let members = self.running().map(|(node, report)| (node.to_owned(), report.members));
-        let members: BTreeMap<String, u32> = members.collect();
+        let members: BTreeMap<String, u32> = self
+            .running()
+            .map(|(node, report)| (node.to_owned(), report.members))
+            .collect();
 
         let mut deadlines = Vec::new();
         for agent in self.agents.values_mut() {
@@ -152,8 +156,10 @@ impl AgentPresence {
 
     /// The nodes whose LBNode does not say yet that the agent is down, each with the time of its last report.
     pub fn nodes_to_mark(&self) -> impl Iterator<Item = (&str, Timestamp)> {
-        let agents = self.agents.iter();
-        let unmarked = agents.filter(|(_, agent)| agent.is_down && !agent.report.is_marked_down);
+        let unmarked = self
+            .agents
+            .iter()
+            .filter(|(_, agent)| agent.is_down && !agent.report.is_marked_down);
         unmarked.filter_map(|(node, agent)| Some((node.as_str(), agent.report.renewed?)))
     }
 
@@ -166,8 +172,7 @@ impl AgentPresence {
     /// The number of announcing agents whose gossip has fewer members than there are such agents.
     pub fn count_partitioned(&self) -> usize {
         let total = u32::try_from(self.announcing_nodes().count()).unwrap_or(u32::MAX);
-        let running = self.running();
-        running
+        self.running()
             .filter(|(_, report)| !report.is_withdrawn && report.members < total)
             .count()
     }

@@ -78,8 +78,10 @@ impl AddressClaim {
 
     /// Whether it has a sharing key, and requests an address as a whole or by its host part.
     pub(crate) fn requests_to_share(&self, ip: IpAddr) -> bool {
-        let mut pinned = self.sharing.iter().flat_map(|sharing| &sharing.pinned);
-        pinned.any(|pin| *pin == ip || *pin == crds::prefix::host_part(ip))
+        self.sharing
+            .iter()
+            .flat_map(|sharing| &sharing.pinned)
+            .any(|pin| *pin == ip || *pin == crds::prefix::host_part(ip))
     }
 
     /// Whether two Services have the same key, and each may share with the namespace of the other.
@@ -174,8 +176,11 @@ impl SharingRules {
     }
 
     fn allows_namespace(&self, key: &ServiceKey, other: &ServiceKey) -> bool {
-        let mut names = self.namespaces.iter();
-        key.namespace == other.namespace || names.any(|name| name == "*" || *name == other.namespace)
+        key.namespace == other.namespace
+            || self
+                .namespaces
+                .iter()
+                .any(|name| name == "*" || *name == other.namespace)
     }
 }
 

@@ -16,14 +16,20 @@ use crate::lists::parse_valid;
 /// The networks of a `ServiceCIDR`.
 pub fn from_service_cidr(object: &DynamicObject) -> Vec<IpNet> {
     let cidrs = object.data.pointer("/spec/cidrs").and_then(|cidrs| cidrs.as_array());
-    let cidrs = cidrs.into_iter().flatten();
-    cidrs.filter_map(|cidr| cidr.as_str()?.parse().ok()).collect()
+    cidrs
+        .into_iter()
+        .flatten()
+        .filter_map(|cidr| cidr.as_str()?.parse().ok())
+        .collect()
 }
 
 /// Addresses of a Node and networks of its Pods.
 pub fn from_node(node: &Node) -> NodeAddresses {
-    let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-    let addresses = addresses.filter(|address| matches!(address.type_.as_str(), "InternalIP" | "ExternalIP"));
+    let addresses = node
+        .status
+        .iter()
+        .flat_map(|status| status.addresses.iter().flatten())
+        .filter(|address| matches!(address.type_.as_str(), "InternalIP" | "ExternalIP"));
     let pod_cidrs = node.spec.iter().flat_map(|spec| spec.pod_cidrs.iter().flatten());
     NodeAddresses {
         addresses: parse_valid(addresses.map(|address| &address.address)).collect(),

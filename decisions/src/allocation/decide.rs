@@ -148,8 +148,10 @@ fn choose_addresses(ledger: &Ledger, request: &AddressRequest, current: &[IpAddr
         return Err(refusal);
     }
 
-    let mut missing = notes.missing.into_iter();
-    let missing = missing.find(|refusal| !ctx.serves_other_family(refusal, &addresses));
+    let missing = notes
+        .missing
+        .into_iter()
+        .find(|refusal| !ctx.serves_other_family(refusal, &addresses));
     let has_new = addresses.iter().any(|ip| !current.contains(ip));
     let candidate = ctx.group_for(&addresses);
 
@@ -268,8 +270,9 @@ impl<'a> AllocationContext<'a> {
 
     /// The first usable group that contains one of the addresses, or else the first usable one.
     fn group_for(&self, addresses: &[IpAddr]) -> Option<&CandidateGroup<'a>> {
-        let mut groups = self.usable_groups();
-        let containing = groups.find(|candidate| addresses.iter().any(|ip| self.group_contains(candidate, *ip)));
+        let containing = self
+            .usable_groups()
+            .find(|candidate| addresses.iter().any(|ip| self.group_contains(candidate, *ip)));
         containing.or_else(|| self.usable_groups().next())
     }
 
@@ -322,8 +325,9 @@ impl<'a> AllocationContext<'a> {
             return vec![Family::of(ip)];
         }
 
-        let mut groups = self.usable_groups();
-        let can_use_ipv6 = groups.any(|candidate| self.take_new_addresses(candidate, Family::V6, &mut None).is_ok());
+        let can_use_ipv6 = self
+            .usable_groups()
+            .any(|candidate| self.take_new_addresses(candidate, Family::V6, &mut None).is_ok());
         vec![if can_use_ipv6 { Family::V6 } else { Family::V4 }]
     }
 
@@ -405,8 +409,10 @@ impl<'a> AllocationContext<'a> {
             return Err(Refusal::NoPrefix(group.to_owned()));
         }
         let Some(candidate) = self.usable_groups().find(|candidate| candidate.group.is_elsewhere()) else {
-            let pools = ledger.pools(Family::of(ip));
-            let pools = pools.map(|(group, pool)| format!("{} ({group})", pool.text)).collect();
+            let pools = ledger
+                .pools(Family::of(ip))
+                .map(|(group, pool)| format!("{} ({group})", pool.text))
+                .collect();
             return Err(Refusal::NotInAnyGroup { ip, pools });
         };
 
@@ -476,8 +482,8 @@ impl<'a> AllocationContext<'a> {
 
         let has_former = |candidate: &CandidateGroup| self.former_in_group(candidate, family).is_some();
         let was_used = |candidate: &CandidateGroup| {
-            let mut former = self.former_addresses();
-            former.any(|ip| Family::of(ip) == family && is_in_ranges(candidate.group, ip))
+            self.former_addresses()
+                .any(|ip| Family::of(ip) == family && is_in_ranges(candidate.group, ip))
         };
         let mut candidates: Vec<_> = self.candidates.iter().collect();
         candidates.sort_by_key(|candidate| {

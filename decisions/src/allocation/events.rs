@@ -309,8 +309,9 @@ pub fn is_reported_by_allocator(reason: &str) -> bool {
 
 /// Addresses of a Service are not announced. Each comes with reason and message.
 pub fn not_announced(unannounced: &[(IpAddr, &str, &str)]) -> Notice {
-    let causes = unannounced.iter();
-    let messages = causes.map(|(ip, _, message)| format!("{ip} is not announced: {message}"));
+    let messages = unannounced
+        .iter()
+        .map(|(ip, _, message)| format!("{ip} is not announced: {message}"));
     Notice::warning(Reason::NotAnnounced, join_all(messages, ". "))
 }
 

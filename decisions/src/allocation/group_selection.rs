@@ -156,11 +156,14 @@ impl NamespaceRules {
         let is_served = |rule: &&SelectableGroup| rule.serves.namespaces.contains(namespace_name);
         let is_open = |rule: &&SelectableGroup| rule.serves.namespaces.is_empty() && !is_confined;
 
-        let selective = self.rules.iter().filter(|rule| is_served(rule) || is_open(rule));
-        let selective = selective.filter(|rule| {
-            let selector = rule.serves.selector.as_ref();
-            selector.is_some_and(|selector| selector.matches(labels))
-        });
+        let selective = self
+            .rules
+            .iter()
+            .filter(|rule| is_served(rule) || is_open(rule))
+            .filter(|rule| {
+                let selector = rule.serves.selector.as_ref();
+                selector.is_some_and(|selector| selector.matches(labels))
+            });
         if candidates.add_in_order(without_disabled(selective), |_| SelectionRule::Selector) {
             return Ok(candidates);
         }

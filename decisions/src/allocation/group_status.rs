@@ -64,8 +64,11 @@ pub struct GroupWarnings {
 
 /// A warning if a range of a local group is in none of the `subnets` of its nodes.
 pub fn no_subnet_warning(group: &Group, subnets: &BTreeSet<IpNet>) -> Option<String> {
-    let mut pools = group.pools().iter().filter(|_| group.announce == Announce::Local);
-    let pool = pools.find(|pool| !subnets.iter().any(|net| pool.range.is_inside(*net)))?;
+    let pool = group
+        .pools()
+        .iter()
+        .filter(|_| group.announce == Announce::Local)
+        .find(|pool| !subnets.iter().any(|net| pool.range.is_inside(*net)))?;
     let range = &pool.text;
     if let Some(interface) = &group.interface {
         return Some(format!(

@@ -114,8 +114,11 @@ pub fn validate_groups(
     }
 
     // Groups are validated as written, so a new prefix of the nodes makes none of them invalid.
-    let fixed_ranges = valid.iter().flat_map(|(_, group)| group.pools());
-    let fixed_ranges: Vec<_> = fixed_ranges.map(|pool| pool.range).collect();
+    let fixed_ranges: Vec<_> = valid
+        .iter()
+        .flat_map(|(_, group)| group.pools())
+        .map(|pool| pool.range)
+        .collect();
     for (key, validity) in &mut validities {
         let status = objects.get(key).and_then(|object| object.status.as_ref());
         let detected = status.and_then(|status| status.detected.as_ref());

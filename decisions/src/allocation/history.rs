@@ -105,8 +105,9 @@ pub fn config_map_names() -> impl Iterator<Item = String> {
 
 /// Parses one entry per line, and skips malformed lines.
 pub fn parse_entries(text: &str) -> impl Iterator<Item = HistoryEntry> {
-    let lines = text.lines().take(MAX_SEGMENT_ENTRIES);
-    lines.filter_map(|line| serde_json::from_str(line).ok())
+    text.lines()
+        .take(MAX_SEGMENT_ENTRIES)
+        .filter_map(|line| serde_json::from_str(line).ok())
 }
 
 /// An object as the API server has it.
@@ -156,9 +157,10 @@ impl RingSegment {
     }
 
     fn encode(&self) -> String {
-        let entries = self.entries.iter();
-        let lines = entries.filter_map(|entry| serde_json::to_string(entry).ok());
-        lines.fold(String::with_capacity(self.bytes), |text, line| text + &line + "\n")
+        self.entries
+            .iter()
+            .filter_map(|entry| serde_json::to_string(entry).ok())
+            .fold(String::with_capacity(self.bytes), |text, line| text + &line + "\n")
     }
 }
 
@@ -178,8 +180,9 @@ impl HistoryRing {
 
     /// Whether entries were evicted.
     fn has_evicted(&self) -> bool {
-        let mut segments = self.segments.iter();
-        segments.any(|segment| segment.sequence >= SEGMENTS_PER_RING as u64)
+        self.segments
+            .iter()
+            .any(|segment| segment.sequence >= SEGMENTS_PER_RING as u64)
     }
 
     /// Returns whether older entries were evicted.
@@ -244,8 +247,12 @@ impl HistoryRing {
             segment.bytes = segment.encode().len();
         }
 
-        let segments = ring.segments.iter().enumerate().rev();
-        let current = segments.max_by_key(|(_, segment)| (segment.sequence, segment.entries.len()));
+        let current = ring
+            .segments
+            .iter()
+            .enumerate()
+            .rev()
+            .max_by_key(|(_, segment)| (segment.sequence, segment.entries.len()));
         ring.current = current.map_or(0, |(index, _)| index);
         ring
     }
@@ -463,8 +470,12 @@ impl AddressHistory {
 
     /// Whether there is nothing to write.
     pub fn is_saved(&self) -> bool {
-        let mut segments = self.assignments.segments.iter().chain(&self.moves.segments);
-        !segments.any(|segment| segment.is_unsaved)
+        !self
+            .assignments
+            .segments
+            .iter()
+            .chain(&self.moves.segments)
+            .any(|segment| segment.is_unsaved)
     }
 
     /// Returns the objects that must be written, and marks them as saved.

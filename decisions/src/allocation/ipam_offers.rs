@@ -62,14 +62,19 @@ impl IpamOffers {
 
     /// The groups whose providers have, or had, something for a Service.
     pub fn groups(&self, service: &ServiceKey) -> impl Iterator<Item = &str> {
-        let reservations = self.reservations.get(service).into_iter().flatten();
-        reservations.map(|(group, _)| group.as_str())
+        self.reservations
+            .get(service)
+            .into_iter()
+            .flatten()
+            .map(|(group, _)| group.as_str())
     }
 
     /// The group whose provider reserves this address for a Service.
     pub fn group_of(&self, service: &ServiceKey, ip: IpAddr) -> Option<&str> {
-        let mut reservations = self.reservations.get(service)?.iter();
-        reservations.find_map(|(group, reservation)| reservation.addresses.contains(&ip).then_some(group.as_str()))
+        self.reservations
+            .get(service)?
+            .iter()
+            .find_map(|(group, reservation)| reservation.addresses.contains(&ip).then_some(group.as_str()))
     }
 
     /// Addresses that a group's provider reserves for a Service.
@@ -92,8 +97,10 @@ impl IpamOffers {
     }
 
     fn reserved_count(&self, group: &str, family: Family) -> u64 {
-        let reservations = self.reservations.values().filter_map(|by_group| by_group.get(group));
-        let addresses: BTreeSet<IpAddr> = reservations
+        let addresses: BTreeSet<IpAddr> = self
+            .reservations
+            .values()
+            .filter_map(|by_group| by_group.get(group))
             .flat_map(|reservation| reservation.addresses.iter().chain(&reservation.releasing).copied())
             .filter(|ip| Family::of(*ip) == family)
             .collect();

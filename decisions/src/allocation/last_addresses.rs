@@ -23,16 +23,17 @@ pub(crate) fn read(service: &Service) -> Option<Vec<IpAddr>> {
     }
 
     let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
-    let addresses = parts.take(MAX_ADDRESSES + 1).map(|part| part.parse().ok());
-    let addresses: Vec<IpAddr> = addresses.collect::<Option<_>>()?;
+    let addresses: Vec<IpAddr> = parts
+        .take(MAX_ADDRESSES + 1)
+        .map(|part| part.parse().ok())
+        .collect::<Option<_>>()?;
     (addresses.len() <= MAX_ADDRESSES).then_some(addresses)
 }
 
 /// The addresses of the annotation that the status lacks.
 pub fn former_addresses(service: &Service) -> Vec<IpAddr> {
     let current = ingress(service);
-    let addresses = read(service).into_iter().flatten();
-    unique(addresses.filter(|ip| !current.contains(ip)))
+    unique(read(service).into_iter().flatten().filter(|ip| !current.contains(ip)))
 }
 
 /// The value of the annotation for these addresses.
@@ -55,8 +56,9 @@ mod tests {
 
     #[test]
     fn longest_written_value_is_readable() {
-        let addresses = (0..1_000).map(|number| IpAddr::from(Ipv6Addr::from(u128::MAX - number)));
-        let addresses: Vec<IpAddr> = addresses.collect();
+        let addresses: Vec<IpAddr> = (0..1_000)
+            .map(|number| IpAddr::from(Ipv6Addr::from(u128::MAX - number)))
+            .collect();
         assert_eq!(count_in(&to_text(addresses.iter())), Some(MAX_ADDRESSES));
     }
 

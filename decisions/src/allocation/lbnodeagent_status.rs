@@ -121,9 +121,13 @@ fn find_problem(
     }
 
     if users.is_empty() {
-        let selected = nodes.iter().filter(|(_, labels)| selector.matches(labels));
-        let others = selected.filter_map(|(node, _)| usages.get(node)?.configuration.clone());
-        let others: Vec<String> = others.collect::<BTreeSet<_>>().into_iter().collect();
+        let others: Vec<String> = nodes
+            .iter()
+            .filter(|(_, labels)| selector.matches(labels))
+            .filter_map(|(node, _)| usages.get(node)?.configuration.clone())
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+            .collect();
         if !others.is_empty() {
             let others = join_limited(&others, ", ");
             let problem = format!("the nodes that it selects use another: {others}, which takes precedence");

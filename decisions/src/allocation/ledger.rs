@@ -103,8 +103,10 @@ impl Ledger {
     }
 
     fn rebuild_pools(&mut self, groups: BTreeMap<String, Group>) {
-        let groups = groups.into_iter().map(|(name, group)| (name, self.build_pools(group)));
-        self.groups = groups.collect();
+        self.groups = groups
+            .into_iter()
+            .map(|(name, group)| (name, self.build_pools(group)))
+            .collect();
 
         if self.groups.values().any(|entry| !entry.group.following.old.is_empty()) {
             for ip in self.holders.keys().copied().collect::<Vec<_>>() {
@@ -117,8 +119,12 @@ impl Ledger {
         let mut spaces = Vec::new();
         let mut excluded = Vec::new();
         for pool in group.pools() {
-            let reserved = self.reserved.in_range(&pool.range).into_iter();
-            let reserved: Vec<_> = reserved.map(|(range, reason)| (range, reason.clone())).collect();
+            let reserved: Vec<_> = self
+                .reserved
+                .in_range(&pool.range)
+                .into_iter()
+                .map(|(range, reason)| (range, reason.clone()))
+                .collect();
             let mut space = PoolAllocator::new(pool.range, reserved.iter().map(|(range, _)| *range));
             for (ip, _) in self.foreign_hosts.by_address().range(address_bounds(&pool.range)) {
                 space.exclude(*ip);
@@ -189,8 +195,11 @@ impl Ledger {
 
     /// The group with a pool that contains a host part such as `::1:7`.
     pub(crate) fn group_of_host_part(&self, host: IpAddr) -> Option<&str> {
-        let mut groups = self.groups.iter().filter(|_| is_host_part(host));
-        let (name, _) = groups.find(|(_, entry)| entry.group.following.pool_of(host).is_some())?;
+        let (name, _) = self
+            .groups
+            .iter()
+            .filter(|_| is_host_part(host))
+            .find(|(_, entry)| entry.group.following.pool_of(host).is_some())?;
         Some(name)
     }
 
@@ -256,10 +265,11 @@ impl Ledger {
     }
 
     fn has_current_exclusions(&self, entry: &GroupPools) -> bool {
-        let mut pools = entry.group.pools().iter().zip(&entry.excluded);
-        pools.all(|(pool, cached)| {
-            let cached = cached.iter().map(|(range, reason)| (*range, reason));
-            cached.eq(self.reserved.in_range(&pool.range))
+        entry.group.pools().iter().zip(&entry.excluded).all(|(pool, cached)| {
+            cached
+                .iter()
+                .map(|(range, reason)| (*range, reason))
+                .eq(self.reserved.in_range(&pool.range))
         })
     }
 
@@ -267,23 +277,30 @@ impl Ledger {
     pub fn holders_of_reserved(&self) -> Vec<ServiceKey> {
         let by_address = self.holders.iter();
         let holders = by_address.flat_map(|(ip, holders)| holders.iter().map(move |holder| (ip, &holder.service)));
-        let found = holders.filter(|(ip, service)| self.reserved.reason_to_revoke(**ip, service).is_some());
-        found.map(|(_, service)| service.clone()).collect()
+        holders
+            .filter(|(ip, service)| self.reserved.reason_to_revoke(**ip, service).is_some())
+            .map(|(_, service)| service.clone())
+            .collect()
     }
 
     /// Reserved addresses of a group's pools with the reason.
     pub fn excluded_ranges(&self, group: &str) -> impl Iterator<Item = &(AddressRange, ReservedReason)> {
-        let groups = self.groups.get(group).into_iter();
-        groups.flat_map(|entry| &entry.excluded).flatten()
+        self.groups
+            .get(group)
+            .into_iter()
+            .flat_map(|entry| &entry.excluded)
+            .flatten()
     }
 
     /// Reserved addresses of a group's pools that their current holders keep; at most `limit`.
     pub fn held_reserved_addresses(&self, group: &str, limit: usize) -> Vec<IpAddr> {
-        let held = self.excluded_ranges(group);
-        let held = held.flat_map(|(range, _)| self.holders.range(address_bounds(range)));
+        let held = self
+            .excluded_ranges(group)
+            .flat_map(|(range, _)| self.holders.range(address_bounds(range)));
         let retained = held.filter(|(ip, holders)| {
-            let mut holders = holders.iter();
-            holders.any(|holder| self.reserved.reason_to_revoke(**ip, &holder.service).is_none())
+            holders
+                .iter()
+                .any(|holder| self.reserved.reason_to_revoke(**ip, &holder.service).is_none())
         });
         retained.map(|(ip, _)| *ip).take(limit).collect()
     }
@@ -391,8 +408,9 @@ impl Ledger {
 
     /// The group of an address: the one whose provider reserves it for a holder, or whose pool contains it.
     pub fn source_group(&self, ip: IpAddr) -> Option<&str> {
-        let mut holders = self.holders_of(ip);
-        let offered_by = holders.find_map(|holder| self.offers.group_of(&holder.service, ip));
+        let offered_by = self
+            .holders_of(ip)
+            .find_map(|holder| self.offers.group_of(&holder.service, ip));
         offered_by.or_else(|| self.group_of(ip))
     }
 
@@ -416,8 +434,10 @@ impl Ledger {
 
     /// All pools of a family, each with its group's name.
     pub fn pools(&self, family: Family) -> impl Iterator<Item = (&str, &Pool)> {
-        let pools = self.groups.iter();
-        let pools = pools.flat_map(|(name, entry)| entry.group.pools().iter().map(move |pool| (name.as_str(), pool)));
+        let pools = self
+            .groups
+            .iter()
+            .flat_map(|(name, entry)| entry.group.pools().iter().map(move |pool| (name.as_str(), pool)));
         pools.filter(move |(_, pool)| pool.range.family() == family)
     }
 
@@ -443,12 +463,12 @@ impl Ledger {
         if self.group(group).is_some_and(Group::is_elsewhere) {
             return self.offers.usage(group, family);
         }
-        let spaces = self.pool_allocators(group, family);
-        spaces.fold(PoolUsage::default(), |sum, (_, space)| PoolUsage {
-            used: sum.used.saturating_add(space.used_count()),
-            free: sum.free.saturating_add(space.free_count()),
-            excluded: sum.excluded.saturating_add(space.excluded_count()),
-        })
+        self.pool_allocators(group, family)
+            .fold(PoolUsage::default(), |sum, (_, space)| PoolUsage {
+                used: sum.used.saturating_add(space.used_count()),
+                free: sum.free.saturating_add(space.free_count()),
+                excluded: sum.excluded.saturating_add(space.excluded_count()),
+            })
     }
 
     /// The address that a group assigns next in a family.
@@ -514,8 +534,11 @@ impl Ledger {
         family: Family,
     ) -> impl Iterator<Item = IpAddr> {
         let key = claim.sharing_key().map(|key| (key.to_owned(), family));
-        let bound = key.and_then(|key| self.by_sharing_key.get(&key)).into_iter().flatten();
-        let bound = bound.filter(|ip| self.has_sharing_partners(**ip, service, claim));
+        let bound = key
+            .and_then(|key| self.by_sharing_key.get(&key))
+            .into_iter()
+            .flatten()
+            .filter(|ip| self.has_sharing_partners(**ip, service, claim));
         // The partners are leaving such an address too.
         let bound = bound.filter(|ip| !self.foreign_hosts.is_quarantined_former(**ip));
 
@@ -610,9 +633,10 @@ impl Ledger {
 
     /// Whether any group's `serviceSelector` uses a label.
     pub fn selects_on_label(&self, label: &str) -> bool {
-        let groups = self.group_names().filter_map(|name| self.group(name));
-        let mut selectors = groups.filter_map(|group| Some(group.serves.selector.as_ref()?.to_string()));
-        selectors.any(|selector| selector.split([',', '=', '!', ' ']).any(|word| word == label))
+        self.group_names()
+            .filter_map(|name| self.group(name))
+            .filter_map(|group| Some(group.serves.selector.as_ref()?.to_string()))
+            .any(|selector| selector.split([',', '=', '!', ' ']).any(|word| word == label))
     }
 
     /// Whether `service` may hold `ip`: it is free, its own, or shared by the rules of sharing.
@@ -691,8 +715,10 @@ impl Ledger {
     /// The allocator never assigns an address twice. Such a conflict comes from a status that was restored or written
     /// by hand, or from a changed claim. In the latter case the Service that changed gives way, whatever its age.
     pub fn contested_addresses(&self, service: &ServiceKey, claim: &AddressClaim) -> BTreeMap<IpAddr, HolderConflict> {
-        let addresses = self.addresses_of(service).iter();
-        let conflicts = addresses.filter_map(|&ip| Some((ip, self.find_conflict(ip, service, claim)?)));
+        let conflicts = self
+            .addresses_of(service)
+            .iter()
+            .filter_map(|&ip| Some((ip, self.find_conflict(ip, service, claim)?)));
         conflicts.collect()
     }
 

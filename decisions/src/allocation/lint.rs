@@ -193,8 +193,10 @@ fn namespaces_warning(key: &str, value: &str, has_sharing_key: bool) -> Option<S
         return Some(format!("{key} has no effect without {}", keys::ALLOW_SHARED_IP));
     }
 
-    let mut items = value.split(',').flat_map(|item| item.trim_matches(' ').split(' '));
-    let invalid = items.find(|item| item.is_empty() || !is_namespace_pattern(item))?;
+    let invalid = value
+        .split(',')
+        .flat_map(|item| item.trim_matches(' ').split(' '))
+        .find(|item| item.is_empty() || !is_namespace_pattern(item))?;
     Some(if invalid.is_empty() {
         let value = truncate_quoted(value);
         format!("{key} is {value:?}: is a name missing between the commas?")

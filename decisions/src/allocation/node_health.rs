@@ -256,15 +256,20 @@ impl NodeProblemTracker {
 
     /// The next time after `now` at which an event may be due without a new report.
     pub fn next_deadline(&self, now: Uptime) -> Option<Uptime> {
-        let problems = self.problems.values().flatten();
-        let deadlines = problems.filter_map(|(check, state)| match state.resolved_at {
-            Some(resolved_at) => Some(resolved_at + check.resolve_delay()),
-            None => (!state.is_reported).then(|| state.since + check.report_delay()),
-        });
+        let deadlines = self
+            .problems
+            .values()
+            .flatten()
+            .filter_map(|(check, state)| match state.resolved_at {
+                Some(resolved_at) => Some(resolved_at + check.resolve_delay()),
+                None => (!state.is_reported).then(|| state.since + check.report_delay()),
+            });
 
         let active = self.nodes.values().filter(|node| !node.health.is_withdrawn);
-        let deadlines = deadlines.chain(active.map(|node| node.seen_at + SILENCE_TIMEOUT));
-        deadlines.filter(|deadline| *deadline > now).min()
+        deadlines
+            .chain(active.map(|node| node.seen_at + SILENCE_TIMEOUT))
+            .filter(|deadline| *deadline > now)
+            .min()
     }
 
     /// Results of the checks of each node, except those that were and are healthy.
@@ -371,8 +376,10 @@ fn check_bgp_sessions(name: &str, node: &MonitoredNode) -> CheckResult {
 
     let daemon_name = &daemon.name;
     let total = daemon.sessions.len();
-    let down = daemon.sessions.iter().filter(|session| session.state != ESTABLISHED);
-    let down: Vec<String> = down
+    let down: Vec<String> = daemon
+        .sessions
+        .iter()
+        .filter(|session| session.state != ESTABLISHED)
         .map(|session| format!("{} ({})", session.neighbor, session.state))
         .collect();
     if down.is_empty() {

@@ -127,8 +127,10 @@ impl NodeReport {
 
     /// The subnets in which the node announces, each with whether it is preferred, that is, not deprecated.
     pub fn subnets(&self) -> BTreeMap<IpNet, bool> {
-        let subnets = self.subnets.iter().filter(|_| !self.is_withdrawn).map(IpNet::trunc);
-        subnets
+        self.subnets
+            .iter()
+            .filter(|_| !self.is_withdrawn)
+            .map(IpNet::trunc)
             .map(|net| (net, !self.deprecated_prefixes.contains(&net)))
             .collect()
     }
@@ -187,8 +189,11 @@ fn parse_moves(status: &LBNodeStatus) -> Vec<VipMoveReport> {
 }
 
 fn parse_interfaces(status: &LBNodeStatus) -> Vec<String> {
-    let names = status.interfaces.iter().map(|interface| &interface.name);
-    let valid = names.filter(|name| is_valid_interface_name(name));
+    let valid = status
+        .interfaces
+        .iter()
+        .map(|interface| &interface.name)
+        .filter(|name| is_valid_interface_name(name));
     valid.take(MAX_SUBNETS).cloned().collect()
 }
 
@@ -358,10 +363,11 @@ impl NodeReports {
 
     /// Finds the released addresses that no node has taken in time. Also returns when to call this again.
     pub fn expire_moves(&mut self, now: Uptime) -> (BTreeSet<IpAddr>, Option<Uptime>) {
-        let overdue = self
+        let mut overdue: BTreeSet<IpAddr> = self
             .released
-            .extract_if(.., |_, deadline| *deadline.get_or_insert(now + MOVE_TIMEOUT) <= now);
-        let mut overdue: BTreeSet<IpAddr> = overdue.map(|(ip, _)| ip).collect();
+            .extract_if(.., |_, deadline| *deadline.get_or_insert(now + MOVE_TIMEOUT) <= now)
+            .map(|(ip, _)| ip)
+            .collect();
         overdue.retain(|ip| self.latest_report(*ip).is_none());
         self.abandoned.extend(&overdue);
         (overdue, self.released.values().flatten().min().copied())
@@ -597,8 +603,10 @@ impl NodeReports {
             Announce::Remote if stays_local => return None,
             Announce::Remote => format!("its addresses are routed: they are on {DUMMY_INTERFACE} of every node, and"),
             Announce::Auto => {
-                let mut pools = group.pools().iter();
-                let pool = pools.find(|pool| !subnets.iter().any(|net| contains_end(net, pool)))?;
+                let pool = group
+                    .pools()
+                    .iter()
+                    .find(|pool| !subnets.iter().any(|net| contains_end(net, pool)))?;
                 let listed: Vec<&IpNet> = subnets.iter().take(message_parts::MAX_LISTED + 1).collect();
                 format!(
                     "no node has an interface in the subnet of its range {} (nodes have {}), so these addresses are \
@@ -617,8 +625,9 @@ impl NodeReports {
 
     /// All reports about an address.
     fn reports_about(&self, ip: IpAddr) -> impl Iterator<Item = (&str, &(u64, AddressReport))> {
-        let nodes = self.nodes.iter();
-        nodes.filter_map(move |(name, node)| Some((name.as_str(), node.reports.get(&ip)?)))
+        self.nodes
+            .iter()
+            .filter_map(move |(name, node)| Some((name.as_str(), node.reports.get(&ip)?)))
     }
 
     /// The latest report about an address that applies to all nodes.
@@ -693,11 +702,13 @@ fn announced_by_nobody(reason: &'static str, message: &str) -> Voice {
 impl AnnouncementReports {
     /// The addresses that are not announced, each with reason and message.
     pub fn unannounced(&self) -> impl Iterator<Item = (IpAddr, &'static str, &str)> {
-        let reports = self.announced.0.iter();
-        reports.filter_map(|(ip, announced_by)| match announced_by {
-            Voice::Nobody { reason, why: message } => Some((*ip, *reason, message.as_str())),
-            _ => None,
-        })
+        self.announced
+            .0
+            .iter()
+            .filter_map(|(ip, announced_by)| match announced_by {
+                Voice::Nobody { reason, why: message } => Some((*ip, *reason, message.as_str())),
+                _ => None,
+            })
     }
 
     /// The conditions for these reports by type; `None` for one that must be removed.

@@ -83,8 +83,12 @@ impl OtherWriters {
     /// Sentences about the owner and the managers, each with a space at its end.
     fn describe(&self) -> String {
         let quote = |name: &str| format!("\"{}\"", cut(name, MAX_NAME_BYTES).replace('"', "'"));
-        let owners = self.metadata.owner_references.iter().flatten();
-        let owner = owners.min_by_key(|owner| owner.controller != Some(true));
+        let owner = self
+            .metadata
+            .owner_references
+            .iter()
+            .flatten()
+            .min_by_key(|owner| owner.controller != Some(true));
         let owner = owner.map(|owner| quote(&format!("{} {}", owner.kind, owner.name)));
 
         let mut managers: Vec<&FieldManager> = self.metadata.managed_fields.iter().flatten().collect();

@@ -65,8 +65,14 @@ impl OutOfRangeTracker {
     /// Marks a group's addresses as reported, and returns whether some are new and need an event. `is_in_status`: the
     /// group's status has the condition, so a previous allocator emitted the event.
     pub fn mark_reported(&mut self, group: &str, is_in_status: bool) -> bool {
-        let services = self.groups.get(group).into_iter().flat_map(BTreeMap::values);
-        let current: BTreeSet<IpAddr> = services.flatten().copied().collect();
+        let current: BTreeSet<IpAddr> = self
+            .groups
+            .get(group)
+            .into_iter()
+            .flat_map(BTreeMap::values)
+            .flatten()
+            .copied()
+            .collect();
 
         if current.is_empty() {
             self.reported.remove(group);
@@ -97,10 +103,10 @@ mod tests {
     }
 
     fn granted_record(addresses: &[(&str, Option<&str>)]) -> Granted {
-        let addresses = addresses.iter();
         Granted {
             announce: Announce::Local,
             addresses: addresses
+                .iter()
                 .map(|(address, group)| (ip(address), group.map(Into::into)))
                 .collect(),
         }

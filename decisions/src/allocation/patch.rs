@@ -134,8 +134,10 @@ fn grant_annotations(grant: &AddressGrant, granted: &Granted) -> AnnotationChang
 pub fn grant_record(service: &Service, grant: &AddressGrant) -> Granted {
     let before = Granted::read(service);
     let recorded_group = |ip: IpAddr| {
-        let mut addresses = before.iter().flat_map(|before| &before.addresses);
-        addresses.find_map(|(recorded_ip, group)| group.clone().filter(|_| *recorded_ip == ip))
+        before
+            .iter()
+            .flat_map(|before| &before.addresses)
+            .find_map(|(recorded_ip, group)| group.clone().filter(|_| *recorded_ip == ip))
     };
     let origins = grant.origins.iter().cloned().chain(std::iter::repeat(None));
     let addresses = grant.addresses.iter().zip(origins);

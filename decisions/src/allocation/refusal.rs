@@ -431,8 +431,10 @@ fn describe_usage(
         _ => format!("{used} {family} addresses are in use, by {holders}"),
     }];
 
-    let hosts = foreign_hosts.iter();
-    let hosts: Vec<String> = hosts.map(|(ip, host)| format!("{ip} is in use by {host}")).collect();
+    let hosts: Vec<String> = foreign_hosts
+        .iter()
+        .map(|(ip, host)| format!("{ip} is in use by {host}"))
+        .collect();
     parts.extend((!hosts.is_empty()).then(|| join_limited(&hosts, ", ")));
 
     let rest = excluded.saturating_sub(u64::try_from(foreign_hosts.len()).unwrap_or(u64::MAX));

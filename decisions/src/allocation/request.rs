@@ -118,8 +118,12 @@ fn parse_request(service: &Service, spec: &ServiceSpec, key: ServiceKey) -> Resu
         ));
     }
 
-    let families = spec.ip_families.iter().flatten();
-    let families: Vec<Family> = families.filter_map(|name| parse_family(name)).collect();
+    let families: Vec<Family> = spec
+        .ip_families
+        .iter()
+        .flatten()
+        .filter_map(|name| parse_family(name))
+        .collect();
 
     let mut request = AddressRequest {
         service: key,
@@ -197,8 +201,8 @@ pub fn parse_claim(service: &Service) -> AddressClaim {
 
 /// The values in a list, which are separated by commas or blanks.
 fn split_list(text: &str) -> impl Iterator<Item = &str> {
-    let values = text.split(|letter: char| letter == ',' || letter.is_whitespace());
-    values.filter(|value| !value.is_empty())
+    text.split(|letter: char| letter == ',' || letter.is_whitespace())
+        .filter(|value| !value.is_empty())
 }
 
 /// The values in an annotation that is a list.

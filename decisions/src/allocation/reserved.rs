@@ -248,9 +248,11 @@ impl ReservedNetworks {
 
     /// The lowest reason among the networks that contain an address.
     fn reason_for(&self, ip: IpAddr) -> Option<&ReservedReason> {
-        let lengths = self.prefix_lengths.iter();
-        let lengths = lengths.filter(|(family, _)| *family == Family::of(ip));
-        let enclosing = lengths.filter_map(|(_, length)| IpNet::new(ip, *length).ok());
+        let enclosing = self
+            .prefix_lengths
+            .iter()
+            .filter(|(family, _)| *family == Family::of(ip))
+            .filter_map(|(_, length)| IpNet::new(ip, *length).ok());
         enclosing.filter_map(|net| self.reasons.get(&net.trunc())).min()
     }
 }
@@ -410,8 +412,10 @@ impl ReservedAddresses {
             self.service_ips.entry(*ip).or_default().insert(reason.clone());
         }
 
-        let changed = before.iter().filter(|entry| !has_same_claim || !after.contains(entry));
-        let changed = changed.chain(after.iter().filter(|entry| !before.contains(entry)));
+        let changed = before
+            .iter()
+            .filter(|entry| !has_same_claim || !after.contains(entry))
+            .chain(after.iter().filter(|entry| !before.contains(entry)));
         changed.map(|(ip, _)| *ip).collect()
     }
 
@@ -427,9 +431,12 @@ impl ReservedAddresses {
 
         // Later entries win: a present address over a removed one, and the first node over others.
         let removed = self.recently_removed.iter().map(|(ip, (node, _))| (ip, node));
-        let present = self.interfaces.iter().rev();
-        let present = present.flat_map(|(node, ips)| ips.iter().map(move |ip| (ip, node)));
-        let present = present.filter(|(ip, _)| !self.foreign_vips.contains(ip));
+        let present = self
+            .interfaces
+            .iter()
+            .rev()
+            .flat_map(|(node, ips)| ips.iter().map(move |ip| (ip, node)))
+            .filter(|(ip, _)| !self.foreign_vips.contains(ip));
         let with_reason = |(ip, node): (&IpAddr, &String)| (*ip, ReservedReason::Interface(node.clone()));
         self.interface_ips = removed.chain(present).map(with_reason).collect();
 
@@ -451,8 +458,12 @@ impl ReservedAddresses {
     }
 
     fn list_single_addresses(&self) -> Vec<(IpAddr, ReservedReason)> {
-        let api_server = self.api_server.values().flatten();
-        let mut addresses: Vec<_> = api_server.map(|ip| (*ip, ReservedReason::ApiServer)).collect();
+        let mut addresses: Vec<_> = self
+            .api_server
+            .values()
+            .flatten()
+            .map(|ip| (*ip, ReservedReason::ApiServer))
+            .collect();
         addresses.extend(self.subnets.iter().filter_map(|net| broadcast_or_anycast(net.trunc())));
 
         for (name, ips) in &self.api_addresses {
@@ -546,11 +557,16 @@ impl ReservedAddresses {
         let mut claimed: BTreeMap<(&str, &str), u64> = BTreeMap::new();
         let limit = crate::allocation::foreign_hosts::quarantine_limit(range.size());
         let bounds = range.first()..=range.last();
-        let single = self.single_addresses.range(bounds.clone());
-        let mut reserved: Vec<(AddressRange, _)> = single.map(|(ip, reason)| ((*ip).into(), reason)).collect();
+        let mut reserved: Vec<(AddressRange, _)> = self
+            .single_addresses
+            .range(bounds.clone())
+            .map(|(ip, reason)| ((*ip).into(), reason))
+            .collect();
 
-        let service_ips = self.service_ips.range(bounds.clone());
-        let service_ips = service_ips.filter_map(|(ip, reasons)| Some((ip, reasons.first()?)));
+        let service_ips = self
+            .service_ips
+            .range(bounds.clone())
+            .filter_map(|(ip, reasons)| Some((ip, reasons.first()?)));
         let interface_ips = self.interface_ips.range(bounds.clone());
         let gateway_ips = self.gateway_ips.range(bounds);
         let reported = interface_ips.chain(gateway_ips.filter(|(ip, _)| !self.interface_ips.contains_key(ip)));

@@ -56,8 +56,11 @@ impl NodeSubnetReports {
 
     /// The votes of the selected nodes.
     pub fn subnets_of_selected(&self, is_selected: impl Fn(&str) -> bool) -> Vec<&NodeSubnets> {
-        let selected = self.nodes.iter().filter(|(node, _)| is_selected(node));
-        selected.map(|(_, (subnets, _))| subnets).collect()
+        self.nodes
+            .iter()
+            .filter(|(node, _)| is_selected(node))
+            .map(|(_, (subnets, _))| subnets)
+            .collect()
     }
 }
 
@@ -91,10 +94,16 @@ pub fn detect_subnets(group: &Group, stored: &Detected, votes: &[&NodeSubnets], 
 
     // The API server stores whole seconds.
     let until = Timestamp::from_second(now.as_second() + i64::from(group.following.seconds)).ok();
-    let older = stored.old_prefixes.iter();
-    let older = older.filter_map(|old| Some((prefix::parse(&old.prefix)?, old.until.as_ref().map(|time| time.0))));
-    let old = previous.map(|net| (net, until)).into_iter().chain(older);
-    let old = old.filter(|(net, _)| Some(*net) != current).take(MOST_OLD);
+    let older = stored
+        .old_prefixes
+        .iter()
+        .filter_map(|old| Some((prefix::parse(&old.prefix)?, old.until.as_ref().map(|time| time.0))));
+    let old = previous
+        .map(|net| (net, until))
+        .into_iter()
+        .chain(older)
+        .filter(|(net, _)| Some(*net) != current)
+        .take(MOST_OLD);
 
     for (index, (net, until)) in old.enumerate() {
         // No node can announce an address of a prefix that none has.
@@ -118,8 +127,9 @@ fn elect_prefix(counts: &BTreeMap<IpNet, usize>, node_count: usize, previous: Op
         _ => None,
     });
     // While the provider is down, only the unique local prefix is left. Services wait for the next global one.
-    let candidates = candidates.filter(|net| prefix::is_global(*net) || !previous.is_some_and(prefix::is_global));
-    candidates.max_by_key(|net| (prefix::is_global(*net), Some(*net) == previous, Reverse(*net)))
+    candidates
+        .filter(|net| prefix::is_global(*net) || !previous.is_some_and(prefix::is_global))
+        .max_by_key(|net| (prefix::is_global(*net), Some(*net) == previous, Reverse(*net)))
 }
 
 /// Time until Services give up the next old prefix.

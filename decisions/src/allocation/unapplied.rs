@@ -70,8 +70,11 @@ struct ComparedService<'a> {
 impl ComparedService<'_> {
     /// The addresses that a valid group contains, each with that group.
     fn grouped_addresses(&self) -> impl Iterator<Item = (IpAddr, &str)> {
-        let addresses = self.grant.addresses.iter().zip(&self.grant.origins);
-        addresses.filter_map(|(ip, origin)| Some((*ip, origin.as_deref()?)))
+        self.grant
+            .addresses
+            .iter()
+            .zip(&self.grant.origins)
+            .filter_map(|(ip, origin)| Some((*ip, origin.as_deref()?)))
     }
 
     /// The step that moves a Service to the addresses that it would get today.
@@ -88,15 +91,22 @@ impl ComparedService<'_> {
     fn check_named_groups(&self) -> Option<String> {
         let Self { ledger, request, .. } = self;
         let is_named = |group: &String| request.groups.contains(group);
-        let mut origins = self.grant.origins.iter();
-        if request.groups.is_empty() || origins.all(|origin| origin.as_ref().is_some_and(is_named)) {
+        if request.groups.is_empty()
+            || self
+                .grant
+                .origins
+                .iter()
+                .all(|origin| origin.as_ref().is_some_and(is_named))
+        {
             return None;
         }
 
         // The record names the group of an address that no group contains, and the annotation that of an adopted one.
         let adopted_from = || allocated_from(self.service).next().map(ToOwned::to_owned);
-        let recorded = grant_record(self.service, self.grant).addresses.into_iter();
-        let mut recorded = recorded.map(|(ip, group)| (ip, group.or_else(adopted_from)));
+        let mut recorded = grant_record(self.service, self.grant)
+            .addresses
+            .into_iter()
+            .map(|(ip, group)| (ip, group.or_else(adopted_from)));
         let (ip, origin) = recorded.find(|(_, group)| !group.as_ref().is_some_and(is_named))?;
 
         let origin = origin.map(|group| format!(" of ServiceGroup {group}"));
@@ -141,8 +151,10 @@ impl ComparedService<'_> {
                 && !ledger.has_sharing_partners(*ip, &request.service, &request.claim)
         });
         others.find_map(|(ip, origin)| {
-            let mut names = groups.iter().map(|(name, _)| *name);
-            let first = names.find(|name| self.can_serve(name, Family::of(ip)))?;
+            let first = groups
+                .iter()
+                .map(|(name, _)| *name)
+                .find(|name| self.can_serve(name, Family::of(ip)))?;
             Some(format!(
                 "{ip} of ServiceGroup {origin} stays, although the Service would use {first} today. To move it, {}",
                 self.next_step()
@@ -202,8 +214,9 @@ impl ComparedService<'_> {
     fn check_sharing_key(&self) -> Option<String> {
         let Self { ledger, request, .. } = self;
         let key = request.claim.sharing_key()?;
-        let mut partners = ledger.partners_elsewhere(&request.service, &request.claim, &self.grant.addresses);
-        let (other, _) = partners.next()?;
+        let (other, _) = ledger
+            .partners_elsewhere(&request.service, &request.claim, &self.grant.addresses)
+            .next()?;
         Some(format!(
             "Another Service with the sharing key \"{key}\" has {other}, and each keeps its address. To share one, \
              request it in {} of all these Services",

@@ -60,8 +60,10 @@ impl UnmetRequests {
 
     /// The Services that request an address, as a whole or by its host part.
     pub(crate) fn services_pinning(&self, ip: IpAddr) -> impl Iterator<Item = &ServiceKey> {
-        let keys = [ip, host_part(ip)].into_iter();
-        keys.filter_map(|key| self.pinned.0.get(&key)).flatten()
+        [ip, host_part(ip)]
+            .into_iter()
+            .filter_map(|key| self.pinned.0.get(&key))
+            .flatten()
     }
 
     pub(crate) fn is_pinned(&self, ip: IpAddr) -> bool {

@@ -138,9 +138,11 @@ where
     Spec: Clone + PartialEq,
 {
     let specs = |store: &Store<K>| -> Vec<_> {
-        let objects = store.objects().iter();
-        let specs = objects.map(|(key, object)| (key.clone(), object.meta().uid.clone(), spec(object).clone()));
-        specs.collect()
+        store
+            .objects()
+            .iter()
+            .map(|(key, object)| (key.clone(), object.meta().uid.clone(), spec(object).clone()))
+            .collect()
     };
     let before = specs(store);
     let changes = store.apply_event(event);
@@ -228,22 +230,26 @@ impl ApiCache {
 
     /// The first few addresses that each Node lists. The limit protects against a compromised kubelet.
     pub fn listed_node_addresses(&self) -> impl Iterator<Item = (&str, IpAddr)> {
-        let nodes = self.nodes();
-        nodes.flat_map(|(name, node)| node.addresses().take(MAX_RESERVED_PER_NODE).map(move |ip| (name, ip)))
+        self.nodes()
+            .flat_map(|(name, node)| node.addresses().take(MAX_RESERVED_PER_NODE).map(move |ip| (name, ip)))
     }
 
     /// The addresses of the API servers, but for those of Services in front of them.
     pub fn api_server_addresses(&self) -> impl Iterator<Item = IpAddr> {
         // Only API servers write this slice.
         let slice = self.slices.get(&("default".into(), "kubernetes".into()));
-        let ips = slice.into_iter().flat_map(|slice| slice.endpoints.addresses.iter());
-        ips.copied().filter(|ip| !self.is_announced(*ip))
+        slice
+            .into_iter()
+            .flat_map(|slice| slice.endpoints.addresses.iter())
+            .copied()
+            .filter(|ip| !self.is_announced(*ip))
     }
 
     /// Whether the record of a Service says that a node of the cluster announces an address.
     pub fn is_announced(&self, ip: IpAddr) -> bool {
-        let mut users = self.managed.services_with_vip(ip);
-        users.any(|(_, service)| service.recorded_owner(ip).is_some_and(|node| self.node(node).is_some()))
+        self.managed
+            .services_with_vip(ip)
+            .any(|(_, service)| service.recorded_owner(ip).is_some_and(|node| self.node(node).is_some()))
     }
 
     /// Whether a Service got this local address after the first listing, and has not reported it as announced since.
@@ -253,8 +259,9 @@ impl ApiCache {
 
     /// Whether a Service with this address reports a foreign host.
     pub fn has_conflict(&self, ip: IpAddr) -> bool {
-        let mut users = self.managed.services_with_vip(ip);
-        users.any(|(_, service)| service.has_conflict)
+        self.managed
+            .services_with_vip(ip)
+            .any(|(_, service)| service.has_conflict)
     }
 
     pub fn agents(&self) -> impl Iterator<Item = &LBNodeAgent> {
@@ -271,8 +278,10 @@ impl ApiCache {
 
     /// All Nodes, by name.
     pub fn nodes(&self) -> impl Iterator<Item = (&str, &CachedNode)> {
-        let nodes = self.nodes.objects().iter();
-        nodes.map(|((_, name), node)| (name.as_str(), node.as_ref()))
+        self.nodes
+            .objects()
+            .iter()
+            .map(|((_, name), node)| (name.as_str(), node.as_ref()))
     }
 
     /// Whether a node is to carry no load balancer's traffic. The LBNodeAgent that applies to it may have it ignore the
@@ -329,8 +338,11 @@ impl ApiCache {
 
     /// Where the endpoints of a Service are, slice by slice.
     pub fn endpoints(&self, key: &ServiceKey) -> impl Iterator<Item = &SliceEndpoints> {
-        let slices = self.endpoints.get(key).into_iter().flat_map(BTreeMap::values);
-        slices.map(|slice| &slice.endpoints)
+        self.endpoints
+            .get(key)
+            .into_iter()
+            .flat_map(BTreeMap::values)
+            .map(|slice| &slice.endpoints)
     }
 
     pub fn apply_event(&mut self, watch_event: WatchEvent) {
@@ -354,14 +366,20 @@ impl ApiCache {
 
     /// Reads the groups, and which nodes each of them selects. Returns whether another node may be elected for a VIP.
     fn rebuild_groups(&mut self) -> bool {
-        let groups = self.groups.objects().values();
-        let groups = groups.filter_map(|group| Some((group.name_any(), group.spec.parse().ok()?)));
+        let groups = self
+            .groups
+            .objects()
+            .values()
+            .filter_map(|group| Some((group.name_any(), group.spec.parse().ok()?)));
         let labels = self.nodes().map(|(name, node)| (name.to_owned(), node.labels.clone()));
         let groups = GroupIndex::new(groups.collect(), labels.collect());
 
         let uses_labels = |service: &ManagedService| {
-            let mut selectors = service.node_selectors.iter();
-            !service.preferred_labels.is_empty() || selectors.any(|(ip, _)| plan::is_ungrouped(&groups, service, *ip))
+            !service.preferred_labels.is_empty()
+                || service
+                    .node_selectors
+                    .iter()
+                    .any(|(ip, _)| plan::is_ungrouped(&groups, service, *ip))
         };
         let is_changed = self.managed.iter().any(|(_, service)| uses_labels(service))
             || !groups.has_same_rankings(&self.valid_groups);
@@ -561,8 +579,9 @@ impl ApiCache {
     /// like kube-proxy (KEP-1669), but for all nodes, so that traffic has moved elsewhere before the endpoint ends.
     fn endpoint_nodes(&self, key: &ServiceKey) -> BTreeSet<SmolStr> {
         let has_ready = self.endpoints(key).any(|slice| !slice.ready.is_empty());
-        let slices = self.endpoints(key);
-        let nodes = slices.flat_map(|slice| if has_ready { &slice.ready } else { &slice.serving });
+        let nodes = self
+            .endpoints(key)
+            .flat_map(|slice| if has_ready { &slice.ready } else { &slice.serving });
         nodes.filter_map(|id| self.node_names.get(id).cloned()).collect()
     }
 }
@@ -627,14 +646,17 @@ fn parse_service(service: &Service, namespace: &str) -> Option<ManagedService> {
 
 /// A Service's ports, as their slices name them.
 fn parse_ports(service: &Service) -> Box<[NamedPort]> {
-    let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
-    let parsed = ports.filter_map(|port| {
-        Some(NamedPort {
-            name: port.name.as_deref().unwrap_or_default().into(),
-            protocol: protocol_number(port.protocol.as_deref())?,
-            port: port.port.try_into().ok()?,
-        })
-    });
+    let parsed = service
+        .spec
+        .iter()
+        .flat_map(|spec| spec.ports.iter().flatten())
+        .filter_map(|port| {
+            Some(NamedPort {
+                name: port.name.as_deref().unwrap_or_default().into(),
+                protocol: protocol_number(port.protocol.as_deref())?,
+                port: port.port.try_into().ok()?,
+            })
+        });
     parsed.collect()
 }
 

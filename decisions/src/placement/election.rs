@@ -55,10 +55,14 @@ impl ElectionCache {
 
     /// The nodes in their order for a VIP. Reading beyond the cached ones computes all digests.
     pub fn ranked_nodes(&self, ip: IpAddr) -> impl Iterator<Item = &str> {
-        let top = self.cached_top_ranks(ip).into_iter();
-        let top = top.filter_map(|index| self.nodes.get(usize::from(index)));
-        let rest = (self.nodes.len() > CACHED_RANKS).then_some(ip).into_iter();
-        let rest = rest.flat_map(|ip| rank_nodes(self.nodes.iter().map(String::as_str), ip));
+        let top = self
+            .cached_top_ranks(ip)
+            .into_iter()
+            .filter_map(|index| self.nodes.get(usize::from(index)));
+        let rest = (self.nodes.len() > CACHED_RANKS)
+            .then_some(ip)
+            .into_iter()
+            .flat_map(|ip| rank_nodes(self.nodes.iter().map(String::as_str), ip));
         top.map(String::as_str).chain(rest.skip(CACHED_RANKS))
     }
 

@@ -60,12 +60,12 @@ pub struct HolderTable {
 impl HolderTable {
     /// The nodes that report holding a VIP. The first one has precedence, and those that have suspended it come last.
     pub fn holders_of<'a>(&'a self, local_node: &'a str, vip: IpAddr) -> Vec<&'a str> {
-        let peers = self
+        let lists = self
             .peers
             .iter()
-            .filter(|(_, peer)| peer.status != ListStatus::Unavailable);
-        let lists = peers.map(|(name, peer)| (name.as_str(), &peer.held));
-        let lists = lists.chain([(local_node, &self.local)]);
+            .filter(|(_, peer)| peer.status != ListStatus::Unavailable)
+            .map(|(name, peer)| (name.as_str(), &peer.held))
+            .chain([(local_node, &self.local)]);
 
         let mut holders: Vec<_> = lists.filter(|(_, held)| held.contains(vip)).collect();
         holders.sort_by_key(|(name, held)| (held.suspended.contains(&vip), Reverse(held.epoch), *name));

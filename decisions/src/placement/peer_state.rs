@@ -12,8 +12,9 @@ pub type PeerStates = BTreeMap<ProbeTarget, PeerState>;
 
 /// Whether a node has this state at any of its addresses.
 pub fn has_peer_state(states: &PeerStates, node: &str, wanted: PeerState) -> bool {
-    let mut states = states.iter();
-    states.any(|(target, state)| target.node == node && *state == wanted)
+    states
+        .iter()
+        .any(|(target, state)| target.node == node && *state == wanted)
 }
 
 /// A peer at one of its addresses. The state of one address does not apply to the others.

@@ -139,9 +139,7 @@ impl PlanInput<'_> {
         let addresses = std::iter::successors(Some(range.first()), move |ip| {
             crds::pool::address(range.family(), crds::pool::number(*ip).checked_add(1)?)
         });
-        let addresses = addresses.take_while(move |ip| range.contains(*ip));
-
-        let free = addresses.filter(move |ip| {
+        let free = addresses.take_while(move |ip| range.contains(*ip)).filter(move |ip| {
             while taken.next_if(|vip| vip < ip).is_some() {}
             taken.peek() != Some(ip)
         });
@@ -295,8 +293,11 @@ impl VipPlan {
 
     /// Addresses that the kernel must hold.
     pub fn addresses(&self) -> BTreeSet<VipAddress> {
-        let announced = self.placements.values().filter_map(Placement::announced);
-        announced.map(|placed| placed.address).collect()
+        self.placements
+            .values()
+            .filter_map(Placement::announced)
+            .map(|placed| placed.address)
+            .collect()
     }
 
     /// The addresses that this node would announce on its own links, and those of them that wait for a conflict probe.
@@ -368,8 +369,10 @@ pub fn addresses_to_preprobe(input: &PlanInput<'_>) -> BTreeSet<LinkAddress> {
     let forwarding = input.forwarding();
 
     let mut upcoming = BTreeSet::new();
-    let groups = input.groups.iter();
-    let pools = groups.flat_map(|(name, group)| group.pools().iter().map(move |pool| (name, group, pool)));
+    let pools = input
+        .groups
+        .iter()
+        .flat_map(|(name, group)| group.pools().iter().map(move |pool| (name, group, pool)));
     for (name, group, pool) in pools {
         if group.announce == Announce::Remote || skips_dad(group, pool.range.family()) {
             continue;
@@ -430,12 +433,16 @@ pub fn vips_without_successor(input: &PlanInput<'_>, held: &[KernelAddress]) -> 
 /// Whether open connections would break if the VIPs that this node holds by `plan` moved to other nodes.
 pub fn moves_break_connections(input: &PlanInput<'_>, plan: &VipPlan) -> bool {
     let forwarding = input.forwarding();
-    let placements = plan.placements.iter();
-    let mut held = placements.filter(|(_, placement)| placement.announced().is_some());
+    let mut held = plan
+        .placements
+        .iter()
+        .filter(|(_, placement)| placement.announced().is_some());
     held.any(|(ip, _)| {
         let can_query = forwarding.for_vip(*ip).can_query_peers();
-        let mut services = input.services.services_with_vip(*ip);
-        services.any(|(_, service)| !can_query || !connections_can_follow(service))
+        input
+            .services
+            .services_with_vip(*ip)
+            .any(|(_, service)| !can_query || !connections_can_follow(service))
     })
 }
 
@@ -462,8 +469,11 @@ fn place_vip(input: &PlanInput<'_>, subnets: &LocalSubnets, shared: &SharedVip<'
     let recorded = shared.services.iter().find_map(|service| service.pool_type);
     let announce = pool.map(|(_, group, _)| group.announce).or(recorded);
 
-    let mut candidates = input.candidates.iter();
-    if candidates.any(|(name, candidate)| input.can_announce_locally(name, candidate, vip)) {
+    if input
+        .candidates
+        .iter()
+        .any(|(name, candidate)| input.can_announce_locally(name, candidate, vip))
+    {
         return place_local(input, subnets, shared, plan);
     }
 
@@ -499,8 +509,10 @@ pub fn is_ungrouped(groups: &GroupIndex, service: &ManagedService, ip: IpAddr) -
 
 /// The last `nodeSelector` of a VIP that no group contains.
 fn recorded_selector<'a>(input: &PlanInput<'a>, shared: &SharedVip<'_>) -> Option<&'a Selector> {
-    let services = input.services.services_with_vip(shared.ip);
-    let mut recorded = services.flat_map(|(_, service)| &service.node_selectors);
+    let mut recorded = input
+        .services
+        .services_with_vip(shared.ip)
+        .flat_map(|(_, service)| &service.node_selectors);
     let (_, selector) = recorded.find(|(ip, _)| *ip == shared.ip)?;
     let has_no_group = |service: &&ManagedService| is_ungrouped(input.groups, service, shared.ip);
     shared.services.iter().all(has_no_group).then_some(selector)
@@ -615,8 +627,10 @@ fn find_pool<'a>(
     let in_host_part_pool =
         |(name, group): (&'a String, &'a Group)| Some((name.as_str(), group, group.following.pool_of(vip)?));
 
-    let group_names = service.groups.iter();
-    let named = group_names.filter_map(|name| groups.get_key_value(name.as_str()));
+    let named = service
+        .groups
+        .iter()
+        .filter_map(|name| groups.get_key_value(name.as_str()));
     let fixed = named.clone().chain(groups).find_map(in_fixed_pool);
     fixed.or_else(|| named.clone().find_map(in_host_part_pool))
 }

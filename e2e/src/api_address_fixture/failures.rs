@@ -111,8 +111,11 @@ impl ApiAddressFixture<'_> {
             }
 
             let clients = Clients::start(self.lab, self.contenders, &holder).await?;
-            let mut contenders = self.contenders.iter();
-            match contenders.try_for_each(|&contender| self.check_holder(contender, &holder)) {
+            match self
+                .contenders
+                .iter()
+                .try_for_each(|&contender| self.check_holder(contender, &holder))
+            {
                 Ok(()) => return Ok((holder, clients)),
                 Err(error) => eprintln!("an address moved without a failure: {error}"),
             }
@@ -168,8 +171,10 @@ impl ApiAddressFixture<'_> {
         }
 
         for (&contender, outcome) in self.contenders.iter().zip(&mut outcomes) {
-            let watchers = clients.watchers.iter().filter(|watcher| watcher.contender == contender);
-            outcome.blind_times = watchers
+            outcome.blind_times = clients
+                .watchers
+                .iter()
+                .filter(|watcher| watcher.contender == contender)
                 .map(|watcher| (watcher.spec.label.clone(), watcher.blind_time()))
                 .collect();
         }

@@ -141,8 +141,9 @@ fn print_comparison(failure: Failure, bellwether: &Outcome, keepalived: &Outcome
     );
 
     for (contender, outcome) in CONTENDERS.iter().zip([bellwether, keepalived]) {
-        let times = outcome.blind_times.iter();
-        let times: Vec<_> = times
+        let times: Vec<_> = outcome
+            .blind_times
+            .iter()
             .map(|(client, time)| format!("{client} {:.1}", time.as_secs_f64()))
             .collect();
         eprintln!("    {contender:?}: {}", times.join("; "));

@@ -124,8 +124,10 @@ async fn install_chart(lab: &Lab, directory: &Path, routing_values: &str) -> Res
         .iter()
         .find(|object| object["kind"] == "ConfigMap" && object["metadata"]["name"] == "cilium-config");
     let settings = config_map.and_then(|object| object["data"].as_object());
-    let settings = settings.context("the chart has no cilium-config")?.iter();
-    let settings = settings.map(|(key, value)| (key.as_str(), value.as_str().unwrap_or_default()));
+    let settings = settings
+        .context("the chart has no cilium-config")?
+        .iter()
+        .map(|(key, value)| (key.as_str(), value.as_str().unwrap_or_default()));
 
     let config_dir = lab.host_path(CONFIG_DIR);
     std::fs::create_dir(&config_dir)?;

@@ -61,8 +61,9 @@ async fn start_flanneld(lab: &Lab, node: &LabNode, directory: &Path) -> Result<(
 pub(super) async fn network_config(lab: &Lab, node: &LabNode) -> Result<Value> {
     let variables = node_sandbox::run(lab, node, CommandSpec::new(["cat", "/run/flannel/subnet.env"])).await?;
     let variable = |name: &str| {
-        let mut lines = variables.lines();
-        let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
+        let value = variables
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
         value.with_context(|| format!("no {name} in subnet.env"))
     };
     let network = |name| anyhow::Ok(variable(name)?.parse::<IpNet>()?.trunc().to_string());

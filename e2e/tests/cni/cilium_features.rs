@@ -151,8 +151,10 @@ pub(super) async fn check_bgp(site: &mut CniSite<'_>) -> Result<()> {
 /// The manual's manifests, which peer the workers with the router and advertise the addresses of all Services.
 fn bgp_manifests() -> Result<String> {
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/recipes.md"))?;
-    let mut blocks = page.split("```").filter_map(|block| block.strip_prefix("yaml"));
-    let manifests = blocks.find(|block| block.contains("kind: CiliumBGPClusterConfig"));
+    let manifests = page
+        .split("```")
+        .filter_map(|block| block.strip_prefix("yaml"))
+        .find(|block| block.contains("kind: CiliumBGPClusterConfig"));
     let manifests = manifests.context("the page has no manifests for Cilium's BGP")?;
     Ok(manifests.replace("192.168.1.1", &ROUTER_IPV4.to_string()))
 }

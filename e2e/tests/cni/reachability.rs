@@ -45,8 +45,8 @@ pub(super) async fn check_new_connections(site: &mut CniSite<'_>) -> Result<()> 
 
     let bursts = SERVICES
         .iter()
-        .map(|service| site.fixture.open_burst(service.server()?));
-    let bursts = bursts.collect::<Result<Vec<_>>>()?;
+        .map(|service| site.fixture.open_burst(service.server()?))
+        .collect::<Result<Vec<_>>>()?;
     site.report
         .add_service_row("New connections, local address", bursts.iter().map(Vec::len));
     site.report

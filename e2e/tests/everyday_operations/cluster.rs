@@ -69,8 +69,11 @@ impl ReadyPod {
 
     fn from_pod(pod: &Pod) -> Option<Self> {
         let (spec, status) = (pod.spec.as_ref()?, pod.status.as_ref()?);
-        let mut conditions = status.conditions.iter().flatten();
-        let is_ready = conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True");
+        let is_ready = status
+            .conditions
+            .iter()
+            .flatten()
+            .any(|condition| condition.type_ == "Ready" && condition.status == "True");
         if !is_ready || pod.metadata.deletion_timestamp.is_some() {
             return None;
         }

@@ -42,10 +42,11 @@ pub(super) async fn wait_until_met(cluster: &mut Cluster<'_>) -> Result<()> {
     };
     let reports = plugin_reports::wait_until_accurate(cluster, &expected_outages(cluster)).await;
 
-    let served = cluster
+    let served: Vec<_> = cluster
         .services_and_twins()
-        .filter(|service| can_be_served(cluster, *service));
-    let served: Vec<_> = served.map(|service| (service.vip(), sampled_at)).collect();
+        .filter(|service| can_be_served(cluster, *service))
+        .map(|service| (service.vip(), sampled_at))
+        .collect();
     cluster.last_served.extend(served);
 
     match (traffic, reports) {
@@ -88,26 +89,26 @@ async fn wait_for_traffic(cluster: &Cluster<'_>, mut pending: Vec<TestService>) 
 
 /// Waits until the Pods that should serve a Service get equal shares of its new connections.
 async fn wait_for_even_shares(cluster: &Cluster<'_>) -> Result<()> {
-    let services = cluster
+    let checks = cluster
         .services
         .iter()
-        .filter(|service| service.traffic == Traffic::Tcp);
-    let checks = services.map(async |service| {
-        let pods = balanced_pods(cluster, *service);
-        if pods.len() < 2 {
-            return Ok(());
-        }
+        .filter(|service| service.traffic == Traffic::Tcp)
+        .map(async |service| {
+            let pods = balanced_pods(cluster, *service);
+            if pods.len() < 2 {
+                return Ok(());
+            }
 
-        let server = (service.vip(), 80).into();
-        let load = Load::new(Clients::Single(service.client()), server, SHARE_SAMPLE_SIZE);
-        let description = format!("{} is balanced across {pods:?}", service.name());
-        wait_until(&description, SHORT_TIMEOUT, async || {
-            let mut shares = load.run(cluster.lab, Duration::from_secs(1)).await?;
-            shares.answered.retain(|pod, _| pods.contains(&pod.as_str()));
-            shares.check_even(pods.len(), SHARE_TOLERANCE)
-        })
-        .await
-    });
+            let server = (service.vip(), 80).into();
+            let load = Load::new(Clients::Single(service.client()), server, SHARE_SAMPLE_SIZE);
+            let description = format!("{} is balanced across {pods:?}", service.name());
+            wait_until(&description, SHORT_TIMEOUT, async || {
+                let mut shares = load.run(cluster.lab, Duration::from_secs(1)).await?;
+                shares.answered.retain(|pod, _| pods.contains(&pod.as_str()));
+                shares.check_even(pods.len(), SHARE_TOLERANCE)
+            })
+            .await
+        });
     try_join_all(checks).await.map(drop)
 }
 
@@ -214,13 +215,17 @@ fn can_be_served(cluster: &Cluster<'_>, service: TestService) -> bool {
     let has_announcer = cluster.lab.nodes().iter().any(|node| cluster.may_announce(&node.name));
     let reaches_all_nodes =
         service.policy == Policy::Cluster || (is_forwarded(cluster, service) && !service.is_routed());
-    let mut pods = cluster.endpoints_of(service.app);
-    has_announcer && pods.any(|pod| reaches_all_nodes || cluster.may_announce(&pod.node))
+    has_announcer
+        && cluster
+            .endpoints_of(service.app)
+            .any(|pod| reaches_all_nodes || cluster.may_announce(&pod.node))
 }
 
 fn expected_outages(cluster: &Cluster<'_>) -> Vec<TestService> {
-    let services = cluster.services_and_twins();
-    services.filter(|service| !can_be_served(cluster, *service)).collect()
+    cluster
+        .services_and_twins()
+        .filter(|service| !can_be_served(cluster, *service))
+        .collect()
 }
 
 /// Checks that the agents have reacted to the operation. An earlier sample would test the previous state.
@@ -233,10 +238,19 @@ fn check_placement(cluster: &Cluster<'_>) -> Result<()> {
 }
 
 fn check_holders(cluster: &Cluster<'_>, service: TestService, holders: &VipHolders<'_>) -> Result<()> {
-    let holders = holders.get(&service.vip()).into_iter().flatten();
-    let holders: Vec<&str> = holders.map(|node| node.name.as_str()).collect();
-    let nodes = cluster.lab.nodes().iter().map(|node| node.name.as_str());
-    let announcers: Vec<&str> = nodes.filter(|node| cluster.may_announce(node)).collect();
+    let holders: Vec<&str> = holders
+        .get(&service.vip())
+        .into_iter()
+        .flatten()
+        .map(|node| node.name.as_str())
+        .collect();
+    let announcers: Vec<&str> = cluster
+        .lab
+        .nodes()
+        .iter()
+        .map(|node| node.name.as_str())
+        .filter(|node| cluster.may_announce(node))
+        .collect();
 
     // These nodes can serve it without forwarding.
     let mut serving = announcers.clone();

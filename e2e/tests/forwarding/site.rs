@@ -82,10 +82,10 @@ impl ForwardingFixture<'_> {
                 let threads: Vec<_> = (0..BURST_SIZE)
                     .map(|_| scope.spawn(|| HttpSession::open(server, RESPONSE_TIMEOUT)))
                     .collect();
-                let sessions = threads
+                threads
                     .into_iter()
-                    .map(|thread| Ok(thread.join().ok().context("a client panicked")??));
-                sessions.collect::<Result<_>>()
+                    .map(|thread| Ok(thread.join().ok().context("a client panicked")??))
+                    .collect::<Result<_>>()
             })
         };
         let sessions = tokio::task::block_in_place(|| self.lab.in_netns(self.client_ns, open))?;

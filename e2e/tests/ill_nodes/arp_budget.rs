@@ -95,8 +95,12 @@ fn router_that_drops_half_of_all_arp_moves_nothing() -> Result<()> {
 
         // The losses make w11 ask no more often than at rest, which is twice a second.
         let rules = run_script(&lab, "router", "nft list table arp police").await?;
-        let mut words = rules.split_whitespace().skip_while(|word| *word != "packets");
-        let requests: u64 = words.nth(1).context("no counter")?.parse()?;
+        let requests: u64 = rules
+            .split_whitespace()
+            .skip_while(|word| *word != "packets")
+            .nth(1)
+            .context("no counter")?
+            .parse()?;
         let seconds = started.elapsed().as_secs() + 1;
         ensure!(
             (1..=2 * seconds).contains(&requests),

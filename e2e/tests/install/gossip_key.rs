@@ -64,8 +64,11 @@ async fn adopt_and_rotate_key(lab: &Lab, helm: impl AsyncFn(&str) -> Result<Stri
     lab.kubectl(create.split(' ')).await?;
 
     let page = INSTALL_PAGE.replace("\\\n", "").replace("charts/purelb", CHART_DIR);
-    let commands = page.lines().filter_map(|line| line.strip_prefix("    helm "));
-    let commands: Vec<&str> = commands.filter(|line| line.contains("memberlistSecretKey")).collect();
+    let commands: Vec<&str> = page
+        .lines()
+        .filter_map(|line| line.strip_prefix("    helm "))
+        .filter(|line| line.contains("memberlistSecretKey"))
+        .collect();
     let commands: [&str; 3] = commands.try_into().ok().context("the page lacks three steps")?;
     let steps = [
         format!("secondarykey={NEW_KEY};secretkey={OLD_KEY};"),

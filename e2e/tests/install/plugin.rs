@@ -27,8 +27,13 @@ async fn failed_reads(lab: &Lab, verb: &str) -> Result<String> {
     let output = lab.run_plugin(verb.split(' ').chain(reading)).await?;
     let json: Value = serde_json::from_str(&output.stdout).with_context(|| format!("{verb}: {output:?}"))?;
     // An address may have several Services, each explained by itself.
-    let items = json.get("items").and_then(Value::as_array).into_iter().flatten();
-    let failures = items.chain([&json]).filter_map(|item| item.get("notAsked")?.as_array());
+    let failures = json
+        .get("items")
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten()
+        .chain([&json])
+        .filter_map(|item| item.get("notAsked")?.as_array());
     Ok(failures.flatten().map(Value::to_string).collect())
 }
 

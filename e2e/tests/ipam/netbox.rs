@@ -16,12 +16,15 @@ use crate::fixtures::{KubectlQuery, ServiceClient, WAIT_TIMEOUT, in_group};
 /// Waits until these addresses are active, with these descriptions.
 async fn wait_for_active_ips(netbox: &FakeNetbox, expected: &[(&str, &str)]) -> Result<()> {
     wait_until(&format!("Netbox says {expected:?}"), WAIT_TIMEOUT, async || {
-        let entries = netbox.entries().into_iter();
-        let active: Vec<NetboxAddress> = entries.filter(|entry| entry.status == "active").collect();
-        let active = active
+        let active: Vec<NetboxAddress> = netbox
+            .entries()
+            .into_iter()
+            .filter(|entry| entry.status == "active")
+            .collect();
+        let active: Vec<(&str, &str)> = active
             .iter()
-            .map(|entry| (entry.address.as_str(), entry.description.as_str()));
-        let active: Vec<(&str, &str)> = active.collect();
+            .map(|entry| (entry.address.as_str(), entry.description.as_str()))
+            .collect();
         ensure!(active == expected, "{active:?}");
         Ok(())
     })

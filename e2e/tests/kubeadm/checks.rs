@@ -144,8 +144,11 @@ fn is_ready(status: &Value) -> bool {
 
 /// The strings in the list `field` of all these objects.
 fn collect_strings(objects: &Value, field: &str) -> BTreeSet<String> {
-    let values = items(objects).flat_map(|object| items(&object[field]));
-    values.filter_map(Value::as_str).map(str::to_owned).collect()
+    items(objects)
+        .flat_map(|object| items(&object[field]))
+        .filter_map(Value::as_str)
+        .map(str::to_owned)
+        .collect()
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {

@@ -128,8 +128,7 @@ async fn check_events_not_repeated(lab: &Lab) -> Result<()> {
 
     let count_events = |node: &str| {
         let name = format!("Node {node}");
-        let lines = times.keys().filter(|(_, note)| note.starts_with(&name));
-        lines.count()
+        times.keys().filter(|(_, note)| note.starts_with(&name)).count()
     };
 
     ensure!(times.values().all(|times| *times <= 2), "{times:#?}");
@@ -150,10 +149,11 @@ async fn wait_for_node_event(lab: &Lab, reason: &str, fragments: &[&str]) -> Res
     wait_until(&format!("{reason}: {fragments:?}"), WAIT_TIMEOUT, async || {
         let event_api = Api::<Event>::namespaced(lab.client(), "purelb");
         let node_events = event_api.list(&ListParams::default()).await?.items;
-        let matching = node_events
+        let notes: Vec<&str> = node_events
             .iter()
-            .filter(|event| event.reason.as_deref() == Some(reason));
-        let notes: Vec<&str> = matching.filter_map(|event| event.note.as_deref()).collect();
+            .filter(|event| event.reason.as_deref() == Some(reason))
+            .filter_map(|event| event.note.as_deref())
+            .collect();
         ensure!(
             notes
                 .iter()

@@ -125,10 +125,10 @@ async fn wait_until_frr_sidecar_has_seen(lab: &Lab, prefixes: &str) -> Result<()
 /// Reads BIRD's counters, which also show a route that was withdrawn again.
 async fn check_no_update_received(bird: &BgpSpeaker) -> Result<()> {
     let output = bird.run_cli("show protocols all \"bgp*\"").await?;
-    let counters = output
+    let counters: Vec<_> = output
         .lines()
-        .filter_map(|line| line.split_once("Import updates:")?.1.split_whitespace().next());
-    let counters: Vec<_> = counters.collect();
+        .filter_map(|line| line.split_once("Import updates:")?.1.split_whitespace().next())
+        .collect();
     ensure!(counters == ["0"; 4], "updates per session: {counters:?}");
     Ok(())
 }

@@ -130,8 +130,10 @@ impl EcmpMode {
                 let family = if vip.contains(':') { "ip6" } else { "ip" };
                 // nf_tables scales the hash to the number of slots, as thresholds do: with twelve of them that number
                 // modulo two, three or four is as good as the hash's.
-                let slots = (0..12).zip(hops.iter().cycle());
-                let slots: Vec<String> = slots.map(|(slot, hop)| format!("{slot} : {}", 100 + hop)).collect();
+                let slots: Vec<String> = (0..12)
+                    .zip(hops.iter().cycle())
+                    .map(|(slot, hop)| format!("{slot} : {}", 100 + hop))
+                    .collect();
                 format!(
                     "nft -f - <<'END'\ntable {family} modulo {{}}\ndelete table {family} modulo\n\
                      table {family} modulo {{ chain prerouting {{ type filter hook prerouting priority mangle; \

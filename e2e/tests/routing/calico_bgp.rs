@@ -33,8 +33,11 @@ struct FakeConfd {
 }
 
 fn has_ready_endpoint(slice: &EndpointSlice, name: &str, node: &LabNode) -> bool {
-    let labels = slice.metadata.labels.iter().flatten();
-    labels
+    slice
+        .metadata
+        .labels
+        .iter()
+        .flatten()
         .into_iter()
         .any(|(key, value)| key == "kubernetes.io/service-name" && value == name)
         && slice.endpoints.iter().any(|endpoint| {
@@ -76,8 +79,12 @@ impl FakeConfd {
             .with_repeated_lines("LOCAL_IPV6", ipv6);
 
         let router = ("router", e2e::net::ROUTER_IPV4, e2e::net::ROUTER_IPV6);
-        let others = self.lab.nodes().iter().filter(|other| other.ns != node.ns);
-        let others = others.map(|other| (other.ns.as_str(), other.ipv4, other.ipv6));
+        let others = self
+            .lab
+            .nodes()
+            .iter()
+            .filter(|other| other.ns != node.ns)
+            .map(|other| (other.ns.as_str(), other.ipv4, other.ipv6));
         Ok(match self.peering {
             PeeringTopology::Mesh => config.with_value("PEER_AS", "64515").with_peers(others.chain([router])),
             PeeringTopology::Reflectors => config.with_value("PEER_AS", "64515").with_peers(REFLECTORS),

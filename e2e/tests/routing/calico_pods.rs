@@ -236,8 +236,12 @@ impl CalicoFixture {
         let mut pods = Vec::new();
         for pod in lab.wait_for_ready_pods("web", "app=web", lab.nodes().len()).await? {
             let status = pod.status.context("a Pod without a status")?;
-            let addresses = status.pod_ips.iter().flatten().map(|address| address.ip.parse());
-            let addresses: Vec<IpAddr> = addresses.collect::<Result<_, _>>()?;
+            let addresses: Vec<IpAddr> = status
+                .pod_ips
+                .iter()
+                .flatten()
+                .map(|address| address.ip.parse())
+                .collect::<Result<_, _>>()?;
             let &[ipv4 @ IpAddr::V4(address), ipv6] = addresses.as_slice() else {
                 anyhow::bail!("a Pod with the addresses {addresses:?}");
             };

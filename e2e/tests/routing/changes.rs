@@ -289,10 +289,10 @@ impl TwoCardNetwork {
     /// Checks that the router has a prefix with exactly these next hops.
     async fn check_next_hops(&self, prefix: &str, expected: &[&str]) -> Result<()> {
         let output = self.show_routes(prefix).await?;
-        let hops = output
+        let mut hops: Vec<&str> = output
             .lines()
-            .filter_map(|line| line.split_once("next_hop: ")?.1.split(' ').next_back());
-        let mut hops: Vec<&str> = hops.collect();
+            .filter_map(|line| line.split_once("next_hop: ")?.1.split(' ').next_back())
+            .collect();
         hops.sort_unstable();
         ensure!(hops == expected, "{output}");
         Ok(())
@@ -309,8 +309,11 @@ impl TwoCardNetwork {
     /// The router's counters of withdrawals, one line for each session.
     async fn withdrawal_counters(&self) -> Result<Vec<String>> {
         let output = self.router.run_cli("show protocols all").await?;
-        let lines = output.lines().filter(|line| line.contains("Import withdraws"));
-        let lines: Vec<String> = lines.map(ToOwned::to_owned).collect();
+        let lines: Vec<String> = output
+            .lines()
+            .filter(|line| line.contains("Import withdraws"))
+            .map(ToOwned::to_owned)
+            .collect();
         ensure!(lines.len() == 6, "{output}");
         Ok(lines)
     }

@@ -94,22 +94,30 @@ pub(super) async fn install_and_start(lab: &Lab) -> Result<()> {
 /// The established sessions of a router, by neighbour, each with the time when it was opened.
 async fn established_sessions(router: &BgpSpeaker) -> Result<BTreeMap<String, u64>> {
     let output: Value = serde_json::from_str(&router.run_cli("show bgp neighbors json").await?)?;
-    let neighbors = output.as_object().context("no neighbours")?.iter();
-    let up = neighbors.filter(|(_, neighbor)| neighbor["bgpState"] == "Established");
-    let up = up.map(|(name, neighbor)| Some((name.clone(), neighbor["bgpTimerUpEstablishedEpoch"].as_u64()?)));
+    let up = output
+        .as_object()
+        .context("no neighbours")?
+        .iter()
+        .filter(|(_, neighbor)| neighbor["bgpState"] == "Established")
+        .map(|(name, neighbor)| Some((name.clone(), neighbor["bgpTimerUpEstablishedEpoch"].as_u64()?)));
     up.collect::<Option<_>>().context("no times")
 }
 
 /// Whether these are the same sessions. FRR computes the times with an error of a second.
 fn are_same_sessions(current: &BTreeMap<String, u64>, before: &BTreeMap<String, u64>) -> bool {
-    let mut pairs = current.iter().zip(before);
-    current.len() == before.len() && pairs.all(|(new, old)| new.0 == old.0 && new.1.abs_diff(*old.1) <= 1)
+    current.len() == before.len()
+        && current
+            .iter()
+            .zip(before)
+            .all(|(new, old)| new.0 == old.0 && new.1.abs_diff(*old.1) <= 1)
 }
 
 /// Waits until the router learns an address from these nodes and no others.
 async fn wait_for_sources(lab: &Lab, router: &BgpSpeaker, nodes: &[&str]) -> Result<()> {
-    let expected = nodes.iter().map(|node| Ok(lab.node(node)?.ipv4.to_string()));
-    let expected = expected.collect::<Result<BTreeSet<_>>>()?;
+    let expected = nodes
+        .iter()
+        .map(|node| Ok(lab.node(node)?.ipv4.to_string()))
+        .collect::<Result<BTreeSet<_>>>()?;
     wait_until(&format!("the router learns from {nodes:?}"), WAIT_TIMEOUT, async || {
         let learned = route_sources(router).await?;
         ensure!(learned == expected, "{learned:?}");
@@ -121,8 +129,11 @@ async fn wait_for_sources(lab: &Lab, router: &BgpSpeaker, nodes: &[&str]) -> Res
 /// The nodes that a router has learned an address from.
 async fn route_sources(router: &BgpSpeaker) -> Result<BTreeSet<String>> {
     let paths = bgp_paths(router, VIP).await?;
-    let sources = paths.as_array().into_iter().flatten();
-    let sources = sources.filter_map(|path| path.pointer("/peer/peerId").and_then(Value::as_str));
+    let sources = paths
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(|path| path.pointer("/peer/peerId").and_then(Value::as_str));
     Ok(sources.map(ToOwned::to_owned).collect())
 }
 
@@ -460,8 +471,11 @@ fn neighbor_is_found_by_gateway_or_interface() -> Result<()> {
 
                 cluster.wait_for_next_hops(&["m"]).await.context(title.clone())?;
                 let output: Value = serde_json::from_str(&upstream.run_cli("show bgp neighbors json").await?)?;
-                let up = output.as_object().context("no neighbours")?.values();
-                let mut up = up.filter(|neighbor| neighbor["bgpState"] == "Established");
+                let mut up = output
+                    .as_object()
+                    .context("no neighbours")?
+                    .values()
+                    .filter(|neighbor| neighbor["bgpState"] == "Established");
                 ensure!(
                     up.all(|neighbor| neighbor["remoteAs"] == asn && neighbor["bgpTimerHoldTimeMsecs"] == hold_time),
                     "{title}: {output:#}"

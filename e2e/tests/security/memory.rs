@@ -66,11 +66,15 @@ fn large_headless_services(count: usize) -> impl Iterator<Item = String> {
     let finalizers: Vec<String> = (0..3_400).map(|n| format!("ipam.purelb.io/{n:063}")).collect();
     kinds.push(json!({"finalizers": finalizers}).to_string());
 
-    let kinds = kinds.into_iter().cycle().take(count).enumerate();
-    kinds.map(|(number, metadata)| {
-        let metadata = metadata.replacen('{', &format!(r#"{{"name": "headless-{number}", "#), 1);
-        format!(r#"{{"metadata": {metadata}, "spec": {{"clusterIP": "None", "ports": [{{"port": 80}}]}}}}"#)
-    })
+    kinds
+        .into_iter()
+        .cycle()
+        .take(count)
+        .enumerate()
+        .map(|(number, metadata)| {
+            let metadata = metadata.replacen('{', &format!(r#"{{"name": "headless-{number}", "#), 1);
+            format!(r#"{{"metadata": {metadata}, "spec": {{"clusterIP": "None", "ports": [{{"port": 80}}]}}}}"#)
+        })
 }
 
 /// A thousand endpoints of a Service, spread over ten nodes.

@@ -55,10 +55,12 @@ async fn inner_targets(lab: &Lab) -> Result<Vec<IpAddr>> {
     let pod = get_field(lab, "default", "pods", "{.items[0].status.podIPs[*].ip}").await?;
     let cluster = get_field(lab, "default", "service/home", "{.spec.clusterIPs[*]}").await?;
     let hosts = "10.31.188.11 fd00:10:31::188:11 10.31.188.200 fd00:10:31::188:200";
-    let all = [pod.as_str(), &cluster, hosts]
+    [pod.as_str(), &cluster, hosts]
         .into_iter()
-        .flat_map(str::split_whitespace);
-    all.chain(HOME_VIPS).map(|ip| Ok(ip.parse()?)).collect()
+        .flat_map(str::split_whitespace)
+        .chain(HOME_VIPS)
+        .map(|ip| Ok(ip.parse()?))
+        .collect()
 }
 
 /// Has a host send its packets for these targets to the MAC address of an interface of the owner.

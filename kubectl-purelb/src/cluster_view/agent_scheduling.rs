@@ -12,15 +12,20 @@ pub(super) fn daemonset_selects(cluster: &ClusterSnapshot, node: &Node) -> bool 
         return false;
     };
 
-    let mut selector = spec.node_selector.iter().flatten();
-    let is_selected = selector.all(|(key, value)| node.labels().get(key) == Some(value));
+    let is_selected = spec
+        .node_selector
+        .iter()
+        .flatten()
+        .all(|(key, value)| node.labels().get(key) == Some(value));
 
-    // The DaemonSet controller tolerates the taints of node conditions by itself.
-    let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
-    let mut taints =
-        taints.filter(|taint| taint.effect != "PreferNoSchedule" && !taint.key.starts_with("node.kubernetes.io/"));
     let tolerations = spec.tolerations.as_deref().unwrap_or_default();
-    let is_tolerated = taints.all(|taint| tolerations.iter().any(|toleration| tolerates(toleration, taint)));
+    // The DaemonSet controller tolerates the taints of node conditions by itself.
+    let is_tolerated = node
+        .spec
+        .iter()
+        .flat_map(|spec| spec.taints.iter().flatten())
+        .filter(|taint| taint.effect != "PreferNoSchedule" && !taint.key.starts_with("node.kubernetes.io/"))
+        .all(|taint| tolerations.iter().any(|toleration| tolerates(toleration, taint)));
     is_selected && is_tolerated && matches_affinity(spec, node)
 }
 
@@ -42,11 +47,17 @@ fn matches_affinity(spec: &PodSpec, node: &Node) -> bool {
 
 /// An empty term matches no node.
 fn matches_term(term: &NodeSelectorTerm, node: &Node) -> bool {
-    let labels = term.match_expressions.iter().flatten();
-    let labels = labels.map(|requirement| satisfies(requirement, node.labels().get(&requirement.key)));
+    let labels = term
+        .match_expressions
+        .iter()
+        .flatten()
+        .map(|requirement| satisfies(requirement, node.labels().get(&requirement.key)));
     // Kubernetes supports only the field `metadata.name`.
-    let fields = term.match_fields.iter().flatten();
-    let fields = fields.map(|requirement| satisfies(requirement, node.metadata.name.as_ref()));
+    let fields = term
+        .match_fields
+        .iter()
+        .flatten()
+        .map(|requirement| satisfies(requirement, node.metadata.name.as_ref()));
 
     let mut results = labels.chain(fields).peekable();
     results.peek().is_some() && results.all(|is_satisfied| is_satisfied)

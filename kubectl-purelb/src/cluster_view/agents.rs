@@ -70,8 +70,10 @@ impl AgentView<'_> {
     /// Whether Kubernetes reports the node as down or unreachable.
     pub(crate) fn is_node_down(&self) -> bool {
         let status = self.node.and_then(|node| node.status.as_ref());
-        let mut conditions = status.into_iter().flat_map(|status| status.conditions.iter().flatten());
-        conditions.any(|condition| condition.type_ == "Ready" && condition.status != "True")
+        status
+            .into_iter()
+            .flat_map(|status| status.conditions.iter().flatten())
+            .any(|condition| condition.type_ == "Ready" && condition.status != "True")
     }
 
     pub(crate) fn forwarding(&self) -> Option<&ForwardingStatus> {
@@ -113,8 +115,10 @@ impl AgentView<'_> {
 
     /// The subnet of an address, if this node has it without an address of its own there.
     pub(crate) fn unnumbered_subnet_of(&self, ip: IpAddr) -> Option<IpNet> {
-        let mut subnets = self.unnumbered_subnets().into_iter().map(|(_, net)| net);
-        subnets.find(|net| net.contains(&ip))
+        self.unnumbered_subnets()
+            .into_iter()
+            .map(|(_, net)| net)
+            .find(|net| net.contains(&ip))
     }
 }
 

@@ -37,8 +37,8 @@ impl ClusterView<'_> {
 
     /// The nodes whose agents are too old for `preempt: false`. While there is one, all agents ignore the field.
     pub(crate) fn always_preempting_nodes(&self) -> impl Iterator<Item = &str> {
-        let agents = self.active_agents();
-        agents.filter_map(|(name, agent)| always_preempts(agent).then_some(name))
+        self.active_agents()
+            .filter_map(|(name, agent)| always_preempts(agent).then_some(name))
     }
 
     /// While there is such a node, VIPs with the policy Local need a node with a Pod.
@@ -81,8 +81,9 @@ impl ClusterView<'_> {
         let needs_daemon = without
             .and_then(|node| self.agents.get(node))
             .is_some_and(has_bgp_session);
-        let candidates = remaining.map(|(name, agent)| (name.to_owned(), to_candidate(agent, needs_daemon)));
-        let candidates: BTreeMap<String, CandidateNode> = candidates.collect();
+        let candidates: BTreeMap<String, CandidateNode> = remaining
+            .map(|(name, agent)| (name.to_owned(), to_candidate(agent, needs_daemon)))
+            .collect();
         let services = self.api_cache.managed_services();
         let vips: Vec<IpAddr> = match only {
             Some(only) => only.iter().copied().filter(|ip| services.has_vip(*ip)).collect(),
@@ -131,10 +132,11 @@ impl ClusterView<'_> {
         // Plan for a node that is no candidate: it probes no peer, which halves the work, and still learns each owner.
         // For routed and unannounced addresses, plan for one of the real nodes.
         let mut placements = place("", vips);
-        let unresolved = placements
+        let unresolved: Vec<IpAddr> = placements
             .iter()
-            .filter(|(_, placement)| !matches!(placement, Placement::OtherNode(_)));
-        let unresolved: Vec<IpAddr> = unresolved.map(|(ip, _)| *ip).collect();
+            .filter(|(_, placement)| !matches!(placement, Placement::OtherNode(_)))
+            .map(|(ip, _)| *ip)
+            .collect();
         if !unresolved.is_empty() {
             placements.extend(place(first, unresolved));
         }
@@ -156,8 +158,12 @@ impl ClusterView<'_> {
         }
 
         // The announcing node has the better list of members.
-        let states = self.cluster.program_states.agents.values();
-        let reported = states.flat_map(|agent| &agent.vips);
+        let reported = self
+            .cluster
+            .program_states
+            .agents
+            .values()
+            .flat_map(|agent| &agent.vips);
         standbys.extend(reported.filter_map(|vip| Some((vip.ip.parse().ok()?, vip.standby.clone()?))));
         standbys
     }
@@ -175,8 +181,11 @@ fn has_dsr_failed(agent: &AgentView<'_>) -> bool {
 }
 
 fn has_bgp_session(agent: &AgentView<'_>) -> bool {
-    let mut sessions = agent.routing_daemon().into_iter().flat_map(|daemon| &daemon.sessions);
-    sessions.any(|session| session.state == ESTABLISHED)
+    agent
+        .routing_daemon()
+        .into_iter()
+        .flat_map(|daemon| &daemon.sessions)
+        .any(|session| session.state == ESTABLISHED)
 }
 
 /// Whether a node can't forward at all. Its agent gossips this as `reaches_pods: false`.
@@ -190,8 +199,11 @@ fn cannot_forward(status: &ForwardingStatus) -> bool {
 }
 
 pub(super) fn to_candidate(agent: &AgentView<'_>, needs_daemon: bool) -> CandidateNode {
-    let demoted = agent.status.into_iter().flat_map(|status| &status.demoted_subnets);
-    let demoted = demoted.filter_map(|subnet| Some((subnet.parse().ok()?, SubnetHealth::failing(HealthCheck::Link))));
+    let demoted = agent
+        .status
+        .into_iter()
+        .flat_map(|status| &status.demoted_subnets)
+        .filter_map(|subnet| Some((subnet.parse().ok()?, SubnetHealth::failing(HealthCheck::Link))));
     let healthy = agent
         .subnets()
         .into_iter()

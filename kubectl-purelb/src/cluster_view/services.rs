@@ -223,10 +223,11 @@ pub(super) fn apply_node_reports(
         let granted = granted_addresses(managed, ledger, key);
         let reports = nodes.for_service(managed.service, &granted);
         let mut announcements = match reports.filter(|_| cluster.was_read("lbnodes")) {
-            _ if !has_agents => {
-                let addresses = granted.addresses.iter();
-                addresses.map(|(ip, _)| (*ip, AnnouncementState::External)).collect()
-            }
+            _ if !has_agents => granted
+                .addresses
+                .iter()
+                .map(|(ip, _)| (*ip, AnnouncementState::External))
+                .collect(),
             Some(reports) => {
                 managed.misrouted = reports.misrouted;
                 let is_movable = |ip| managed.request().is_some_and(|request| !request.is_pinned(ip));
@@ -419,8 +420,11 @@ fn announcements_from_reports(announced: &record::Announced) -> BTreeMap<IpAddr,
             message: message.clone(),
         },
     };
-    let entries = announced.0.iter();
-    entries.map(|(ip, reported)| (*ip, convert(reported))).collect()
+    announced
+        .0
+        .iter()
+        .map(|(ip, reported)| (*ip, convert(reported)))
+        .collect()
 }
 
 /// Announcing nodes according to a Service's condition, for users who may not read LBNodes.
@@ -442,8 +446,9 @@ fn announcements_from_condition(service: &Service) -> BTreeMap<IpAddr, Announcem
         };
         (ip, announcement)
     });
-    let owners = record::Announced::owners(service).into_iter();
-    let owners = owners.map(|(ip, (node, interface))| (ip, AnnouncementState::local(&node, &interface)));
+    let owners = record::Announced::owners(service)
+        .into_iter()
+        .map(|(ip, (node, interface))| (ip, AnnouncementState::local(&node, &interface)));
     entries.chain(owners).collect()
 }
 

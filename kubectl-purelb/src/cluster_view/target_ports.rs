@@ -35,7 +35,11 @@ impl ClusterView<'_> {
                 .all(|slice| slice.is_complete && slice.ports.find(&wanted).is_none());
             is_missing.then_some((port.port, target.as_str()))
         };
-        let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
-        ports.filter_map(to_unresolved).collect()
+        service
+            .spec
+            .iter()
+            .flat_map(|spec| spec.ports.iter().flatten())
+            .filter_map(to_unresolved)
+            .collect()
     }
 }

@@ -134,8 +134,10 @@ impl Report for SessionsReport {
     }
 
     fn object_names(&self) -> Vec<String> {
-        let rows = self.sessions.iter();
-        rows.map(|row| format!("{} {}", row.node, row.neighbor)).collect()
+        self.sessions
+            .iter()
+            .map(|row| format!("{} {}", row.node, row.neighbor))
+            .collect()
     }
 }
 

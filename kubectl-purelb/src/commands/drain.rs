@@ -118,8 +118,11 @@ fn explain_broken_connections(view: &ClusterView<'_>, ip: IpAddr, nodes: &[&str]
         }
     }
 
-    let mut services = view.api_cache.managed_services().services_with_vip(ip);
-    let (key, _) = services.find(|(_, service)| !connections_can_follow(service))?;
+    let (key, _) = view
+        .api_cache
+        .managed_services()
+        .services_with_vip(ip)
+        .find(|(_, service)| !connections_can_follow(service))?;
     Some(format!("Service {key} uses SCTP, FTP, TFTP or another service proxy"))
 }
 

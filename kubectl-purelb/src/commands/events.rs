@@ -138,8 +138,14 @@ fn release_rows(view: &ClusterView<'_>) -> impl Iterator<Item = EventRow> {
 }
 
 fn all_event_rows(view: &ClusterView<'_>) -> Vec<EventRow> {
-    let events = view.cluster.events.iter().map(event_row);
-    let mut rows: Vec<EventRow> = events.chain(move_rows(view)).chain(release_rows(view)).collect();
+    let mut rows: Vec<EventRow> = view
+        .cluster
+        .events
+        .iter()
+        .map(event_row)
+        .chain(move_rows(view))
+        .chain(release_rows(view))
+        .collect();
     rows.sort_by_key(|row| row.time);
     rows
 }

@@ -321,8 +321,13 @@ fn describe_origin(view: &ClusterView<'_>, vip: &AssignedVip) -> String {
         return "from a group that no longer exists".to_owned();
     };
 
-    let mut pools = view.ledger.group(name).into_iter().flat_map(Group::pools);
-    let origin = match pools.find(|pool| pool.range.contains(vip.ip)) {
+    let origin = match view
+        .ledger
+        .group(name)
+        .into_iter()
+        .flat_map(Group::pools)
+        .find(|pool| pool.range.contains(vip.ip))
+    {
         Some(pool) => {
             let usage = view.ledger.usage(name, Family::of(vip.ip));
             let free = format_count(usage.free);
@@ -347,8 +352,12 @@ fn describe_announcement(view: &ClusterView<'_>, vip: &AssignedVip) -> String {
             since,
             stale_seconds,
         } => {
-            let mut subnets = view.agents.get(node).into_iter().flat_map(AgentView::subnets);
-            let on_link = subnets.find(|(name, net)| name == interface && net.contains(&ip));
+            let on_link = view
+                .agents
+                .get(node)
+                .into_iter()
+                .flat_map(AgentView::subnets)
+                .find(|(name, net)| name == interface && net.contains(&ip));
 
             let mut text = format!("{ip} by {node} on {interface}");
             text.extend(on_link.map(|(_, net)| format!(" ({net})")));
@@ -477,9 +486,12 @@ fn describe_probe(view: &ClusterView<'_>, prober: &str, owner: &str, ip: IpAddr)
 fn explain_missing_subnet(view: &ClusterView<'_>, node: &str, ip: IpAddr) -> String {
     let agent = view.cluster.program_states.agents.get(node);
     for interface in agent.into_iter().flat_map(|agent| &agent.interfaces) {
-        let mut nets = interface.subnets.iter().filter_map(|net| net.parse::<IpNet>().ok());
         if let Some(reason) = &interface.why_not
-            && nets.any(|net| net.contains(&ip))
+            && interface
+                .subnets
+                .iter()
+                .filter_map(|net| net.parse::<IpNet>().ok())
+                .any(|net| net.contains(&ip))
         {
             return format!("{} has the subnet, and {reason}", interface.name);
         }

@@ -126,18 +126,21 @@ fn merged_entries(view: &ClusterView<'_>) -> Vec<HistoryEntry> {
     let stored_moves: BTreeSet<(Timestamp, IpAddr, String)> = entries.iter().filter_map(move_id).collect();
 
     for (node, agent) in &view.agents {
-        let moves = agent.status.iter().flat_map(|status| &status.moves);
-        let moves = moves.filter_map(|moved| {
-            let time = moved.time.as_ref()?.0;
-            let ip = moved.ip.parse().ok()?;
-            let event = HistoryEvent::Moved {
-                from: moved.from.clone(),
-                to: node.clone(),
-                cause: moved.cause.clone(),
-                milliseconds: moved.milliseconds,
-            };
-            Some(HistoryEntry { time, ip, event })
-        });
+        let moves = agent
+            .status
+            .iter()
+            .flat_map(|status| &status.moves)
+            .filter_map(|moved| {
+                let time = moved.time.as_ref()?.0;
+                let ip = moved.ip.parse().ok()?;
+                let event = HistoryEvent::Moved {
+                    from: moved.from.clone(),
+                    to: node.clone(),
+                    cause: moved.cause.clone(),
+                    milliseconds: moved.milliseconds,
+                };
+                Some(HistoryEntry { time, ip, event })
+            });
         entries.extend(moves.filter(|entry| move_id(entry).is_none_or(|id| !stored_moves.contains(&id))));
     }
 

@@ -68,8 +68,10 @@ impl ImportReport {
 
     /// The objects, and the changed parts of the Services.
     fn changed_objects(&self) -> impl Iterator<Item = Value> {
-        let services = self.services.iter();
-        let services = services.map(|service| json!({"kind": "Service", "metadata": service}));
+        let services = self
+            .services
+            .iter()
+            .map(|service| json!({"kind": "Service", "metadata": service}));
         self.items.iter().cloned().chain(services)
     }
 }
@@ -98,8 +100,9 @@ impl Report for ImportReport {
     }
 
     fn object_names(&self) -> Vec<String> {
-        let objects = self.changed_objects();
-        objects.map(|item| object_id(&item).to_lowercase()).collect()
+        self.changed_objects()
+            .map(|item| object_id(&item).to_lowercase())
+            .collect()
     }
 }
 
@@ -211,7 +214,9 @@ impl Report for DiffReport {
     }
 
     fn object_names(&self) -> Vec<String> {
-        let objects = self.objects.iter();
-        objects.map(|changed| changed.object.to_lowercase()).collect()
+        self.objects
+            .iter()
+            .map(|changed| changed.object.to_lowercase())
+            .collect()
     }
 }

@@ -147,7 +147,6 @@ impl Report for IpReport {
     }
 
     fn object_names(&self) -> Vec<String> {
-        let rows = self.addresses.iter();
-        rows.filter_map(|row| row.address.clone()).collect()
+        self.addresses.iter().filter_map(|row| row.address.clone()).collect()
     }
 }

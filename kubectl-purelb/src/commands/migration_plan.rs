@@ -57,8 +57,10 @@ pub struct MigrationPlan {
 pub fn plan_migration(view: &ClusterView<'_>, objects: &[Value], selected: &BTreeSet<ServiceKey>) -> MigrationPlan {
     let converted = converted_annotations(view, objects);
     let node_statuses = view.cluster.nodes.iter().filter_map(|node| node.status.as_ref());
-    let addresses = node_statuses.flat_map(|status| status.addresses.iter().flatten());
-    let node_ips: BTreeSet<IpAddr> = addresses.filter_map(|address| address.address.parse().ok()).collect();
+    let node_ips: BTreeSet<IpAddr> = node_statuses
+        .flat_map(|status| status.addresses.iter().flatten())
+        .filter_map(|address| address.address.parse().ok())
+        .collect();
 
     let mut plan = MigrationPlan::default();
     for service in &view.cluster.services {
@@ -177,8 +179,10 @@ fn converted_annotations(view: &ClusterView<'_>, objects: &[Value]) -> BTreeMap<
         ..ImportOptions::default()
     };
 
-    let services = import::import_objects(&objects, &options).services.into_iter();
-    let by_key = services.filter_map(|entry| Some((ServiceKey::new(entry.namespace?, entry.name), entry.annotations)));
+    let by_key = import::import_objects(&objects, &options)
+        .services
+        .into_iter()
+        .filter_map(|entry| Some((ServiceKey::new(entry.namespace?, entry.name), entry.annotations)));
     by_key.collect()
 }
 

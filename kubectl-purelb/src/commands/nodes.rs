@@ -110,22 +110,28 @@ pub(crate) fn node_rows(view: &ClusterView<'_>, standby_of: &BTreeMap<String, us
 
 impl NodeRow {
     fn apply_agent_state(&mut self, state: &AgentState) {
-        let left_out = state.interfaces.iter();
-        let left_out = left_out.filter_map(|interface| Some((interface.name.clone(), interface.why_not.clone()?)));
+        let left_out = state
+            .interfaces
+            .iter()
+            .filter_map(|interface| Some((interface.name.clone(), interface.why_not.clone()?)));
         self.unused_interfaces = left_out.collect();
 
         let local = state.members.iter().find(|member| member.node == state.node);
         self.started = local.and_then(|local| Some(local.started.as_ref()?.0.to_string()));
 
-        let watches = state.watches.iter().filter(|probe| probe.steady);
-        self.watches = watches
+        self.watches = state
+            .watches
+            .iter()
+            .filter(|probe| probe.steady)
             .map(|probe| (format!("{} {}", probe.node, probe.address), probe.verdict.clone()))
             .collect();
     }
 
     fn cells(&self, style: TextStyle) -> Vec<String> {
-        let interfaces = self.interfaces.iter();
-        let interfaces = interfaces.map(|(name, subnets)| format!("{name} {}", subnets.join(" ")));
+        let interfaces = self
+            .interfaces
+            .iter()
+            .map(|(name, subnets)| format!("{name} {}", subnets.join(" ")));
         let sessions = format!("{}/{}", self.sessions_established, self.sessions);
         let mut cells = vec![
             self.name.clone(),
@@ -155,9 +161,11 @@ impl NodeRow {
 fn build_node_row(name: &str, agent: &AgentView<'_>, standby_of: usize) -> NodeRow {
     let status = agent.status.cloned().unwrap_or_default();
     let conditions = agent.node.and_then(|node| node.status.as_ref()?.conditions.as_ref());
-    let mut conditions = conditions.into_iter().flatten();
-    let interfaces = status.interfaces.into_iter();
-    let interfaces = interfaces.map(|interface| {
+    let is_ready = conditions
+        .into_iter()
+        .flatten()
+        .any(|condition| condition.type_ == "Ready" && condition.status == "True");
+    let interfaces = status.interfaces.into_iter().map(|interface| {
         (
             interface.name,
             [interface.subnets, interface.unnumbered_subnets].concat(),
@@ -168,7 +176,7 @@ fn build_node_row(name: &str, agent: &AgentView<'_>, standby_of: usize) -> NodeR
 
     NodeRow {
         name: name.to_owned(),
-        ready: conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True"),
+        ready: is_ready,
         agent: match agent.liveness {
             AgentLiveness::Reporting => "speaking".to_owned(),
             AgentLiveness::Stale(seconds) => format!("silent {}", format_age(seconds)),

@@ -121,8 +121,8 @@ impl Report for PinReport {
     }
 
     fn object_names(&self) -> Vec<String> {
-        let items = self.items.iter();
-        items
+        self.items
+            .iter()
             .map(|item| format!("service/{}/{}", item.metadata.namespace, item.metadata.name))
             .collect()
     }

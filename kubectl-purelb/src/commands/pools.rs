@@ -108,8 +108,10 @@ pub fn list_pools(view: &ClusterView<'_>, options: &PoolsArgs) -> PoolsReport {
 
     let mut groups = Vec::new();
     for ((namespace, name), validity) in view.group_validity.iter().filter(|((_, name), _)| is_selected(name)) {
-        let services = view.services.iter();
-        let refused = services.filter_map(|(key, managed)| Some((key, managed.refusal()?)));
+        let refused = view
+            .services
+            .iter()
+            .filter_map(|(key, managed)| Some((key, managed.refusal()?)));
         let waiting = refused.filter(|(_, refusal)| refusal.group.as_deref() == Some(name));
         let mut row = GroupRow {
             name: name.to_string(),
@@ -419,7 +421,10 @@ impl Report for PoolsReport {
     }
 
     fn object_names(&self) -> Vec<String> {
-        let names = self.groups.iter().map(|group| or_dash(Some(&group.name)));
-        names.map(|name| format!("servicegroup.purelb.io/{name}")).collect()
+        self.groups
+            .iter()
+            .map(|group| or_dash(Some(&group.name)))
+            .map(|name| format!("servicegroup.purelb.io/{name}"))
+            .collect()
     }
 }

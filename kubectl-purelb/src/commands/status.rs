@@ -177,8 +177,10 @@ pub(crate) struct RoutingSummary {
 
 impl RoutingSummary {
     fn describe(&self) -> String {
-        let daemons = self.daemons.iter();
-        let daemons = daemons.map(|(name, nodes)| format!("{name} on {}", pluralize(*nodes, "node")));
+        let daemons = self
+            .daemons
+            .iter()
+            .map(|(name, nodes)| format!("{name} on {}", pluralize(*nodes, "node")));
         let daemons = join_all(daemons, ", ") + &text_if(self.daemons.is_empty(), "no daemon that answers");
         let sessions = format!("{}/{} sessions", self.established, self.sessions);
         format!("{daemons}, {sessions} · {} routed", self.addresses)
@@ -260,8 +262,10 @@ fn summarize_api_addresses(view: &ClusterView<'_>) -> Vec<ApiAddressSummary> {
 }
 
 fn is_pod_ready(pod: &Pod) -> bool {
-    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
+    pod.status
+        .iter()
+        .flat_map(|status| status.conditions.iter().flatten())
+        .any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
 fn summarize_addresses(view: &ClusterView<'_>) -> AddressSummary {
@@ -296,11 +300,13 @@ fn summarize_group(group: pools::GroupRow) -> GroupSummary {
 }
 
 fn summarize_forwarding(view: &ClusterView<'_>) -> Vec<ForwardingSummary> {
-    let states = view.nodes_by_forwarding().into_iter();
-    let summaries = states.map(|(status, nodes)| ForwardingSummary {
-        status: status.clone(),
-        nodes: nodes.len(),
-    });
+    let summaries = view
+        .nodes_by_forwarding()
+        .into_iter()
+        .map(|(status, nodes)| ForwardingSummary {
+            status: status.clone(),
+            nodes: nodes.len(),
+        });
     summaries.collect()
 }
 

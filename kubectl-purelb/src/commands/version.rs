@@ -28,8 +28,11 @@ pub fn collect_versions(view: &ClusterView<'_>) -> VersionReport {
 
     let mut allocators: BTreeMap<String, usize> = BTreeMap::new();
     for pod in view.cluster.component_pods("allocator") {
-        let mut containers = pod.spec.iter().flat_map(|spec| &spec.containers);
-        let image = containers.find(|container| container.name == "allocator");
+        let image = pod
+            .spec
+            .iter()
+            .flat_map(|spec| &spec.containers)
+            .find(|container| container.name == "allocator");
         if let Some(image) = image.and_then(|container| container.image.clone()) {
             *allocators.entry(image).or_default() += 1;
         }

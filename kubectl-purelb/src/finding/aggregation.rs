@@ -70,19 +70,27 @@ fn aggregated_route(view: &ClusterView<'_>, group: &Group, ip: IpAddr) -> Option
 
 /// Why a node without Pods does not forward the connections of a Service, if that is known.
 fn forwarding_obstacle<'a>(view: &'a ClusterView<'_>, managed: &ServiceView<'_>, group: &Group) -> Option<&'a str> {
-    let mut ports = managed.service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+    let has_sctp = managed
+        .service
+        .spec
+        .iter()
+        .flat_map(|spec| spec.ports.iter().flatten())
+        .any(|port| port.protocol.as_deref() == Some("SCTP"));
     if !group.returns_directly {
         return Some("the group has directServerReturn: false");
     }
-    if ports.any(|port| port.protocol.as_deref() == Some("SCTP")) {
+    if has_sctp {
         return Some("DSR does not support SCTP");
     }
     if view.cluster.network_plugins.cilium_mode.is_some() {
         return Some("DSR does not work with Cilium's kube-proxy replacement");
     }
 
-    let mut states = view.active_agents().filter_map(|(_, agent)| agent.forwarding());
-    Some(&states.find(|status| status.moves_break_connections())?.message)
+    let status = view
+        .active_agents()
+        .filter_map(|(_, agent)| agent.forwarding())
+        .find(|status| status.moves_break_connections())?;
+    Some(&status.message)
 }
 
 fn has_pods_on_all_nodes(view: &ClusterView<'_>, key: &ServiceKey) -> bool {

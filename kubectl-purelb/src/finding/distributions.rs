@@ -104,9 +104,13 @@ fn check_talos(view: &ClusterView<'_>) -> Vec<Finding> {
         findings.push(PLB226.finding("Talos", TALOS_ADDRESS_ADVICE));
     }
 
-    let nodes = view.cluster.nodes.iter();
-    let nodes = nodes.filter(|node| Distribution::from_node(node) == Some(Distribution::Talos));
-    let node_ips: Vec<IpAddr> = nodes.flat_map(internal_ips).collect();
+    let node_ips: Vec<IpAddr> = view
+        .cluster
+        .nodes
+        .iter()
+        .filter(|node| Distribution::from_node(node) == Some(Distribution::Talos))
+        .flat_map(internal_ips)
+        .collect();
     let is_below_node = |ip: IpAddr| node_ips.iter().any(|own| own.is_ipv4() == ip.is_ipv4() && ip < *own);
 
     for (group, pool) in pools(view).filter(|(_, pool)| is_below_node(pool.range.first())) {
@@ -120,8 +124,11 @@ fn check_talos(view: &ClusterView<'_>) -> Vec<Finding> {
 }
 
 fn check_ovn_gateways(view: &ClusterView<'_>) -> Vec<Finding> {
-    let mut nodes = view.cluster.nodes.iter();
-    let has_ovn = nodes.any(|node| node.annotations().contains_key("k8s.ovn.org/node-subnets"));
+    let has_ovn = view
+        .cluster
+        .nodes
+        .iter()
+        .any(|node| node.annotations().contains_key("k8s.ovn.org/node-subnets"));
     let message =
         "gateway needs kube-proxy, which OVN replaces. Remove the field, and route return traffic on the nodes";
 
@@ -138,7 +145,10 @@ fn pools<'a>(view: &'a ClusterView<'_>) -> impl Iterator<Item = (&'a str, &'a Po
 }
 
 pub(super) fn internal_ips(node: &Node) -> impl Iterator<Item = IpAddr> {
-    let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-    let internal = addresses.filter(|address| address.type_ == "InternalIP");
+    let internal = node
+        .status
+        .iter()
+        .flat_map(|status| status.addresses.iter().flatten())
+        .filter(|address| address.type_ == "InternalIP");
     internal.filter_map(|address| address.address.parse().ok())
 }

@@ -69,8 +69,10 @@ pub(super) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
 
 /// `ServiceGroup`s that the allocator does not read.
 pub(super) fn check_ignored_groups(view: &ClusterView<'_>) -> impl Iterator<Item = Finding> {
-    let groups = view.group_validity.iter();
-    let out_of_scope = groups.filter(|(_, validity)| matches!(validity, GroupValidity::OutOfScope { .. }));
+    let out_of_scope = view
+        .group_validity
+        .iter()
+        .filter(|(_, validity)| matches!(validity, GroupValidity::OutOfScope { .. }));
     out_of_scope.map(|(key, validity)| {
         let object = format!("ServiceGroup {}/{}", key.0, key.1);
         PLB305.finding(object, validity.to_event(key).message)
@@ -148,8 +150,7 @@ fn check_subnets(view: &ClusterView<'_>, name: &str, group: &Group, object: &str
 
 /// Finds a node that announces an address of a pool without a gateway, and has its default route on another interface.
 fn check_reply_path(view: &ClusterView<'_>, pool: &Pool, object: &str) -> Option<Finding> {
-    let mut reports = view.agent_reports().filter(|_| pool.gateway.is_none());
-    reports.find_map(|(node, status)| {
+    view.agent_reports().filter(|_| pool.gateway.is_none()).find_map(|(node, status)| {
         let default = match pool.range.family() {
             Family::V4 => status.default_interface_v4.as_ref()?,
             Family::V6 => status.default_interface_v6.as_ref()?,
@@ -171,34 +172,34 @@ fn check_reply_path(view: &ClusterView<'_>, pool: &Pool, object: &str) -> Option
 /// hosts send through their router, and the node answers them directly.
 fn check_vlan_clients(view: &ClusterView<'_>, pool: &Pool, object: &str) -> Option<Finding> {
     let pools = view.valid_groups().flat_map(|(_, group)| group.pools());
-    let vlans = pools.filter(|other| other.gateway.is_some() && other.range.family() == pool.range.family());
-    let vlans: Vec<&Pool> = vlans.collect();
+    let vlans: Vec<&Pool> = pools
+        .filter(|other| other.gateway.is_some() && other.range.family() == pool.range.family())
+        .collect();
 
-    let mut reports = view
-        .agent_reports()
-        .filter(|_| pool.gateway.is_none() && !vlans.is_empty());
-    reports.find_map(|(node, status)| {
-        let is_in_pool = |held: &Held| held.ip.parse().is_ok_and(|ip| pool.range.contains(ip));
-        let entry = status
-            .announcing
-            .iter()
-            .find(|entry| entry.addresses.iter().any(is_in_pool))?;
-        let others = status.interfaces.iter().filter(|other| other.name != entry.interface);
-        let mut subnets = others
-            .flat_map(|other| &other.subnets)
-            .filter_map(|subnet| subnet.parse::<IpNet>().ok());
-        let subnet = subnets.find(|subnet| vlans.iter().any(|vlan| vlan.range.is_inside(*subnet)))?;
+    view.agent_reports()
+        .filter(|_| pool.gateway.is_none() && !vlans.is_empty())
+        .find_map(|(node, status)| {
+            let is_in_pool = |held: &Held| held.ip.parse().is_ok_and(|ip| pool.range.contains(ip));
+            let entry = status
+                .announcing
+                .iter()
+                .find(|entry| entry.addresses.iter().any(is_in_pool))?;
+            let others = status.interfaces.iter().filter(|other| other.name != entry.interface);
+            let subnet = others
+                .flat_map(|other| &other.subnets)
+                .filter_map(|subnet| subnet.parse::<IpNet>().ok())
+                .find(|subnet| vlans.iter().any(|vlan| vlan.range.is_inside(*subnet)))?;
 
-        let message = format!(
-            "{node} announces addresses of {} on {}, and replies directly to hosts in {}, bypassing their router, \
+            let message = format!(
+                "{node} announces addresses of {} on {}, and replies directly to hosts in {}, bypassing their router, \
              because it has an address there. If these hosts need the Services, set gateway in the range to its \
              subnet's router",
-            pool.text,
-            entry.interface,
-            subnet.trunc()
-        );
-        Some(PLB311.finding(object, message))
-    })
+                pool.text,
+                entry.interface,
+                subnet.trunc()
+            );
+            Some(PLB311.finding(object, message))
+        })
 }
 
 /// Finds a routed pool whose advertised prefix reaches beyond its subnet.
@@ -236,21 +237,23 @@ fn check_ranges(view: &ClusterView<'_>, name: &str, object: &str) -> Vec<Finding
         let usage = view.ledger.usage(name, family);
         usage.used == 0 && usage.free == 0
     };
-    let excluded = view.ledger.excluded_ranges(name);
-    let reserved = excluded.filter_map(|(range, reason)| match reason {
-        // The kubelet has taken a Service's address, and would take the next one. PLB222 has the correction.
-        // Nodes may also route through a VIP. If a router has the address too, PLB431 reports that.
-        ReservedReason::Node(..) | ReservedReason::Gateway(_) if is_assigned(range.first()) => None,
-        ReservedReason::Node(..)
-        | ReservedReason::ApiServer
-        | ReservedReason::ApiAddress
-        | ReservedReason::UnconfirmedApiAddress
-        | ReservedReason::Gateway(_)
-        | ReservedReason::ClusterIp(_)
-        | ReservedReason::ServiceNetwork(_)
-        | ReservedReason::PodNetwork(..) => Some(format!("{} {reason}", range.first())),
-        _ => is_wholly_reserved(range.family()).then(|| format!("{} {reason}", range.first())),
-    });
+    let reserved = view
+        .ledger
+        .excluded_ranges(name)
+        .filter_map(|(range, reason)| match reason {
+            // The kubelet has taken a Service's address, and would take the next one. PLB222 has the correction.
+            // Nodes may also route through a VIP. If a router has the address too, PLB431 reports that.
+            ReservedReason::Node(..) | ReservedReason::Gateway(_) if is_assigned(range.first()) => None,
+            ReservedReason::Node(..)
+            | ReservedReason::ApiServer
+            | ReservedReason::ApiAddress
+            | ReservedReason::UnconfirmedApiAddress
+            | ReservedReason::Gateway(_)
+            | ReservedReason::ClusterIp(_)
+            | ReservedReason::ServiceNetwork(_)
+            | ReservedReason::PodNetwork(..) => Some(format!("{} {reason}", range.first())),
+            _ => is_wholly_reserved(range.family()).then(|| format!("{} {reason}", range.first())),
+        });
     let reserved = join_first(reserved, MAX_LISTED_ITEMS, ", ");
     if !reserved.is_empty() {
         let message =
@@ -304,8 +307,11 @@ fn check_exhaustion(view: &ClusterView<'_>, name: &str, group: &Group, object: &
 
 /// Findings from a group's status, which only the allocator can detect.
 fn check_group_status(view: &ClusterView<'_>, namespace: &str, name: &str, object: &str) -> Vec<Finding> {
-    let mut stored = view.cluster.groups.iter();
-    let stored = stored.find(|group| has_name(*group, namespace, name));
+    let stored = view
+        .cluster
+        .groups
+        .iter()
+        .find(|group| has_name(*group, namespace, name));
     let Some(status) = stored.and_then(|group| group.status.as_ref()) else {
         return Vec::new();
     };
@@ -321,9 +327,12 @@ fn check_group_status(view: &ClusterView<'_>, namespace: &str, name: &str, objec
     let no_prefix = group.and_then(|group| group.prefix_problem(status.detected.as_ref()));
     findings.extend(no_prefix.map(|problem| PLB301.finding(object, problem)));
 
-    let conditions = status.conditions.iter().flatten();
-    let conditions = conditions.filter(|condition| condition.type_ == FOREIGN_HOSTS_CONDITION);
-    let active = conditions.filter(|condition| condition.status == "True");
+    let active = status
+        .conditions
+        .iter()
+        .flatten()
+        .filter(|condition| condition.type_ == FOREIGN_HOSTS_CONDITION)
+        .filter(|condition| condition.status == "True");
     findings.extend(active.map(|condition| PLB309.finding(object, &condition.message)));
     findings
 }

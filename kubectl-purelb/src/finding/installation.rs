@@ -142,24 +142,33 @@ fn check_lease(cluster: &ClusterSnapshot) -> Option<Finding> {
 /// Why a container of a Pod does not run.
 fn container_problem(pod: &Pod) -> Option<String> {
     let status = pod.status.as_ref()?;
-    let init = status.init_container_statuses.iter();
-    init.chain(&status.container_statuses).flatten().find_map(|status| {
-        let waiting = status.state.as_ref()?.waiting.as_ref()?;
-        let reason = waiting.reason.as_deref()?;
-        let is_failure = ["BackOff", "Err", "Invalid"].iter().any(|part| reason.contains(part));
-        let last_exit = status.last_state.as_ref().and_then(|state| state.terminated.as_ref());
+    status
+        .init_container_statuses
+        .iter()
+        .chain(&status.container_statuses)
+        .flatten()
+        .find_map(|status| {
+            let waiting = status.state.as_ref()?.waiting.as_ref()?;
+            let reason = waiting.reason.as_deref()?;
+            let is_failure = ["BackOff", "Err", "Invalid"].iter().any(|part| reason.contains(part));
+            let last_exit = status.last_state.as_ref().and_then(|state| state.terminated.as_ref());
 
-        let mut text = reason.to_owned();
-        text.extend(last_exit.map(|terminated| format!(", exit code {}", terminated.exit_code)));
-        text.extend(waiting.message.iter().map(|message| format!(": {message}")));
-        is_failure.then_some(text)
-    })
+            let mut text = reason.to_owned();
+            text.extend(last_exit.map(|terminated| format!(", exit code {}", terminated.exit_code)));
+            text.extend(waiting.message.iter().map(|message| format!(": {message}")));
+            is_failure.then_some(text)
+        })
 }
 
 /// Why the scheduler finds no node for a Pod.
 fn scheduling_problem(pod: &Pod) -> Option<&str> {
-    let mut conditions = pod.status.as_ref()?.conditions.iter().flatten();
-    let unschedulable = conditions.find(|condition| condition.reason.as_deref() == Some("Unschedulable"))?;
+    let unschedulable = pod
+        .status
+        .as_ref()?
+        .conditions
+        .iter()
+        .flatten()
+        .find(|condition| condition.reason.as_deref() == Some("Unschedulable"))?;
     unschedulable.message.as_deref()
 }
 
@@ -192,8 +201,14 @@ fn check_rejected_pods(view: &ClusterView<'_>) -> Option<Finding> {
             .is_some_and(|object| object.name == daemonset.metadata.name && object.uid == daemonset.metadata.uid);
         is_about_agents && event.reason.as_deref() == Some("FailedCreate")
     };
-    let failures = view.cluster.events.iter().filter(is_failure);
-    let error = failures.max_by_key(|event| last_seen(event))?.note.as_deref()?;
+    let error = view
+        .cluster
+        .events
+        .iter()
+        .filter(is_failure)
+        .max_by_key(|event| last_seen(event))?
+        .note
+        .as_deref()?;
 
     let (namespace, name) = (&view.cluster.namespace, daemonset.name_any());
     let message = if error.contains("violates PodSecurity") {
@@ -218,8 +233,10 @@ fn last_seen(event: &Event) -> Option<Timestamp> {
 fn check_removed_agent(view: &ClusterView<'_>, name: &str, agent: &AgentView<'_>) -> Finding {
     let object = format!("Node {name}");
     let vips = view.services.values().flat_map(|managed| &managed.vips);
-    let kept = vips.filter(|vip| vip.announcement.owner() == Some(name));
-    let kept: BTreeSet<_> = kept.map(|vip| vip.ip).collect();
+    let kept: BTreeSet<_> = vips
+        .filter(|vip| vip.announcement.owner() == Some(name))
+        .map(|vip| vip.ip)
+        .collect();
     if agent.may_keep_vips() && !kept.is_empty() {
         let message = format!(
             "the DaemonSet lbnodeagent no longer selects this node, which keeps {} for up to {} minutes without an \
@@ -273,8 +290,11 @@ fn check_agent(view: &ClusterView<'_>, name: &str, agent: &AgentView<'_>) -> Opt
 }
 
 fn check_versions(view: &ClusterView<'_>) -> Option<Finding> {
-    let versions = view.agent_reports().map(|(_, status)| &status.version);
-    let versions: BTreeSet<&String> = versions.filter(|version| !version.is_empty()).collect();
+    let versions: BTreeSet<&String> = view
+        .agent_reports()
+        .map(|(_, status)| &status.version)
+        .filter(|version| !version.is_empty())
+        .collect();
     (versions.len() > 1).then(|| {
         let message = format!(
             "agents of versions {} are running. Finish the upgrade: kubectl rollout status daemonset/lbnodeagent -n {}",

@@ -46,8 +46,9 @@ fn check_taken_addresses(view: &ClusterView<'_>) -> Vec<Finding> {
 
 fn check_calico_detection(view: &ClusterView<'_>, detection: &CalicoDetection) -> Option<Finding> {
     let family = detection.family;
-    let mut interfaces = dummy_interfaces(view).into_iter();
-    let routed_interface = interfaces.find(|name| detection.considers_interface(name));
+    let routed_interface = dummy_interfaces(view)
+        .into_iter()
+        .find(|name| detection.considers_interface(name));
 
     let candidate = match routed_interface.filter(|_| may_have_addresses(view, family, Announce::Remote)) {
         Some(interface) => format!("a routed address on {interface}"),
@@ -101,8 +102,10 @@ fn public_local_group<'a>(view: &'a ClusterView<'_>) -> Option<&'a str> {
 /// The names that the nodes give to their interface for routed addresses.
 fn dummy_interfaces<'a>(view: &'a ClusterView<'_>) -> BTreeSet<&'a str> {
     let configs = view.agents.values().map(|agent| agent.config);
-    let names = configs.map(|config| config?.spec.local.as_ref()?.dummy_interface.as_deref());
-    names.map(|name| name.unwrap_or(DUMMY_INTERFACE)).collect()
+    configs
+        .map(|config| config?.spec.local.as_ref()?.dummy_interface.as_deref())
+        .map(|name| name.unwrap_or(DUMMY_INTERFACE))
+        .collect()
 }
 
 /// Whether Services can get local or routed addresses of a family. Without any group, all kinds may follow.
@@ -117,11 +120,14 @@ fn group_has_addresses(view: &ClusterView<'_>, group: &Group, family: Family, ki
         return may_be_of_kind;
     }
 
-    let pools = group.pools().iter().filter(|pool| pool.range.family() == family);
-    let mut kinds = pools.map(|pool| match group.announce {
-        Announce::Auto if view.is_pool_on_link(pool) => Announce::Local,
-        Announce::Auto => Announce::Remote,
-        fixed => fixed,
-    });
+    let mut kinds = group
+        .pools()
+        .iter()
+        .filter(|pool| pool.range.family() == family)
+        .map(|pool| match group.announce {
+            Announce::Auto if view.is_pool_on_link(pool) => Announce::Local,
+            Announce::Auto => Announce::Remote,
+            fixed => fixed,
+        });
     kinds.any(|pool_kind| pool_kind == kind)
 }

@@ -260,8 +260,7 @@ fn check_watches(view: &ClusterView<'_>) -> impl Iterator<Item = Finding> {
 
 /// One finding for each cause, with the message of its first node.
 fn check_forwarding(view: &ClusterView<'_>) -> impl Iterator<Item = Finding> {
-    let states = view.nodes_by_forwarding().into_iter();
-    states.filter_map(|(status, nodes)| {
+    view.nodes_by_forwarding().into_iter().filter_map(|(status, nodes)| {
         let code = if status.is_flow_table_full() {
             PLB216
         } else if status.is_fault() {

@@ -20,9 +20,11 @@ pub(super) fn build_agent_configs(
 ) -> Vec<LBNodeAgent> {
     let announcer = common_announcer(draft);
     let selectors = announcer.as_ref().map_or(&[][..], |announcer| &announcer.selectors);
-    let mut pools = draft.pools.iter();
     let limits_nodes = !selectors.is_empty()
-        && pools.all(|pool| pool.node_selectors == selectors && merge_alternatives(selectors).is_none());
+        && draft
+            .pools
+            .iter()
+            .all(|pool| pool.node_selectors == selectors && merge_alternatives(selectors).is_none());
     if !limits_nodes {
         warn_of_lost_selectors(draft);
     }

@@ -21,8 +21,9 @@ const DEFAULT_HOLD_TIME: u16 = 9;
 impl BgpSessionSettings {
     /// The name by which `spec.routes` refers to it.
     pub(super) fn neighbor_name(&self) -> String {
-        let names = [&self.name, &self.address, &self.interface].into_iter().flatten();
-        names
+        [&self.name, &self.address, &self.interface]
+            .into_iter()
+            .flatten()
             .map(|name| truncate_name(name))
             .find(|name| !name.is_empty())
             .unwrap_or_default()

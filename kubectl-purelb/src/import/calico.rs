@@ -41,8 +41,10 @@ pub(super) fn route_advertised_pools(input: &ImportInput, node_subnets: &[IpNet]
         if pool.mode == PoolMode::Local {
             pool.mode = PoolMode::Routed { v4: 32, v6: 128 };
         }
-        let ranges = pool.ranges.iter();
-        let missing = ranges.filter(|written| !networks.iter().any(|net| written.range.is_inside(*net)));
+        let missing = pool
+            .ranges
+            .iter()
+            .filter(|written| !networks.iter().any(|net| written.range.is_inside(*net)));
         let missing = join_all(missing.map(|written| &written.text), ", ");
         let message = format!(
             "Calico advertises it (serviceLoadBalancerIPs) and will continue to, so its group is remote. If you have \

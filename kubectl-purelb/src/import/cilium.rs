@@ -68,8 +68,10 @@ struct NeighborAdverts {
 }
 
 pub(super) fn read_objects(input: &ImportInput, existing: &ExistingObjects, draft: &mut ImportDraft) {
-    let objects = input.objects.iter();
-    let configs = objects.filter(|object| metallb::legacy_config_entry(object, BGP_CONFIG_MAP_KEY).is_some());
+    let configs = input
+        .objects
+        .iter()
+        .filter(|object| metallb::legacy_config_entry(object, BGP_CONFIG_MAP_KEY).is_some());
     let objects_of_kind = |kind| filter_by_kind(&input.objects, API_GROUP, kind);
     let pools = objects_of_kind("CiliumLoadBalancerIPPool");
     for object in TrustedNamespaces::for_balancer(input, SourceBalancer::Cilium).select_trusted(configs, draft) {
@@ -90,11 +92,12 @@ pub(super) fn read_objects(input: &ImportInput, existing: &ExistingObjects, draf
     let configs = objects_of_kind("CiliumBGPPeerConfig");
     let mut clusters = objects_of_kind("CiliumBGPPeeringPolicy");
     clusters.extend(objects_of_kind("CiliumBGPClusterConfig"));
-    let policies = objects_of_kind("CiliumL2AnnouncementPolicy").into_iter();
-    let l2: Vec<L2Policy> = policies.filter_map(|policy| read_l2_policy(policy, draft)).collect();
+    let l2: Vec<L2Policy> = objects_of_kind("CiliumL2AnnouncementPolicy")
+        .into_iter()
+        .filter_map(|policy| read_l2_policy(policy, draft))
+        .collect();
     let has_selector = |instance: &InputField| instance.get_path("serviceSelector").is_some();
-    let mut instances = clusters.iter().copied().flat_map(bgp_instances);
-    if pools.is_empty() && adverts.is_empty() && !instances.any(has_selector) {
+    if pools.is_empty() && adverts.is_empty() && !clusters.iter().copied().flat_map(bgp_instances).any(has_selector) {
         for object in clusters.iter().chain(&configs) {
             object.mark_read();
             let message = "it is left out, because the input has no pool and no advertisement for Services";
@@ -103,8 +106,10 @@ pub(super) fn read_objects(input: &ImportInput, existing: &ExistingObjects, draf
         return;
     }
 
-    let overrides = objects_of_kind("CiliumBGPNodeConfigOverride").into_iter();
-    let overrides: Vec<_> = overrides.map(|object| NodeOverride::new(object, existing)).collect();
+    let overrides: Vec<_> = objects_of_kind("CiliumBGPNodeConfigOverride")
+        .into_iter()
+        .map(|object| NodeOverride::new(object, existing))
+        .collect();
     let mut neighbors: Vec<NeighborAdverts> = Vec::new();
     for object in &clusters {
         read_sessions(object, &configs, &overrides, draft);
@@ -175,9 +180,9 @@ fn read_advert(object: &InputField, entry: &InputField, draft: &mut ImportDraft)
         let message = "it has no selector, so it matched no Service in Cilium. The import applies it to all Services";
         draft.add_warning(&origin, message);
     }
-    let kinds = ["standard", "wellKnown", "large"].into_iter();
-    let communities = kinds.flat_map(|kind| entry.list(&format!("attributes.communities.{kind}")));
-    let communities: Vec<String> = communities
+    let communities: Vec<String> = ["standard", "wellKnown", "large"]
+        .into_iter()
+        .flat_map(|kind| entry.list(&format!("attributes.communities.{kind}")))
         .filter_map(|entry| entry.parse_value("", "a community", parse_community))
         .collect();
 
@@ -254,8 +259,9 @@ fn neighbor_adverts(
 /// The families in a neighbor's `CiliumBGPPeerConfig`, each with its selector for advertisements.
 fn advertised_families(neighbor: &InputField, configs: &[&InputField]) -> Vec<(Family, LabelSelector)> {
     let config = find_peer_config(neighbor, configs);
-    let entries = config.into_iter().flat_map(|config| config.list("spec.families"));
-    entries
+    config
+        .into_iter()
+        .flat_map(|config| config.list("spec.families"))
         .filter_map(|entry| Some((read_family(entry)?, entry.selector("advertisements")?)))
         .collect()
 }
@@ -398,8 +404,11 @@ fn differs_by_family(adverts: &[&ServiceAdvert]) -> bool {
 
 /// Attributes as people write them.
 fn describe_attributes(attributes: &RouteAttributes) -> String {
-    let communities = attributes.communities.iter().flatten();
-    let communities = communities.map(|community| format!("community {community}"));
+    let communities = attributes
+        .communities
+        .iter()
+        .flatten()
+        .map(|community| format!("community {community}"));
     let preference = attributes
         .local_preference
         .map(|preference| format!("local preference {preference}"));
@@ -657,10 +666,9 @@ fn read_session_options(
     let hold_time = bgp::read_hold_time(options, &format!("{timer_prefix}holdTimeSeconds"));
     bgp::accept_default_keepalive(options, &format!("{timer_prefix}keepAliveTimeSeconds"), hold_time);
 
-    let advertised = advertised_families(neighbor, configs)
+    let families: BTreeSet<Family> = advertised_families(neighbor, configs)
         .into_iter()
-        .map(|(family, _)| family);
-    let families: BTreeSet<Family> = advertised
+        .map(|(family, _)| family)
         .chain(neighbor.list("families").iter().filter_map(read_family))
         .collect();
     let timers = [

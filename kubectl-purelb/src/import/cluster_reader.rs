@@ -55,9 +55,11 @@ pub(crate) async fn fetch_import_objects(client: &Client) -> Result<FetchedObjec
         sources.read_kinds(client, namespaces.map(query_in)).await?;
     }
 
-    let objects = sources.objects.iter();
-    let mut bindings = objects.filter(|object| string_at(object, "/kind") == "ClusterRoleBinding");
-    let binding = bindings.find(|binding| string_at(binding, "/metadata/name") == ALLOCATOR_BINDING);
+    let binding = sources
+        .objects
+        .iter()
+        .filter(|object| string_at(object, "/kind") == "ClusterRoleBinding")
+        .find(|binding| string_at(binding, "/metadata/name") == ALLOCATOR_BINDING);
     let binding = binding.and_then(|binding| serde_json::from_value(binding.clone()).ok());
     sources.namespace = bound_namespace(binding.as_ref());
     Ok(sources)
@@ -104,7 +106,8 @@ fn with_type_meta(object: DynamicObject, api_version: &str, kind: &str) -> Value
 /// `objects`.
 fn config_namespaces(objects: &[Value]) -> BTreeSet<String> {
     let input = ImportInput::new(objects, false);
-    let balancers = [SourceBalancer::Metallb, SourceBalancer::KubeVip, SourceBalancer::Cilium].into_iter();
-    let namespaces = balancers.flat_map(|balancer| TrustedNamespaces::for_balancer(&input, balancer).namespaces);
+    let namespaces = [SourceBalancer::Metallb, SourceBalancer::KubeVip, SourceBalancer::Cilium]
+        .into_iter()
+        .flat_map(|balancer| TrustedNamespaces::for_balancer(&input, balancer).namespaces);
     namespaces.chain(kubevip::config_namespaces(&input)).collect()
 }

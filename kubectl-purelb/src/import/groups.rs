@@ -74,8 +74,11 @@ pub(super) fn assign_group_names(draft: &mut ImportDraft, existing: &ExistingObj
 /// nearly every IPv6 range is huge. Pools that nothing announced come last.
 fn size_rank(pool: &ForeignPool) -> (bool, Reverse<[u64; 2]>, String) {
     let sizes = [Family::V4, Family::V6].map(|family| {
-        let ranges = pool.ranges.iter().filter(|written| written.range.family() == family);
-        ranges.map(|written| written.range.size()).fold(0, u64::saturating_add)
+        pool.ranges
+            .iter()
+            .filter(|written| written.range.family() == family)
+            .map(|written| written.range.size())
+            .fold(0, u64::saturating_add)
     });
     let was_unannounced = pool.missing_announcer.is_some() && pool.mode == PoolMode::Local;
     (was_unannounced, Reverse(sizes), pool.group.clone())
@@ -126,8 +129,10 @@ fn assign_unique_names(pools: &mut [ForeignPool], draft: &mut ImportDraft) {
 
 /// Whether a group `default` exists that is not this pool. If the two overlap, the pool was imported before.
 fn has_other_default(pool: &ForeignPool, existing: &ExistingObjects) -> bool {
-    let mut groups = existing.groups.iter();
-    let default = groups.find(|group| group.metadata.name.as_deref() == Some(DEFAULT_GROUP));
+    let default = existing
+        .groups
+        .iter()
+        .find(|group| group.metadata.name.as_deref() == Some(DEFAULT_GROUP));
     default.and_then(|group| group.spec.parse().ok()).is_some_and(|group| {
         let overlaps = |written: &RangeWithText| group.pools().iter().any(|pool| pool.range.overlaps(&written.range));
         !pool.ranges.iter().any(overlaps)
@@ -168,8 +173,12 @@ pub(super) fn report_unused_sessions(draft: &mut ImportDraft, existing: &Existin
         let stays_local = !group.pools().is_empty() && group.pools().iter().all(|pool| is_inside(pool.range));
         group.announce != Announce::Local && !stays_local
     };
-    let mut groups = existing.groups.iter().filter_map(|group| group.spec.parse().ok());
-    let needs_bgp = groups.any(is_routed) || draft.pools.iter().any(|pool| pool.mode != PoolMode::Local);
+    let needs_bgp = existing
+        .groups
+        .iter()
+        .filter_map(|group| group.spec.parse().ok())
+        .any(is_routed)
+        || draft.pools.iter().any(|pool| pool.mode != PoolMode::Local);
 
     if !needs_bgp && !draft.pools.is_empty() && !draft.sessions.is_empty() {
         let message = "all groups are local, so its sessions would carry no routes, and you need no routing daemon. \
@@ -206,8 +215,13 @@ pub(super) fn report_routed_in_subnets(draft: &mut ImportDraft, existing: &Exist
     let routed = draft.pools.iter().filter(|pool| pool.mode != PoolMode::Local);
     let remarks = routed.filter_map(|pool| {
         let (written, net) = pool.ranges.iter().find_map(|written| {
-            let mut subnets = existing.subnets.iter();
-            Some((written, subnets.find(|net| written.range.overlaps(&(**net).into()))?))
+            Some((
+                written,
+                existing
+                    .subnets
+                    .iter()
+                    .find(|net| written.range.overlaps(&(**net).into()))?,
+            ))
         })?;
         let message = format!(
             "{} has addresses in the node subnet {net}. They are local in Bellwether: one node answers ARP or NDP for \
@@ -305,8 +319,9 @@ fn choose_interface(pool: &ForeignPool, node_subnets: &[IpNet]) -> Option<String
 
 /// Whether a range is known to be outside the nodes' subnets.
 pub(super) fn has_outside_range(pool: &ForeignPool, node_subnets: &[IpNet]) -> bool {
-    let mut ranges = pool.ranges.iter();
-    ranges.any(|written| is_outside_node_subnets(written.range, node_subnets))
+    pool.ranges
+        .iter()
+        .any(|written| is_outside_node_subnets(written.range, node_subnets))
 }
 
 /// False if the nodes' subnets of that family are unknown.
@@ -373,8 +388,9 @@ fn subnet_for_range(range: AddressRange, mode: PoolMode, node_subnets: &[IpNet])
 
     let is_v4 = range.family() == Family::V4;
     let longest = if is_v4 { 24 } else { 64 };
-    let lengths = (0..=longest).rev();
-    let nets = lengths.filter_map(|length| IpNet::new(range.first(), length).ok());
+    let nets = (0..=longest)
+        .rev()
+        .filter_map(|length| IpNet::new(range.first(), length).ok());
     let mut enclosing = nets.filter(|net| range.is_inside(*net));
     let guess = enclosing.find(|net| !is_v4 || net.prefix_len() <= 8 || !range.contains(net.broadcast()));
     // A routed range needs no real subnet.
@@ -388,8 +404,11 @@ pub(super) fn drop_invalid_groups(
     existing: &ExistingObjects,
     namespace: &str,
 ) {
-    let all_groups = existing.groups.iter().chain(groups.iter());
-    let named = all_groups.filter(|group| group.metadata.namespace.is_some() && group.metadata.name.is_some());
+    let named = existing
+        .groups
+        .iter()
+        .chain(groups.iter())
+        .filter(|group| group.metadata.namespace.is_some() && group.metadata.name.is_some());
     let all_groups = named.map(|group| (object_key(group), Arc::new(group.clone())));
     let validities = validate_groups(&all_groups.collect(), namespace, |_| None);
 

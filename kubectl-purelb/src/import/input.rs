@@ -112,8 +112,9 @@ pub(super) const CUSTOM_KINDS: [BalancerCrds; 3] = [
 
 /// Whether this is a custom resource that `import` converts.
 pub(crate) fn is_convertible(group: &str, kind: &str) -> bool {
-    let mut custom_kinds = CUSTOM_KINDS.iter();
-    custom_kinds.any(|custom| custom.group == group && custom.kinds.contains(&kind))
+    CUSTOM_KINDS
+        .iter()
+        .any(|custom| custom.group == group && custom.kinds.contains(&kind))
 }
 
 /// The fields of an object that violate the schema of its kind, on one line.
@@ -158,12 +159,15 @@ impl TrustedNamespaces {
             SourceBalancer::KubeVip | SourceBalancer::Servicelb => ("kube-vip", &["kube-system"][..]),
         };
 
-        let bindings = filter_by_kind(&input.objects, "rbac.authorization.k8s.io", "ClusterRoleBinding").into_iter();
-        let bindings = bindings.filter(|binding| binding.name().contains(name_part));
+        let bindings = filter_by_kind(&input.objects, "rbac.authorization.k8s.io", "ClusterRoleBinding")
+            .into_iter()
+            .filter(|binding| binding.name().contains(name_part));
         let subjects = bindings.flat_map(|binding| binding.list("subjects"));
         let accounts = subjects.filter(|subject| subject.kind() == "ServiceAccount");
-        let namespaces = accounts.filter_map(|account| account.peek_text("namespace"));
-        let mut namespaces: BTreeSet<String> = namespaces.map(ToOwned::to_owned).collect();
+        let mut namespaces: BTreeSet<String> = accounts
+            .filter_map(|account| account.peek_text("namespace"))
+            .map(ToOwned::to_owned)
+            .collect();
 
         let allows_any_single = input.is_from_files && namespaces.is_empty();
         // Static Pods of kube-vip have no account.
@@ -222,23 +226,29 @@ pub(super) struct ExistingObjects {
 
 impl ExistingObjects {
     pub(super) fn from_input(objects: &[Value], input: &ImportInput, options: &ImportOptions) -> Self {
-        let purelb_objects = input.objects.iter().zip(objects);
-        let purelb_objects = purelb_objects.filter(|(field, _)| field.is_kind(crds::API_GROUP, "ServiceGroup"));
+        let purelb_objects = input
+            .objects
+            .iter()
+            .zip(objects)
+            .filter(|(field, _)| field.is_kind(crds::API_GROUP, "ServiceGroup"));
         let groups = purelb_objects.filter_map(|(_, object)| serde_json::from_value(object.clone()).ok());
 
-        let nodes = filter_by_kind(&input.objects, crds::API_GROUP, "LBNode").into_iter();
-        let nodes = nodes.filter(|node| node.namespace().is_none_or(|namespace| namespace == options.namespace));
+        let nodes = filter_by_kind(&input.objects, crds::API_GROUP, "LBNode")
+            .into_iter()
+            .filter(|node| node.namespace().is_none_or(|namespace| namespace == options.namespace));
         let interfaces = nodes.flat_map(|node| node.list("status.interfaces"));
-        let subnets = interfaces.flat_map(|interface| interface.texts("subnets"));
-        let subnets = subnets.filter_map(|net| net.parse::<IpNet>().ok());
+        let subnets = interfaces
+            .flat_map(|interface| interface.texts("subnets"))
+            .filter_map(|net| net.parse::<IpNet>().ok());
         let given = options.subnets.iter().copied();
 
         let nodes = filter_by_kind(&input.objects, "", "Node").into_iter();
         let node_labels = nodes
             .clone()
             .map(|node| (node.name().to_owned(), node.labels("metadata.labels")));
-        let addresses = nodes.flat_map(|node| node.list("status.addresses"));
-        let addresses = addresses.filter_map(|address| address.peek_text("address")?.parse().ok());
+        let addresses = nodes
+            .flat_map(|node| node.list("status.addresses"))
+            .filter_map(|address| address.peek_text("address")?.parse().ok());
 
         Self {
             groups: groups.collect(),

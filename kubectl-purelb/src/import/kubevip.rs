@@ -148,8 +148,10 @@ fn pod_spec(object: &InputField) -> Option<&InputField> {
 
 /// The container of kube-vip or of its cloud provider.
 fn find_container(workload: &InputField) -> Option<&InputField> {
-    let mut containers = pod_spec(workload)?.list("containers").iter();
-    containers.find(|container| has_name_part(container, "kube-vip"))
+    pod_spec(workload)?
+        .list("containers")
+        .iter()
+        .find(|container| has_name_part(container, "kube-vip"))
 }
 
 fn is_cloud_provider(workload: &InputField) -> bool {
@@ -158,8 +160,10 @@ fn is_cloud_provider(workload: &InputField) -> bool {
 
 /// Whether the image or the name of a container contains `part`.
 fn has_name_part(container: &InputField, part: &str) -> bool {
-    let mut names = ["image", "name"].into_iter().filter_map(|key| container.peek_text(key));
-    names.any(|name| name.contains(part))
+    ["image", "name"]
+        .into_iter()
+        .filter_map(|key| container.peek_text(key))
+        .any(|name| name.contains(part))
 }
 
 /// The flags and variables of the container, as one map with the names of the variables.
@@ -201,8 +205,9 @@ fn read_speaker(workload: &InputField, speakers: &[&InputField], draft: &mut Imp
 
     let serves_api = settings.is_enabled("cp_enable");
     if !settings.is_enabled("svc_enable") {
-        let keys = ["svc_enable", "envFrom", "config_file"].into_iter();
-        let mut fields = keys.filter_map(|key| Some((key, settings.get_path(key)?)));
+        let mut fields = ["svc_enable", "envFrom", "config_file"]
+            .into_iter()
+            .filter_map(|key| Some((key, settings.get_path(key)?)));
         if let Some((key, _)) = fields.find(|(_, field)| field.state() != FieldReadState::Read && !field.is_empty()) {
             let message = format!(
                 "it is left out: import cannot read {key}, so it is unknown whether this kube-vip serves Services"
@@ -257,8 +262,10 @@ fn read_announce_mode(
     let has_table = settings.is_enabled("vip_routingtable");
     let is_routed = has_bgp || has_table;
     let interfaces = ["vip_servicesinterface", "vip_interface"].map(|key| settings.text(key));
-    let mut interfaces = interfaces.into_iter().flatten();
-    let interface = interfaces.find(|name| *name != LOOPBACK_INTERFACE && !is_routed);
+    let interface = interfaces
+        .into_iter()
+        .flatten()
+        .find(|name| *name != LOOPBACK_INTERFACE && !is_routed);
 
     if has_bgp {
         read_sessions(origin, settings, &selectors, keeps_source, draft);
@@ -351,8 +358,13 @@ fn read_sessions(
         ..session
     };
 
-    let entries = settings.text("bgp_peers").unwrap_or_default().split(',').map(str::trim);
-    let entries: Vec<&str> = entries.filter(|entry| !entry.is_empty()).collect();
+    let entries: Vec<&str> = settings
+        .text("bgp_peers")
+        .unwrap_or_default()
+        .split(',')
+        .map(str::trim)
+        .filter(|entry| !entry.is_empty())
+        .collect();
     for (entry, number) in entries.iter().zip(1..) {
         let origin = format!("{origin}, entry {number} of bgp_peers");
         let fields = split_peer_entry(entry);
@@ -457,8 +469,9 @@ fn read_pools(config: &InputField, mode: &AnnounceSettings, draft: &mut ImportDr
         let Some(value) = value.text("") else { continue };
 
         // The cloud provider takes the first of these that is there, and looks at no other.
-        let mut order = [format!("cidr-{namespace}"), "cidr-global".to_owned()].into_iter();
-        let used = order.find(|first| entries.iter().any(|(known, _)| known == first));
+        let used = [format!("cidr-{namespace}"), "cidr-global".to_owned()]
+            .into_iter()
+            .find(|first| entries.iter().any(|(known, _)| known == first));
         if let Some(used) = used.filter(|used| used != key) {
             let message = format!("left out: kube-vip never used it, since {used} comes first");
             draft.add_note(origin, message);

@@ -68,8 +68,8 @@ pub(super) fn read_objects(input: &ImportInput, node_subnets: &[IpNet], draft: &
 
     let communities = objects_of_kind("Community")
         .into_iter()
-        .flat_map(|object| object.list("spec.communities"));
-    let communities = communities.filter_map(|community| Some((community.text("name")?, community.text("value")?)));
+        .flat_map(|object| object.list("spec.communities"))
+        .filter_map(|community| Some((community.text("name")?, community.text("value")?)));
     let peers = objects_of_kind("BGPPeer");
     let neighbors = peers.iter().map(|peer| peer.name());
     let reader = PoolReader {
@@ -259,10 +259,10 @@ impl PoolReader<'_> {
             [] => listed.into_iter().map(Some).chain([None]).collect(),
             known => known.iter().copied().map(Some).collect(),
         };
-        let learned = neighbors
+        let learned: Vec<_> = neighbors
             .iter()
-            .map(|name| learned_routes(origin, *name, &parsed, draft));
-        let learned: Vec<_> = learned.collect();
+            .map(|name| learned_routes(origin, *name, &parsed, draft))
+            .collect();
         pool.routes = route_entries(origin, &learned, draft);
     }
 }
@@ -534,10 +534,11 @@ pub(super) fn read_config_map(object: &InputField, key: &str, draft: &mut Import
 }
 
 fn read_legacy_config(origin: &str, config: &InputField, draft: &mut ImportDraft) {
-    let communities = config.entries("bgp-communities").into_iter();
     let reader = PoolReader {
         field_names: CONFIG_MAP_FIELD_NAMES,
-        communities: communities
+        communities: config
+            .entries("bgp-communities")
+            .into_iter()
             .filter_map(|(name, value)| Some((name, value.text("")?)))
             .collect(),
         neighbors: Vec::new(),

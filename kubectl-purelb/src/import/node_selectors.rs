@@ -21,8 +21,11 @@ type Requirement<'a> = (&'a str, &'a str, BTreeSet<&'a str>);
 
 /// A selector's requirements, with `matchLabels` written as `In`.
 pub(super) fn selector_requirements(selector: &LabelSelector) -> impl Iterator<Item = Requirement<'_>> {
-    let labels = selector.match_labels.iter().flatten();
-    let labels = labels.map(|(key, value)| (key.as_str(), "In", BTreeSet::from([value.as_str()])));
+    let labels = selector
+        .match_labels
+        .iter()
+        .flatten()
+        .map(|(key, value)| (key.as_str(), "In", BTreeSet::from([value.as_str()])));
     let expressions = selector.match_expressions.iter().flatten().map(|requirement| {
         let values = requirement.values.iter().flatten().map(String::as_str);
         (&*requirement.key, &*requirement.operator, values.collect())

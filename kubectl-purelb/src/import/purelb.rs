@@ -37,8 +37,10 @@ fn read_configuration(object: &InputField, draft: &mut ImportDraft) {
                    routing daemon first (docs/routing.md)";
     draft.add_warning(&origin, message);
 
-    let interfaces = object.texts("spec.netlinkImport.interfaceList").into_iter();
-    let (dummy, interfaces): (Vec<&str>, Vec<&str>) = interfaces.partition(|name| *name == DUMMY_INTERFACE);
+    let (dummy, interfaces): (Vec<&str>, Vec<&str>) = object
+        .texts("spec.netlinkImport.interfaceList")
+        .into_iter()
+        .partition(|name| *name == DUMMY_INTERFACE);
     let imports_dummy = object.is_enabled("spec.netlinkImport.enabled") && !dummy.is_empty();
     if !interfaces.is_empty() {
         let message = format!(
@@ -87,8 +89,10 @@ fn router_address(neighbor: &InputField) -> Option<String> {
 /// The peer group of a neighbor.
 fn find_peer_group<'a>(object: &'a InputField, neighbor: &InputField) -> Option<&'a InputField> {
     let name = neighbor.peek_text("config.peerGroup")?;
-    let mut groups = object.list("spec.peerGroups").iter();
-    let group = groups.find(|group| group.text("config.peerGroupName") == Some(name))?;
+    let group = object
+        .list("spec.peerGroups")
+        .iter()
+        .find(|group| group.text("config.peerGroupName") == Some(name))?;
     neighbor.text("config.peerGroup").map(|_| group)
 }
 
@@ -161,10 +165,12 @@ fn unicast_family(name: &str) -> Option<Family> {
 
 /// The `applyPolicy` of all neighbors, of groups of them, and of single ones.
 fn assigned_policies(object: &InputField) -> impl Iterator<Item = &InputField> {
-    let global = object.get_path("spec.global").into_iter();
-    let levels = global.chain(object.list("spec.peerGroups"));
-    let levels = levels.chain(object.list("spec.neighbors"));
-    levels.filter_map(|level| level.get_path("applyPolicy"))
+    object
+        .get_path("spec.global")
+        .into_iter()
+        .chain(object.list("spec.peerGroups"))
+        .chain(object.list("spec.neighbors"))
+        .filter_map(|level| level.get_path("applyPolicy"))
 }
 
 /// Writes `spec.routes` of the remote groups, for the policies by which neighbors learn their routes.
@@ -185,9 +191,11 @@ fn convert_policies(object: &InputField, groups: &[ServiceGroup], draft: &mut Im
         return;
     }
 
-    let remote = groups.iter().filter(|group| group.spec.remote.is_some());
-    let remote = remote.filter_map(|group| Some((group, group.spec.parse().ok()?)));
-    let remote: Vec<(&ServiceGroup, Group)> = remote.collect();
+    let remote: Vec<(&ServiceGroup, Group)> = groups
+        .iter()
+        .filter(|group| group.spec.remote.is_some())
+        .filter_map(|group| Some((group, group.spec.parse().ok()?)))
+        .collect();
     if remote.is_empty() {
         let message = "its policies would become spec.routes in remote ServiceGroups, but no such group exists. \
                        Convert your purelb.io/v1 groups to remote groups first";
@@ -275,8 +283,10 @@ impl<'a> ExportPolicyEvaluator<'a> {
         let global_policy = self.object.get_path("spec.global.applyPolicy.exportPolicy");
         for policy in global_policy.into_iter().chain(neighbor_policy) {
             let mut is_accepted = policy.text("defaultAction") != Some("reject");
-            let names = policy.texts("policies").into_iter();
-            let definitions = names.filter_map(|name| self.object.named_item("spec.policyDefinitions", name));
+            let definitions = policy
+                .texts("policies")
+                .into_iter()
+                .filter_map(|name| self.object.named_item("spec.policyDefinitions", name));
             for statement in definitions.flat_map(|definition| definition.list("statements")) {
                 let name = format!("{origin}, statement {}", statement.text("name").unwrap_or_default());
                 match self.statement_coverage(&name, statement, draft) {
@@ -347,8 +357,10 @@ impl<'a> ExportPolicyEvaluator<'a> {
     fn matches_neighbor_set(&self, condition: &InputField) -> bool {
         let is_listed = self.find_defined_set(condition).is_some_and(|set| {
             let parse = |text: &str| text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)).ok();
-            let mut listed = set.texts("list").into_iter().filter_map(parse);
-            listed.any(|net| self.address.is_some_and(|address| net.contains(&address)))
+            set.texts("list")
+                .into_iter()
+                .filter_map(parse)
+                .any(|net| self.address.is_some_and(|address| net.contains(&address)))
         });
         is_listed != (condition.text("match") == Some("invert"))
     }

@@ -87,19 +87,23 @@ fn service_title(service: &Service) -> String {
 
 /// The value of this load balancer's first annotation that corresponds to `native_key`.
 fn foreign_annotation<'a>(service: &'a Service, balancer: SourceBalancer, native_key: &str) -> Option<&'a String> {
-    let mut keys = FOREIGN
+    FOREIGN
         .iter()
-        .filter(|(_, owner, meaning)| *owner == balancer.name() && *meaning == native_key);
-    keys.find_map(|(key, ..)| service.metadata.annotations.as_ref()?.get(*key))
+        .filter(|(_, owner, meaning)| *owner == balancer.name() && *meaning == native_key)
+        .find_map(|(key, ..)| service.metadata.annotations.as_ref()?.get(*key))
 }
 
 /// The addresses that a Service requests by annotations of other load balancers, or by `spec.loadBalancerIP`.
 fn requested_addresses(service: &Service) -> Vec<IpAddr> {
-    let mut balancers = SourceBalancer::value_variants().iter().copied();
-    let annotated = balancers.find_map(|balancer| foreign_annotation(service, balancer, annotations::ADDRESSES));
+    let annotated = SourceBalancer::value_variants()
+        .iter()
+        .copied()
+        .find_map(|balancer| foreign_annotation(service, balancer, annotations::ADDRESSES));
     let text = annotated.or_else(|| service.spec.as_ref()?.load_balancer_ip.as_ref());
-    let ips = text.into_iter().flat_map(|text| text.split(','));
-    let ips = ips.filter_map(|ip| ip.trim().parse::<IpAddr>().ok());
+    let ips = text
+        .into_iter()
+        .flat_map(|text| text.split(','))
+        .filter_map(|ip| ip.trim().parse::<IpAddr>().ok());
     ips.filter(|ip| !ip.is_unspecified()).collect()
 }
 
@@ -157,8 +161,11 @@ fn report_node_ips(service: &Service, existing: &ExistingObjects, draft: &mut Im
 
 /// Reports addresses that a Service without an address requests, and that no group contains.
 fn report_missing_group(service: &Service, existing: &ExistingObjects, draft: &mut ImportDraft) {
-    let groups = existing.groups.iter().filter_map(|group| group.spec.parse().ok());
-    let groups: Vec<Group> = groups.collect();
+    let groups: Vec<Group> = existing
+        .groups
+        .iter()
+        .filter_map(|group| group.spec.parse().ok())
+        .collect();
     for ip in requested_addresses(service) {
         let is_known = groups.iter().flat_map(Group::pools).any(|pool| pool.range.contains(ip));
         if find_pool(&draft.pools, ip).is_none() && !is_known {
@@ -352,8 +359,12 @@ fn convert_requests(service: &Service, balancers: &[SourceBalancer], draft: &mut
 fn preserve_sharing(service: &Service, users: &AddressUsers<'_>, shares_by_request: bool, desired: &mut AnnotationMap) {
     let key = ServiceKey::of(service);
     let addresses = shared_addresses(service, shares_by_request);
-    let others = addresses.iter().filter_map(|address| users.get(address)).flatten();
-    let others: BTreeSet<&ServiceKey> = others.filter(|other| **other != key).collect();
+    let others: BTreeSet<&ServiceKey> = addresses
+        .iter()
+        .filter_map(|address| users.get(address))
+        .flatten()
+        .filter(|other| **other != key)
+        .collect();
     let Some((ip, _)) = addresses.first().filter(|_| !others.is_empty()) else {
         return;
     };

@@ -8,8 +8,9 @@ use super::tracked_field::filter_by_kind;
 const ENABLE_LABEL: &str = "svccontroller.k3s.cattle.io/enablelb";
 
 pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
-    let daemonsets = filter_by_kind(&input.objects, "apps", "DaemonSet").into_iter();
-    let mut daemonsets = daemonsets.filter(|daemonset| daemonset.name().starts_with("svclb-"));
+    let mut daemonsets = filter_by_kind(&input.objects, "apps", "DaemonSet")
+        .into_iter()
+        .filter(|daemonset| daemonset.name().starts_with("svclb-"));
     let Some(daemonset) = daemonsets.next() else { return };
 
     let count = 1 + daemonsets.count();
@@ -22,8 +23,7 @@ pub(super) fn read_objects(input: &ImportInput, draft: &mut ImportDraft) {
     );
     draft.add_warning("K3s' servicelb", message);
 
-    let nodes = filter_by_kind(&input.objects, "", "Node").into_iter();
-    let mut enabled = nodes.filter(|node| {
+    let mut enabled = filter_by_kind(&input.objects, "", "Node").into_iter().filter(|node| {
         node.labels("metadata.labels")
             .get(ENABLE_LABEL)
             .is_some_and(|value| value == "true")

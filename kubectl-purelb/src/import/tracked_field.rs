@@ -55,10 +55,11 @@ impl From<&Value> for InputField {
             Value::String(text) => text.as_str().into(),
             Value::Bool(_) | Value::Number(_) => FieldContent::Scalar(value.to_string()).into(),
             Value::Array(items) => FieldContent::List(items.iter().map(Self::from).collect()).into(),
-            Value::Object(fields) => {
-                let fields = fields.iter().filter(|(_, value)| !value.is_null());
-                fields.map(|(key, value)| (key.as_str(), value.into())).collect()
-            }
+            Value::Object(fields) => fields
+                .iter()
+                .filter(|(_, value)| !value.is_null())
+                .map(|(key, value)| (key.as_str(), value.into()))
+                .collect(),
         }
     }
 }
@@ -89,8 +90,9 @@ impl InputField {
     }
 
     pub(super) fn get_path(&self, path: &str) -> Option<&Self> {
-        let mut keys = path.split('.').filter(|key| !key.is_empty());
-        keys.try_fold(self, Self::child)
+        path.split('.')
+            .filter(|key| !key.is_empty())
+            .try_fold(self, Self::child)
     }
 
     /// A text that only identifies its object, such as a name or an image.
@@ -210,9 +212,10 @@ impl InputField {
     }
 
     pub(super) fn labels(&self, path: &str) -> BTreeMap<String, String> {
-        let entries = self.entries(path).into_iter();
-        let entries = entries.map(|(key, value)| (key.to_owned(), value.text("").unwrap_or_default().to_owned()));
-        entries.collect()
+        self.entries(path)
+            .into_iter()
+            .map(|(key, value)| (key.to_owned(), value.text("").unwrap_or_default().to_owned()))
+            .collect()
     }
 
     /// A label selector, also in the spelling of MetalLB's `ConfigMap`. One that selects everything is the default
@@ -225,9 +228,12 @@ impl InputField {
 
         let mut labels = field.labels("matchLabels");
         labels.append(&mut field.labels("match-labels"));
-        let expressions = field.list("matchExpressions").iter();
-        let expressions = expressions.chain(field.list("match-expressions"));
-        let expressions: Vec<_> = expressions.filter_map(Self::selector_requirement).collect();
+        let expressions: Vec<_> = field
+            .list("matchExpressions")
+            .iter()
+            .chain(field.list("match-expressions"))
+            .filter_map(Self::selector_requirement)
+            .collect();
 
         Some(LabelSelector {
             match_expressions: Some(expressions).filter(|expressions| !expressions.is_empty()),

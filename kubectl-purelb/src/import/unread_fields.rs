@@ -287,12 +287,16 @@ pub(super) fn report_custom_resources(objects: &[InputField], balancers: &[Sourc
 
 /// Reports objects in files that no converter has used, but that look like settings of these load balancers.
 pub(super) fn report_other_objects(objects: &[InputField], balancers: &[SourceBalancer], draft: &mut ImportDraft) {
-    let annotations = FOREIGN
+    let annotations: Vec<(&str, &str)> = FOREIGN
         .iter()
-        .filter(|(_, owner, _)| balancers.iter().any(|balancer| balancer.name() == *owner));
-    let annotations: Vec<(&str, &str)> = annotations.map(|(key, _, native_key)| (*key, *native_key)).collect();
-    let chart_keys = CHART_KEYS.iter().filter(|(balancer, _)| balancers.contains(balancer));
-    let chart_keys: Vec<&str> = chart_keys.map(|(_, key)| *key).collect();
+        .filter(|(_, owner, _)| balancers.iter().any(|balancer| balancer.name() == *owner))
+        .map(|(key, _, native_key)| (*key, *native_key))
+        .collect();
+    let chart_keys: Vec<&str> = CHART_KEYS
+        .iter()
+        .filter(|(balancer, _)| balancers.contains(balancer))
+        .map(|(_, key)| *key)
+        .collect();
     let kind_lines: Vec<String> = custom_kinds(balancers)
         .map(|(_, kind)| format!("kind: {kind}"))
         .collect();
@@ -306,8 +310,9 @@ pub(super) fn report_other_objects(objects: &[InputField], balancers: &[SourceBa
             continue;
         }
 
-        let found = annotations.iter().filter(|(key, _)| contains_word(object, key));
-        let found: BTreeSet<String> = found
+        let found: BTreeSet<String> = annotations
+            .iter()
+            .filter(|(key, _)| contains_word(object, key))
             .map(|(key, native_key)| format!("{native_key} for {key}"))
             .collect();
         if !found.is_empty() {
@@ -333,10 +338,10 @@ pub(super) fn report_other_objects(objects: &[InputField], balancers: &[SourceBa
 
 /// API groups and kinds of the custom resources of these load balancers.
 fn custom_kinds(balancers: &[SourceBalancer]) -> impl Iterator<Item = (&'static str, &'static str)> {
-    let selected = CUSTOM_KINDS
+    CUSTOM_KINDS
         .iter()
-        .filter(|custom| balancers.contains(&custom.balancer));
-    selected.flat_map(|custom| custom.kinds.iter().map(|kind| (custom.group, *kind)))
+        .filter(|custom| balancers.contains(&custom.balancer))
+        .flat_map(|custom| custom.kinds.iter().map(|kind| (custom.group, *kind)))
 }
 
 /// Explains why an object is not read, if its `kind` or `apiVersion` is nearly one that a converter reads.

@@ -135,8 +135,9 @@ fn timelines_join_history_and_current_state() {
             .find(|track| track.address.to_string() == ip)
             .unwrap();
         let clock = |time: Option<k8s_openapi::jiff::Timestamp>| time.map(|time| time.strftime("%H:%M").to_string());
-        let spans = track.spans.iter();
-        spans
+        track
+            .spans
+            .iter()
             .map(|span| {
                 (
                     span.node.clone(),

@@ -227,8 +227,12 @@ fn explain_steps_show_where_service_is_stuck() {
     let steps = |cluster: &ClusterSnapshot, name: &str| -> Vec<String> {
         let explained = explain::explain_target(&ClusterView::new(cluster), name, "default").unwrap();
         let value = serde_json::to_value(&explained).unwrap();
-        let steps = value["items"][0]["steps"].as_array().unwrap().iter();
-        steps.map(|step| step["state"].as_str().unwrap().to_owned()).collect()
+        value["items"][0]["steps"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|step| step["state"].as_str().unwrap().to_owned())
+            .collect()
     };
     assert_eq!(steps(&healthy_cluster(), "web"), ["well"; 4]);
     assert_eq!(

@@ -169,10 +169,10 @@ pub(crate) fn large_cluster(services: usize, nodes: usize) -> ClusterSnapshot {
     for node in 0..nodes {
         let name = format!("n{node}");
         let node_ip = format!("10.250.0.{node}");
-        let announced = (0..services)
+        let announced: Vec<Value> = (0..services)
             .filter(|index| index % nodes == node)
-            .map(|index| json!({"ip": vip_at(index)}));
-        let announced: Vec<Value> = announced.collect();
+            .map(|index| json!({"ip": vip_at(index)}))
+            .collect();
         objects.push(json!({"kind": "Node", "metadata": {"name": name},
             "status": {"addresses": [{"type": "InternalIP", "address": node_ip}]}}));
         objects.push(
@@ -189,8 +189,8 @@ pub(crate) fn large_cluster(services: usize, nodes: usize) -> ClusterSnapshot {
 
 /// Whether a text has no control characters, apart from newlines.
 pub(crate) fn is_sanitized(text: &str) -> bool {
-    let mut lines = text.split('\n');
-    lines.all(|line| matches!(crds::event::line(line), std::borrow::Cow::Borrowed(_)))
+    text.split('\n')
+        .all(|line| matches!(crds::event::line(line), std::borrow::Cow::Borrowed(_)))
 }
 
 /// A Service that names a group which does not exist.
@@ -278,8 +278,10 @@ pub(crate) fn render_table(report: &impl Report) -> String {
 }
 
 pub(crate) fn codes_and_objects(cluster: &ClusterSnapshot) -> Vec<(&'static str, String)> {
-    let all_findings = collect_findings(&ClusterView::new(cluster)).into_iter();
-    all_findings.map(|finding| (finding.code, finding.object)).collect()
+    collect_findings(&ClusterView::new(cluster))
+        .into_iter()
+        .map(|finding| (finding.code, finding.object))
+        .collect()
 }
 
 pub(crate) fn finding_message(cluster: &ClusterSnapshot, code: &str) -> String {

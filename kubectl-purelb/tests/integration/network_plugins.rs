@@ -18,8 +18,9 @@ const OTHER_DUMMY: &str = "{apiVersion: purelb.io/v2, kind: LBNodeAgent, metadat
 
 /// `variables` are those of calico-node, such as `IP=autodetect IP6=none`.
 fn with_calico(mut cluster: ClusterSnapshot, variables: &str) -> ClusterSnapshot {
-    let variables = variables.split(' ').filter_map(|variable| variable.split_once('='));
     let env: Vec<_> = variables
+        .split(' ')
+        .filter_map(|variable| variable.split_once('='))
         .map(|(name, value)| serde_json::json!({"name": name, "value": value}))
         .collect();
     let daemonset = serde_json::json!({

@@ -14,8 +14,8 @@ fn cluster_with_subnets(addresses: [&str; 3]) -> ClusterSnapshot {
 }
 
 fn warned_nodes(cluster: &ClusterSnapshot) -> Vec<String> {
-    let findings = codes_and_objects(cluster).into_iter();
-    findings
+    codes_and_objects(cluster)
+        .into_iter()
         .filter_map(|(code, object)| (code == "PLB229").then_some(object))
         .collect()
 }

@@ -92,8 +92,11 @@ impl KnownNodes {
     fn new(ctx: &Context, last_sync: Option<&FullSyncResult>) -> Self {
         let candidates = last_sync.iter().flat_map(|last_sync| &last_sync.nodes.candidates);
         let recent = candidates.clone().filter(|(_, node)| node.state != LONG_GONE);
-        let peer_states = ctx.peer_view.peer_states.iter();
-        let answering = peer_states.filter(|(_, state)| **state == PeerState::Agent);
+        let answering = ctx
+            .peer_view
+            .peer_states
+            .iter()
+            .filter(|(_, state)| **state == PeerState::Agent);
 
         let mut agents: BTreeSet<&String> = ctx.peer_view.live_members.keys().collect();
         agents.extend(recent.map(|(name, _)| name));
@@ -154,15 +157,21 @@ impl ConflictTracker {
     /// The hosts that have VIPs of this node too. A node that has rejoined the gossip no longer counts, even before
     /// the next probe.
     pub(super) fn refresh_duplicates(&mut self, ctx: &Context) -> BTreeMap<LinkAddress, Mac> {
-        let metas = ctx.peer_view.live_members.values().map(|member| &member.meta);
-        let member_macs = metas.flat_map(|meta| meta.macs.values().chain(&meta.unnumbered_macs));
-        let member_macs: BTreeSet<&Mac> = member_macs.collect();
+        let member_macs: BTreeSet<&Mac> = ctx
+            .peer_view
+            .live_members
+            .values()
+            .map(|member| &member.meta)
+            .flat_map(|meta| meta.macs.values().chain(&meta.unnumbered_macs))
+            .collect();
         self.duplicates.retain(|address, host| {
             self.detector.foreign_host(*address) == Some(host.mac) && !member_macs.contains(&host.mac)
         });
 
-        let duplicates = self.duplicates.iter();
-        duplicates.map(|(address, host)| (*address, host.mac)).collect()
+        self.duplicates
+            .iter()
+            .map(|(address, host)| (*address, host.mac))
+            .collect()
     }
 
     /// Records which host has answered for an announced VIP, before the detector has that result. A node must answer
@@ -299,8 +308,11 @@ impl ConflictTracker {
         let mut probe = last_sync.conflict_probe(&due);
         probe.claims = claims;
 
-        let candidates = last_sync.nodes.candidates.iter();
-        let peers = candidates.filter(|(name, _)| *name != ctx.node_name());
+        let peers = last_sync
+            .nodes
+            .candidates
+            .iter()
+            .filter(|(name, _)| *name != ctx.node_name());
         let peer_ips = peers.flat_map(|(_, peer)| peer.addresses.iter().map(ipnet::IpNet::addr));
         // A Node may list an address of a Service. That does not make its former owner a foreign host.
         let services = ctx.cluster.managed_services();

@@ -81,8 +81,12 @@ impl VipAnnouncements {
             updated: local.iter().filter(is_changed).map(|(_, target)| *target).collect(),
             removed: before.keys().filter(|ip| !local.contains_key(ip)).copied().collect(),
         };
-        let moved = change.updated.iter().map(|target| target.ip);
-        let moved = moved.filter(|ip| before.contains_key(ip)).collect();
+        let moved = change
+            .updated
+            .iter()
+            .map(|target| target.ip)
+            .filter(|ip| before.contains_key(ip))
+            .collect();
 
         self.local.extend(local);
         if change != AnnouncedVipsDelta::default() {

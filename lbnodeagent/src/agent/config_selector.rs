@@ -39,8 +39,10 @@ impl ConfigSelector {
         let parsed = chosen.and_then(|agent| Some((agent, NodeConfig::from_spec(agent.spec.local.as_ref()?))));
         let has_agents = cluster.agents().any(|agent| agent.spec.local.is_some());
 
-        let mut errors = invalid.iter().map(|(_, error)| error);
-        let is_deselected = errors.all(|error| matches!(error, ConfigError::Ignored(_)));
+        let is_deselected = invalid
+            .iter()
+            .map(|(_, error)| error)
+            .all(|error| matches!(error, ConfigError::Ignored(_)));
         ctx.metrics.set_selector_state(match &parsed {
             Some((_, Ok(_))) => ConfigSelectionState::Configured,
             None if !has_agents => ConfigSelectionState::Default,

@@ -175,14 +175,19 @@ impl Context {
         }
 
         // A member that vanishes may be cut off, and cannot say that it had this node's VIPs for a moment.
-        let mut members = self.peer_view.live_members.iter();
-        effects.is_refresh_requested |=
-            members.any(|(name, it)| it.meta.takes_part() && !view.live_members.contains_key(name));
+        effects.is_refresh_requested |= self
+            .peer_view
+            .live_members
+            .iter()
+            .any(|(name, it)| it.meta.takes_part() && !view.live_members.contains_key(name));
 
         let was_silent = |target| self.peer_view.peer_states.get(target) == Some(&PeerState::Silent);
-        let states = view.peer_states.iter();
-        let newly_silent = states.filter(|(target, state)| **state == PeerState::Silent && !was_silent(*target));
-        let mut newly_silent: BTreeSet<String> = newly_silent.map(|(target, _)| target.node.clone()).collect();
+        let mut newly_silent: BTreeSet<String> = view
+            .peer_states
+            .iter()
+            .filter(|(target, state)| **state == PeerState::Silent && !was_silent(*target))
+            .map(|(target, _)| target.node.clone())
+            .collect();
         if !newly_silent.is_empty() && view.live_members != self.peer_view.live_members {
             newly_silent.clear();
         }
@@ -245,18 +250,25 @@ impl Context {
 
     /// The link with this node's address for gossip.
     pub(super) fn gossip_link<'a>(&self, kernel: &'a KernelSnapshot) -> Option<&'a Link> {
-        let mut addresses = kernel.addresses.iter();
-        kernel.link(addresses.find(|address| address.ip == self.settings.host)?.link)
+        let address = kernel
+            .addresses
+            .iter()
+            .find(|address| address.ip == self.settings.host)?;
+        kernel.link(address.link)
     }
 
     pub(super) fn hears_peer_on(&self, link: u32) -> bool {
-        let mut states = self.peer_view.peer_states.iter();
-        states.any(|(target, state)| target.link == link && state.is_answering())
+        self.peer_view
+            .peer_states
+            .iter()
+            .any(|(target, state)| target.link == link && state.is_answering())
     }
 
     pub(super) fn other_members(&self) -> impl Iterator<Item = &Member> + Clone {
-        let members = self.peer_view.live_members.iter();
-        members.filter_map(|(name, member)| (name != self.node_name()).then_some(member))
+        self.peer_view
+            .live_members
+            .iter()
+            .filter_map(|(name, member)| (name != self.node_name()).then_some(member))
     }
 
     /// The peers whose watches are interrupted while this agent's are not.

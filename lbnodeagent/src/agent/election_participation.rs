@@ -169,8 +169,9 @@ impl ElectionParticipation {
         let unadopted = ctx.cluster.pending_adoption_count();
         if !self.has_joined {
             let has_active_peer = || {
-                let mut peers = ctx.other_members().map(|peer| &peer.meta);
-                peers.any(|meta| meta.takes_part() && !meta.is_starting)
+                ctx.other_members()
+                    .map(|peer| &peer.meta)
+                    .any(|meta| meta.takes_part() && !meta.is_starting)
             };
             let is_adoption_done = unadopted == 0 || (uptime.since_start() >= ADOPTION_TIMEOUT && !has_active_peer());
             let knows_members = ctx.peers.is_empty()

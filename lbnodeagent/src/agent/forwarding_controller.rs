@@ -135,8 +135,11 @@ impl ForwardingController {
     /// Keeps new connections away from demoted nodes, and from links on which a peer does not answer.
     pub(super) fn update_health(&mut self, ctx: &Context, candidates: &BTreeMap<String, CandidateNode>) {
         let is_demoted = |node: &CandidateNode| node.health.values().any(|health| health.penalty() > 0);
-        let demoted = candidates.iter().filter(|(_, node)| is_demoted(node));
-        let demoted: BTreeMap<_, _> = demoted.map(|(name, node)| (name.clone(), node.clone())).collect();
+        let demoted: BTreeMap<_, _> = candidates
+            .iter()
+            .filter(|(_, node)| is_demoted(node))
+            .map(|(name, node)| (name.clone(), node.clone()))
+            .collect();
         if demoted.keys().any(|name| !self.demoted.contains_key(name)) {
             self.forwarder.excuse_failures(ctx.now.uptime);
         }
@@ -495,8 +498,9 @@ impl<'a> PortBackendFinder<'a> {
             let ranking = group.and_then(|group| groups.ranking(group));
 
             let nodes = peers.iter().filter(has_hop).map(|peer| &peer.node).chain(local_node);
-            let selected = nodes.filter(|node| groups.admits(ranking, selector, &node.name));
-            let mut selected: Vec<&BackendNode> = selected.collect();
+            let mut selected: Vec<&BackendNode> = nodes
+                .filter(|node| groups.admits(ranking, selector, &node.name))
+                .collect();
 
             let penalty = |node: &BackendNode| self.demoted.get(&node.name).map_or(0, |node| node.penalty(vip));
             let serving = selected

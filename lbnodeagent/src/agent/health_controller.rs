@@ -181,8 +181,9 @@ impl HealthController {
         let has_beacons = self.checked().any(|(_, monitor)| monitor.facts.needs_beacon);
         let is_fair = has_beacons && self.rounds % FAIR_ROUND == FAIR_ROUND - 1;
         for family in [Family::V4, Family::V6] {
-            let checked = self.checked();
-            let waiting = checked.flat_map(|(net, monitor)| monitor.waiting_requests().map(|it| (*net, it)));
+            let waiting = self
+                .checked()
+                .flat_map(|(net, monitor)| monitor.waiting_requests().map(|it| (*net, it)));
             let in_family = waiting.filter(|(_, waiting)| Family::of(waiting.request.ip) == family);
             let next = in_family.max_by_key(|(_, waiting)| (waiting.is_urgent && !is_fair, waiting.waited_rounds));
             if let Some((subnet, waiting)) = next
@@ -236,8 +237,9 @@ impl HealthController {
         } else {
             SubnetMonitor::gateway
         };
-        let mut gateways = self.checked().filter_map(|(_, monitor)| select(monitor));
-        gateways.find(|gateway| links.contains(&gateway.link))
+        self.checked()
+            .filter_map(|(_, monitor)| select(monitor))
+            .find(|gateway| links.contains(&gateway.link))
     }
 
     /// The faults that concern clients, each with its remedy.
@@ -277,9 +279,12 @@ fn is_served_elsewhere(ctx: &Context, kernel: &KernelSnapshot, config: &NodeConf
     if !health_setup::has_vips(ctx, subnet) {
         return plan::local_subnets(kernel, config).contains(&subnet) && !held.any(|vip| Some(vip.link) == dummy);
     }
-    let vips = ctx.cluster.managed_services().vips_from(subnet.network());
-    let mut vips = vips.take_while(|vip| subnet.contains(vip));
-    vips.any(|vip| ctx.cluster.is_announced(vip)) && !held.any(|vip| subnet.contains(&vip.ip))
+    ctx.cluster
+        .managed_services()
+        .vips_from(subnet.network())
+        .take_while(|vip| subnet.contains(vip))
+        .any(|vip| ctx.cluster.is_announced(vip))
+        && !held.any(|vip| subnet.contains(&vip.ip))
 }
 
 fn describe_long_frame_loss(setup: &SubnetSetup) -> String {

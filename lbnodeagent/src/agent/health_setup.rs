@@ -41,12 +41,12 @@ pub(super) fn subnet_setups(
     }
 
     let setups = subnets.into_iter().map(|(subnet, link)| {
-        let gateways = gateway_addresses(kernel, link, subnet).into_iter();
         let setup = SubnetSetup {
             link: link.index,
             interface: link.name.clone(),
             long_probe_len: link.mtu.map_or(ETH_DATA_LEN, |mtu| mtu.min(ETH_DATA_LEN)),
-            gateways: gateways
+            gateways: gateway_addresses(kernel, link, subnet)
+                .into_iter()
                 .filter_map(|ip| request(kernel, link, ip))
                 .take(MAX_PROBED_HOSTS)
                 .collect(),
@@ -61,24 +61,28 @@ pub(super) fn subnet_setups(
 
 /// The gateways of the subnet's ranges, or else those of the default routes over its link.
 fn gateway_addresses(kernel: &KernelSnapshot, link: &Link, subnet: IpNet) -> BTreeSet<IpAddr> {
-    let ranges = kernel
+    let configured: BTreeSet<IpAddr> = kernel
         .group_ranges
         .iter()
-        .filter(|range| range.subnet.trunc() == subnet.trunc());
-    let configured: BTreeSet<IpAddr> = ranges.filter_map(|range| range.gateway).collect();
+        .filter(|range| range.subnet.trunc() == subnet.trunc())
+        .filter_map(|range| range.gateway)
+        .collect();
     if !configured.is_empty() {
         return configured;
     }
 
-    let routes = kernel.default_routes.iter();
-    let routes = routes.filter(|route| route.link == link.index && route.family == Family::of(subnet.addr()));
-    routes.filter_map(|route| route.gateway).collect()
+    kernel
+        .default_routes
+        .iter()
+        .filter(|route| route.link == link.index && route.family == Family::of(subnet.addr()))
+        .filter_map(|route| route.gateway)
+        .collect()
 }
 
 /// A request from an address that does not move. IPv4 needs none.
 fn request(kernel: &KernelSnapshot, link: &Link, ip: IpAddr) -> Option<NeighborRequest> {
-    let addresses = kernel.addresses_on(link.index);
-    let fixed: Vec<_> = addresses
+    let fixed: Vec<_> = kernel
+        .addresses_on(link.index)
         .filter(|own| !own.is_managed && !own.is_api_address && !own.is_tentative)
         .collect();
     let in_subnet = fixed
@@ -107,9 +111,9 @@ pub(super) fn has_vips(ctx: &Context, subnet: IpNet) -> bool {
 /// The subnets with VIPs, and the nodes' network in their families. VIPs outside all subnets may depend on any.
 pub(super) fn subnets_in_use(ctx: &Context, subnets: &BTreeMap<IpNet, SubnetMonitor>) -> BTreeSet<IpNet> {
     // If there is a VIP outside the subnets, one is the first of its family, or the first behind a subnet.
-    let starts = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()].into_iter();
-    let starts = starts.chain(subnets.keys().map(IpNet::broadcast));
-    let vips: Vec<IpAddr> = starts
+    let vips: Vec<IpAddr> = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()]
+        .into_iter()
+        .chain(subnets.keys().map(IpNet::broadcast))
         .flat_map(|ip| ctx.cluster.managed_services().vips_from(ip).take(2))
         .collect();
     let is_outside = |vip: &IpAddr| !subnets.keys().any(|net| net.contains(vip));
@@ -128,9 +132,13 @@ pub(super) fn subnet_facts(ctx: &Context, subnet: IpNet, setup: &SubnetSetup) ->
     let mut facts = SubnetFacts::default();
 
     // Gossip needs a second to remove a dead member.
-    let states = ctx.peer_view.peer_states.iter();
-    let silent = states.filter(|(_, state)| **state == PeerState::Silent);
-    let silent: BTreeSet<IpAddr> = silent.map(|(target, _)| target.address).collect();
+    let silent: BTreeSet<IpAddr> = ctx
+        .peer_view
+        .peer_states
+        .iter()
+        .filter(|(_, state)| **state == PeerState::Silent)
+        .map(|(target, _)| target.address)
+        .collect();
     facts.silent_targets = silent.len();
     for member in ctx.other_members().filter(|member| member.meta.takes_part()) {
         let meta = &member.meta;
@@ -183,8 +191,11 @@ pub(super) fn subnet_facts(ctx: &Context, subnet: IpNet, setup: &SubnetSetup) ->
 
 /// A few peers whose agents answer in a subnet.
 pub(super) fn answering_peers(ctx: &Context, subnet: IpNet) -> Vec<EchoPeer> {
-    let states = ctx.peer_view.peer_states.iter();
-    let answering = states.filter(|(target, state)| **state == PeerState::Agent && subnet.contains(&target.address));
+    let answering = ctx
+        .peer_view
+        .peer_states
+        .iter()
+        .filter(|(target, state)| **state == PeerState::Agent && subnet.contains(&target.address));
     let peers = answering.take(MAX_PROBED_HOSTS).map(|(target, _)| {
         let member = ctx.peer_view.live_members.get(&target.node);
         EchoPeer {
@@ -198,8 +209,12 @@ pub(super) fn answering_peers(ctx: &Context, subnet: IpNet) -> Vec<EchoPeer> {
 
 /// A few Pods of Services on this node, and on other members.
 pub(super) fn sample_pods(ctx: &Context, family: Family) -> (Vec<IpAddr>, Vec<IpAddr>) {
-    let services = ctx.cluster.managed_services().iter().take(MAX_SAMPLED_SERVICES);
-    let slices = services.flat_map(|(key, _)| ctx.cluster.endpoints(key).take(2));
+    let slices = ctx
+        .cluster
+        .managed_services()
+        .iter()
+        .take(MAX_SAMPLED_SERVICES)
+        .flat_map(|(key, _)| ctx.cluster.endpoints(key).take(2));
     let endpoints = slices.flat_map(|slice| &slice.endpoints);
 
     let local_node = NodeNameHash::from_name(ctx.node_name());

@@ -114,9 +114,11 @@ impl HolderController {
             }
         }
 
-        let lost = peers.iter().filter(|(_, contact)| !contact.is_reachable);
-        let mut lost = lost.filter_map(|(name, _)| candidates.get(name));
-        self.has_lost_peer_with_gateway = lost.any(|peer| reaches_gateway(&peer.health));
+        self.has_lost_peer_with_gateway = peers
+            .iter()
+            .filter(|(_, contact)| !contact.is_reachable)
+            .filter_map(|(name, _)| candidates.get(name))
+            .any(|peer| reaches_gateway(&peer.health));
         self.has_dead_link = has_dead_link;
 
         self.exchange.set_peers(ctx.now.uptime, peers);

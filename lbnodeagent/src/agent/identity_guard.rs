@@ -95,8 +95,11 @@ impl IdentityGuard {
             return Some((reason, format!("{cause}. {advice}")));
         }
 
-        let places = self.withheld.keys();
-        let places: Vec<_> = places.map(|(family, kind)| format!("{kind} {family}")).collect();
+        let places: Vec<_> = self
+            .withheld
+            .keys()
+            .map(|(family, kind)| format!("{kind} {family}"))
+            .collect();
         let message = format!(
             "{cause}. So the node announces no {} address. {advice}. Then restart the DaemonSet lbnodeagent",
             places.join(" or ")
@@ -119,8 +122,10 @@ fn find_taken_vips(ctx: &Context, kernel: &KernelSnapshot) -> Vec<TakenVip> {
     let kubelet_ips = internal_ips().filter(lacks_own).chain([ctx.settings.host]);
 
     let by_kubelet = kubelet_ips.map(|ip| (IdentityProgram::Kubelet, ip));
-    let chosen = by_kubelet.chain(node.plugin_ips.iter().copied());
-    chosen.filter(|(_, ip)| is_vip(*ip)).collect()
+    by_kubelet
+        .chain(node.plugin_ips.iter().copied())
+        .filter(|(_, ip)| is_vip(*ip))
+        .collect()
 }
 
 fn should_withhold(ctx: &Context, program: IdentityProgram) -> bool {

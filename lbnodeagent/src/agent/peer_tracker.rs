@@ -148,8 +148,10 @@ impl PeerTracker {
         };
         let (members, states) = (&ctx.peer_view.live_members, &ctx.peer_view.peer_states);
         let on_other_links = states.iter().filter(|(target, _)| target.link != link);
-        let answering = on_other_links.filter(|(_, state)| **state == PeerState::Agent);
-        let mut answering: BTreeSet<&String> = answering.map(|(target, _)| &target.node).collect();
+        let mut answering: BTreeSet<&String> = on_other_links
+            .filter(|(_, state)| **state == PeerState::Agent)
+            .map(|(target, _)| &target.node)
+            .collect();
         if is_working {
             // A node that reconnects briefly makes the gossip drop healthy peers. These still respond on this link.
             let family = Family::of(ctx.settings.host);
@@ -305,8 +307,11 @@ impl PeerTracker {
 
         let has_gossip = is_gossip_family && ctx.peer_view.live_members.len() > 1 && !self.gossip_rx.is_silent();
         // Only answers of agents count. Any host can answer ARP: that proves only that the cable works.
-        let mut states = ctx.peer_view.peer_states.iter();
-        let has_answers = states.any(|(target, state)| in_family(target.address) && *state == PeerState::Agent);
+        let has_answers = ctx
+            .peer_view
+            .peer_states
+            .iter()
+            .any(|(target, state)| in_family(target.address) && *state == PeerState::Agent);
 
         ContactEvidence {
             has_peers: !ctx.peers.is_empty() && is_used && (is_gossip_family || has_peer_address),
@@ -323,8 +328,10 @@ impl PeerTracker {
         candidates: &BTreeMap<String, CandidateNode>,
     ) {
         let all_subnets = candidates.values().flat_map(|candidate| &candidate.addresses);
-        let configs = self.assignment.values();
-        let continuous = configs.filter(|config| config.mode == ProbeMode::Continuous);
+        let continuous = self
+            .assignment
+            .values()
+            .filter(|config| config.mode == ProbeMode::Continuous);
 
         let metrics = &ctx.metrics;
         metrics.members.set(gauge_value(ctx.peer_view.live_members.len()));

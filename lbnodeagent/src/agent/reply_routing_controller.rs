@@ -62,20 +62,23 @@ impl ReplyRoutingController {
 
     /// The gateways to check. A node without a VIP may have no address to ask them from.
     pub(super) fn gateways_in_use(&self, announced: &AnnouncedVips) -> BTreeSet<LinkAddress> {
-        let routes = self.routes_in_use(announced);
-        routes.filter_map(|route| Some((route.link, route.gateway?))).collect()
+        self.routes_in_use(announced)
+            .filter_map(|route| Some((route.link, route.gateway?)))
+            .collect()
     }
 
     /// The IPv4 subnets in which this node announces VIPs without an address of its own.
     pub(super) fn unnumbered_subnets(&self, announced: &AnnouncedVips) -> Vec<UnnumberedSubnet> {
-        let routes = self.routes().filter(|route| is_unnumbered_ipv4(route));
-        let subnets = routes.filter_map(|route| {
-            Some(UnnumberedSubnet {
-                vip: first_vip(route, announced)?,
-                interface: route.interface.clone(),
-                gateway: route.gateway,
-            })
-        });
+        let subnets = self
+            .routes()
+            .filter(|route| is_unnumbered_ipv4(route))
+            .filter_map(|route| {
+                Some(UnnumberedSubnet {
+                    vip: first_vip(route, announced)?,
+                    interface: route.interface.clone(),
+                    gateway: route.gateway,
+                })
+            });
         subnets.collect()
     }
 
@@ -123,8 +126,10 @@ impl ReplyRoutingController {
 
 /// The first VIP in the ranges of a route that this node announces.
 fn first_vip(route: &ReplyRoute, announced: &AnnouncedVips) -> Option<AnnounceTarget> {
-    let mut ranges = route.ranges.iter();
-    ranges.find_map(|range| Some(*announced.range(range.first()..=range.last()).next()?.1))
+    route
+        .ranges
+        .iter()
+        .find_map(|range| Some(*announced.range(range.first()..=range.last()).next()?.1))
 }
 
 fn is_unnumbered_ipv4(route: &ReplyRoute) -> bool {

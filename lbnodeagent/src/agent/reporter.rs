@@ -53,9 +53,10 @@ impl NodeReporter {
 
     /// Records since when this node has its local VIPs and the API address, and counts the conflicts.
     pub(super) fn record_local_addresses(&mut self, ctx: &Context, vips: &VipPlanner, kernel: &KernelSnapshot) {
-        let placements = vips.plan.placements.iter();
-        let local = placements
-            .filter(|(ip, placement)| matches!(placement, Placement::Local(_)) && vips.kernel_error(**ip).is_none());
+        let local =
+            vips.plan.placements.iter().filter(|(ip, placement)| {
+                matches!(placement, Placement::Local(_)) && vips.kernel_error(**ip).is_none()
+            });
         let api_addresses = kernel.api_addresses().map(|address| address.ip);
         let local = local.map(|(ip, _)| *ip).chain(api_addresses).collect();
         self.history.set_announced(ctx.now.wall_clock, &local);
@@ -110,8 +111,9 @@ impl NodeReporter {
         effects: &mut EffectQueue,
     ) {
         let is_still_invalid = |name: &str, reason: Reason| {
-            let mut warnings = warnings.iter();
-            warnings.any(|(agent, notice)| notice.reason == reason && namespaced_name(agent) == name)
+            warnings
+                .iter()
+                .any(|(agent, notice)| notice.reason == reason && namespaced_name(agent) == name)
         };
 
         // A problem that was solved leads to another event if it comes back.
@@ -186,8 +188,11 @@ impl NodeReporter {
             let Some(ip) = address.filter(is_decided) else {
                 return true;
             };
-            let mut keys = services.services_with_vip(ip).map(|(key, _)| key);
-            let Some(key) = keys.find(|key| event_key(key, ip) == about) else {
+            let Some(key) = services
+                .services_with_vip(ip)
+                .map(|(key, _)| key)
+                .find(|key| event_key(key, ip) == about)
+            else {
                 return false;
             };
 

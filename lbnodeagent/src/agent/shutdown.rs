@@ -92,8 +92,9 @@ impl Agent {
     /// about to stop.
     async fn hand_over_addresses(&mut self, host: &mut impl HostOperations, kernel: &KernelSnapshot, has_peers: bool) {
         let dummy = self.config_selector.dummy_link(kernel).map(|link| link.index);
-        let managed = kernel.managed_addresses();
-        let (routed, local): (Vec<_>, Vec<_>) = managed.partition(|address| dummy == Some(address.link));
+        let (routed, local): (Vec<_>, Vec<_>) = kernel
+            .managed_addresses()
+            .partition(|address| dummy == Some(address.link));
         let mut router_delay = self.ctx.settings.route_withdrawal_delay;
 
         let retained_routed = self.release_addresses(host, kernel, &routed, has_peers).await;
@@ -160,8 +161,10 @@ impl Agent {
         }
 
         let retained: BTreeSet<&KernelAddress> = retained.iter().collect();
-        let removals = managed.iter().filter(|address| !retained.contains(address));
-        let removals = removals.map(AddressChange::for_removal);
+        let removals = managed
+            .iter()
+            .filter(|address| !retained.contains(address))
+            .map(AddressChange::for_removal);
         self.remove_addresses(host, removals.collect(), "stopping").await;
         retained.len()
     }

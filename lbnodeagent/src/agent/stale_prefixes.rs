@@ -39,10 +39,15 @@ impl StalePrefixDetector {
         kernel: &mut KernelSnapshot,
         effects: &mut EffectQueue,
     ) {
-        let mut groups = ctx.cluster.groups().values();
-        if groups.any(|group| !group.following.pools.is_empty()) {
-            let offered = plan::subnets_by_interface(kernel, config).into_keys();
-            let links = offered.filter_map(|name| Some(kernel.link_by_name(&name)?.index));
+        if ctx
+            .cluster
+            .groups()
+            .values()
+            .any(|group| !group.following.pools.is_empty())
+        {
+            let links = plan::subnets_by_interface(kernel, config)
+                .into_keys()
+                .filter_map(|name| Some(kernel.link_by_name(&name)?.index));
             self.mark_and_solicit(ctx.now.uptime, &links.collect(), kernel, effects);
         }
     }

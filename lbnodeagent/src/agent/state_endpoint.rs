@@ -51,8 +51,12 @@ impl Agent {
         let standbys = self.last_sync.as_ref().map(|last_sync| self.elect_standbys(last_sync));
         let standbys = standbys.unwrap_or_default();
         let history = &self.reporter.history;
-        let moves = history.moves().iter().rev();
-        let causes: HashMap<&str, &str> = moves.map(|moved| (moved.ip.as_str(), moved.cause.as_str())).collect();
+        let causes: HashMap<&str, &str> = history
+            .moves()
+            .iter()
+            .rev()
+            .map(|moved| (moved.ip.as_str(), moved.cause.as_str()))
+            .collect();
 
         let mut vips = Vec::new();
         for (ip, placement) in self.vips.plan.placements.iter().take(MOST_VIPS) {
@@ -93,19 +97,25 @@ impl Agent {
         let mut candidates = last_sync.nodes.candidates.clone();
         candidates.remove(self.ctx.node_name());
         let max_vips = MAX_STANDBY_HASHES / candidates.len().max(1);
-        let placements = self.vips.plan.placements.iter();
-        let local = placements.filter(|(_, placement)| matches!(placement, Placement::Local(_)));
+        let local = self
+            .vips
+            .plan
+            .placements
+            .iter()
+            .filter(|(_, placement)| matches!(placement, Placement::Local(_)));
 
         let input = PlanInput {
             candidates: &candidates,
             ..self.vips.plan_input(&self.ctx, last_sync)
         };
         let plan_without_self = plan::plan_vips(&input, local.map(|(ip, _)| *ip).take(max_vips));
-        let placements = plan_without_self.placements.into_iter();
-        let standbys = placements.filter_map(|(ip, placement)| match placement {
-            Placement::OtherNode(node) => Some((ip, node)),
-            _ => None,
-        });
+        let standbys = plan_without_self
+            .placements
+            .into_iter()
+            .filter_map(|(ip, placement)| match placement {
+                Placement::OtherNode(node) => Some((ip, node)),
+                _ => None,
+            });
         standbys.collect()
     }
 
@@ -144,17 +154,21 @@ fn member_state(member: &members::Member) -> Member {
 }
 
 fn interface_states(last_sync: &FullSyncResult) -> Vec<Interface> {
-    let offered = plan::subnets_by_interface(&last_sync.kernel, &last_sync.config).into_iter();
-    let offered = offered.map(|(name, subnets)| Interface {
-        name,
-        subnets: subnets.iter().map(ToString::to_string).collect(),
-        why_not: None,
-    });
+    let offered = plan::subnets_by_interface(&last_sync.kernel, &last_sync.config)
+        .into_iter()
+        .map(|(name, subnets)| Interface {
+            name,
+            subnets: subnets.iter().map(ToString::to_string).collect(),
+            why_not: None,
+        });
 
     let excluded = plan::unused_interfaces(&last_sync.kernel, &last_sync.config).into_iter();
     let local_addresses = |link: u32| {
-        let subnets = last_sync.kernel.usable_subnets(link).into_iter();
-        subnets.filter_map(move |subnet| last_sync.kernel.own_address_in(link, subnet))
+        last_sync
+            .kernel
+            .usable_subnets(link)
+            .into_iter()
+            .filter_map(move |subnet| last_sync.kernel.own_address_in(link, subnet))
     };
     let excluded = excluded.map(|(link, reason)| Interface {
         name: link.name.clone(),

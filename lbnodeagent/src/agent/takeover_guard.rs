@@ -42,8 +42,11 @@ impl TakeoverGuard {
         host: &mut impl HostOperations,
     ) {
         let now = ctx.now.uptime;
-        let states = ctx.peer_view.peer_states.iter();
-        let unresponsive = states.filter(|(_, state)| matches!(state, PeerState::Silent | PeerState::Unheard));
+        let unresponsive = ctx
+            .peer_view
+            .peer_states
+            .iter()
+            .filter(|(_, state)| matches!(state, PeerState::Silent | PeerState::Unheard));
         let before = std::mem::replace(
             &mut self.unresponsive,
             unresponsive.map(|(target, _)| target.clone()).collect(),
@@ -55,8 +58,10 @@ impl TakeoverGuard {
             .retain(|link, _| has_silent_peer(*link) || !ctx.hears_peer_on(*link));
 
         let is_cut_off = |link: &u32| self.cut_off.get(link).is_some_and(|state| state.ends_at.is_none());
-        let links = self.unresponsive.difference(&before).map(|target| target.link);
-        let links: BTreeSet<u32> = links
+        let links: BTreeSet<u32> = self
+            .unresponsive
+            .difference(&before)
+            .map(|target| target.link)
             .filter(|link| health.has_link(*link) && !is_cut_off(link))
             .collect();
         if links.is_empty() {
@@ -174,8 +179,10 @@ fn peer_requests(ctx: &Context, links: &BTreeSet<u32>) -> HealthRound {
             .get(node)
             .is_some_and(|member| member.meta.takes_part())
     };
-    let states = ctx.peer_view.peer_states.iter();
-    let mut targets: Vec<_> = states
+    let mut targets: Vec<_> = ctx
+        .peer_view
+        .peer_states
+        .iter()
         .filter(|(target, _)| links.contains(&target.link) && is_running(&target.node))
         .collect();
     targets.sort_by_key(|(_, state)| (**state != PeerState::Agent, **state));

@@ -92,8 +92,11 @@ fn election_reason(ctx: &Context, previous_owner: &str, vip: IpAddr) -> Election
 /// Whether a node is silent, or has left the gossip and answers no probe. A node that failed before this agent started
 /// has never answered it, and so never counts as silent.
 pub(super) fn is_unreachable(ctx: &Context, name: &str, candidate: &CandidateNode, address: LinkAddress) -> bool {
-    let mut states = ctx.peer_view.peer_states.iter();
-    let is_answering = states.any(|(target, state)| target.node == name && state.is_answering());
+    let is_answering = ctx
+        .peer_view
+        .peer_states
+        .iter()
+        .any(|(target, state)| target.node == name && state.is_answering());
     let is_member = ctx.peer_view.live_members.contains_key(name);
     let silent_target = candidate.silent_target(name, &ctx.peer_view.peer_states, address);
     silent_target.is_some() || !(is_member || is_answering)

@@ -149,8 +149,11 @@ impl VipPlanner {
         let local_addresses = cluster.internal_ips(ctx.node_name());
         let is_node_address = |ip: IpAddr| ip == ctx.settings.host || local_addresses.contains(&ip);
         let is_pooled = |ip| {
-            let mut pools = cluster.groups().values().flat_map(Group::pools);
-            pools.any(|pool| pool.range.contains(ip))
+            cluster
+                .groups()
+                .values()
+                .flat_map(Group::pools)
+                .any(|pool| pool.range.contains(ip))
         };
 
         let dummy = kernel.link_by_name(&config.dummy_interface).map(|link| link.index);
@@ -232,8 +235,11 @@ impl VipPlanner {
         let cluster = &ctx.cluster;
         let local_addresses = kernel.foreign_addresses();
         let members = ctx.peer_view.live_members.values().map(|member| member.addr.ip());
-        let node_ips = cluster.listed_node_addresses().map(|(_, ip)| ip).chain(members);
-        let node_ips = node_ips.filter(|ip| !cluster.managed_services().has_vip(*ip) || local_addresses.contains(ip));
+        let node_ips = cluster
+            .listed_node_addresses()
+            .map(|(_, ip)| ip)
+            .chain(members)
+            .filter(|ip| !cluster.managed_services().has_vip(*ip) || local_addresses.contains(ip));
         let mut reserved: BTreeMap<IpAddr, ReservedBy> = node_ips.map(|ip| (ip, ReservedBy::Node)).collect();
 
         let configured = ctx.settings.api_server.filter(|ip| !cluster.is_announced(*ip));
@@ -429,16 +435,22 @@ impl VipPlanner {
         let announcements = &mut self.announcements;
         announcements.announce_to_neighbors(last_sync, plan, scope, &(&added | &decision.lingered), effects);
         if ctx.settings.routing_daemon.is_some() {
-            let placements = plan.placements.iter();
-            let routed = placements.filter(|(_, placement)| matches!(placement, Placement::Routed(_)));
-            let routed = routed.map(|(ip, _)| *ip).filter(|ip| !self.refused.contains_key(ip));
+            let routed = plan
+                .placements
+                .iter()
+                .filter(|(_, placement)| matches!(placement, Placement::Routed(_)))
+                .map(|(ip, _)| *ip)
+                .filter(|ip| !self.refused.contains_key(ip));
             announcements.update_routed(scope, routed);
         }
 
         // Other nodes may have announced them while no agent ran here.
         effects.is_refresh_requested |= !decision.adopted.is_empty();
-        let mut adopted = decision.adopted.iter();
-        if adopted.any(|(_, ip)| decision.takeovers.contains_key(ip)) {
+        if decision
+            .adopted
+            .iter()
+            .any(|(_, ip)| decision.takeovers.contains_key(ip))
+        {
             effects.request_reannounce();
         }
         self.update_announced(ctx, decision, &added)
@@ -610,8 +622,12 @@ impl VipPlanner {
     ) {
         let (link, ip) = address;
         let target = self.announcements.local_vips().get(&ip);
-        let mut nodes = last_sync.nodes.candidates.iter();
-        let Some((name, node)) = nodes.find(|(_, node)| node.all_macs().any(|other| *other == mac)) else {
+        let Some((name, node)) = last_sync
+            .nodes
+            .candidates
+            .iter()
+            .find(|(_, node)| node.all_macs().any(|other| *other == mac))
+        else {
             let conflicts = &mut self.conflicts;
             if last_sync.config.detects_conflicts
                 && target.is_some_and(|target| target.link == link && target.mac != mac)

@@ -82,8 +82,10 @@ pub(super) fn list_and_close(
     for address in addresses {
         result = result.and(list_sockets(*address).and_then(|sockets| {
             connections.extend(sockets.iter().map(|socket| socket.connection));
-            let mut selected = sockets.iter().filter(|socket| should_close(&socket.connection));
-            selected.try_for_each(LocalSocket::close)
+            sockets
+                .iter()
+                .filter(|socket| should_close(&socket.connection))
+                .try_for_each(LocalSocket::close)
         }));
     }
 

@@ -325,8 +325,9 @@ impl Election {
 
         // A holder that any peer still reaches is alive, so one node's false alarm moves nothing.
         let is_lost = |holder: IpAddr| holder != self.node && !self.peers.contains_key(&holder);
-        let mut peers = self.peers();
-        !peers.any(|(_, peer)| peer.role == NodeRole::Blocked || peer.follows.is_some_and(is_lost))
+        !self
+            .peers()
+            .any(|(_, peer)| peer.role == NodeRole::Blocked || peer.follows.is_some_and(is_lost))
     }
 
     pub const fn status(&self) -> NodeStatus {

@@ -66,8 +66,11 @@ pub(super) struct AddressList {
 }
 
 fn parse_addresses(text: &str) -> Result<AddressList, String> {
-    let parts = text.split([',', ';', BYTE_ORDER_MARK]).flat_map(str::split_whitespace);
-    let mut all = parts.map(parse_address).collect::<Result<Vec<_>, _>>()?;
+    let mut all = text
+        .split([',', ';', BYTE_ORDER_MARK])
+        .flat_map(str::split_whitespace)
+        .map(parse_address)
+        .collect::<Result<Vec<_>, _>>()?;
     all.sort();
     all.dedup();
 
@@ -173,8 +176,11 @@ fn parse_keys(bytes: Vec<u8>) -> anyhow::Result<Vec<Vec<u8>>> {
     );
     let keys: Vec<Vec<u8>> = match decode_text(&bytes) {
         Some(text) => {
-            let lines = text.trim_start_matches(BYTE_ORDER_MARK).lines().map(str::trim);
-            let keys = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+            let keys = text
+                .trim_start_matches(BYTE_ORDER_MARK)
+                .lines()
+                .map(str::trim)
+                .filter(|line| !line.is_empty() && !line.starts_with('#'));
             keys.map(Vec::from).collect()
         }
         None => vec![bytes],
@@ -358,8 +364,12 @@ mod tests {
         assert_eq!(spec.containers[0].image.as_deref(), Some("registry:5000/agent:1"));
 
         let host_paths = [flags.key_file, flags.client_cert, flags.client_key].map(|path| {
-            let mut mounts = spec.containers[0].volume_mounts.iter().flatten();
-            let mount = mounts.find(|mount| path == Some((&mount.mount_path).into())).unwrap();
+            let mount = spec.containers[0]
+                .volume_mounts
+                .iter()
+                .flatten()
+                .find(|mount| path == Some((&mount.mount_path).into()))
+                .unwrap();
             let volume = spec.volumes.iter().flatten().find(|volume| volume.name == mount.name);
             volume.unwrap().host_path.clone().unwrap().path
         });

@@ -127,8 +127,9 @@ impl HolderMonitor {
         // A proxy may listen on the API address alone.
         let address = self.server.ip();
         let others = self.check_ports.iter().map(|port| SocketAddr::new(address, *port));
-        let servers = others.chain([SocketAddr::new(holder, self.server.port())]);
-        let checks = servers.map(|server| wait_for_closed_port(server).boxed());
+        let checks = others
+            .chain([SocketAddr::new(holder, self.server.port())])
+            .map(|server| wait_for_closed_port(server).boxed());
         select_all(checks).map(drop).boxed()
     }
 }

@@ -253,8 +253,11 @@ impl<'p, 'a> Participant<'p, 'a> {
         };
         self.election.step(now, input);
 
-        let peers = self.election.peers();
-        let peer_macs: BTreeSet<Mac> = peers.filter_map(|(peer, _)| self.peer_link.peer_mac(peer)).collect();
+        let peer_macs: BTreeSet<Mac> = self
+            .election
+            .peers()
+            .filter_map(|(peer, _)| self.peer_link.peer_mac(peer))
+            .collect();
         let node_macs = peer_macs.iter().copied().chain([self.segment.mac]).collect();
         let held = self.refresh_at.map_or(&[][..], |_| &self.state.vips);
         let should_defend = self
@@ -357,8 +360,12 @@ impl<'p, 'a> Participant<'p, 'a> {
         if self.takeover_probe.is_none() {
             let neighbors = if peer_macs.is_empty() {
                 // The last holder has failed, so no answer is expected of it.
-                let clients = self.process.wake_schedule.client_hosts().into_iter();
-                let clients = clients.filter(|ip| Some(*ip) != self.election.last_holder());
+                let clients = self
+                    .process
+                    .wake_schedule
+                    .client_hosts()
+                    .into_iter()
+                    .filter(|ip| Some(*ip) != self.election.last_holder());
                 find_neighbors(&self.segment, clients)
             } else {
                 BTreeSet::new()
@@ -421,8 +428,13 @@ impl<'p, 'a> Participant<'p, 'a> {
         self.process.reporter.conflict.set(conflict.is_some().into());
 
         let interface = &self.segment.interface;
-        let mut addresses = self.process.flags.addresses.all.iter();
-        let unplaced = addresses.find(|ip| self.state.vips.iter().all(|vip| vip.ip != **ip));
+        let unplaced = self
+            .process
+            .flags
+            .addresses
+            .all
+            .iter()
+            .find(|ip| self.state.vips.iter().all(|vip| vip.ip != **ip));
         let problem = (!self.state.has_carrier).then(|| format!("{interface} is down or has no carrier"));
         let problem = problem.or(conflict).or_else(|| self.kernel_error.clone());
         let problem =

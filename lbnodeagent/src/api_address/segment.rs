@@ -35,8 +35,9 @@ pub(super) struct SegmentState {
 impl Segment {
     /// Selects the interface with the narrowest subnet that contains the first address.
     pub(super) fn find(mut snapshot: KernelSnapshot, addresses: &[IpAddr]) -> anyhow::Result<(Self, SegmentState)> {
-        let all = std::mem::take(&mut snapshot.addresses).into_iter();
-        let (existing, mut own): (Vec<_>, Vec<_>) = all.partition(|address| addresses.contains(&address.ip));
+        let (existing, mut own): (Vec<_>, Vec<_>) = std::mem::take(&mut snapshot.addresses)
+            .into_iter()
+            .partition(|address| addresses.contains(&address.ip));
         // The kernel lists the newest IPv6 address first, which would make the node's address change.
         own.sort_by_key(|address| (address.is_secondary, address.ip));
         snapshot.addresses = own;
@@ -65,15 +66,16 @@ impl Segment {
         let (mut held, foreign): (Vec<KernelAddress>, _) =
             existing.into_iter().partition(|address| address.is_api_address);
         held.retain(|address| address.link == link.index);
-        let foreign = foreign.into_iter();
-        let mut foreign = foreign.filter_map(|address| Some((address.ip, snapshot.link(address.link)?.name.clone())));
         let state = SegmentState {
             has_carrier: link.is_usable(),
             vips: vips.collect(),
             is_held: !held.is_empty(),
             is_primary: held.iter().any(|address| address.ip.is_ipv4() && !address.is_secondary),
             // Anybody who may create a Service can make kube-proxy add an address there.
-            foreign: foreign.find(|(_, interface)| interface != IPVS_INTERFACE),
+            foreign: foreign
+                .into_iter()
+                .filter_map(|address| Some((address.ip, snapshot.link(address.link)?.name.clone())))
+                .find(|(_, interface)| interface != IPVS_INTERFACE),
         };
 
         let segment = Self {
@@ -98,19 +100,26 @@ impl Segment {
 /// The narrowest subnet of a link in which a host can have this address.
 fn find_subnet(snapshot: &KernelSnapshot, link: u32, ip: IpAddr) -> Option<IpNet> {
     let is_reserved = |subnet: &IpNet| ip == subnet.network() || (ip.is_ipv4() && ip == subnet.broadcast());
-    let subnets = snapshot.usable_subnets(link).into_iter();
-    let containing = subnets.filter(|subnet| subnet.contains(&ip) && !is_reserved(subnet));
+    let containing = snapshot
+        .usable_subnets(link)
+        .into_iter()
+        .filter(|subnet| subnet.contains(&ip) && !is_reserved(subnet));
     containing.max_by_key(IpNet::prefix_len)
 }
 
 fn no_subnet_message(snapshot: &KernelSnapshot, addresses: &[IpAddr]) -> String {
     const MAX_NAMED_SUBNETS: usize = 8;
 
-    let links = snapshot.links.iter().filter(|link| !link.is_loopback && !link.is_noarp);
-    let subnets = links.flat_map(|link| {
-        let subnets = snapshot.usable_subnets(link.index).into_iter();
-        subnets.map(|subnet| format!("{subnet} on {}", link.name))
-    });
+    let subnets = snapshot
+        .links
+        .iter()
+        .filter(|link| !link.is_loopback && !link.is_noarp)
+        .flat_map(|link| {
+            snapshot
+                .usable_subnets(link.index)
+                .into_iter()
+                .map(|subnet| format!("{subnet} on {}", link.name))
+        });
     let subnets = subnets
         .take(MAX_NAMED_SUBNETS)
         .reduce(|list, next| format!("{list}, {next}"));

@@ -51,9 +51,11 @@ impl TakeoverProbe {
 
     /// Returns whether the check has confirmed the takeover.
     pub(super) fn poll(&mut self, now: Uptime, peer_macs: &BTreeSet<Mac>, announcer: &NeighborAnnouncer) -> bool {
-        let listeners = self.listeners.iter();
-        let claims = listeners.flat_map(|listener| listener.read_claims(MAX_FRAMES_PER_POLL));
-        let claims = claims.filter(|(link, _, mac)| *link == self.segment.link && *mac != self.segment.mac);
+        let claims = self
+            .listeners
+            .iter()
+            .flat_map(|listener| listener.read_claims(MAX_FRAMES_PER_POLL))
+            .filter(|(link, _, mac)| *link == self.segment.link && *mac != self.segment.mac);
         let mut evidence = collect_evidence(claims.map(|(_, ip, mac)| (ip, mac)), self.address, peer_macs);
         evidence.is_connected |= self.neighbors.is_empty();
 

@@ -451,12 +451,12 @@ fn resolve_peers(neighbor: &BgpNeighbor, node: &BgpNode) -> Result<Vec<SessionPe
                     .any(|family| *family == Family::of(ip))
             };
             let has_listed = node.routes.gateways.iter().any(|(ip, _)| is_listed(*ip));
-            let gateways = node
-                .routes
+            node.routes
                 .gateways
                 .iter()
-                .filter(|(ip, _)| !has_listed || is_listed(*ip));
-            gateways.map(|(ip, interface)| gateway_peer(*ip, interface)).collect()
+                .filter(|(ip, _)| !has_listed || is_listed(*ip))
+                .map(|(ip, interface)| gateway_peer(*ip, interface))
+                .collect()
         }
         (Some(text), None) => {
             let ip: IpAddr = text.parse().map_err(|_| format!("{text:?} is not an IP address"))?;

@@ -313,8 +313,9 @@ fn unadvertised_cause(ip: IpAddr, result: &SessionQueryResult) -> Option<Unadver
 
 fn has_covering_prefix(prefixes: &BTreeSet<IpNet>, ip: IpAddr) -> bool {
     // A lookup per length, not one per prefix: there may be ten thousand of each.
-    let lengths = (1..=Family::of(ip).bits()).rev();
-    let mut supernets = lengths.filter_map(|length| IpNet::new(ip, length).ok());
+    let mut supernets = (1..=Family::of(ip).bits())
+        .rev()
+        .filter_map(|length| IpNet::new(ip, length).ok());
     supernets.any(|net| prefixes.contains(&net.trunc()))
 }
 
@@ -402,11 +403,11 @@ mod tests {
     fn down_session_keeps_first_reported_state() {
         let (v4, v6) = (Family::V4, Family::V6);
         let states = |status: &RoutingDaemon| {
-            let states = status
+            status
                 .sessions
                 .iter()
-                .map(|session| format!("{} {}", session.neighbor, session.state));
-            states.collect::<Vec<_>>()
+                .map(|session| format!("{} {}", session.neighbor, session.state))
+                .collect::<Vec<_>>()
         };
 
         let first = daemon_status(

@@ -14,6 +14,8 @@ pub(super) fn target_port(slice: &SliceEndpoints, port: &NamedPort) -> Option<u1
 }
 
 pub(super) fn endpoints_in_family(slice: &SliceEndpoints, family: Family) -> impl Iterator<Item = &Endpoint> {
-    let endpoints = slice.endpoints.iter();
-    endpoints.filter(move |endpoint| Family::of(endpoint.address) == family)
+    slice
+        .endpoints
+        .iter()
+        .filter(move |endpoint| Family::of(endpoint.address) == family)
 }

@@ -257,15 +257,23 @@ impl ForwardingPlanner {
         self.health
             .retain_hops(&self.peers.iter().flat_map(peer_hops).collect());
         let target_for = |hop: &PeerHop| self.probe_targets.get(&(hop.link, hop.family)).copied();
-        let candidates = self.peers.probeable_peers().filter(|_| may_probe).flat_map(peer_hops);
-        let candidates = candidates.filter(|hop| target_for(hop).is_some()).collect();
+        let candidates = self
+            .peers
+            .probeable_peers()
+            .filter(|_| may_probe)
+            .flat_map(peer_hops)
+            .filter(|hop| target_for(hop).is_some())
+            .collect();
 
-        let due = self.health.due_probes(now, &candidates).into_iter();
-        let probes = due.filter_map(|(hop, failed_target)| {
-            let failed_target = failed_target.filter(|target| self.vips.contains(target.ip()));
-            let target = failed_target.or(target_for(&hop))?;
-            Some(HopProbe { hop, target })
-        });
+        let probes = self
+            .health
+            .due_probes(now, &candidates)
+            .into_iter()
+            .filter_map(|(hop, failed_target)| {
+                let failed_target = failed_target.filter(|target| self.vips.contains(target.ip()));
+                let target = failed_target.or(target_for(&hop))?;
+                Some(HopProbe { hop, target })
+            });
         probes.collect()
     }
 
@@ -277,16 +285,19 @@ impl ForwardingPlanner {
         }
 
         // After a boot, kube-proxy may write a family's rules after the agent has written its table.
-        let marks = check.marks.iter();
-        let new_marks = marks.filter(|(family, mark)| self.last_marks.get(family) != Some(mark));
+        let new_marks = check
+            .marks
+            .iter()
+            .filter(|(family, mark)| self.last_marks.get(family) != Some(mark));
         self.new_marks.extend(new_marks.map(|(family, _)| *family));
         self.last_marks.clone_from(&check.marks);
 
         // The counters of a table that an earlier process wrote do not begin at 0.
         let previous = self.last_counters.as_ref().unwrap_or(&check.counters);
         let zero = CounterValues::default();
-        let tables = check.counters.iter();
-        let counts: CounterValues = tables
+        let counts: CounterValues = check
+            .counters
+            .iter()
             .flat_map(|(family, counts)| counts.increase_since(previous.get(family).unwrap_or(&zero)))
             .collect();
         let has_completed = |counts: &CounterValues| counts.get(FlowCounter::Completed) > 0;
@@ -428,8 +439,10 @@ impl ForwardingPlanner {
 /// Leaves out the dead hops of a live peer: their probes would blame forwarding for a fault of a link.
 fn peer_hops(peer: &ForwardingPeer) -> impl Iterator<Item = PeerHop> {
     let is_probed = |hop: &&(u32, Family)| peer.seems_dead || !peer.dead_hops.contains(hop);
-    let keys = peer.addresses.keys().filter(is_probed);
-    keys.map(|(link, family)| PeerHop::new(*link, peer, *family))
+    peer.addresses
+        .keys()
+        .filter(is_probed)
+        .map(|(link, family)| PeerHop::new(*link, peer, *family))
 }
 
 #[cfg(test)]

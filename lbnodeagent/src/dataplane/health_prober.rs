@@ -128,8 +128,9 @@ impl HealthProber {
         self.read_echoes();
         let first = self.sequence + 1;
         self.send_requests(socket, round);
-        let sent = self.pending_echoes.range_mut(first..);
-        sent.for_each(|(_, (_, count))| *count = EchoCount::default());
+        self.pending_echoes
+            .range_mut(first..)
+            .for_each(|(_, (_, count))| *count = EchoCount::default());
 
         let deadline = Instant::now() + wait;
         loop {
@@ -140,8 +141,11 @@ impl HealthProber {
             if has_answer || is_late {
                 return has_answer;
             }
-            let sockets = self.answer_listeners.iter().map(AsFd::as_fd);
-            let sockets = sockets.chain(self.udp_sockets.values().map(AsFd::as_fd));
+            let sockets = self
+                .answer_listeners
+                .iter()
+                .map(AsFd::as_fd)
+                .chain(self.udp_sockets.values().map(AsFd::as_fd));
             let _ = timeout_at(deadline, wait_for_any(sockets)).await;
         }
     }

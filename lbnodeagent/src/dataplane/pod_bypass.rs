@@ -73,8 +73,9 @@ pub type VipPortPod = (VipPort, IpAddr);
 type DeadPodsGetter = fn(&PortPods) -> &[IpAddr];
 
 fn select_pods(ports: &BypassedPorts, select: DeadPodsGetter) -> impl Iterator<Item = VipPortPod> {
-    let ports = ports.iter();
-    ports.flat_map(move |(port, pods)| select(pods).iter().map(|pod| (*port, *pod)))
+    ports
+        .iter()
+        .flat_map(move |(port, pods)| select(pods).iter().map(|pod| (*port, *pod)))
 }
 
 /// The ports of a Service that have both dead and live Pods. `room` is the number of entries that the kernel may still
@@ -85,9 +86,13 @@ fn ports_to_bypass(
     dead: &DeadNodes,
     room: usize,
 ) -> BypassedPorts {
-    let ports = service.ports.iter().take(MAX_BYPASSED_PORTS);
-    let ports = ports.flat_map(|port| service.vips.iter().map(move |vip| (*vip, port)));
-    let ports: Vec<(IpAddr, &NamedPort)> = ports.take(MAX_SLICE_SEARCHES / slices.len().max(1)).collect();
+    let ports: Vec<(IpAddr, &NamedPort)> = service
+        .ports
+        .iter()
+        .take(MAX_BYPASSED_PORTS)
+        .flat_map(|port| service.vips.iter().map(move |vip| (*vip, port)))
+        .take(MAX_SLICE_SEARCHES / slices.len().max(1))
+        .collect();
 
     // Only kube-proxy knows which client belongs to which Pod, and which clients are allowed. With the policy Local,
     // connections from outside stay on this node.

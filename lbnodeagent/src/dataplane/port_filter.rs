@@ -164,8 +164,9 @@ impl PortFilterPlanner {
 
     /// Whether the kernel lacks a VIP that was added since the last write.
     pub fn has_new_vips(&self) -> bool {
-        let mut stale = self.stale_vips.iter();
-        stale.any(|(vip, previous)| previous.is_none() && self.vips.contains_key(vip))
+        self.stale_vips
+            .iter()
+            .any(|(vip, previous)| previous.is_none() && self.vips.contains_key(vip))
     }
 
     /// The next change of the kernel's table, if any.
@@ -204,8 +205,10 @@ impl PortFilterPlanner {
     }
 
     fn elements(&self) -> FilterElements {
-        let vips = self.vips.iter();
-        let ports = vips.flat_map(|(vip, ports)| ports.iter().map(|port| (*vip, *port)));
+        let ports = self
+            .vips
+            .iter()
+            .flat_map(|(vip, ports)| ports.iter().map(|port| (*vip, *port)));
         FilterElements {
             addresses: self.vips.keys().copied().collect(),
             ports: ports.collect(),
@@ -217,8 +220,10 @@ impl PortFilterPlanner {
     /// The addresses of those families that have a table.
     fn filter_by_family<'a>(&self, addresses: impl Iterator<Item = &'a IpAddr>) -> Vec<IpAddr> {
         let families = vip_families(&self.vips);
-        let addresses = addresses.copied();
-        addresses.filter(|ip| families.contains(&Family::of(*ip))).collect()
+        addresses
+            .copied()
+            .filter(|ip| families.contains(&Family::of(*ip)))
+            .collect()
     }
 
     fn build_update(

@@ -75,8 +75,10 @@ impl ReplyRoute {
             |subnet: &IpNet| range.gateway.is_some() && Family::of(subnet.addr()) == family && *subnet != range.subnet;
 
         let subnets = kernel.usable_subnets(link.index).into_iter();
-        let ranges = kernel.group_ranges.iter();
-        let vlans = ranges.filter(|other| is_default_link && other.is_numbered && other.link != link.index);
+        let vlans = kernel
+            .group_ranges
+            .iter()
+            .filter(|other| is_default_link && other.is_numbered && other.link != link.index);
         Self {
             link: link.index,
             interface: link.name.clone(),
@@ -136,8 +138,11 @@ impl ReplyRouting {
             let table_count = routing.routes_of(range.range.family()).count();
 
             let key = (range.link, range.subnet, range.gateway);
-            let mut routes = routing.routes.iter_mut();
-            match routes.find(|route| (route.link, route.subnet, route.gateway) == key) {
+            match routing
+                .routes
+                .iter_mut()
+                .find(|route| (route.link, route.subnet, route.gateway) == key)
+            {
                 Some(route) => route.ranges.push(range.range),
                 None if table_count == MAX_TABLES => routing.omitted = Some(range.subnet),
                 None => routing.routes.push(ReplyRoute::new(kernel, link, range)),

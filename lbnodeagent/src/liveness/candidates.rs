@@ -136,16 +136,20 @@ impl MemberHistory {
     /// Another agent that does not rank by health, and is a member or answers.
     pub(crate) fn agent_without_ranking(&self, peer_states: &PeerStates) -> Option<&str> {
         let answers = |name: &str| has_peer_state(peer_states, name, PeerState::Agent);
-        let records = self.members.iter();
-        let mut records = records.filter(|(_, record)| record.meta.takes_part() && !record.meta.ranks_by_health);
-        let (name, _) = records.find(|(name, record)| record.departed_at.is_none() || answers(name))?;
+        let (name, _) = self
+            .members
+            .iter()
+            .filter(|(_, record)| record.meta.takes_part() && !record.meta.ranks_by_health)
+            .find(|(name, record)| record.departed_at.is_none() || answers(name))?;
         Some(name)
     }
 
     /// Time until the grace period of a departed node ends.
     pub(crate) fn next_change_in(&self, now: Uptime) -> Option<Duration> {
-        let records = self.members.values();
-        let departures = records.filter_map(|record| Some((record.departed_at?, record.restart_grace())));
+        let departures = self
+            .members
+            .values()
+            .filter_map(|record| Some((record.departed_at?, record.restart_grace())));
         let grace_ends = departures.flat_map(|(at, restart_grace)| [at + FIRST_PROBE_GRACE, at + restart_grace]);
         let waits = grace_ends.map(|end| end.saturating_duration_since(now));
         waits.filter(|wait| !wait.is_zero()).min()

@@ -77,8 +77,11 @@ impl DeadNodeDetector {
         self.addresses
             .retain(|name, _| members.contains_key(name) || node_exists(name));
 
-        let answering = peer_states.iter().filter(|(_, state)| state.is_answering());
-        let answering: BTreeSet<&String> = answering.map(|(target, _)| &target.node).collect();
+        let answering: BTreeSet<&String> = peer_states
+            .iter()
+            .filter(|(_, state)| state.is_answering())
+            .map(|(target, _)| &target.node)
+            .collect();
         let mut missing = BTreeSet::new();
         self.silent.clear();
         for (target, state) in peer_states {
@@ -161,8 +164,10 @@ impl DeadNodeDetector {
     }
 
     pub fn dead_names<'a>(&'a self, dead: &'a DeadNodes) -> impl Iterator<Item = &'a str> {
-        let names = self.suspects.keys().map(String::as_str);
-        names.filter(|name| dead.nodes.contains(&NodeNameHash::from_name(name)))
+        self.suspects
+            .keys()
+            .map(String::as_str)
+            .filter(|name| dead.nodes.contains(&NodeNameHash::from_name(name)))
     }
 }
 

@@ -140,8 +140,7 @@ impl LinkDamper {
         }
 
         if peers == PeerPresence::Disconnected {
-            let subnets = self.subnets.iter();
-            let gone = subnets.filter(|(_, state)| matches!(state, GoneSince(_)));
+            let gone = self.subnets.iter().filter(|(_, state)| matches!(state, GoneSince(_)));
             snapshot.damped_subnets.extend(gone.map(|(key, _)| *key));
         }
         waits.into_iter().min()

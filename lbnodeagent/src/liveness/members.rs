@@ -381,8 +381,10 @@ impl Membership {
         if transport::is_local_address(initial) {
             return None;
         }
-        let subnets = meta.subnets.iter();
-        let nearest = subnets.min_by_key(|net| (!net.contains(&initial), net.addr().is_ipv4() != initial.is_ipv4()));
+        let nearest = meta
+            .subnets
+            .iter()
+            .min_by_key(|net| (!net.contains(&initial), net.addr().is_ipv4() != initial.is_ipv4()));
         nearest.map(ipnet::IpNet::addr)
     }
 

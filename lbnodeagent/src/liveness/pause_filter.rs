@@ -140,8 +140,10 @@ impl PauseFilter {
 
     /// Gives targets that have just fallen silent their state in `previous`, the last result of this function.
     pub(crate) fn filter_states(&mut self, now: Uptime, previous: &PeerStates, states: &mut PeerStates) {
-        let silent = states.iter().filter(|(_, state)| **state == PeerState::Silent);
-        let silent = silent.map(|(target, _)| target.clone());
+        let silent = states
+            .iter()
+            .filter(|(_, state)| **state == PeerState::Silent)
+            .map(|(target, _)| target.clone());
         self.silent.update(now, self.delay, silent);
 
         for target in self.silent.withheld.keys() {
@@ -152,8 +154,9 @@ impl PauseFilter {
 
     /// Keeps members of `previous` that have just vanished, unless their agents have announced that they stop.
     pub(crate) fn filter_members(&mut self, now: Uptime, previous: &LiveMembers, members: &mut LiveMembers) {
-        let running = previous.values();
-        let running = running.filter(|member| member.meta.takes_part() && !member.meta.keeps_addresses);
+        let running = previous
+            .values()
+            .filter(|member| member.meta.takes_part() && !member.meta.keeps_addresses);
         let vanished = running.filter(|member| !members.contains_key(&member.name));
         let vanished = vanished.map(|member| member.name.clone());
         self.vanished.update(now, self.delay, vanished);
@@ -191,9 +194,14 @@ impl PauseFilter {
 
     /// The first end of a delay after `now`.
     pub(crate) fn next_deadline(&self, now: Uptime) -> Option<Uptime> {
-        let peers = self.silent.withheld.values().chain(self.vanished.withheld.values());
-        let ends = peers.chain(self.without_carrier.withheld.values());
-        ends.copied().filter(|at| *at > now).min()
+        self.silent
+            .withheld
+            .values()
+            .chain(self.vanished.withheld.values())
+            .chain(self.without_carrier.withheld.values())
+            .copied()
+            .filter(|at| *at > now)
+            .min()
     }
 }
 

@@ -148,8 +148,12 @@ impl<'a> AssignmentInput<'a> {
             let state = ring.get(name).and_then(|target| self.peer_states.get(target));
             !is_gone && state != Some(&PeerState::Silent)
         };
-        let alive = ring_order.iter().copied().filter(is_alive);
-        alive.take(PROBERS_PER_TARGET).collect()
+        ring_order
+            .iter()
+            .copied()
+            .filter(is_alive)
+            .take(PROBERS_PER_TARGET)
+            .collect()
     }
 
     /// Nodes that have too few neighbours to probe them, in all of their subnets.
@@ -208,8 +212,12 @@ mod tests {
         }
 
         fn assignment_of(&self, local_node: &str) -> ProbeAssignment {
-            let addresses = self.candidates[local_node].addresses.iter().zip(2..);
-            let subnets: Vec<(u32, IpNet)> = addresses.map(|(net, link)| (link, *net)).collect();
+            let subnets: Vec<(u32, IpNet)> = self.candidates[local_node]
+                .addresses
+                .iter()
+                .zip(2..)
+                .map(|(net, link)| (link, *net))
+                .collect();
             assign_ring_targets(&AssignmentInput {
                 local_node,
                 subnets: &subnets,

@@ -131,8 +131,11 @@ pub fn build_status(input: &StatusInput<'_>) -> LBNodeStatus {
     let problems = collect_problems(input);
     let config = input.config.filter(|_| input.is_serving);
     let interfaces = config.map_or_else(BTreeMap::new, |config| plan::subnets_by_interface(input.kernel, config));
-    let subnets = interfaces.values().flatten().map(IpNet::trunc);
-    let deprecated = subnets.filter(|net| input.kernel.is_deprecated(*net));
+    let deprecated = interfaces
+        .values()
+        .flatten()
+        .map(IpNet::trunc)
+        .filter(|net| input.kernel.is_deprecated(*net));
     let deprecated_prefixes = to_strings(deprecated);
     let default_interface = |family| Some(input.kernel.default_interface(family)?.name.clone());
 
@@ -285,8 +288,9 @@ fn collect_problems(input: &StatusInput<'_>) -> Vec<NodeProblem> {
         messages.insert(*reason, Some(message.clone()));
     }
 
-    let messages = messages.into_iter();
-    let present = messages.filter_map(|(reason, message)| Some(reason.with_message(cut(&message?, MOST_PROBLEM))));
+    let present = messages
+        .into_iter()
+        .filter_map(|(reason, message)| Some(reason.with_message(cut(&message?, MOST_PROBLEM))));
     present.collect()
 }
 
@@ -347,8 +351,12 @@ fn explain_unannounced(input: &StatusInput<'_>, ip: IpAddr, reason: UnannouncedR
 
 /// Why no node has the subnet of a local VIP, with the fix.
 fn explain_missing_subnet(input: &StatusInput<'_>, ip: IpAddr, service: &ManagedService) -> String {
-    let mut subnets = input.kernel.addresses.iter().filter_map(KernelAddress::subnet);
-    let has_subnet = subnets.any(|subnet| subnet.contains(&ip) && subnet.prefix_len() < subnet.max_prefix_len())
+    let has_subnet = input
+        .kernel
+        .addresses
+        .iter()
+        .filter_map(KernelAddress::subnet)
+        .any(|subnet| subnet.contains(&ip) && subnet.prefix_len() < subnet.max_prefix_len())
         || input.kernel.group_ranges.iter().any(|range| range.range.contains(ip));
     if input.is_withdrawn && has_subnet {
         return format!(
@@ -394,9 +402,13 @@ fn missing_interface_problem(input: &StatusInput<'_>) -> Option<String> {
         return None;
     }
 
-    let links = input.kernel.links.iter();
-    let links = links.filter(|link| !link.is_loopback && link.name != config.dummy_interface);
-    let names: Vec<&str> = links.map(|link| link.name.as_str()).collect();
+    let names: Vec<&str> = input
+        .kernel
+        .links
+        .iter()
+        .filter(|link| !link.is_loopback && link.name != config.dummy_interface)
+        .map(|link| link.name.as_str())
+        .collect();
     let available = join_or_none(&names);
     let node = input.node;
 

@@ -327,8 +327,11 @@ impl AgentMetrics {
     }
 
     pub fn set_problems(&self, current: &[NodeProblem]) {
-        let reasons = current.iter().filter_map(NodeProblem::known_reason);
-        let present: Vec<&str> = reasons.map(ProblemReason::metric_label).collect();
+        let present: Vec<&str> = current
+            .iter()
+            .filter_map(NodeProblem::known_reason)
+            .map(ProblemReason::metric_label)
+            .collect();
         for kind in ProblemReason::iter().map(ProblemReason::metric_label) {
             let gauge = self.problems.get_or_create(&[("kind", kind)]);
             gauge.set(present.contains(&kind).into());

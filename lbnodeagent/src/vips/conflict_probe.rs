@@ -64,8 +64,10 @@ pub async fn find_foreign_hosts(
     announcer: &NeighborAnnouncer,
     probe: &ConflictProbeParams,
 ) -> io::Result<BTreeMap<IpAddr, Mac>> {
-    let hosts = find_hosts(announcer, probe).await?.into_iter();
-    let foreign = hosts.filter(|(_, host)| host.node_address.is_none());
+    let foreign = find_hosts(announcer, probe)
+        .await?
+        .into_iter()
+        .filter(|(_, host)| host.node_address.is_none());
     Ok(foreign.map(|(ip, host)| (ip, host.mac)).collect())
 }
 
@@ -92,9 +94,11 @@ pub async fn find_hosts(
     }
     let questions = hosts.iter().flat_map(|((_, host), from)| {
         let known = probe.known_hosts.get(host);
-        let nodes = probe.node_addresses.iter();
-        let nodes = nodes.filter(move |ip| known.is_none_or(|question| *question == Some(**ip)));
-        nodes.map(move |&ip| (AnnounceTarget { ip, ..**from }, Some(*host)))
+        probe
+            .node_addresses
+            .iter()
+            .filter(move |ip| known.is_none_or(|question| *question == Some(**ip)))
+            .map(move |&ip| (AnnounceTarget { ip, ..**from }, Some(*host)))
     });
     let questions: Vec<_> = questions.collect();
     if !questions.is_empty() {
@@ -104,8 +108,11 @@ pub async fn find_hosts(
     }
 
     let hosts = claims.into_iter().map(|(ip, mac)| {
-        let mut nodes = probe.node_addresses.iter().copied();
-        let node_address = nodes.find(|node| collector.received.contains(&(*node, mac)));
+        let node_address = probe
+            .node_addresses
+            .iter()
+            .copied()
+            .find(|node| collector.received.contains(&(*node, mac)));
         // A VIP that is a node's own address is as much of a conflict as a foreign host.
         let node_address = node_address.filter(|_| !probe.node_addresses.contains(&ip));
         (ip, AnsweringHost { mac, node_address })
@@ -182,8 +189,9 @@ impl ClaimCollector {
     }
 
     fn hosts_with(&self, ip: IpAddr) -> impl Iterator<Item = Mac> {
-        let claims = self.received.range((ip, [u8::MIN; 6])..=(ip, [u8::MAX; 6]));
-        claims.map(|(_, mac)| *mac)
+        self.received
+            .range((ip, [u8::MIN; 6])..=(ip, [u8::MAX; 6]))
+            .map(|(_, mac)| *mac)
     }
 
     async fn listen_during(&mut self, sending: impl Future<Output = ()>) {

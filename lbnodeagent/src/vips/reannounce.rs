@@ -110,19 +110,20 @@ mod tests {
     use super::*;
 
     fn announced_vips(count: u32) -> AnnouncedVips {
-        let ips = (0..count).map(|number| IpAddr::from(number.to_be_bytes()));
-        ips.map(|ip| {
-            (
-                ip,
-                AnnounceTarget {
-                    link: 1,
-                    mac: [2; 6],
+        (0..count)
+            .map(|number| IpAddr::from(number.to_be_bytes()))
+            .map(|ip| {
+                (
                     ip,
-                    is_router: false,
-                },
-            )
-        })
-        .collect()
+                    AnnounceTarget {
+                        link: 1,
+                        mac: [2; 6],
+                        ip,
+                        is_router: false,
+                    },
+                )
+            })
+            .collect()
     }
 
     fn poll(

@@ -50,8 +50,10 @@ fn connect_clients(host: &Host, addresses: &str) -> Vec<TcpStream> {
 fn wait_until_listed(network: &Network, holder: &Host, clients: &[TcpStream]) {
     let switch = &network.switch;
     let (capture, port) = switch.enter(|| (FrameCapture::open(), if_nametoindex(holder.port().as_str()).unwrap()));
-    let names = clients.iter().map(|client| client.local_addr().unwrap().to_string());
-    let names: Vec<String> = names.collect();
+    let names: Vec<String> = clients
+        .iter()
+        .map(|client| client.local_addr().unwrap().to_string())
+        .collect();
 
     let mut lists = 0;
     wait_until("the holder lists its clients", || {

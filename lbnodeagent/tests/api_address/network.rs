@@ -113,11 +113,13 @@ impl Host {
     /// Whether its kernel has all addresses of a list.
     pub(crate) fn has(&self, addresses: &str) -> bool {
         let present: Vec<IpAddr> = self.enter(|| {
-            let entries = getifaddrs().unwrap().filter_map(|entry| entry.address);
-            let ips = entries.filter_map(|address| {
-                let v4 = address.as_sockaddr_in().map(|address| address.ip().into());
-                v4.or(address.as_sockaddr_in6().map(|address| address.ip().into()))
-            });
+            let ips = getifaddrs()
+                .unwrap()
+                .filter_map(|entry| entry.address)
+                .filter_map(|address| {
+                    let v4 = address.as_sockaddr_in().map(|address| address.ip().into());
+                    v4.or(address.as_sockaddr_in6().map(|address| address.ip().into()))
+                });
             ips.collect()
         });
         addresses.split(',').all(|address| present.contains(&addr(address)))

@@ -93,8 +93,12 @@ fn deleted_address_returns_and_agents_ignore_it() {
 async fn assert_agent_ignores_addresses() {
     let kernel = KernelClient::connect().unwrap();
     let mut snapshot = kernel.snapshot().await.unwrap();
-    let marked = snapshot.addresses.iter().filter(|address| address.is_api_address);
-    let marked: Vec<_> = marked.map(|address| address.ip).collect();
+    let marked: Vec<_> = snapshot
+        .addresses
+        .iter()
+        .filter(|address| address.is_api_address)
+        .map(|address| address.ip)
+        .collect();
     assert_eq!(marked.len(), 2);
 
     snapshot.adopt_unmarked(|address| marked.contains(&address.ip));

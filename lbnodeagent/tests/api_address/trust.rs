@@ -215,8 +215,13 @@ fn flood_of_client_lists_causes_bounded_segments() {
     client_host.filter_input("tcp sport 6443 counter drop");
     let count_segments = || {
         let rules = client_host.nft("list ruleset");
-        let mut words = rules.split_whitespace().skip_while(|word| *word != "packets");
-        words.nth(1).unwrap().parse::<u64>().unwrap()
+        rules
+            .split_whitespace()
+            .skip_while(|word| *word != "packets")
+            .nth(1)
+            .unwrap()
+            .parse::<u64>()
+            .unwrap()
     };
     let mut peer = MockPeer::new(&peer_host, VIP_V4, &[]);
     let [node] = Node::start_all(&network, [1], VIP_V4);

@@ -90,10 +90,10 @@ pub(super) fn quic_datagram(family: Family, port: u16, first: u8) -> ClientPacke
 /// The sum of RFC 1071.
 pub(super) fn checksum(parts: &[&[u8]]) -> [u8; 2] {
     let bytes = parts.concat();
-    let words = bytes
+    let mut sum: u32 = bytes
         .chunks(2)
-        .map(|pair| u32::from(pair[0]) << 8 | u32::from(*pair.get(1).unwrap_or(&0)));
-    let mut sum: u32 = words.sum();
+        .map(|pair| u32::from(pair[0]) << 8 | u32::from(*pair.get(1).unwrap_or(&0)))
+        .sum();
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);
     }

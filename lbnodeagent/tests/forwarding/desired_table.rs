@@ -65,8 +65,7 @@ pub(super) fn apply_table(
 
     let mut peers: Vec<&ForwardingPeer> = desired.nodes.peers.iter().collect();
     peers.sort_by_key(|peer| peer.seems_dead);
-    let verified = peers.iter().filter(|_| desired.is_verified);
-    let verified = verified.flat_map(|peer| {
+    let verified = peers.iter().filter(|_| desired.is_verified).flat_map(|peer| {
         peer.addresses
             .keys()
             .map(|(link, family)| PeerHop::new(*link, peer, *family))

@@ -39,8 +39,11 @@ fn other_connections_are_no_firewall_evidence() {
     in_namespace(async || {
         let node = TestNode::new();
         let other_vips = table_with_pods(&[]).with(|desired| {
-            let addresses = ["10.200.0.2", "fd00:200::2"].map(address).into_iter();
-            desired.vips = addresses.zip(desired.vips.values().cloned()).collect();
+            desired.vips = ["10.200.0.2", "fd00:200::2"]
+                .map(address)
+                .into_iter()
+                .zip(desired.vips.values().cloned())
+                .collect();
         });
         assert_eq!(count_around_firewall(&node, &other_vips, 1001).await, [0, 0]);
 

@@ -111,8 +111,11 @@ fn udp_search_skips_returned_hop() {
         let moved = table_with_pods(&[]).with_vips(|vip| (vip.is_owned, vip.has_moved) = (true, true));
         write_table(&moved.with(|desired| {
             let first = &desired.nodes.peers[0];
-            let hops = first.addresses.keys();
-            desired.returned = hops.map(|(link, family)| PeerHop::new(*link, first, *family)).collect();
+            desired.returned = first
+                .addresses
+                .keys()
+                .map(|(link, family)| PeerHop::new(*link, first, *family))
+                .collect();
         }));
 
         for family in FAMILIES {

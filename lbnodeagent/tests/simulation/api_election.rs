@@ -361,12 +361,12 @@ fn unverified_nodes_replace_failed_holder_and_yield_to_ready_node() {
 fn pause_of_etcd_moves_nothing() {
     let (mut cluster, holder) = Cluster::settled(3, 3);
     let set_health = |cluster: &mut Cluster, of_holder: bool, health| {
-        let nodes = cluster
+        cluster
             .nodes
             .iter_mut()
             .enumerate()
-            .filter(|(node, _)| (*node == holder) == of_holder);
-        nodes.for_each(|(_, node)| node.input.health = health);
+            .filter(|(node, _)| (*node == holder) == of_holder)
+            .for_each(|(_, node)| node.input.health = health);
     };
 
     // The holder fails first and recovers last.

@@ -109,8 +109,11 @@ impl LargeSegment {
         assert_eq!(probers.len(), PROBERS_PER_TARGET.min(names.len()));
 
         let successors = others.iter().take(MAX_SUCCESSORS).map(as_successor);
-        let sampled = probers.into_iter().chain(successors);
-        let (probers, sent): (Vec<SimProber>, Vec<usize>) = sampled.map(|assignment| warm_up(&assignment)).unzip();
+        let (probers, sent): (Vec<SimProber>, Vec<usize>) = probers
+            .into_iter()
+            .chain(successors)
+            .map(|assignment| warm_up(&assignment))
+            .unzip();
         let packets_per_node = sent.iter().sum::<usize>() / probers.len();
         (probers, packets_per_node)
     }
@@ -154,19 +157,25 @@ impl SimProber {
         }
 
         self.peers.retain(|name, _| is_alive(name));
-        let answers = self.peers.values_mut().flat_map(|agent| agent.poll(now));
-        let answers = answers.filter_map(|message| match message {
-            OutgoingMessage::Answer { sequence, .. } => Some(sequence),
-            _ => None,
-        });
+        let answers = self
+            .peers
+            .values_mut()
+            .flat_map(|agent| agent.poll(now))
+            .filter_map(|message| match message {
+                OutgoingMessage::Answer { sequence, .. } => Some(sequence),
+                _ => None,
+            });
         let answers = answers.collect();
         self.peers.retain(|_, agent| agent.next_deadline().is_some());
         (sent, answers)
     }
 
     fn next_deadline(&self) -> Option<Uptime> {
-        let agents = self.peers.values().filter_map(FailureDetector::next_deadline);
-        agents.chain(self.detector.next_deadline()).min()
+        self.peers
+            .values()
+            .filter_map(FailureDetector::next_deadline)
+            .chain(self.detector.next_deadline())
+            .min()
     }
 }
 

@@ -58,8 +58,8 @@ fn cut_masks(nodes: usize, links: usize) -> Vec<u64> {
             _ => (host + shift) % nodes,
         };
         let active = (0..).zip(&cuts).filter(|(bit, _)| mask >> bit & 1 == 1);
-        let active = active.map(|(_, &(link, a, b))| (link, rename(a).min(rename(b)), rename(a).max(rename(b))));
         active
+            .map(|(_, &(link, a, b))| (link, rename(a).min(rename(b)), rename(a).max(rename(b))))
             .map(|cut| 1 << cuts.iter().position(|other| *other == cut).unwrap())
             .sum()
     };

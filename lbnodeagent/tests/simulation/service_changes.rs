@@ -18,8 +18,10 @@ fn recreated_service_gets_one_event_per_vip() {
 
     simulate(20, options, |sim| {
         sim.assert_converged();
-        let announce_events = sim.announce_events.iter().filter(|(uid, ..)| *uid == sim.service_uid());
-        let mut announce_events: Vec<_> = announce_events
+        let mut announce_events: Vec<_> = sim
+            .announce_events
+            .iter()
+            .filter(|(uid, ..)| *uid == sim.service_uid())
             .map(|(_, node, message)| (*node, message.clone()))
             .collect();
         announce_events.sort();

@@ -42,8 +42,11 @@ impl AllocationContext<'_> {
 
     /// The first former address that `is_in_scope` accepts, and that the Service can get.
     pub(super) fn available_former(&self, is_in_scope: impl Fn(IpAddr) -> bool) -> Option<IpAddr> {
-        let mut former = self.request.former.iter().copied();
-        former.find(|ip| is_in_scope(*ip) && self.former_obstacle(*ip).is_none())
+        self.request
+            .former
+            .iter()
+            .copied()
+            .find(|ip| is_in_scope(*ip) && self.former_obstacle(*ip).is_none())
     }
 
     /// Why the Service cannot get an address of one of its groups.

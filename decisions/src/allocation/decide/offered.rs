@@ -86,14 +86,23 @@ pub fn check_offer(
 /// The query to a group's provider for a Service that has `current`.
 pub fn build_query(ledger: &Ledger, request: &AddressRequest, group: &str, current: &[IpAddr]) -> IpamQuery {
     let foreign_hosts = ledger.foreign_hosts().by_address();
-    let offered = ledger.offers().offered_addresses(&request.service, group).iter();
-    let offered: Vec<IpAddr> = offered.copied().filter(|ip| !foreign_hosts.contains_key(ip)).collect();
+    let offered: Vec<IpAddr> = ledger
+        .offers()
+        .offered_addresses(&request.service, group)
+        .iter()
+        .copied()
+        .filter(|ip| !foreign_hosts.contains_key(ip))
+        .collect();
     let mut explicit = request.pinned.clone();
     explicit.retain(|ip| ledger.pool_of(*ip).is_none() && !current.contains(ip) && !offered.contains(ip));
 
     let remaining = if request.re_evaluate { &[] } else { current };
-    let available = remaining.iter().chain(&offered).chain(&request.pinned);
-    let available: Vec<Family> = available.map(|ip| Family::of(*ip)).collect();
+    let available: Vec<Family> = remaining
+        .iter()
+        .chain(&offered)
+        .chain(&request.pinned)
+        .map(|ip| Family::of(*ip))
+        .collect();
     let families = if request.families.is_empty() {
         vec![Family::V4]
     } else {
@@ -102,8 +111,9 @@ pub fn build_query(ledger: &Ledger, request: &AddressRequest, group: &str, curre
     let mut missing = families.clone();
     missing.retain(|family| !available.contains(family));
 
-    let shared = [Family::V4, Family::V6].into_iter();
-    let shared = shared.filter_map(|family| ledger.shared_address(&request.service, &request.claim, family));
+    let shared = [Family::V4, Family::V6]
+        .into_iter()
+        .filter_map(|family| ledger.shared_address(&request.service, &request.claim, family));
     IpamQuery {
         pool: group.to_owned(),
         service: request.service.clone(),
@@ -128,8 +138,13 @@ fn avoided_addresses(ledger: &Ledger, request: &AddressRequest, group: &str) -> 
     let AddressRequest { service, claim, .. } = request;
     let is_acceptable = |ip: &IpAddr| check_offer(ledger, service, claim, group, *ip).is_ok();
 
-    let external_ips = ledger.reserved().external_ips().take(MAX_AVOIDED_EXTERNAL_IPS);
-    let mut claimed: Vec<AddressRange> = external_ips.filter(|ip| !is_acceptable(ip)).map(Into::into).collect();
+    let mut claimed: Vec<AddressRange> = ledger
+        .reserved()
+        .external_ips()
+        .take(MAX_AVOIDED_EXTERNAL_IPS)
+        .filter(|ip| !is_acceptable(ip))
+        .map(Into::into)
+        .collect();
     let mut exempt = ledger.addresses_of(service).to_vec();
     for family in [Family::V4, Family::V6] {
         claimed.extend(ledger.pools(family).map(|(_, pool)| pool.range));

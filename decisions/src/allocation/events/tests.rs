@@ -34,10 +34,10 @@ fn assignment_events(before: &[&str], grant: &AddressGrant) -> Vec<(Kind, &'stat
         &request("web", "g", &[Family::V4]),
         grant,
     );
-    let parts = events
+    events
         .into_iter()
-        .map(|event| (event.kind, event.reason.name(), event.message));
-    parts.collect()
+        .map(|event| (event.kind, event.reason.name(), event.message))
+        .collect()
 }
 
 #[test]

@@ -11,8 +11,12 @@ fn timestamp(minutes: i64) -> Timestamp {
 
 /// Expired entries, which the controller removes one by one.
 fn expired_addresses(hosts: &QuarantineTable, now: Timestamp) -> Vec<IpAddr> {
-    let entries = hosts.by_address().iter().filter(|(_, host)| host.until <= now);
-    entries.map(|(ip, _)| *ip).collect()
+    hosts
+        .by_address()
+        .iter()
+        .filter(|(_, host)| host.until <= now)
+        .map(|(ip, _)| *ip)
+        .collect()
 }
 
 fn quarantine(

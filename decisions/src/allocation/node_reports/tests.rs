@@ -164,8 +164,7 @@ fn group_with_unexpected_routing_gets_warning() {
         ),
     ] {
         let group = parse_group(spec);
-        let names = ["a", "b"].into_iter();
-        let nodes = apply_reports(names.zip(reports).collect());
+        let nodes = apply_reports(["a", "b"].into_iter().zip(reports).collect());
 
         for (warning, expected) in [
             (nodes.remote_in_subnet_warning(&group), subnet_warning),

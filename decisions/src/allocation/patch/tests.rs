@@ -111,17 +111,18 @@ fn removed_or_changed_fields_are_restored() {
     let forms = managed_keys
         .iter()
         .flat_map(|key| [(*key, None), (*key, Some("forged"))]);
-    let corruptions = forms.map(|(key, value)| json!({"metadata": {"annotations": {key: value}}}));
-    let corruptions = corruptions.chain([
-        json!({"metadata": {"annotations": null}}),
-        json!({"status": {"loadBalancer": null}}),
-        json!({"status": {"loadBalancer": {"ingress": [{"ip": "fd00::1"}]}}}),
-        json!({"status": {"loadBalancer": {"ingress": [
-            {"ip": "10.0.0.1", "ipMode": "VIP"}, {"ip": "fd00::1", "ipMode": "Proxy"},
-        ]}}}),
-        json!({"status": {"conditions": null}}),
-        json!({"status": null}),
-    ]);
+    let corruptions = forms
+        .map(|(key, value)| json!({"metadata": {"annotations": {key: value}}}))
+        .chain([
+            json!({"metadata": {"annotations": null}}),
+            json!({"status": {"loadBalancer": null}}),
+            json!({"status": {"loadBalancer": {"ingress": [{"ip": "fd00::1"}]}}}),
+            json!({"status": {"loadBalancer": {"ingress": [
+                {"ip": "10.0.0.1", "ipMode": "VIP"}, {"ip": "fd00::1", "ipMode": "Proxy"},
+            ]}}}),
+            json!({"status": {"conditions": null}}),
+            json!({"status": null}),
+        ]);
 
     for corruption in corruptions {
         let corrupted = patched_service(&assigned, &corruption);

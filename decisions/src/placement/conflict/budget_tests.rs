@@ -38,8 +38,14 @@ impl Node {
     fn run_until(&mut self, end: Uptime) {
         loop {
             let ends = self.running.iter().map(|(at, ..)| *at);
-            let deadlines = self.timers.values().copied().chain(ends);
-            let next = deadlines.chain(self.preprobe_at).chain(self.announce_at).min();
+            let next = self
+                .timers
+                .values()
+                .copied()
+                .chain(ends)
+                .chain(self.preprobe_at)
+                .chain(self.announce_at)
+                .min();
             self.now = next.map_or(end, |next| next.clamp(self.now, end));
             if next.is_none_or(|next| next > end) {
                 return;

@@ -19,8 +19,7 @@ impl ProbeSlots {
         self.0.retain(|start, _| *start > now);
 
         let next_second = Uptime::from_secs(deadline.since_start().as_secs() + 1);
-        let starts = std::iter::successors(Some(next_second), |start| start.checked_sub(SLOT_LENGTH));
-        let starts = starts
+        let starts = std::iter::successors(Some(next_second), |start| start.checked_sub(SLOT_LENGTH))
             .skip_while(|start| *start > deadline)
             .take_while(|start| *start > now);
         let excess = |start: &Uptime| {

@@ -184,8 +184,11 @@ pub fn diff_addresses(desired: &BTreeSet<VipAddress>, actual: &KernelSnapshot) -
     for (key, vip) in &wanted {
         // IPv4 allows one address several times with different masks: all but one are surplus.
         let first = held.partition_point(|address| key_of(address) < *key);
-        let present = held.iter().skip(first).copied();
-        let present = present.take_while(|address| key_of(address) == *key);
+        let present = held
+            .iter()
+            .skip(first)
+            .copied()
+            .take_while(|address| key_of(address) == *key);
         let (matching, mut others): (Vec<&KernelAddress>, Vec<&KernelAddress>) =
             present.partition(|address| vip.is_satisfied_by(address) && !misplaced.contains(key));
 
@@ -214,12 +217,16 @@ pub fn diff_addresses(desired: &BTreeSet<VipAddress>, actual: &KernelSnapshot) -
 /// Time until the next desired address must be refreshed, given the state before the last change; `None` if none
 /// expires.
 pub fn next_refresh_in(desired: &BTreeSet<VipAddress>, actual: &KernelSnapshot) -> Option<Duration> {
-    let expiring = desired.iter().filter(|vip| vip.valid != AddressLifetime::Forever);
-    let mut expiring = expiring.peekable();
+    let mut expiring = desired
+        .iter()
+        .filter(|vip| vip.valid != AddressLifetime::Forever)
+        .peekable();
     expiring.peek()?;
 
-    let managed = actual.managed_addresses();
-    let held: BTreeMap<_, _> = managed.map(|address| ((address.link, address.ip), address)).collect();
+    let held: BTreeMap<_, _> = actual
+        .managed_addresses()
+        .map(|address| ((address.link, address.ip), address))
+        .collect();
     let waits = expiring.filter_map(|vip| vip.time_to_refresh(held.get(&(vip.link, vip.ip)).copied()));
     waits.min()
 }

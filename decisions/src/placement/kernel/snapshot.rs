@@ -204,40 +204,54 @@ impl KernelSnapshot {
 
     /// Links whose name the predicate accepts, without loopback.
     pub(crate) fn links_matching(&self, accepts: impl Fn(&str) -> bool) -> impl Iterator<Item = &Link> {
-        let links = self.links.iter().filter(|link| !link.is_loopback);
-        links.filter(move |link| accepts(&link.name))
+        self.links
+            .iter()
+            .filter(|link| !link.is_loopback)
+            .filter(move |link| accepts(&link.name))
     }
 
     /// The link of the default route of a family: the one with the lowest metric, of equals the kernel's first.
     pub fn default_interface(&self, family: Family) -> Option<&Link> {
-        let routes = self.default_routes.iter().filter(|route| route.family == family);
-        let first = routes.min_by_key(|route| route.metric)?;
+        let first = self
+            .default_routes
+            .iter()
+            .filter(|route| route.family == family)
+            .min_by_key(|route| route.metric)?;
         self.link(first.link)
     }
 
     /// The links of all default routes of a family, that with the lowest metric first.
     pub fn default_interfaces(&self, family: Family) -> Vec<&Link> {
-        let routes = self.default_routes.iter().filter(|route| route.family == family);
-        let mut routes: Vec<&DefaultRoute> = routes.collect();
+        let mut routes: Vec<&DefaultRoute> = self
+            .default_routes
+            .iter()
+            .filter(|route| route.family == family)
+            .collect();
         routes.sort_by_key(|route| route.metric);
         routes.into_iter().filter_map(|route| self.link(route.link)).collect()
     }
 
     /// The same, followed by the fallback links.
     pub(crate) fn default_or_fallback_links(&self, family: Family) -> Vec<&Link> {
-        let fallbacks = self.fallback_links.iter().filter(|(other, _)| *other == family);
-        let fallbacks = fallbacks.filter_map(|(_, index)| self.link(*index));
+        let fallbacks = self
+            .fallback_links
+            .iter()
+            .filter(|(other, _)| *other == family)
+            .filter_map(|(_, index)| self.link(*index));
         self.default_interfaces(family).into_iter().chain(fallbacks).collect()
     }
 
     /// The [`Self::group_ranges`] on links that are up, have a carrier, and reach their subnet.
     pub fn usable_group_ranges(&self) -> impl Iterator<Item = (&GroupRange, &Link)> {
         let is_misrouted = |range: &GroupRange| {
-            let mut subnets = self.misrouted_subnets.iter();
-            subnets.any(|(link, subnet)| *link == range.link && range.range.is_inside(*subnet))
+            self.misrouted_subnets
+                .iter()
+                .any(|(link, subnet)| *link == range.link && range.range.is_inside(*subnet))
         };
-        let ranges = self.group_ranges.iter().filter(move |range| !is_misrouted(range));
-        ranges.filter_map(|range| Some((range, self.link(range.link).filter(|link| link.is_usable())?)))
+        self.group_ranges
+            .iter()
+            .filter(move |range| !is_misrouted(range))
+            .filter_map(|range| Some((range, self.link(range.link).filter(|link| link.is_usable())?)))
     }
 
     /// The addresses of one link.
@@ -265,8 +279,12 @@ impl KernelSnapshot {
             IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local() && !address.is_secondary,
         };
 
-        let foreign = self.addresses.iter().filter(|address| !address.is_managed);
-        let foreign = foreign.filter(|address| Some(address.link) != ipvs).filter(is_stable);
+        let foreign = self
+            .addresses
+            .iter()
+            .filter(|address| !address.is_managed)
+            .filter(|address| Some(address.link) != ipvs)
+            .filter(is_stable);
         foreign.map(|address| address.ip).collect()
     }
 
@@ -295,11 +313,10 @@ impl KernelSnapshot {
     /// in its subnet too. Each comes with its link, and with the address of some other host in both subnets.
     pub fn subnets_shared_with_dead_links(&self) -> Vec<(u32, IpNet, IpAddr)> {
         let subnets_of = |has_carrier: bool| {
-            let links = self
-                .links
+            self.links
                 .iter()
-                .filter(move |link| link.is_up && link.is_usable() == has_carrier);
-            links.flat_map(|link| self.usable_subnets(link.index).into_iter().map(|net| (link.index, net)))
+                .filter(move |link| link.is_up && link.is_usable() == has_carrier)
+                .flat_map(|link| self.usable_subnets(link.index).into_iter().map(|net| (link.index, net)))
         };
         let is_local = |ip: &IpAddr| self.addresses.iter().any(|address| address.ip == *ip);
 
@@ -324,8 +341,9 @@ impl KernelSnapshot {
     /// one it sends from.
     pub fn own_address_in(&self, link: u32, subnet: IpNet) -> Option<IpNet> {
         let own = self.addresses_on(link).filter(|address| address.makes_subnet_usable());
-        let own = own.filter(|address| address.subnet() == Some(subnet));
-        let address = own.min_by_key(|address| address.ip.is_ipv6() && address.is_deprecated)?;
+        let address = own
+            .filter(|address| address.subnet() == Some(subnet))
+            .min_by_key(|address| address.ip.is_ipv6() && address.is_deprecated)?;
         IpNet::new(address.ip, address.prefix_len).ok()
     }
 

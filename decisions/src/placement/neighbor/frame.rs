@@ -185,11 +185,15 @@ fn icmpv6_checksum<const N: usize>(source: Ipv6Addr, destination: Ipv6Addr, mess
 
 /// The checksum of RFC 1071, of an even number of bytes.
 pub fn internet_checksum(bytes: &[u8]) -> [u8; 2] {
-    let words = bytes.as_chunks().0.iter().map(|word| u16::from_be_bytes(*word));
-    let sum = words.fold(0_u16, |sum, word| {
-        let (sum, carry) = sum.overflowing_add(word);
-        sum + u16::from(carry)
-    });
+    let sum = bytes
+        .as_chunks()
+        .0
+        .iter()
+        .map(|word| u16::from_be_bytes(*word))
+        .fold(0_u16, |sum, word| {
+            let (sum, carry) = sum.overflowing_add(word);
+            sum + u16::from(carry)
+        });
     (!sum).to_be_bytes()
 }
 

@@ -97,8 +97,10 @@ impl CandidateNode {
 
     /// Whether it has the subnet of a VIP, with or without an address there.
     pub fn has_subnet_of(&self, vip: IpAddr) -> bool {
-        let mut subnets = self.addresses.iter().chain(&self.unnumbered_subnets);
-        subnets.any(|net| net.contains(&vip))
+        self.addresses
+            .iter()
+            .chain(&self.unnumbered_subnets)
+            .any(|net| net.contains(&vip))
     }
 
     /// Whether it has any subnet. A node without one takes no part in elections.
@@ -169,8 +171,7 @@ impl CandidateNode {
             link: 0,
             address: Ipv4Addr::UNSPECIFIED.into(),
         };
-        let states = states.range(first..);
-        let states = states.take_while(|(target, _)| target.node == name);
+        let states = states.range(first..).take_while(|(target, _)| target.node == name);
 
         let (link, ip) = vip;
         let address = self.address_in_subnet_of(ip);
@@ -188,8 +189,9 @@ impl CandidateNode {
     /// Whether its subnets count. Those of a departed node that does not answer do not.
     pub(super) fn counts_as_alive(&self, name: &str, peer_states: &PeerStates) -> bool {
         let any_target = |counts: fn(PeerState) -> bool| {
-            let mut states = peer_states.iter();
-            states.any(|(target, peer_state)| target.node == name && counts(*peer_state))
+            peer_states
+                .iter()
+                .any(|(target, peer_state)| target.node == name && counts(*peer_state))
         };
 
         match self.state {

@@ -84,8 +84,12 @@ impl GroupIndex {
 
     /// Whether each group selects and prefers the same nodes as before.
     pub(crate) fn has_same_rankings(&self, other: &Self) -> bool {
-        let mut pairs = self.rankings.values().zip(other.rankings.values());
-        self.rankings.keys().eq(other.rankings.keys()) && pairs.all(|(new, old)| new.tier_by_node == old.tier_by_node)
+        self.rankings.keys().eq(other.rankings.keys())
+            && self
+                .rankings
+                .values()
+                .zip(other.rankings.values())
+                .all(|(new, old)| new.tier_by_node == old.tier_by_node)
     }
 
     /// Whether a selector selects a node.
@@ -108,8 +112,10 @@ impl GroupIndex {
 
     /// The nodes that have all of these labels.
     pub(crate) fn nodes_with_labels(&self, labels: &[(SmolStr, SmolStr)]) -> impl Iterator<Item = &str> {
-        let nodes = self.labels.keys().map(String::as_str);
-        nodes.filter(move |node| self.has_labels(node, labels))
+        self.labels
+            .keys()
+            .map(String::as_str)
+            .filter(move |node| self.has_labels(node, labels))
     }
 }
 

@@ -53,12 +53,13 @@ impl GroupLinkSelector {
 
         // Any other range is on the link that has its subnet, which may be one of the above.
         let subnets = LocalSubnets::new(kernel, config);
-        let unnamed = pools.filter(|(_, interface)| interface.is_none());
-        let unnamed = unnamed.filter_map(|(pool, _)| {
-            let link = subnets.address_for(config, pool.range.first())?.address.link;
-            let range = range_on_link(kernel, link, pool);
-            (range.gateway.is_some() || subnets.is_unnumbered(pool.range.first())).then_some(range)
-        });
+        let unnamed = pools
+            .filter(|(_, interface)| interface.is_none())
+            .filter_map(|(pool, _)| {
+                let link = subnets.address_for(config, pool.range.first())?.address.link;
+                let range = range_on_link(kernel, link, pool);
+                (range.gateway.is_some() || subnets.is_unnumbered(pool.range.first())).then_some(range)
+            });
         let unnamed: Vec<GroupRange> = unnamed.collect();
         kernel.group_ranges.extend(unnamed);
     }
@@ -70,8 +71,9 @@ impl GroupLinkSelector {
 
         previous.retain(|entry @ (pool, interface)| {
             let is_outdated = (interface.is_some() || pool.gateway.is_some()) && !self.pools.contains(entry);
-            let vips = services.vips_from(pool.range.first());
-            let mut vips = vips.take_while(|vip| pool.range.contains(*vip));
+            let mut vips = services
+                .vips_from(pool.range.first())
+                .take_while(|vip| pool.range.contains(*vip));
             let all_pools = groups.values().flat_map(crds::servicegroup::Group::pools);
             is_outdated && vips.any(|vip| !all_pools.clone().any(|pool| pool.range.contains(vip)))
         });
@@ -131,8 +133,9 @@ fn parse_pattern(pattern: &str) -> Option<Regex> {
 }
 
 fn is_pod_interface(link: &Link) -> bool {
-    let mut prefixes = POD_INTERFACE_PREFIXES.iter();
-    prefixes.any(|prefix| link.name.starts_with(prefix))
+    POD_INTERFACE_PREFIXES
+        .iter()
+        .any(|prefix| link.name.starts_with(prefix))
 }
 
 /// Whether a pattern is meant as a name. On a node without `eth1`, it must not match `eth10` or `veth1a`.
@@ -148,8 +151,10 @@ fn default_links(kernel: &KernelSnapshot, family: Family) -> Vec<&Link> {
 }
 
 fn range_on_link(kernel: &KernelSnapshot, link: u32, pool: &Pool) -> GroupRange {
-    let containing = kernel.usable_subnets(link).into_iter();
-    let containing = containing.filter(|subnet| pool.range.is_inside(*subnet));
+    let containing = kernel
+        .usable_subnets(link)
+        .into_iter()
+        .filter(|subnet| pool.range.is_inside(*subnet));
     let own_subnet = containing.max_by_key(IpNet::prefix_len);
     GroupRange {
         range: pool.range,

@@ -51,20 +51,24 @@ impl LocalSubnets {
             }
         });
         let configured = [Family::V4, Family::V6].into_iter().flat_map(|family| {
-            let links = usable_interfaces(kernel, config, family).into_iter();
-            links.map(move |link| InterfaceSubnets {
-                family,
-                link: link.index,
-                name: link.name.as_str().into(),
-                subnets: kernel.usable_subnets(link.index),
-                is_numbered: true,
-                has_own_address: true,
-            })
+            usable_interfaces(kernel, config, family)
+                .into_iter()
+                .map(move |link| InterfaceSubnets {
+                    family,
+                    link: link.index,
+                    name: link.name.as_str().into(),
+                    subnets: kernel.usable_subnets(link.index),
+                    is_numbered: true,
+                    has_own_address: true,
+                })
         });
 
         let is_down = |link: &&Link| !link.is_usable() && link.name != config.dummy_interface;
-        let down = kernel.links.iter().filter(is_down);
-        let down = down.flat_map(|link| kernel.usable_subnets(link.index));
+        let down = kernel
+            .links
+            .iter()
+            .filter(is_down)
+            .flat_map(|link| kernel.usable_subnets(link.index));
         let withheld = kernel.damped_subnets.iter().chain(&kernel.misrouted_subnets);
 
         Self {
@@ -90,8 +94,10 @@ impl LocalSubnets {
 
     /// The first interface with the subnet of a VIP, and that subnet.
     fn find(&self, vip: IpAddr) -> Option<(&InterfaceSubnets, IpNet)> {
-        let mut interfaces = self.named.iter().chain(&self.configured);
-        interfaces.find_map(|interface| Some((interface, interface.subnet_of(vip)?)))
+        self.named
+            .iter()
+            .chain(&self.configured)
+            .find_map(|interface| Some((interface, interface.subnet_of(vip)?)))
     }
 
     /// Whether this node would announce a VIP in a subnet in which it has no address.
@@ -133,8 +139,11 @@ impl LocalSubnets {
 impl InterfaceSubnets {
     /// The narrowest subnet that contains an address, as the kernel routes.
     fn subnet_of(&self, ip: IpAddr) -> Option<IpNet> {
-        let subnets = self.subnets.iter().filter(|_| self.family == Family::of(ip));
-        let containing = subnets.filter(|net| net.contains(&ip));
+        let containing = self
+            .subnets
+            .iter()
+            .filter(|_| self.family == Family::of(ip))
+            .filter(|net| net.contains(&ip));
         containing.max_by_key(|net| net.prefix_len()).copied()
     }
 }
@@ -190,9 +199,12 @@ pub fn subnets_by_interface(kernel: &KernelSnapshot, config: &NodeConfig) -> BTr
     let mut by_interface: BTreeMap<String, BTreeSet<IpNet>> = BTreeMap::new();
     for family in [Family::V4, Family::V6] {
         for link in usable_interfaces(kernel, config, family) {
-            let subnets = kernel.usable_subnets(link.index).into_iter();
-            let own = subnets.map(|subnet| kernel.own_address_in(link.index, subnet).unwrap_or(subnet));
-            let mut own = own.filter(|net| Family::of(net.addr()) == family).peekable();
+            let mut own = kernel
+                .usable_subnets(link.index)
+                .into_iter()
+                .map(|subnet| kernel.own_address_in(link.index, subnet).unwrap_or(subnet))
+                .filter(|net| Family::of(net.addr()) == family)
+                .peekable();
             if own.peek().is_some() {
                 by_interface.entry(link.name.clone()).or_default().extend(own);
             }
@@ -208,8 +220,11 @@ pub fn subnets_by_interface(kernel: &KernelSnapshot, config: &NodeConfig) -> BTr
 
 /// The subnets that this node can announce without an address of its own there, each with its link.
 pub fn unnumbered_subnets(kernel: &KernelSnapshot) -> BTreeMap<IpNet, &Link> {
-    let ranges = kernel.usable_group_ranges().filter(|(range, _)| !range.is_numbered);
-    ranges.map(|(range, link)| (range.subnet, link)).collect()
+    kernel
+        .usable_group_ranges()
+        .filter(|(range, _)| !range.is_numbered)
+        .map(|(range, link)| (range.subnet, link))
+        .collect()
 }
 
 /// The subnets that this node can announce, each with its own address there. It publishes them by gossip.
@@ -229,8 +244,13 @@ pub fn unused_interfaces<'a>(kernel: &'a KernelSnapshot, config: &NodeConfig) ->
         |link: &&Link| !link.is_loopback && !by_interface.contains_key(&link.name) && !has_group_range(link);
     let is_relevant = |link: &&Link| configured.contains(&link.index) || !kernel.usable_subnets(link.index).is_empty();
     let reason = |link: &Link| unused_reason(kernel, config, link, configured.contains(&link.index));
-    let links = kernel.links.iter().filter(is_unused).filter(is_relevant);
-    links.map(|link| (link, reason(link))).collect()
+    kernel
+        .links
+        .iter()
+        .filter(is_unused)
+        .filter(is_relevant)
+        .map(|link| (link, reason(link)))
+        .collect()
 }
 
 fn unused_reason(kernel: &KernelSnapshot, config: &NodeConfig, link: &Link, is_configured: bool) -> String {
@@ -262,8 +282,11 @@ fn unused_reason(kernel: &KernelSnapshot, config: &NodeConfig, link: &Link, is_c
 
 /// The Ethernet addresses at which this node's own addresses in these subnets are reached.
 pub fn local_macs(kernel: &KernelSnapshot, subnets: &BTreeSet<IpNet>) -> BTreeMap<IpAddr, Mac> {
-    let own = kernel.addresses.iter().filter(|address| !address.is_managed);
-    let own = own.filter(|address| subnets.iter().any(|net| net.addr() == address.ip));
+    let own = kernel
+        .addresses
+        .iter()
+        .filter(|address| !address.is_managed)
+        .filter(|address| subnets.iter().any(|net| net.addr() == address.ip));
     let targets = own.filter_map(|address| AnnounceTarget::new(kernel.link(address.link)?, address.ip));
     targets.map(|target| (target.ip, target.mac)).collect()
 }

@@ -17,9 +17,11 @@ pub struct LabelDigests(Arc<[u64]>);
 impl LabelDigests {
     /// Digests the first `MAX_LABELS` labels by name.
     pub fn from_labels(labels: &BTreeMap<String, String>) -> Self {
-        let labels = labels.iter().take(MAX_LABELS);
-        let digests = labels.flat_map(|(name, value)| [digest(name, None), digest(name, Some(value))]);
-        let mut digests: Vec<u64> = digests.collect();
+        let mut digests: Vec<u64> = labels
+            .iter()
+            .take(MAX_LABELS)
+            .flat_map(|(name, value)| [digest(name, None), digest(name, Some(value))])
+            .collect();
         digests.sort_unstable();
         Self(digests.into())
     }
@@ -31,8 +33,7 @@ impl LabelDigests {
 
     /// Whether a selector selects the node.
     pub(crate) fn match_selector(&self, selector: &Selector) -> bool {
-        let mut expressions = selector.clone().into_iter();
-        expressions.all(|expression| match expression {
+        selector.clone().into_iter().all(|expression| match expression {
             Expression::In(name, values) => values.iter().any(|value| self.has_label(&name, Some(value))),
             Expression::NotIn(name, values) => !values.iter().any(|value| self.has_label(&name, Some(value))),
             Expression::Equal(name, value) => self.has_label(&name, Some(&value)),

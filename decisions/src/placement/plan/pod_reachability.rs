@@ -44,8 +44,10 @@ pub fn unreachable_services(
     input: &PlanInput<'_>,
     plan: &VipPlan,
 ) -> BTreeMap<(IpAddr, ServiceKey), UnreachableReason> {
-    let placements = plan.placements.iter();
-    let announced = placements.filter(|(_, placement)| placement.announced().is_some());
+    let announced = plan
+        .placements
+        .iter()
+        .filter(|(_, placement)| placement.announced().is_some());
     find_unreachable(
         input,
         announced.map(|(ip, placement)| (*ip, matches!(placement, Placement::Local(_)))),

@@ -32,9 +32,11 @@ pub(super) fn eligible_holders<'a>(
     shared: &SharedVip<'_>,
     is_alive: impl Fn(&str, &CandidateNode) -> bool,
 ) -> Vec<(&'a str, &'a CandidateNode)> {
-    let names = input.holders.holders_of(input.local_node, shared.ip).into_iter();
-    let holders = names.filter_map(|name| Some((name, input.candidates.get(name)?)));
-    holders
+    input
+        .holders
+        .holders_of(input.local_node, shared.ip)
+        .into_iter()
+        .filter_map(|name| Some((name, input.candidates.get(name)?)))
         .filter(|holder| may_keep_vip(input, shared, *holder, &is_alive))
         .collect()
 }
@@ -87,8 +89,9 @@ pub(super) fn is_holder_unknown(input: &PlanInput<'_>, vip: IpAddr) -> bool {
     let table = input.holders;
     let may_return =
         |name: &str| table.has_just_regained(vip) && table.peers.get(name).is_some_and(|it| it.held.contains(vip));
-    let mut awaited = table.awaited_peers();
-    awaited.any(|name| may_return(name) || input.candidates.get(name).is_none_or(could_keep))
+    table
+        .awaited_peers()
+        .any(|name| may_return(name) || input.candidates.get(name).is_none_or(could_keep))
 }
 
 /// Whether the VIP's last holder is probably returning together with this node, as after the restart of a switch or of

@@ -32,8 +32,10 @@ pub(super) fn dropped_route(input: &PlanInput<'_>, shared: &SharedVip<'_>) -> Op
     }
 
     let is_dropped = |service: &&ManagedService| {
-        let pod_nodes = service.endpoint_nodes.iter();
-        let mut pod_nodes = pod_nodes.filter_map(|name| input.candidates.get(name.as_str()));
+        let mut pod_nodes = service
+            .endpoint_nodes
+            .iter()
+            .filter_map(|name| input.candidates.get(name.as_str()));
         let is_forwarded = ClusterForwardingState::Working.forwards(input.groups, service)
             && pod_nodes.any(|peer| can_forward(local, peer, shared.ip));
         service.is_served_only_elsewhere(input.local_node) && !is_forwarded
@@ -53,11 +55,14 @@ fn can_forward(local: &CandidateNode, peer: &CandidateNode, vip: IpAddr) -> bool
 /// The VIPs whose packets routers send to this node although it drops them, each with a message. `plan` must have all
 /// VIPs.
 pub fn misrouted_vips(plan: &VipPlan) -> impl Iterator<Item = (IpAddr, String)> {
-    let placements = plan.placements.values().take_while(|_| !plan.dropped_vips.is_empty());
-    let routes = placements.filter_map(|placement| match placement {
-        Placement::Routed(placed) => IpNet::new(placed.address.ip, placed.address.prefix_len).ok(),
-        _ => None,
-    });
+    let routes = plan
+        .placements
+        .values()
+        .take_while(|_| !plan.dropped_vips.is_empty())
+        .filter_map(|placement| match placement {
+            Placement::Routed(placed) => IpNet::new(placed.address.ip, placed.address.prefix_len).ok(),
+            _ => None,
+        });
     let routes: BTreeSet<IpNet> = routes.map(|route| route.trunc()).collect();
 
     plan.dropped_vips.iter().filter_map(move |(&ip, &length)| {

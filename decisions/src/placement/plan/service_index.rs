@@ -136,8 +136,11 @@ impl ServiceIndex {
 
     /// The Services that have a VIP, in the order of their names.
     pub fn services_with_vip(&self, vip: IpAddr) -> impl Iterator<Item = (&ServiceKey, &ManagedService)> {
-        let keys = self.by_vip.get(&vip).into_iter().flatten();
-        keys.filter_map(|key| Some((key, self.get(key)?)))
+        self.by_vip
+            .get(&vip)
+            .into_iter()
+            .flatten()
+            .filter_map(|key| Some((key, self.get(key)?)))
     }
 
     /// The same without their names.

@@ -30,21 +30,26 @@ impl<'a> SharedVip<'a> {
 
     /// The group that contains the VIP, with its name, and the pool.
     pub(super) fn find_pool<'g>(&self, groups: &'g GroupIndex) -> Option<(&'g str, &'g Group, &'g Pool)> {
-        let mut services = self.services.iter();
-        services.find_map(|service| find_pool(groups, service, self.ip))
+        self.services
+            .iter()
+            .find_map(|service| find_pool(groups, service, self.ip))
     }
 
     /// The first group of its Services that has an external provider, with its name.
     pub(super) fn external_group<'g>(&self, groups: &'g GroupIndex) -> Option<(&'g String, &'g Group)> {
-        let names = self.services.iter().flat_map(|service| &service.groups);
-        let mut existing = names.filter_map(|name| groups.get_key_value(name.as_str()));
+        let mut existing = self
+            .services
+            .iter()
+            .flat_map(|service| &service.groups)
+            .filter_map(|name| groups.get_key_value(name.as_str()));
         existing.find(|(_, group)| group.is_elsewhere())
     }
 
     /// Whether all its Services want it announced only while they have endpoints, and none has.
     pub(super) fn lacks_required_endpoints(&self) -> bool {
-        let mut services = self.services.iter();
-        services.all(|service| service.needs_endpoints && !service.has_endpoints)
+        self.services
+            .iter()
+            .all(|service| service.needs_endpoints && !service.has_endpoints)
     }
 
     /// The node labels that its Service prefers. A shared VIP has none.
@@ -68,9 +73,12 @@ impl<'a> SharedVip<'a> {
         name: impl Fn(&T) -> &str,
         needs_endpoint: impl Fn(&ManagedService) -> bool,
     ) {
-        let services = self.services.iter().copied();
-        let demanding = services.filter(|service| needs_endpoint(service) && !service.endpoint_nodes.is_empty());
-        let demanding: Vec<&ManagedService> = demanding.collect();
+        let demanding: Vec<&ManagedService> = self
+            .services
+            .iter()
+            .copied()
+            .filter(|service| needs_endpoint(service) && !service.endpoint_nodes.is_empty())
+            .collect();
         if demanding.is_empty() {
             return;
         }
@@ -93,8 +101,10 @@ impl<'a> SharedVip<'a> {
             return true;
         }
 
-        let nodes = local_services().flat_map(|service| &service.endpoint_nodes);
-        let mut nodes: Vec<&str> = nodes.map(SmolStr::as_str).collect();
+        let mut nodes: Vec<&str> = local_services()
+            .flat_map(|service| &service.endpoint_nodes)
+            .map(SmolStr::as_str)
+            .collect();
         if nodes.is_empty() {
             return local_services().count() < self.services.len();
         }

@@ -186,9 +186,10 @@ fn unused_interfaces_have_a_reason() {
         let mut kernel = kernel_snapshot();
         change(&mut kernel);
         let config = node_config(json!({"localInterface": local}));
-        let unused = unused_interfaces(&kernel, &config).into_iter();
-        let unused = unused.map(|(link, reason)| format!("{}: {reason}", link.name));
-        unused.collect::<Vec<_>>()
+        unused_interfaces(&kernel, &config)
+            .into_iter()
+            .map(|(link, reason)| format!("{}: {reason}", link.name))
+            .collect::<Vec<_>>()
     };
 
     let no_route = "eth1: localInterface is default, no default route leads there, and it has no address of the Node";
@@ -1685,8 +1686,8 @@ fn unnumbered_vip_has_a_host_prefix_and_its_owner_is_probed_on_another_link() {
         let candidate = cluster.candidates.get_mut(name).unwrap();
         candidate.unnumbered_subnets = unnumbered_subnets(&cluster.kernel).into_keys().collect();
     }
-    let mut vips = (1..50).map(|host| format!("10.56.0.{host}"));
-    let vip = vips
+    let vip = (1..50)
+        .map(|host| format!("10.56.0.{host}"))
         .find(|vip| cluster.describe("vlan", vip) == format!("other {}", NODES[2]))
         .unwrap();
 

@@ -33,8 +33,11 @@ pub(crate) fn describe_groups(import: &ImportResult) -> Vec<String> {
             (None, Some(remote)) => ("remote", &remote.pools),
             other => panic!("{other:?}"),
         };
-        let ranges = pools.v4pools.iter().chain(&pools.v6pools).flatten();
-        let ranges: Vec<String> = ranges
+        let ranges: Vec<String> = pools
+            .v4pools
+            .iter()
+            .chain(&pools.v6pools)
+            .flatten()
             .map(|pool| {
                 let aggregation = pool.aggregation.as_deref().unwrap_or_default();
                 format!("{} in {}{}", pool.pool, pool.subnet, aggregation.replace('/', " as /"))
@@ -165,8 +168,11 @@ pub(crate) fn custom_resource(kind: &str, name: &str, spec: &str) -> String {
 
 /// kube-vip's `DaemonSet` with the variables `NAME=VALUE` and further fields of its Pod.
 pub(crate) fn kube_vip_daemonset(variables: &str, pod: &str) -> String {
-    let env = variables.split(' ').map(|variable| variable.split_once('=').unwrap());
-    let env: Value = env.map(|(name, value)| json!({"name": name, "value": value})).collect();
+    let env: Value = variables
+        .split(' ')
+        .map(|variable| variable.split_once('=').unwrap())
+        .map(|(name, value)| json!({"name": name, "value": value}))
+        .collect();
     format!(
         "{{apiVersion: apps/v1, kind: DaemonSet, metadata: {{name: kube-vip}}, \
          spec: {{template: {{spec: {{containers: [{{image: kube-vip, args: [manager], env: {env}}}]{pod}}}}}}}}}\n\
@@ -217,8 +223,11 @@ pub(crate) fn assert_remark(import: &ImportResult, object: &str, part: &str) {
 }
 
 pub(crate) fn has_warning(import: &ImportResult, part: &str) -> bool {
-    let mut lines = import.remarks.iter().map(ToString::to_string);
-    lines.any(|line| line.starts_with("Warning: ") && line.contains(part))
+    import
+        .remarks
+        .iter()
+        .map(ToString::to_string)
+        .any(|line| line.starts_with("Warning: ") && line.contains(part))
 }
 
 /// A `BGPPeer` with an IPv4 address and further fields.

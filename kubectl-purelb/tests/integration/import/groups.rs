@@ -352,8 +352,12 @@ fn layer_2_pools_get_their_interface() {
         ),
     ] {
         let import = import_text(&text);
-        let groups = import.groups.iter().map(|group| group.spec.local.as_ref().unwrap());
-        let interfaces: Vec<_> = groups.map(|local| local.interface.as_deref()).collect();
+        let interfaces: Vec<_> = import
+            .groups
+            .iter()
+            .map(|group| group.spec.local.as_ref().unwrap())
+            .map(|local| local.interface.as_deref())
+            .collect();
         assert_eq!(interfaces, expected, "{text}");
         assert!(!has_remark(&import, "interface-shop", ""), "{:#?}", import.remarks);
     }
@@ -376,8 +380,9 @@ fn largest_of_equal_pools_comes_first() {
         + &metallb_pool("internal", "{addresses: [10.0.2.0/24]}")
         + &metallb_pool("spare", "{addresses: [10.0.3.0/28]}");
     let order = |text: &str| -> Value {
-        let groups = import_text(text).groups.into_iter();
-        groups
+        import_text(text)
+            .groups
+            .into_iter()
             .map(|group| json!([group.metadata.name, group.spec.order]))
             .collect()
     };

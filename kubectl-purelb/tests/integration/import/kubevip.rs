@@ -95,8 +95,13 @@ fn overlapping_kube_vip_ranges_are_merged() {
         );
         let import = import_text(&text);
         let pools = &import.groups[0].spec.local.as_ref().unwrap().pools;
-        let actual = pools.v4pools.iter().chain(&pools.v6pools).flatten();
-        let actual: Vec<&str> = actual.map(|pool| pool.pool.as_str()).collect();
+        let actual: Vec<&str> = pools
+            .v4pools
+            .iter()
+            .chain(&pools.v6pools)
+            .flatten()
+            .map(|pool| pool.pool.as_str())
+            .collect();
         assert_eq!(actual.join(" "), expected, "{ranges}");
     }
 }

@@ -78,8 +78,10 @@ fn cilium_overrides_become_per_node_neighbors() {
         let import = import_text(text);
         assert_eq!(import.failure, None);
         let bgp = bgp_spec(&import);
-        let entries = bgp["neighbors"].as_array().unwrap().iter();
-        entries
+        bgp["neighbors"]
+            .as_array()
+            .unwrap()
+            .iter()
             .map(|entry| {
                 json!([
                     entry["nodeSelector"],

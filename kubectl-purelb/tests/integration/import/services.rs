@@ -294,8 +294,12 @@ fn shared_address_stays_shared() {
         + &service_manifest("d", "{}", "", &["10.0.1.8"]);
     let import = import_text(&text);
     let sharing_of = |name: &str| {
-        let mut services = import.services.iter();
-        let annotations = &services.find(|service| service.name == name).unwrap().annotations;
+        let annotations = &import
+            .services
+            .iter()
+            .find(|service| service.name == name)
+            .unwrap()
+            .annotations;
         let get = |key: &str| annotations.get(key).cloned();
         (
             get("purelb.io/allow-shared-ip"),

@@ -42,9 +42,11 @@ pub(super) fn render_config(config: &DaemonConfig) -> String {
     push_radv_protocol(&mut text, &settings.sessions);
 
     let mut filters = BTreeMap::new();
-    let sessions = settings.sessions.iter();
-    let protocols = sessions.map(|session| render_protocol(session, config, &mut filters));
-    let protocols: String = protocols.collect();
+    let protocols: String = settings
+        .sessions
+        .iter()
+        .map(|session| render_protocol(session, config, &mut filters))
+        .collect();
 
     for (name, lines) in filters {
         let _ = write!(text, "\nfilter {name} {{\n{lines}}}\n");

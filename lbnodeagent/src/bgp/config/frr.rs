@@ -287,8 +287,10 @@ impl FrrConfig {
         let is_in_family = |net: &&IpNet| Family::of(net.addr()) == family;
         let added = self.networks.difference(&running.networks).filter(is_in_family);
         let removed = running.networks.difference(&self.networks).filter(is_in_family);
-        let added = added.map(|net| format!("network {net}"));
-        added.chain(removed.map(|net| format!("no network {net}"))).collect()
+        added
+            .map(|net| format!("network {net}"))
+            .chain(removed.map(|net| format!("no network {net}")))
+            .collect()
     }
 
     /// Whether a neighbor is configured with the same options and families, so that its session stays open.

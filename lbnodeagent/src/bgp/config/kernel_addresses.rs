@@ -45,8 +45,9 @@ fn advertised_addresses<'a>(
     interface: &str,
 ) -> impl Iterator<Item = &'a KernelAddress> + use<'a> {
     let link = kernel.link_by_name(interface).filter(|link| link.is_up);
-    let addresses = link.into_iter().flat_map(|link| kernel.addresses_on(link.index));
-    addresses.filter(|address| !is_ipv6_link_local(address.ip))
+    link.into_iter()
+        .flat_map(|link| kernel.addresses_on(link.index))
+        .filter(|address| !is_ipv6_link_local(address.ip))
 }
 
 const fn is_aggregated(address: &KernelAddress) -> bool {
@@ -55,8 +56,8 @@ const fn is_aggregated(address: &KernelAddress) -> bool {
 
 /// The interface's addresses that are advertised as part of a wider prefix, with their host bits.
 pub(super) fn aggregated_addresses(kernel: &KernelSnapshot, interface: &str) -> Vec<IpNet> {
-    let addresses = advertised_addresses(kernel, interface).filter(|address| is_aggregated(address));
-    addresses
+    advertised_addresses(kernel, interface)
+        .filter(|address| is_aggregated(address))
         .filter_map(|address| IpNet::new(address.ip, address.prefix_len).ok())
         .collect()
 }

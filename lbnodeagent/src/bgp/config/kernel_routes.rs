@@ -59,14 +59,20 @@ impl GatewaysAndSubnets {
 
     /// Whether the node reaches an address without a router.
     pub(super) fn is_connected(&self, ip: IpAddr) -> bool {
-        let mut connected = self.subnets.iter().chain(&self.other_connected);
-        connected.any(|net| net.contains(&ip)) || self.gateways.iter().any(|(gateway, _)| *gateway == ip)
+        self.subnets
+            .iter()
+            .chain(&self.other_connected)
+            .any(|net| net.contains(&ip))
+            || self.gateways.iter().any(|(gateway, _)| *gateway == ip)
     }
 
     /// The narrowest subnet of the node that contains this address.
     pub(super) fn subnet_of(&self, ip: IpAddr) -> Option<IpNet> {
-        let subnets = self.subnets.iter().filter(|subnet| subnet.contains(&ip));
-        subnets.copied().max_by_key(IpNet::prefix_len)
+        self.subnets
+            .iter()
+            .filter(|subnet| subnet.contains(&ip))
+            .copied()
+            .max_by_key(IpNet::prefix_len)
     }
 }
 

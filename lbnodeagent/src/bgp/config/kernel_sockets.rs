@@ -22,8 +22,10 @@ pub(super) fn has_listener(family: Family, port: u16) -> bool {
 }
 
 pub(super) fn established_connections() -> Vec<TcpConnection> {
-    let sockets = [Family::V4, Family::V6].into_iter().flat_map(read_sockets);
-    let established = sockets.filter(|(state, _)| *state == TCP_ESTABLISHED);
+    let established = [Family::V4, Family::V6]
+        .into_iter()
+        .flat_map(read_sockets)
+        .filter(|(state, _)| *state == TCP_ESTABLISHED);
     established.map(|(_, connection)| connection).collect()
 }
 
@@ -31,8 +33,8 @@ pub(super) fn established_connections() -> Vec<TcpConnection> {
 fn read_sockets(family: Family) -> impl Iterator<Item = (u8, TcpConnection)> {
     let name = if family == Family::V4 { "tcp" } else { "tcp6" };
     let file = File::open(format!("/proc/net/{name}")).into_iter();
-    let lines = file.flat_map(|file| BufReader::new(file).lines().map_while(Result::ok));
-    lines.filter_map(|line| parse_socket(&line))
+    file.flat_map(|file| BufReader::new(file).lines().map_while(Result::ok))
+        .filter_map(|line| parse_socket(&line))
 }
 
 fn parse_socket(line: &str) -> Option<(u8, TcpConnection)> {

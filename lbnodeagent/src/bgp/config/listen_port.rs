@@ -63,9 +63,12 @@ impl ListenPort {
 
     /// Returns the peers to listen for, and claims the port in their families.
     pub(super) fn select_peers(&mut self, settings: &DaemonSettings) -> BTreeSet<SessionPeer> {
-        let sessions = settings.sessions.iter();
-        let needed = sessions.filter(|session| settings.is_mesh || self.needs_port(session));
-        let needed: Vec<SessionPeer> = needed.map(|session| session.peer.clone()).collect();
+        let needed: Vec<SessionPeer> = settings
+            .sessions
+            .iter()
+            .filter(|session| settings.is_mesh || self.needs_port(session))
+            .map(|session| session.peer.clone())
+            .collect();
 
         let (listening, blocked): (Vec<_>, _) = needed.into_iter().partition(|peer| self.claim_port(peer));
         self.blocked = blocked;
@@ -128,8 +131,12 @@ impl ListenPort {
         }
 
         // A session that is up without the port does not need it.
-        let blocked = self.blocked.iter().filter_map(SessionPeer::ip);
-        let connected: BTreeSet<IpAddr> = blocked.filter(|ip| is_up(*ip)).collect();
+        let connected: BTreeSet<IpAddr> = self
+            .blocked
+            .iter()
+            .filter_map(SessionPeer::ip)
+            .filter(|ip| is_up(*ip))
+            .collect();
         self.detected.set(&(&self.detected.value | &candidates) - &connected);
         self.remembered.set(&self.remembered.value - &connected);
     }
@@ -191,8 +198,10 @@ impl ListenPort {
 
 /// Whether the daemon opens connections to this address.
 fn connects_to(settings: &DaemonSettings, ip: IpAddr) -> bool {
-    let mut sessions = settings.sessions.iter();
-    sessions.any(|session| session.peer.ip() == Some(ip) && !session.is_passive)
+    settings
+        .sessions
+        .iter()
+        .any(|session| session.peer.ip() == Some(ip) && !session.is_passive)
 }
 
 /// The daemon has tried to connect at least once in this time.

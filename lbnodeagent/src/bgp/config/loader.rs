@@ -328,8 +328,12 @@ fn parse_node(object: &Node, mut routes: GatewaysAndSubnets, kernel: &KernelSnap
     let own = kernel.addresses.iter().filter(|address| !address.is_managed);
     routes.other_connected.extend(own.filter_map(KernelAddress::subnet));
 
-    let addresses = object.status.iter().flat_map(|status| &status.addresses).flatten();
-    let internal = addresses.filter(|address| address.type_ == "InternalIP");
+    let internal = object
+        .status
+        .iter()
+        .flat_map(|status| &status.addresses)
+        .flatten()
+        .filter(|address| address.type_ == "InternalIP");
     BgpNode {
         name: object.metadata.name.clone().unwrap_or_default(),
         labels: object.metadata.labels.clone().unwrap_or_default(),
@@ -377,8 +381,10 @@ fn socket_identity(socket: &Path) -> io::Result<(u64, i64)> {
 /// Reads a key of a Secret that is mounted below `directory`. Files often end with a newline, which is not part of the
 /// password.
 fn read_password(directory: &Path, secret: &SecretKey) -> Result<String, String> {
-    let mut names = [&secret.name, &secret.key].into_iter();
-    if names.any(|name| name.is_empty() || name.starts_with('.') || name.contains('/')) {
+    if [&secret.name, &secret.key]
+        .into_iter()
+        .any(|name| name.is_empty() || name.starts_with('.') || name.contains('/'))
+    {
         return Err("cannot be read: the name of the Secret or of the key is invalid".to_owned());
     }
 

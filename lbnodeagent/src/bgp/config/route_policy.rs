@@ -90,8 +90,9 @@ impl RoutePolicyTable {
         let routes =
             remote().map(|(name, object, group)| (name.as_str(), group.pools(), object.spec.routes.as_deref()));
         let mut problems: Vec<String> = route_conflicts(routes).iter().map(ToString::to_string).collect();
-        let entries = remote().map(|(name, object, _)| (name.clone(), parse_entries(object, &mut problems)));
-        let entries: EntriesByGroup = entries.collect();
+        let entries: EntriesByGroup = remote()
+            .map(|(name, object, _)| (name.clone(), parse_entries(object, &mut problems)))
+            .collect();
         let present = present_policies(&groups, &entries);
 
         let mut covered = BTreeSet::new();
@@ -111,8 +112,9 @@ impl RoutePolicyTable {
         }
 
         let has_former_pool = |name: &String| former.iter().any(|policy| policy.group == *name);
-        let unseen = remote().filter(|(name, object, _)| has_addresses_outside(object) && !has_former_pool(name));
-        let unseen = unseen.filter_map(|(name, ..)| entries.get(name).cloned().flatten());
+        let unseen = remote()
+            .filter(|(name, object, _)| has_addresses_outside(object) && !has_former_pool(name))
+            .filter_map(|(name, ..)| entries.get(name).cloned().flatten());
         // If the groups with unseen pools differ, no neighbor learns their addresses.
         let fallback = unseen.reduce(|one, other| if one == other { one } else { Vec::new() });
 
@@ -299,8 +301,12 @@ pub(super) fn parse_communities(texts: Option<&[String]>, field: &str, problems:
 }
 
 fn has_addresses_outside(object: &ServiceGroup) -> bool {
-    let mut conditions = object.status.iter().flat_map(|status| &status.conditions).flatten();
-    conditions.any(|condition| condition.type_ == OUT_OF_RANGE_CONDITION && condition.status == "True")
+    object
+        .status
+        .iter()
+        .flat_map(|status| &status.conditions)
+        .flatten()
+        .any(|condition| condition.type_ == OUT_OF_RANGE_CONDITION && condition.status == "True")
 }
 
 /// Drops the prefixes that `covered` or an earlier policy contains, and adds the remaining ones to `covered`.

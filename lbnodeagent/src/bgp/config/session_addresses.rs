@@ -105,8 +105,10 @@ fn find_source(net: IpNet, peer: IpAddr, node: &BgpNode) -> Result<IpAddr, Strin
 fn find_next_hop(session: &BgpSession, family: Family, node: &BgpNode) -> Option<IpAddr> {
     let source_interface = session.source.and_then(|source| node.interface_of(source));
     let candidates = || node.addresses().filter(|own| Family::of(*own) == family);
-    let mut interfaces = source_interface.into_iter().chain(interface_to(&session.peer, node));
-    let next_hop = interfaces.find_map(|name| candidates().find(|own| node.interface_of(*own) == Some(name)));
+    let next_hop = source_interface
+        .into_iter()
+        .chain(interface_to(&session.peer, node))
+        .find_map(|name| candidates().find(|own| node.interface_of(*own) == Some(name)));
 
     // A directly connected router accepts only next hops on the shared link.
     if session.is_on_link && !session.is_multihop() {

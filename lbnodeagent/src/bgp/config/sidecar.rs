@@ -168,8 +168,14 @@ async fn is_being_updated(client: Client, namespace: &str, daemon_set: Option<&s
     // The account may list Nodes, but not get them.
     let local_node = ListParams::default().fields(&format!("metadata.name={node_name}"));
     let read_node_stays = || async {
-        let mut nodes = nodes.list(&local_node).await?.into_iter().map(Arc::<CachedNode>::from);
-        Ok::<_, kube::Error>(nodes.any(|node| !node.is_shutting_down))
+        Ok::<_, kube::Error>(
+            nodes
+                .list(&local_node)
+                .await?
+                .into_iter()
+                .map(Arc::<CachedNode>::from)
+                .any(|node| !node.is_shutting_down),
+        )
     };
 
     let requests = async { tokio::try_join!(sets.get(daemon_set), read_node_stays()) };

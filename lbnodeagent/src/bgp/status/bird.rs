@@ -71,8 +71,9 @@ pub(crate) const SHOW_STATUS: &str = "show status";
 
 /// The time on BIRD's clock in a reply to [`SHOW_STATUS`].
 pub(crate) fn parse_server_time(reply: &str) -> Option<DateTime> {
-    let mut lines = reply.lines();
-    lines.find_map(|line| line.split_once("Current server time is ")?.1.trim().parse().ok())
+    reply
+        .lines()
+        .find_map(|line| line.split_once("Current server time is ")?.1.trim().parse().ok())
 }
 
 /// The age of a time that BIRD shows: with or without a date, or a date alone. The formats are those of its option

@@ -73,8 +73,8 @@ impl CounterValues {
 
     /// The increase of each counter. A new table counts from 0.
     pub(super) fn increase_since(&self, previous: &Self) -> impl Iterator<Item = (FlowCounter, u64)> {
-        let values = self.iter();
-        values.map(|(counter, value)| (counter, value.checked_sub(previous.get(counter)).unwrap_or(value)))
+        self.iter()
+            .map(|(counter, value)| (counter, value.checked_sub(previous.get(counter)).unwrap_or(value)))
     }
 }
 

@@ -77,8 +77,10 @@ pub async fn run_probes(
 /// reads the counters of real connections. `None` without the table, or without a Pod to probe.
 pub(crate) fn probe_firewall(socket: &NeighborAnnouncer, family: Family, query: &HostQuery) -> Option<FirewallReading> {
     let passes_any = |targets: &[IpAddr], mark| {
-        let results = targets.iter().filter_map(|ip| passes_firewall(socket, *ip, mark));
-        let mut results = results.peekable();
+        let mut results = targets
+            .iter()
+            .filter_map(|ip| passes_firewall(socket, *ip, mark))
+            .peekable();
         results.peek().is_some().then(|| results.any(|has_passed| has_passed))
     };
     let passes_marked = || passes_any(&query.remote_pods, masquerade_mark(family).unwrap_or(0));

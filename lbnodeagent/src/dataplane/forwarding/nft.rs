@@ -119,8 +119,9 @@ fn change_existing_tables(change: impl Fn(NftTable, &mut NftBatch)) -> io::Resul
 
 /// The counters of each family whose table is in the kernel.
 pub fn read_all_counters() -> BTreeMap<Family, CounterValues> {
-    let families = [Family::V4, Family::V6].into_iter();
-    let counters = families.filter_map(|family| Some((family, read_counters(family)?)));
+    let counters = [Family::V4, Family::V6]
+        .into_iter()
+        .filter_map(|family| Some((family, read_counters(family)?)));
     counters.collect()
 }
 
@@ -255,11 +256,14 @@ fn vip_elements(vips: &BTreeMap<IpAddr, ForwardedVip>, family: Family) -> [(&'st
     let services = services.map(|(key, id)| map_element(&key, &id.0.to_ne_bytes()));
     let quic = ports.clone().filter(|(_, port)| port.is_quic);
     let quic = quic.map(|(ip, port)| set_element(&[&address_bytes(ip)[..], &port_key(port.port)].concat()));
-    let pods = ports.filter(|(_, port)| !port.local_pods.is_empty());
-    let pods = pods.flat_map(move |(ip, port)| pod_elements(&key(ip, port), &port.local_pods));
+    let pods = ports
+        .filter(|(_, port)| !port.local_pods.is_empty())
+        .flat_map(move |(ip, port)| pod_elements(&key(ip, port), &port.local_pods));
 
-    let owners = vips.clone().filter_map(|(ip, vip)| Some((*ip, vip.previous_owner?)));
-    let owners = owners.map(|(ip, peer)| map_element(&address_bytes(ip), &peer.to_ne_bytes()));
+    let owners = vips
+        .clone()
+        .filter_map(|(ip, vip)| Some((*ip, vip.previous_owner?)))
+        .map(|(ip, peer)| map_element(&address_bytes(ip), &peer.to_ne_bytes()));
     let moved = vips.clone().filter(|(_, vip)| vip.has_moved);
     let moved_local = moved.clone().filter(|(_, vip)| vip.is_owned);
     let vip_element = |(ip, _): (&IpAddr, &ForwardedVip)| set_element(&address_bytes(*ip));
@@ -305,8 +309,11 @@ fn peer_elements(update: &TableUpdate, family: Family) -> [(&'static str, Vec<Se
     let order = paths.search_order.iter().filter(|number| reachable.contains(number));
     let successors = std::iter::once(&0).chain(order.clone()).zip(order);
     let next_peers = successors.map(|(peer, next)| map_element(&peer.to_ne_bytes(), &next.to_ne_bytes()));
-    let late_peers = nodes.peers.iter().filter(|peer| peer.may_be_late);
-    let late_peers = late_peers.map(|peer| peer.number);
+    let late_peers = nodes
+        .peers
+        .iter()
+        .filter(|peer| peer.may_be_late)
+        .map(|peer| peer.number);
     let peers_by_mac = macs.iter().map(|(mac, number)| map_element(mac, number));
 
     [

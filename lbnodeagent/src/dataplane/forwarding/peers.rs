@@ -131,8 +131,9 @@ impl ForwardingPeer {
 
     /// Its addresses of a family, each with the index of the link.
     pub fn link_addresses(&self, family: Family) -> impl Iterator<Item = (u32, IpAddr)> {
-        let addresses = self.addresses.iter();
-        addresses.filter_map(move |(&(link, address_family), &ip)| (address_family == family).then_some((link, ip)))
+        self.addresses
+            .iter()
+            .filter_map(move |(&(link, address_family), &ip)| (address_family == family).then_some((link, ip)))
     }
 }
 
@@ -304,9 +305,12 @@ impl PeerList {
     /// `is_dead` gets the name of a peer, a link, and the peer's address there.
     pub(crate) fn mark_dead_hops(&mut self, is_dead: impl Fn(&str, u32, IpAddr) -> bool) {
         for (name, PeerEntry { peer, .. }) in &mut self.entries {
-            let addresses = peer.addresses.iter();
-            let dead = addresses.filter(|((link, _), ip)| is_dead(name, *link, **ip));
-            let dead = dead.map(|(hop, _)| *hop).collect();
+            let dead = peer
+                .addresses
+                .iter()
+                .filter(|((link, _), ip)| is_dead(name, *link, **ip))
+                .map(|(hop, _)| *hop)
+                .collect();
             self.has_changed |= std::mem::replace(&mut peer.dead_hops, dead) != peer.dead_hops;
         }
     }
@@ -357,8 +361,11 @@ impl PeerList {
 
     /// The peers that should answer a probe.
     pub(super) fn probeable_peers(&self) -> impl Iterator<Item = &ForwardingPeer> {
-        let entries = self.entries.values().take(MAX_PEERS);
-        let running = entries.filter(|entry| entry.answers_probes && entry.missing_since.is_none());
+        let running = self
+            .entries
+            .values()
+            .take(MAX_PEERS)
+            .filter(|entry| entry.answers_probes && entry.missing_since.is_none());
         running.map(|entry| &entry.peer).filter(|peer| !peer.seems_dead)
     }
 

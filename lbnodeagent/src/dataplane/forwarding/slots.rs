@@ -103,8 +103,9 @@ pub fn assign_slots<'a>(
 
     // A node that takes no new connections keeps its place, so that the slots of the others stay.
     let in_order = candidates.iter();
-    let rotation = in_order.flat_map(|candidate| (0..candidate.hashes).map(move |_| candidate));
-    let mut rotation = rotation.cycle();
+    let mut rotation = in_order
+        .flat_map(|candidate| (0..candidate.hashes).map(move |_| candidate))
+        .cycle();
     let assign_slot = |slot| match rotation.next() {
         Some(candidate) if candidate.accepts_connections => candidate.peer,
         _ => winner(slot),
@@ -181,19 +182,22 @@ fn divide_free_slots(owners: &[Option<usize>], candidates: &[(usize, &SlotCandid
 /// The nodes with Pods that packets of this family can reach, in an order that is the same on all nodes.
 fn slot_candidates<'a>(nodes: &'a ForwardingNodes, backends: &BackendNodes, family: Family) -> Vec<SlotCandidate<'a>> {
     let is_reachable = |peer: &&ForwardingPeer| peer.has_table && peer.link_addresses(family).next().is_some();
-    let peers = nodes.peers.iter().filter(is_reachable);
-    let peers = peers.map(|peer| (&peer.node, Some(peer)));
-
-    let candidates = peers.chain([(&nodes.local, None)]).filter_map(|(node, peer)| {
-        let pods = *backends.weights.get(&node.id?)?;
-        Some(SlotCandidate {
-            node,
-            peer,
-            pods,
-            hashes: backends.hash_count(pods),
-            accepts_connections: !peer.is_some_and(|peer| peer.seems_dead),
-        })
-    });
+    let candidates = nodes
+        .peers
+        .iter()
+        .filter(is_reachable)
+        .map(|peer| (&peer.node, Some(peer)))
+        .chain([(&nodes.local, None)])
+        .filter_map(|(node, peer)| {
+            let pods = *backends.weights.get(&node.id?)?;
+            Some(SlotCandidate {
+                node,
+                peer,
+                pods,
+                hashes: backends.hash_count(pods),
+                accepts_connections: !peer.is_some_and(|peer| peer.seems_dead),
+            })
+        });
     let mut candidates: Vec<SlotCandidate> = candidates.collect();
     candidates.sort_by_key(|candidate| candidate.node.seed);
 
@@ -256,8 +260,10 @@ mod tests {
     /// The node of each slot, in a full table and in a compact one.
     fn slot_tables(nodes: &ForwardingNodes, local: u32, backends: &BackendNodes) -> [Vec<u32>; 2] {
         [FULL_TABLE_SLOTS, backends.compact_slot_count()].map(|count| {
-            let slots = assign_slots(nodes, backends, count, Family::V4).into_iter();
-            slots.map(|slot| slot.map_or(local, |peer| peer.number)).collect()
+            assign_slots(nodes, backends, count, Family::V4)
+                .into_iter()
+                .map(|slot| slot.map_or(local, |peer| peer.number))
+                .collect()
         })
     }
 
@@ -309,8 +315,9 @@ mod tests {
     fn check_shares(nodes: &ForwardingNodes, backends: &BackendNodes, tolerance: u32) -> Vec<u32> {
         let [table, _] = slot_tables(nodes, u32::MAX, backends);
         let live = nodes.peers.iter().filter(|peer| !peer.seems_dead);
-        let pods = live.map(|peer| (peer.number, backends.weights[&peer.node.id.unwrap()]));
-        let pods: BTreeMap<u32, u32> = pods.collect();
+        let pods: BTreeMap<u32, u32> = live
+            .map(|peer| (peer.number, backends.weights[&peer.node.id.unwrap()]))
+            .collect();
         assert!(table.iter().all(|owner| pods.contains_key(owner)));
 
         let (total, size) = (pods.values().sum::<u32>(), u32::from(FULL_TABLE_SLOTS));

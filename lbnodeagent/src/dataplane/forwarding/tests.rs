@@ -150,8 +150,12 @@ impl PlannerFixture {
         self.apply_next_update();
         let last_applied = self.forwarder.last_applied.as_ref().unwrap();
         let is_queried = |peer: &ForwardingPeer| last_applied.paths.search_order.contains(&peer.number);
-        let peers = last_applied.nodes.peers.iter();
-        peers.map(|peer| (peer.node.name.clone(), is_queried(peer))).collect()
+        last_applied
+            .nodes
+            .peers
+            .iter()
+            .map(|peer| (peer.node.name.clone(), is_queried(peer)))
+            .collect()
     }
 
     /// Runs a check a second later, and returns its probes.

@@ -62,8 +62,9 @@ pub struct ForwardedVip {
 impl ForwardedVip {
     /// Whether it has a UDP port in mode Always.
     fn has_forced_udp(&self) -> bool {
-        let mut ports = self.ports.iter();
-        ports.any(|port| port.protocol == UDP && port.mode == ForwardingMode::Always)
+        self.ports
+            .iter()
+            .any(|port| port.protocol == UDP && port.mode == ForwardingMode::Always)
     }
 
     /// Whether its UDP flows are searched when next hops change. A next hop usually leaves just before its node or Pod
@@ -213,8 +214,11 @@ impl VipTable {
     }
 
     fn matching_vips(&self, predicate: impl Fn(&ForwardedVip) -> bool) -> Vec<IpAddr> {
-        let matching = self.vips.iter().filter(|(_, vip)| predicate(vip));
-        matching.map(|(ip, _)| *ip).collect()
+        self.vips
+            .iter()
+            .filter(|(_, vip)| predicate(vip))
+            .map(|(ip, _)| *ip)
+            .collect()
     }
 
     /// Records that packets of a VIP begin to arrive here.
@@ -324,16 +328,19 @@ impl VipTable {
             let is_on_link = |ip: &IpAddr| subnets.iter().any(|(net, index)| *index == link && net.contains(ip));
             let previous = previous_targets.get(&key);
             let after = previous.map_or(Bound::Unbounded, |target| Bound::Excluded(target.ip()));
-            let vips = self.vips.range((after, Bound::Unbounded)).chain(&self.vips);
-            let vips = vips.filter(|(ip, vip)| Family::of(**ip) == family && (vip.is_routed || is_on_link(ip)));
-            let ports = vips.flat_map(|(ip, vip)| vip.ports.iter().map(move |port| (*ip, vip, port)));
-            let ports = ports.filter(|(_, vip, port)| port.mode != ForwardingMode::Never || vip.has_moved);
-
-            let best = ports.min_by_key(|(_, vip, port)| {
-                let needs_forwarding = vip.is_owned && port.backends.has_flag(BackendsId::REMOTE_ONLY_FLAG);
-                let is_auto = port.mode == ForwardingMode::Auto;
-                (!is_auto, !needs_forwarding, port.protocol != TCP)
-            });
+            let ports = self
+                .vips
+                .range((after, Bound::Unbounded))
+                .chain(&self.vips)
+                .filter(|(ip, vip)| Family::of(**ip) == family && (vip.is_routed || is_on_link(ip)))
+                .flat_map(|(ip, vip)| vip.ports.iter().map(move |port| (*ip, vip, port)));
+            let best = ports
+                .filter(|(_, vip, port)| port.mode != ForwardingMode::Never || vip.has_moved)
+                .min_by_key(|(_, vip, port)| {
+                    let needs_forwarding = vip.is_owned && port.backends.has_flag(BackendsId::REMOTE_ONLY_FLAG);
+                    let is_auto = port.mode == ForwardingMode::Auto;
+                    (!is_auto, !needs_forwarding, port.protocol != TCP)
+                });
             targets.extend(best.map(|(ip, _, port)| (key, SocketAddr::new(ip, port.port))));
         }
         targets

@@ -309,8 +309,8 @@ impl NftTable {
 
 /// The packets of the [`rule_counter`] in a result of [`NftTable::read_rules`].
 pub(crate) fn parse_rule_counter(rule: &[u8]) -> Option<u64> {
-    let mut exprs = parse_attrs(find_attr(rule, &[NFTA_RULE_EXPRESSIONS])?);
-    let (_, counter) = exprs.find(|(_, expr)| find_string_attr(expr, &[NFTA_EXPR_NAME]) == Some("counter"))?;
+    let (_, counter) = parse_attrs(find_attr(rule, &[NFTA_RULE_EXPRESSIONS])?)
+        .find(|(_, expr)| find_string_attr(expr, &[NFTA_EXPR_NAME]) == Some("counter"))?;
     find_array_attr(counter, &[NFTA_EXPR_DATA, NFTA_COUNTER_PACKETS]).map(u64::from_be_bytes)
 }
 

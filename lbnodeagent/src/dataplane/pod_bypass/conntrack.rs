@@ -43,8 +43,9 @@ pub fn delete_connections(dead: &BTreeSet<VipPortPod>, resetting: &BTreeSet<VipP
 }
 
 fn identifying_attrs(entry: &[u8]) -> Vec<NetlinkAttr> {
-    let kinds = [(CTA_TUPLE_ORIG, NLA_F_NESTED), (CTA_ID, 0), (CTA_ZONE, 0)].into_iter();
-    let attrs = kinds.filter_map(|(kind, flags)| Some(bytes_attr(kind | flags, find_attr(entry, &[kind])?)));
+    let attrs = [(CTA_TUPLE_ORIG, NLA_F_NESTED), (CTA_ID, 0), (CTA_ZONE, 0)]
+        .into_iter()
+        .filter_map(|(kind, flags)| Some(bytes_attr(kind | flags, find_attr(entry, &[kind])?)));
     attrs.collect()
 }
 

@@ -53,15 +53,21 @@ impl BypassTableUpdate {
 
     /// The selected Pods of these families that the previous table did not have.
     fn added_pods(&self, families: &BTreeSet<Family>, select: DeadPodsGetter) -> BTreeSet<VipPortPod> {
-        let previous = self.previous.iter().flat_map(|ports| select_pods(ports, select));
-        let previous: BTreeSet<_> = previous.collect();
-        let selected = select_pods(&self.bypassed, select).filter(|(port, _)| families.contains(&Family::of(port.vip)));
-        selected.filter(|target| !previous.contains(target)).collect()
+        let previous: BTreeSet<_> = self
+            .previous
+            .iter()
+            .flat_map(|ports| select_pods(ports, select))
+            .collect();
+        select_pods(&self.bypassed, select)
+            .filter(|(port, _)| families.contains(&Family::of(port.vip)))
+            .filter(|target| !previous.contains(target))
+            .collect()
     }
 }
 
 /// The ports, each with its dead Pods and the Pods whose connections are reset.
 fn dead_pods_by_port(bypassed: &BypassedPorts) -> impl Iterator<Item = (&VipPort, &[IpAddr], &[IpAddr])> {
-    let ports = bypassed.iter();
-    ports.map(|(port, pods)| (port, &pods.dead[..], &pods.resetting[..]))
+    bypassed
+        .iter()
+        .map(|(port, pods)| (port, &pods.dead[..], &pods.resetting[..]))
 }

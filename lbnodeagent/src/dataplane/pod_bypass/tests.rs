@@ -79,8 +79,11 @@ const THREE_PODS: [(&str, &str); 3] = [("10.0.0.1", "a"), ("10.0.0.2", "b"), ("1
 #[test]
 fn new_connections_go_to_live_pods() {
     let many: Vec<String> = (0..200).map(|i| format!("10.1.0.{i}")).collect();
-    let many = many.iter().map(|ip| (ip.as_str(), "b")).chain([THREE_PODS[0]]);
-    let many: Vec<(&str, &str)> = many.collect();
+    let many: Vec<(&str, &str)> = many
+        .iter()
+        .map(|ip| (ip.as_str(), "b"))
+        .chain([THREE_PODS[0]])
+        .collect();
     let external = [("10.0.0.1", "a"), ("192.0.2.1", "")];
     let all_terminating = [("10.0.0.1", "!a"), ("10.0.0.2", "!b")];
     let one_terminating = [("10.0.0.1", "a"), ("10.0.0.2", "!b"), ("10.0.0.3", "c")];

@@ -82,8 +82,11 @@ struct WireServicePort {
 impl From<WireService> for ExternalIpService {
     fn from(wire: WireService) -> Self {
         let spec = wire.spec.unwrap_or_default();
-        let ports = spec.ports.iter().flatten();
-        let ports = ports.map(|port| (port.protocol.as_deref(), port.port));
+        let ports = spec
+            .ports
+            .iter()
+            .flatten()
+            .map(|port| (port.protocol.as_deref(), port.port));
         Self {
             metadata: ObjectMeta {
                 name: wire.metadata.name,
@@ -114,9 +117,12 @@ impl ExternalIpIndex {
 
     /// The ports that Services open on an address.
     pub fn ports(&self, ip: IpAddr) -> impl Iterator<Item = OpenPort> {
-        let keys = self.services_by_ip.get(&ip).into_iter().flatten();
-        let services = keys.filter_map(|key| self.services.get(key));
-        services.flat_map(|service| service.ports.iter().copied())
+        self.services_by_ip
+            .get(&ip)
+            .into_iter()
+            .flatten()
+            .filter_map(|key| self.services.get(key))
+            .flat_map(|service| service.ports.iter().copied())
     }
 
     /// Applies an event of the watch of other Services. Returns the addresses whose ports may have changed.
@@ -130,8 +136,11 @@ impl ExternalIpIndex {
             let Some(spec) = &service.spec else {
                 return ExternalIpPorts::default();
             };
-            let ports = spec.ports.iter().flatten();
-            let ports = ports.map(|port| (port.protocol.as_deref(), port.port));
+            let ports = spec
+                .ports
+                .iter()
+                .flatten()
+                .map(|port| (port.protocol.as_deref(), port.port));
             ExternalIpPorts::new(spec.external_ips.as_deref().unwrap_or_default(), ports)
         })
     }

@@ -187,8 +187,11 @@ fn add_input_chain(table: NftTable, own_connections: OwnConnections, batch: &mut
 
 /// The elements of one family, by set.
 fn encode_elements(elements: &FilterElements, family: Family) -> [(&'static str, LazyElements<'_>); 4] {
-    let ports = elements.ports.iter().filter(move |(ip, _)| Family::of(*ip) == family);
-    let ports = ports.map(|(ip, (protocol, port))| set_element(&vip_port_key(*ip, *protocol, *port)));
+    let ports = elements
+        .ports
+        .iter()
+        .filter(move |(ip, _)| Family::of(*ip) == family)
+        .map(|(ip, (protocol, port))| set_element(&vip_port_key(*ip, *protocol, *port)));
     [
         (ADDRESSES_SET, address_elements(&elements.addresses, family)),
         (PORTS_SET, Box::new(ports)),

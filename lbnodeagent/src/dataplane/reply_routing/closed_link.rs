@@ -46,16 +46,22 @@ pub struct ClosedLink {
 /// so that it is closed when it comes up.
 pub(super) fn find_closed_links(kernel: &KernelSnapshot) -> Vec<ClosedLink> {
     let own_ips = kernel.foreign_addresses();
-    let own = kernel.addresses.iter().filter(|address| own_ips.contains(&address.ip));
-    let own: Vec<(u32, IpAddr)> = own.map(|address| (address.link, address.ip)).collect();
+    let own: Vec<(u32, IpAddr)> = kernel
+        .addresses
+        .iter()
+        .filter(|address| own_ips.contains(&address.ip))
+        .map(|address| (address.link, address.ip))
+        .collect();
 
     // With unnumbered BGP, the node's address is not on the links of its default routes.
     let mut used: BTreeSet<(Family, u32)> = own.iter().map(|(link, ip)| (Family::of(*ip), *link)).collect();
     used.extend(kernel.default_routes.iter().map(|route| (route.family, route.link)));
     used.extend(&kernel.fallback_links);
 
-    let ranges = kernel.group_ranges.iter();
-    let unused = ranges.filter(|range| !used.contains(&(range.range.family(), range.link)));
+    let unused = kernel
+        .group_ranges
+        .iter()
+        .filter(|range| !used.contains(&(range.range.family(), range.link)));
     let mut links: BTreeSet<u32> = unused.map(|range| range.link).collect();
 
     // A second card in a network of the node answers ARP for the node's address too, and then receives its packets.
@@ -69,9 +75,12 @@ pub(super) fn find_closed_links(kernel: &KernelSnapshot) -> Vec<ClosedLink> {
     let mut closed = Vec::new();
     for family in [Family::V4, Family::V6] {
         for &link in links.iter().filter(|link| !used.contains(&(family, **link))) {
-            let ranges = kernel.group_ranges.iter();
-            let ranges = ranges.filter(|range| range.link == link && range.range.family() == family);
-            let subnets = ranges.map(|range| range.subnet).collect();
+            let subnets = kernel
+                .group_ranges
+                .iter()
+                .filter(|range| range.link == link && range.range.family() == family)
+                .map(|range| range.subnet)
+                .collect();
             let bridge = kernel.link(link).filter(|link| link.kind == "bridge");
             closed.push(ClosedLink {
                 link,

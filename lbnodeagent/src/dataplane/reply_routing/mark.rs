@@ -75,8 +75,9 @@ impl MarkMask {
     /// Puts the bits of a value into those of the mask.
     fn spread(self, value: u8) -> u32 {
         let bits = (0..u32::BITS).map(|position| 1 << position);
-        let bits = bits.filter(|bit| self.0 & bit != 0).zip(0..u8::BITS);
-        bits.filter_map(|(bit, position)| (value >> position & 1 == 1).then_some(bit))
+        bits.filter(|bit| self.0 & bit != 0)
+            .zip(0..u8::BITS)
+            .filter_map(|(bit, position)| (value >> position & 1 == 1).then_some(bit))
             .sum()
     }
 }

@@ -61,8 +61,11 @@ pub(super) fn replace_table(
     }
 
     table.add_table(&mut batch);
-    let closed = routing.closed_links.iter().filter(|closed| closed.family == family);
-    let closed: Vec<&ClosedLink> = closed.collect();
+    let closed: Vec<&ClosedLink> = routing
+        .closed_links
+        .iter()
+        .filter(|closed| closed.family == family)
+        .collect();
 
     let mut writer = MarkChainWriter { table, batch, mask };
     writer.add_clearing_chains(routes);

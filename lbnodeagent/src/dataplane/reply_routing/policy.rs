@@ -55,8 +55,9 @@ impl<'a> PolicyUpdate<'a> {
         let present = read_entries(&socket, family)?;
         let routes = assign_tables(routes, &present.routes, settings);
 
-        let tables = routes.iter();
-        let tables = tables.flat_map(|(number, route)| table_routes(route, table_id(settings, *number)));
+        let tables = routes
+            .iter()
+            .flat_map(|(number, route)| table_routes(route, table_id(settings, *number)));
         let desired = Entries {
             routes: tables.collect(),
             rules: build_rules(family, &routes, settings),
@@ -118,13 +119,17 @@ impl<'a> PolicyUpdate<'a> {
     }
 
     fn missing_rules(&self) -> impl Iterator<Item = &RuleMessage> {
-        let desired = self.desired.rules.iter();
-        desired.filter(|rule| !self.present.rules.iter().any(|present| is_same_rule(rule, present)))
+        self.desired
+            .rules
+            .iter()
+            .filter(|rule| !self.present.rules.iter().any(|present| is_same_rule(rule, present)))
     }
 
     fn outdated_rules(&self) -> impl Iterator<Item = &RuleMessage> {
-        let present = self.present.rules.iter();
-        present.filter(|rule| !self.desired.rules.iter().any(|desired| is_same_rule(desired, rule)))
+        self.present
+            .rules
+            .iter()
+            .filter(|rule| !self.desired.rules.iter().any(|desired| is_same_rule(desired, rule)))
     }
 
     fn add_rule(&self, rule: &RuleMessage) -> io::Result<()> {
@@ -158,8 +163,11 @@ impl<'a> PolicyUpdate<'a> {
 /// The number of routes and rules that the kernel has of a family, and of their interfaces with `src_valid_mark`.
 pub(crate) fn count_entries(family: Family) -> io::Result<usize> {
     let entries = read_entries(&BatchSocket::open()?, family)?;
-    let interfaces = entries.rules.iter().filter_map(source_mark_interface);
-    let marked = interfaces.filter(|interface| read_source_marks(interface) == Some(true));
+    let marked = entries
+        .rules
+        .iter()
+        .filter_map(source_mark_interface)
+        .filter(|interface| read_source_marks(interface) == Some(true));
     Ok(entries.routes.len() + entries.rules.len() + marked.count())
 }
 
@@ -349,8 +357,10 @@ fn returning_request_rules(number: u8, route: &ReplyRoute, settings: RoutingSett
     to_pod.attributes.push(SuppressPrefixLen(0));
 
     let table = table_id(settings, number);
-    let to_vlans = route.vlan_subnets.iter();
-    let to_vlans = to_vlans.map(|subnet| with_destination(lookup(first, table), *subnet));
+    let to_vlans = route
+        .vlan_subnets
+        .iter()
+        .map(|subnet| with_destination(lookup(first, table), *subnet));
     let to_others = (!route.is_default_link).then(|| lookup(first + 2, table));
     to_vlans.chain([to_pod]).chain(to_others).collect()
 }

@@ -85,8 +85,9 @@ fn marks_use_only_the_bits_of_the_mask() {
 #[test]
 fn default_marks_differ_from_those_of_other_programs() {
     let mask = MarkMask::DEFAULT;
-    let tables = (0..).take(MAX_TABLES);
-    let kinds = tables.flat_map(|table| [PacketKind::Crossing(table), PacketKind::ReturningAnswer(table)]);
+    let kinds = (0..)
+        .take(MAX_TABLES)
+        .flat_map(|table| [PacketKind::Crossing(table), PacketKind::ReturningAnswer(table)]);
     let own: BTreeSet<u32> = kinds
         .chain([PacketKind::ReturningRequest])
         .map(|kind| mask.mark(kind))

@@ -73,8 +73,10 @@ impl SuspectProber {
     }
 
     pub fn next_deadline(&self) -> Option<Uptime> {
-        let probes = self.probes.values();
-        probes.filter_map(|(timer, _)| timer.next_deadline()).min()
+        self.probes
+            .values()
+            .filter_map(|(timer, _)| timer.next_deadline())
+            .min()
     }
 }
 

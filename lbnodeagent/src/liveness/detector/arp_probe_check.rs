@@ -63,10 +63,10 @@ impl ArpProbeCheck {
             }
         }
 
-        let results = healthy
+        let due = healthy
             .iter()
-            .map(|(link, _)| (*link, self.links.get(link).copied().unwrap_or_default()));
-        let due = results.filter(|(_, result)| result.due_at <= now);
+            .map(|(link, _)| (*link, self.links.get(link).copied().unwrap_or_default()))
+            .filter(|(_, result)| result.due_at <= now);
         let (link, result) = due.min_by_key(|(_, result)| result.due_at)?;
 
         let mut peers = healthy.iter().filter(|(other, _)| *other == link);

@@ -76,8 +76,8 @@ impl FailureDetector {
 
     /// The penalty for an answer to a peer at this address.
     pub fn own_penalty(&self, peer: IpAddr) -> u8 {
-        let mut penalties = self.own_penalties.iter();
-        penalties
+        self.own_penalties
+            .iter()
             .find(|(net, _)| net.contains(&peer))
             .map_or(0, |(_, penalty)| *penalty)
     }
@@ -96,8 +96,9 @@ impl FailureDetector {
         self.adapt_interval_to_lag();
         self.timing.slow_interval = SLOW_PROBE_INTERVAL.max(2 * answer_spacing * count_per_family(ProbeMode::Slow));
 
-        let previous = std::mem::take(&mut self.monitors).into_iter().enumerate();
-        let mut previous: BTreeMap<ProbeTarget, (usize, TargetMonitor)> = previous
+        let mut previous: BTreeMap<ProbeTarget, (usize, TargetMonitor)> = std::mem::take(&mut self.monitors)
+            .into_iter()
+            .enumerate()
             .map(|(index, (target, monitor))| (target, (index, monitor)))
             .collect();
         let added = assignment.keys().filter(|target| !previous.contains_key(target));
@@ -118,9 +119,10 @@ impl FailureDetector {
             self.monitors.push((target.clone(), monitor));
         }
 
-        let pending = std::mem::take(&mut self.pending_answers).into_iter();
-        let pending = pending.filter_map(|(sequence, (index, at))| Some((sequence, (*new_indexes.get(&index)?, at))));
-        self.pending_answers = pending.collect();
+        self.pending_answers = std::mem::take(&mut self.pending_answers)
+            .into_iter()
+            .filter_map(|(sequence, (index, at))| Some((sequence, (*new_indexes.get(&index)?, at))))
+            .collect();
 
         self.indexes_by_node.clear();
         for (index, (target, _)) in self.monitors.iter().enumerate() {
@@ -128,16 +130,21 @@ impl FailureDetector {
             indexes.or_default().push(index);
         }
 
-        let entries = self.monitors.iter().enumerate();
-        let active = entries.filter(|(_, (_, monitor))| monitor.is_active(now));
+        let active = self
+            .monitors
+            .iter()
+            .enumerate()
+            .filter(|(_, (_, monitor))| monitor.is_active(now));
         self.active = active.map(|(index, _)| index).collect();
         self.update_alert_timeout();
     }
 
     /// Extends the timeout after alerts if the continuous targets answer irregularly.
     fn update_alert_timeout(&mut self) {
-        let active = self.active.iter().filter_map(|index| self.monitors.get(*index));
-        let answering = active
+        let answering = self
+            .active
+            .iter()
+            .filter_map(|index| self.monitors.get(*index))
             .filter(|(_, monitor)| monitor.config.mode == ProbeMode::Continuous && monitor.state == PeerState::Agent);
         let timeouts = answering.map(|(_, monitor)| monitor.timeout(self.timing));
         let minimum = min_timeout(self.timing.interval);
@@ -251,8 +258,10 @@ impl FailureDetector {
     pub fn handle_peer_traffic(&mut self, now: Uptime, link: u32, family: Family, mac: Mac) {
         self.discount_lag(now);
         let sender = self.find_probed(now, link, mac, |probed_ip| Family::of(probed_ip) == family);
-        let monitors = self.monitors_of(sender.as_ref());
-        let probed_at = monitors.filter_map(|(_, monitor)| monitor.kernel_probed_at).max();
+        let probed_at = self
+            .monitors_of(sender.as_ref())
+            .filter_map(|(_, monitor)| monitor.kernel_probed_at)
+            .max();
 
         for (_, monitor) in self.monitors_of(sender.as_ref()) {
             if monitor.may_be_delayed(now, probed_at) {
@@ -265,21 +274,26 @@ impl FailureDetector {
 
     /// The target at this Ethernet address whose kernel was probed a moment ago.
     fn find_probed(&self, now: Uptime, link: u32, mac: Mac, matches: impl Fn(IpAddr) -> bool) -> Option<ProbeTarget> {
-        let mut active = self.active.iter().filter_map(|index| self.monitors.get(*index));
-        let (target, _) = active.find(|(target, monitor)| {
-            let probe = monitor.config.neighbor_probe;
-            target.link == link
-                && probe.is_some_and(|probe| probe.mac == mac && matches(probe.ip))
-                && monitor.kernel_probed_at.is_some_and(|at| now < at + MAX_ANSWER_AGE)
-        })?;
+        let (target, _) =
+            self.active
+                .iter()
+                .filter_map(|index| self.monitors.get(*index))
+                .find(|(target, monitor)| {
+                    let probe = monitor.config.neighbor_probe;
+                    target.link == link
+                        && probe.is_some_and(|probe| probe.mac == mac && matches(probe.ip))
+                        && monitor.kernel_probed_at.is_some_and(|at| now < at + MAX_ANSWER_AGE)
+                })?;
         Some(target.clone())
     }
 
     /// The monitors of a target's node.
     fn monitors_of(&mut self, target: Option<&ProbeTarget>) -> impl Iterator<Item = &mut (ProbeTarget, TargetMonitor)> {
         let first = target.map(|target| self.monitors.partition_point(|(other, _)| other.node < target.node));
-        let monitors = self.monitors.iter_mut().skip(first.unwrap_or(usize::MAX));
-        monitors.take_while(move |(other, _)| target.is_some_and(|target| target.node == other.node))
+        self.monitors
+            .iter_mut()
+            .skip(first.unwrap_or(usize::MAX))
+            .take_while(move |(other, _)| target.is_some_and(|target| target.node == other.node))
     }
 
     /// An answer moves the next deadline back. It never moves forward: lag would then be discounted again for each
@@ -322,12 +336,15 @@ impl FailureDetector {
 
         self.timing.loss_margin = self.kernel_probes.loss_margin(now);
 
-        let due = self.heartbeats.poll(now).into_iter();
-        let answers = due.map(|probe| OutgoingMessage::Answer {
-            to: probe.source,
-            session: probe.session,
-            sequence: probe.sequence,
-        });
+        let answers = self
+            .heartbeats
+            .poll(now)
+            .into_iter()
+            .map(|probe| OutgoingMessage::Answer {
+                to: probe.source,
+                session: probe.session,
+                sequence: probe.sequence,
+            });
         let mut messages: Vec<OutgoingMessage> = answers.collect();
 
         for (node, silence) in self.poll_monitors(now, is_due, &mut messages) {
@@ -482,8 +499,10 @@ impl FailureDetector {
         };
         let monitors = indexes.iter().filter_map(|index| self.monitors.get(*index));
         let is_partly_silent = monitors.clone().any(|(_, monitor)| monitor.state == PeerState::Silent);
-        let unresponsive = monitors.filter(|(_, monitor)| monitor.is_unresponsive());
-        let unresponsive: Vec<IpAddr> = unresponsive.map(|(target, _)| target.address).collect();
+        let unresponsive: Vec<IpAddr> = monitors
+            .filter(|(_, monitor)| monitor.is_unresponsive())
+            .map(|(target, _)| target.address)
+            .collect();
 
         for index in indexes {
             let Some((target, monitor)) = self.monitors.get_mut(*index) else {
@@ -511,9 +530,12 @@ impl FailureDetector {
     /// When to call [`FailureDetector::poll`] next if no packet arrives. `None` while there is nothing to probe or
     /// answer.
     pub fn next_deadline(&self) -> Option<Uptime> {
-        let active = self.active.iter().filter_map(|index| self.monitors.get(*index));
-        let active = active.map(|(_, monitor)| monitor.next_deadline(self.timing));
-        active.chain(self.heartbeats.next_deadline()).min()
+        self.active
+            .iter()
+            .filter_map(|index| self.monitors.get(*index))
+            .map(|(_, monitor)| monitor.next_deadline(self.timing))
+            .chain(self.heartbeats.next_deadline())
+            .min()
     }
 
     /// Grows with every change of a state, so that callers need not compare the states.
@@ -523,9 +545,10 @@ impl FailureDetector {
 
     /// Without an alert, the states of targets with [`ProbeMode::OnAlert`] may be old.
     pub fn peer_states(&self) -> PeerStates {
-        let monitors = self.monitors.iter();
-        let states = monitors.map(|(target, monitor)| (target.clone(), monitor.current_state()));
-        states.collect()
+        self.monitors
+            .iter()
+            .map(|(target, monitor)| (target.clone(), monitor.current_state()))
+            .collect()
     }
 
     /// The penalties that targets have sent with their last answers. Those of 0 are left out.
@@ -541,15 +564,16 @@ impl FailureDetector {
 
     /// Last answers of silent nodes.
     pub fn last_seen(&self) -> impl Iterator<Item = (ProbeTarget, Uptime)> {
-        let monitors = self.monitors.iter();
-        let silent = monitors.filter(|(_, monitor)| monitor.state == PeerState::Silent);
+        let silent = self
+            .monitors
+            .iter()
+            .filter(|(_, monitor)| monitor.state == PeerState::Silent);
         silent.map(|(target, monitor)| (target.clone(), monitor.silent_since))
     }
 
     /// The start of each monitor, and its timeout.
     pub(crate) fn timings(&self) -> impl Iterator<Item = (ProbeTarget, Uptime, Duration)> {
-        let monitors = self.monitors.iter();
-        monitors.map(|(target, monitor)| {
+        self.monitors.iter().map(|(target, monitor)| {
             let timeout = match monitor.config.mode {
                 ProbeMode::Continuous => monitor.timeout(self.timing),
                 ProbeMode::Slow | ProbeMode::OnAlert => self.timing.alert_timeout,

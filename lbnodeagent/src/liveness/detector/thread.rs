@@ -283,8 +283,9 @@ impl DetectorThread {
             let deadline = self.detector.next_deadline();
             let timeout = deadline.map(|at| at.saturating_duration_since(self.now()));
             let udp_fds = self.sockets.iter().map(|(_, socket)| socket.as_fd());
-            let fds = std::iter::once(wake_rx.as_fd()).chain(udp_fds);
-            let fds = fds.chain(self.kernel_prober.listeners.values().map(AsFd::as_fd));
+            let fds = std::iter::once(wake_rx.as_fd())
+                .chain(udp_fds)
+                .chain(self.kernel_prober.listeners.values().map(AsFd::as_fd));
             let mut is_readable = wait_readable(fds, timeout).into_iter();
             if is_readable.next() == Some(true) {
                 let _ = wake_rx.read(&mut [0; 64]);

@@ -46,8 +46,10 @@ impl HostMonitor {
             self.next_hops = Some(reading.next_hops.clone());
         }
 
-        let pods = reading.pod_routes.iter();
-        let routed = pods.filter(|(pod, is_routed)| **is_routed || self.routed_pods.contains(pod));
+        let routed = reading
+            .pod_routes
+            .iter()
+            .filter(|(pod, is_routed)| **is_routed || self.routed_pods.contains(pod));
         let has_lost_route = routed.clone().any(|(_, is_routed)| !is_routed);
         self.routed_pods = routed.map(|(pod, _)| *pod).collect();
         let lost_readings = self.lost_route_readings.saturating_add(1);

@@ -32,9 +32,11 @@ fn run_rounds(bytes_per_round: u64, answers: impl Fn(u8, EchoCount) -> EchoCount
 
     let mut monitor = SubnetMonitor::default();
     for round in 0..20 {
-        let requests = monitor.plan_echoes(peers, true).into_iter().zip(1..);
         let readings = HealthReadings {
-            echoes: requests
+            echoes: monitor
+                .plan_echoes(peers, true)
+                .into_iter()
+                .zip(1..)
                 .map(|(request, host)| (request.ip, answers(host, request.count)))
                 .collect(),
             traffic: [(String::new(), bytes_per_round * u64::from(round))].into(),

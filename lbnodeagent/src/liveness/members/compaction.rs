@@ -83,10 +83,10 @@ impl Gossip {
 
 async fn live_states(list: &GossipMemberlist) -> BTreeMap<SmolStr, (SocketAddr, RawMeta)> {
     let members = list.online_members().await;
-    let states = members
+    members
         .iter()
-        .map(|node| (node.id().clone(), (*node.address(), node.meta().clone())));
-    states.collect()
+        .map(|node| (node.id().clone(), (*node.address(), node.meta().clone())))
+        .collect()
 }
 
 #[cfg(test)]

@@ -279,12 +279,16 @@ impl NodeMeta {
             try_append(&encode_extension(EXT_UNNUMBERED_MACS, &data));
         }
 
-        let numbered = self.subnets.iter().take(written);
-        let listed = numbered.chain(self.unnumbered_subnets.iter().take(unnumbered));
-        let health = listed.zip(1_u8..).filter_map(|(subnet, number)| {
-            let health = self.health.get(subnet)?;
-            Some([number, health.passed, health.demoted])
-        });
+        let health = self
+            .subnets
+            .iter()
+            .take(written)
+            .chain(self.unnumbered_subnets.iter().take(unnumbered))
+            .zip(1_u8..)
+            .filter_map(|(subnet, number)| {
+                let health = self.health.get(subnet)?;
+                Some([number, health.passed, health.demoted])
+            });
         for entries in health.collect::<Vec<_>>().chunks(4) {
             try_append(&encode_extension(EXT_HEALTH, entries.as_flattened()));
         }

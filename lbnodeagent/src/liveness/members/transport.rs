@@ -122,9 +122,13 @@ impl AddressBook {
 
 /// The gossip address of a member, then its addresses of the other family.
 fn member_addresses(member: &Member) -> Vec<SocketAddr> {
-    let other_family = member.meta.subnets.iter().map(ipnet::IpNet::addr);
-    let other_family = other_family.filter(|ip| ip.is_ipv4() != member.addr.is_ipv4());
-    let other_family = other_family.map(|ip| SocketAddr::new(ip, member.addr.port()));
+    let other_family = member
+        .meta
+        .subnets
+        .iter()
+        .map(ipnet::IpNet::addr)
+        .filter(|ip| ip.is_ipv4() != member.addr.is_ipv4())
+        .map(|ip| SocketAddr::new(ip, member.addr.port()));
     std::iter::once(member.addr).chain(other_family).collect()
 }
 

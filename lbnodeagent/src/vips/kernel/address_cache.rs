@@ -49,8 +49,10 @@ impl AddressCache {
 
     /// Replaces the cache with a dump of the kernel.
     pub(super) fn replace_all(&self, addresses: &[KernelAddress]) {
-        let managed = addresses.iter().filter(|address| address.is_managed);
-        let managed = managed.map(|address| ((address.ip, address.link), VipAddress::from_kernel(address)));
+        let managed = addresses
+            .iter()
+            .filter(|address| address.is_managed)
+            .map(|address| ((address.ip, address.link), VipAddress::from_kernel(address)));
         let api_addresses = addresses.iter().filter(|address| address.is_api_address);
 
         let mut state = self.lock();
@@ -61,8 +63,11 @@ impl AddressCache {
     /// The entries of an address on all links.
     pub(super) fn get(&self, ip: IpAddr) -> Vec<KernelAddress> {
         let state = self.lock();
-        let range = state.addresses.range((ip, u32::MIN)..=(ip, u32::MAX));
-        range.map(|(_, vip)| vip.to_kernel_address()).collect()
+        state
+            .addresses
+            .range((ip, u32::MIN)..=(ip, u32::MAX))
+            .map(|(_, vip)| vip.to_kernel_address())
+            .collect()
     }
 
     pub(super) fn ignored_notifications(&self) -> u64 {

@@ -143,8 +143,11 @@ impl KernelClient {
     /// Handles `EEXIST`: updates the address if it is a managed one.
     fn reconcile_existing(&self, vip: &VipAddress, actual: &[KernelAddress]) -> Result<AddAddressOutcome, KernelError> {
         let is_same = |address: &&KernelAddress| (address.link, address.ip) == (vip.link, vip.ip);
-        let mut same = actual.iter().filter(is_same);
-        match same.find(|address| vip.ip.is_ipv6() || address.prefix_len == vip.prefix_len) {
+        match actual
+            .iter()
+            .filter(is_same)
+            .find(|address| vip.ip.is_ipv6() || address.prefix_len == vip.prefix_len)
+        {
             // Gone again in the meantime.
             None => self.request_add(vip, false).map(|()| AddAddressOutcome::New),
             Some(address) if !address.is_managed => Ok(AddAddressOutcome::Foreign),
@@ -176,8 +179,10 @@ impl KernelClient {
         }
 
         let actual = self.list_addresses().await?;
-        let primaries = actual.iter().filter(|address| !address.is_secondary);
-        let primaries = primaries.filter(|address| removed.contains(&(address.link, address.ip)));
+        let primaries = actual
+            .iter()
+            .filter(|address| !address.is_secondary)
+            .filter(|address| removed.contains(&(address.link, address.ip)));
         let secondaries = || actual.iter().filter(|address| address.is_secondary);
         let has_secondaries = |primary: &&KernelAddress| secondaries().any(|other| other.is_in_same_subnet(primary));
         let links: BTreeSet<u32> = primaries.filter(has_secondaries).map(|address| address.link).collect();
@@ -247,16 +252,19 @@ impl KernelClient {
         let to_request = |&(link, ip, prefix_len)| DelAddress(base_message(link, ip, prefix_len));
         let results = self.requests.send_batched(0, removals.iter().map(to_request));
 
-        let results = removals.iter().zip(cached).zip(results);
-        let results = results.map(|(((link, ip, prefix_len), cached), result)| {
-            let operation = format_args!("remove {ip}/{prefix_len} from link {link}");
-            let result = result.map_err(|reason| KernelError::refused(operation, reason));
-            let result = ignore_errnos(result, &NOT_FOUND_ERRNOS);
-            if result.is_err() && cached.is_some() {
-                self.cache.restore(*link, *ip, cached);
-            }
-            result
-        });
+        let results = removals
+            .iter()
+            .zip(cached)
+            .zip(results)
+            .map(|(((link, ip, prefix_len), cached), result)| {
+                let operation = format_args!("remove {ip}/{prefix_len} from link {link}");
+                let result = result.map_err(|reason| KernelError::refused(operation, reason));
+                let result = ignore_errnos(result, &NOT_FOUND_ERRNOS);
+                if result.is_err() && cached.is_some() {
+                    self.cache.restore(*link, *ip, cached);
+                }
+                result
+            });
         results.collect()
     }
 }

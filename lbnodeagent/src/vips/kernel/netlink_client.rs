@@ -178,11 +178,13 @@ impl KernelClient {
 
     fn find_misrouted_subnets(&self, snapshot: &KernelSnapshot) -> BTreeSet<(u32, IpNet)> {
         let is_dead = |hop: &DefaultRoute| snapshot.link(hop.link).is_some_and(|link| !link.is_usable());
-        let shared = snapshot.subnets_shared_with_dead_links().into_iter();
-        let misrouted = shared.filter(|(.., neighbor)| {
-            let route = self.requests.query_route(*neighbor, RouteFlags::empty());
-            route.is_some_and(|route| parse::routes(&route).iter().any(is_dead))
-        });
+        let misrouted = snapshot
+            .subnets_shared_with_dead_links()
+            .into_iter()
+            .filter(|(.., neighbor)| {
+                let route = self.requests.query_route(*neighbor, RouteFlags::empty());
+                route.is_some_and(|route| parse::routes(&route).iter().any(is_dead))
+            });
         misrouted.map(|(link, subnet, _)| (link, subnet)).collect()
     }
 

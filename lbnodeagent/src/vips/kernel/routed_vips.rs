@@ -54,13 +54,14 @@ impl KernelClient {
         let prefixes: BTreeSet<Ipv4Net> = prefixes.collect();
 
         let wide = prefixes.iter().filter(|prefix| prefix.prefix_len() < 31);
-        let ips = wide.flat_map(|prefix| [prefix.network(), prefix.broadcast()]);
-        let requests = ips.map(|ip| {
-            let route = RouteMessageBuilder::<std::net::Ipv4Addr>::new().destination_prefix(ip, 32);
-            let route = route.output_interface(dummy).table_id(RT_TABLE_LOCAL);
-            let route = route.kind(RouteType::Broadcast).protocol(RouteProtocol::Kernel);
-            DelRoute(route.scope(RouteScope::Link).build())
-        });
+        let requests = wide
+            .flat_map(|prefix| [prefix.network(), prefix.broadcast()])
+            .map(|ip| {
+                let route = RouteMessageBuilder::<std::net::Ipv4Addr>::new().destination_prefix(ip, 32);
+                let route = route.output_interface(dummy).table_id(RT_TABLE_LOCAL);
+                let route = route.kind(RouteType::Broadcast).protocol(RouteProtocol::Kernel);
+                DelRoute(route.scope(RouteScope::Link).build())
+            });
         // Most of them are gone already.
         drop(self.requests.send_batched(0, requests));
         !prefixes.is_empty()

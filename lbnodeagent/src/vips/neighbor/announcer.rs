@@ -205,8 +205,9 @@ impl NeighborAnnouncer {
         }
 
         let interfaces = getifaddrs().map_err(|errno| send_error(link, errno))?;
-        let mut addresses = interfaces.filter_map(|interface| interface.address?.as_link_addr().copied());
-        let found = addresses.find(|address| u32::try_from(address.ifindex()) == Ok(link));
+        let found = interfaces
+            .filter_map(|interface| interface.address?.as_link_addr().copied())
+            .find(|address| u32::try_from(address.ifindex()) == Ok(link));
         let found = found.ok_or(AnnounceError::NoLink(link))?;
         self.lock_addresses().insert(link, found);
         Ok(found)

@@ -219,8 +219,9 @@ fn sender_filter(mac: Mac) -> [SockFilter; 6] {
     reason = "its successor is unsafe, and borrowed descriptors outlive their registration"
 )]
 pub(crate) async fn wait_for_any<'a>(sockets: impl Iterator<Item = BorrowedFd<'a>>) -> io::Result<()> {
-    let sockets = sockets.map(|socket| AsyncFd::with_interest(socket, Interest::READABLE));
-    let sockets = sockets.collect::<io::Result<Vec<_>>>()?;
+    let sockets = sockets
+        .map(|socket| AsyncFd::with_interest(socket, Interest::READABLE))
+        .collect::<io::Result<Vec<_>>>()?;
     let waits = sockets.iter().map(|socket| Box::pin(socket.readable()));
     futures::future::select_all(waits).await.0.map(drop)
 }

@@ -47,8 +47,11 @@ impl Simulation {
         sim_node.answers_probes = false;
 
         // The agent announces a VIP that its predecessor took, but didn't live to report.
-        let mut announcers = self.announcers.iter();
-        if announcers.any(|(vip, name)| sim_node.holds(*vip) && *name != sim_node.name) {
+        if self
+            .announcers
+            .iter()
+            .any(|(vip, name)| sim_node.holds(*vip) && *name != sim_node.name)
+        {
             self.rules.moved_at = self.now;
         }
 
@@ -188,12 +191,13 @@ impl Simulation {
 
     fn peer_view(&self, node: usize, started: Uptime) -> PeerView {
         let sim_node = &self.nodes[node];
-        let last_seen = sim_node.detector.last_seen();
         PeerView {
             live_members: self.live_members(node),
             peer_states: sim_node.detector.peer_states(),
             peer_penalties: sim_node.detector.peer_penalties(),
-            last_seen: last_seen
+            last_seen: sim_node
+                .detector
+                .last_seen()
                 .map(|(target, at)| (target, Uptime::ZERO + at.saturating_duration_since(started)))
                 .collect(),
             ..PeerView::default()
@@ -338,8 +342,9 @@ impl Simulation {
             Effect::ResetPeerState(target) => self.nodes[node].detector.reset_target(self.now, &target),
             Effect::SetOwnPenalties(penalties) => self.nodes[node].detector.set_own_penalties(penalties),
             Effect::ProbeConflicts(addresses, probe) => {
-                let holders = self.probe_conflicts(node, &probe).into_iter();
-                let holders = holders
+                let holders = self
+                    .probe_conflicts(node, &probe)
+                    .into_iter()
                     .map(|(ip, holder)| (ip, self.to_answering_host(holder)))
                     .collect();
                 self.end_probe(node, AgentInput::ConflictProbeDone(addresses, Ok(holders)));
@@ -370,8 +375,10 @@ impl Simulation {
     }
 
     fn count_stale_entries(&mut self, node: usize) {
-        let entries = self.neighbor_cache.iter();
-        let stale = entries.filter(|(vip, at)| **at == node && !self.nodes[node].holds(**vip));
+        let stale = self
+            .neighbor_cache
+            .iter()
+            .filter(|(vip, at)| **at == node && !self.nodes[node].holds(**vip));
         self.stale_entries_at_exit += stale.count();
     }
 
@@ -382,8 +389,10 @@ impl Simulation {
                     .announcing
                     .iter()
                     .filter(|entry| entry.interface.starts_with("eth"));
-                let addresses = local.flat_map(|entry| &entry.addresses);
-                let reported = addresses.map(|entry| entry.ip.parse().unwrap()).collect();
+                let reported = local
+                    .flat_map(|entry| &entry.addresses)
+                    .map(|entry| entry.ip.parse().unwrap())
+                    .collect();
                 self.trace(|| format!("node{node} reports {reported:?}"));
                 self.nodes[node].process.as_mut().unwrap().reported = reported;
                 self.problems
@@ -505,8 +514,9 @@ impl HostOperations for SimHost<'_> {
 
     fn cached_addresses(&mut self, vips: &BTreeSet<IpAddr>) -> Vec<KernelAddress> {
         self.enter_phase(0);
-        let addresses = self.sim.nodes[self.node].vips.values();
-        addresses
+        self.sim.nodes[self.node]
+            .vips
+            .values()
             .filter(|address| vips.contains(&address.ip))
             .copied()
             .collect()

@@ -134,8 +134,12 @@ impl Simulation {
 
     /// The first listing of each kind, as a starting agent receives it.
     pub(crate) fn initial_watch_events(&self, node: usize) -> Vec<WatchEvent> {
-        let nodes = self.nodes.iter().map(SimNode::to_json);
-        let nodes: Vec<_> = nodes.chain(self.nodes_without_agents()).collect();
+        let nodes: Vec<_> = self
+            .nodes
+            .iter()
+            .map(SimNode::to_json)
+            .chain(self.nodes_without_agents())
+            .collect();
         let (mut groups, mut services) = (vec![self.group_for(node)], vec![self.service_for(node)]);
         let mut slices = vec![self.endpoint_slice("web")];
         if self.topology().has_routed_pool {

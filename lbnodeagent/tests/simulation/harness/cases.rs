@@ -200,8 +200,12 @@ pub(crate) fn case_filter() -> Option<Regex> {
 
 /// The upper half of the name's FNV-1a hash.
 fn fixed_seed(case: &impl Display) -> u64 {
-    let bytes = case.to_string().into_bytes().into_iter().map(u64::from);
-    bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-        (hash ^ byte).wrapping_mul(0x0100_0000_01b3)
-    }) >> 32
+    case.to_string()
+        .into_bytes()
+        .into_iter()
+        .map(u64::from)
+        .fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+            (hash ^ byte).wrapping_mul(0x0100_0000_01b3)
+        })
+        >> 32
 }

@@ -94,8 +94,11 @@ impl Simulation {
                 notice.reason == Reason::AddressConflict && !self.names_long_absent_agent(node, &notice.message)
             }
             Effect::StartJob(Job::WriteLbNode(_, status)) => {
-                let mut duplicates = status.duplicates.iter();
-                !status.conflicts.is_empty() || duplicates.any(|host| !self.names_long_absent_agent(node, &host.mac))
+                !status.conflicts.is_empty()
+                    || status
+                        .duplicates
+                        .iter()
+                        .any(|host| !self.names_long_absent_agent(node, &host.mac))
             }
             _ => false,
         };

@@ -198,8 +198,7 @@ impl Simulation {
                     has_taken_over,
                     ..
                 } => {
-                    let mut nodes = self.nodes.iter();
-                    let at = nodes.position(|other| other.has_address(ip));
+                    let at = self.nodes.iter().position(|other| other.has_address(ip));
                     let source = address(link_of(ip), Family::of(ip), u16::try_from(node + 1).unwrap()).addr();
                     let sim_node = &self.nodes[node];
                     let probe = IncomingProbe {

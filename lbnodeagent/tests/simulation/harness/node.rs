@@ -145,8 +145,10 @@ impl SimNode {
     }
 
     pub(crate) fn node_addresses(&self) -> impl Iterator<Item = IpNet> {
-        let addresses = self.addresses.iter().copied();
-        addresses.filter(|net| !self.lost_families.contains(&Family::of(net.addr())))
+        self.addresses
+            .iter()
+            .copied()
+            .filter(|net| !self.lost_families.contains(&Family::of(net.addr())))
     }
 
     pub(crate) fn has_address(&self, ip: IpAddr) -> bool {

@@ -90,8 +90,10 @@ impl Simulation {
     }
 
     pub(crate) fn is_late_reclaim(&self, node: usize) -> bool {
-        let mut claims = self.rules.outside_claims.iter();
-        claims.any(|(by, at)| *by == node && LATE_RECLAIM.contains(&self.now.saturating_duration_since(*at)))
+        self.rules
+            .outside_claims
+            .iter()
+            .any(|(by, at)| *by == node && LATE_RECLAIM.contains(&self.now.saturating_duration_since(*at)))
     }
 
     pub(crate) fn has_vip_moved(&self) -> bool {
@@ -222,8 +224,11 @@ impl Simulation {
             node.generation == 1 && (vip.is_ipv4() || !node.regained_at.contains_key(&Family::V6))
         };
         let probes = |by: usize, at: usize| {
-            let mut targets = self.nodes[by].detector.peer_states().into_keys();
-            targets.any(|it| it.node == self.nodes[at].name && Family::of(it.address) == Family::of(vip))
+            self.nodes[by]
+                .detector
+                .peer_states()
+                .into_keys()
+                .any(|it| it.node == self.nodes[at].name && Family::of(it.address) == Family::of(vip))
         };
         let know_each_other = |&(_, first, second): &_| {
             self.can_gossip(first, second)

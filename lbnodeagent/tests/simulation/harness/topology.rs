@@ -218,8 +218,9 @@ impl Simulation {
     }
 
     fn random_cuts(&mut self, mut cuts: Vec<Cut>) -> Vec<Cut> {
-        let nodes = (0..self.topology().links).flat_map(|link| (0..self.options.nodes).map(move |node| (link, node)));
-        let nodes: Vec<(usize, usize)> = nodes.collect();
+        let nodes: Vec<(usize, usize)> = (0..self.topology().links)
+            .flat_map(|link| (0..self.options.nodes).map(move |node| (link, node)))
+            .collect();
         let far_side: BTreeSet<_> = nodes.into_iter().filter(|_| self.rng.with_percent_chance(35)).collect();
         let split_link = self.rng.index_below(3);
 

@@ -832,11 +832,11 @@ fn non_successor_delays_alert_check() {
         let probe_times = fixture.sent.iter();
         let is_owner_probe =
             |message: &OutgoingMessage| matches!(message, OutgoingMessage::Probe { node, .. } if node == "owner");
-        let mut probe_times = probe_times
-            .filter(|(_, message)| is_owner_probe(message))
-            .map(|(at, _)| *at);
         assert_eq!(
-            probe_times.next(),
+            probe_times
+                .filter(|(_, message)| is_owner_probe(message))
+                .map(|(at, _)| *at)
+                .next(),
             Some(check_start),
             "{alert_delay:?} {successor_after:?}"
         );
