@@ -42,6 +42,7 @@ use crds::store::StoreChange;
 use crds::{ServiceGroup, ServiceKey, SlimService};
 use daemon::ApiError;
 pub use daemon::Now;
+use decisions::Uptime;
 use decisions::allocation::ingress_ownership::startup_priority;
 use decisions::allocation::ledger::Ledger;
 use decisions::allocation::node_reports::NodeReport;
@@ -149,13 +150,16 @@ impl Controller {
     }
 
     /// The uptime at which the next step is due if no input arrives.
-    pub fn next_deadline(&self) -> Option<Duration> {
+    pub fn next_deadline(&self) -> Option<Uptime> {
         self.ctx.timers.next_deadline()
     }
 
     pub fn state(&self, now: Now) -> AllocatorState {
-        let waiting = self.assigner.waiting_services().iter();
-        let waiting = waiting.filter_map(|key| self.services.get(key));
+        let waiting = self
+            .assigner
+            .waiting_services()
+            .iter()
+            .filter_map(|key| self.services.get(key));
         let history = &self.history.entries;
         let now = now.wall_clock;
         state_report::leader_state(&self.ctx, &self.groups, &self.group_status, waiting, history, now)

@@ -12,6 +12,7 @@ use crds::event::{Kind, Notice, Reason};
 use crds::record::{self, Granted};
 use crds::service::{annotation, ingress};
 use crds::{ServiceKey, annotations};
+use decisions::Uptime;
 use decisions::allocation::decide::AddressGrant;
 use decisions::allocation::node_reports::AnnouncementReports;
 use decisions::allocation::request::ParsedService;
@@ -38,8 +39,8 @@ pub(super) struct ServiceEventEmitter {
     /// New addresses that are being written, and the events that follow the write.
     pending_grants: HashMap<ServiceKey, (Vec<IpAddr>, Vec<Notice>)>,
     /// Time of the last event about a reverted `ipMode`.
-    reverted_at: HashMap<ServiceKey, Duration>,
-    unannounced_since: HashMap<ServiceKey, Duration>,
+    reverted_at: HashMap<ServiceKey, Uptime>,
+    unannounced_since: HashMap<ServiceKey, Uptime>,
 }
 
 impl ServiceEventEmitter {
@@ -199,12 +200,15 @@ impl ServiceEventEmitter {
     /// The emitted events whose cause persists.
     fn ongoing_events(&self, service: &KeyedService) -> impl Iterator<Item = &Notice> {
         let is_waiting = condition_false_since(service, record::ALLOCATED).is_some();
-        let emitted = self.emitted.get(&service.key).into_iter().flatten();
-        emitted.filter(move |notice| match notice.reason {
-            Reason::AllocationFailed | Reason::StatusOverwritten => is_waiting,
-            Reason::NotAnnounced | Reason::NotWritten | Reason::PodsOutOfReach => true,
-            _ => false,
-        })
+        self.emitted
+            .get(&service.key)
+            .into_iter()
+            .flatten()
+            .filter(move |notice| match notice.reason {
+                Reason::AllocationFailed | Reason::StatusOverwritten => is_waiting,
+                Reason::NotAnnounced | Reason::NotWritten | Reason::PodsOutOfReach => true,
+                _ => false,
+            })
     }
 
     /// Sets the timer that repeats ongoing events, or cancels it if there are none.

@@ -12,6 +12,7 @@ use crds::problem::NodeProblem;
 use ipnet::IpNet;
 use k8s_openapi::jiff::Timestamp;
 
+use crate::Uptime;
 use crate::lists::parse_valid;
 
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(RENEW_SECONDS * 3 / 2);
@@ -33,8 +34,10 @@ pub struct PresenceReport {
 
 impl PresenceReport {
     pub fn from_status(status: &LBNodeStatus) -> Self {
-        let interfaces = status.interfaces.iter();
-        let subnets = interfaces.flat_map(|interface| interface.subnets.iter().chain(&interface.unnumbered_subnets));
+        let subnets = status
+            .interfaces
+            .iter()
+            .flat_map(|interface| interface.subnets.iter().chain(&interface.unnumbered_subnets));
         Self {
             renewed: status.renewed.as_ref().map(|time| time.0),
             members: status.members,
@@ -55,11 +58,11 @@ impl PresenceReport {
 struct TrackedAgent {
     report: PresenceReport,
     is_down: bool,
-    renewal_deadline: Duration,
+    renewal_deadline: Uptime,
     /// When it last reported fewer members than before.
-    loss_reported_at: Option<Duration>,
+    loss_reported_at: Option<Uptime>,
     /// The deadline for its report of a lost member, and the node that has reported the loss.
-    awaited_loss: Option<(Duration, String)>,
+    awaited_loss: Option<(Uptime, String)>,
 }
 
 /// The agents of all nodes with an LBNode. Times are uptimes.
@@ -70,7 +73,7 @@ pub struct AgentPresence {
 
 impl AgentPresence {
     /// Applies an LBNode. Returns whether that is more than a renewal.
-    pub fn apply_report(&mut self, now: Duration, node: &str, report: &PresenceReport) -> bool {
+    pub fn apply_report(&mut self, now: Uptime, node: &str, report: &PresenceReport) -> bool {
         let mut previous = self.agents.remove(node).unwrap_or_default();
         let members_before = previous.report.members;
         if report.members < members_before {
@@ -104,9 +107,11 @@ impl AgentPresence {
     }
 
     /// Finds the agents that have missed a deadline. Returns the next deadline.
-    pub fn expire(&mut self, now: Duration) -> Option<Duration> {
-        let members = self.running().map(|(node, report)| (node.to_owned(), report.members));
-        let members: BTreeMap<String, u32> = members.collect();
+    pub fn expire(&mut self, now: Uptime) -> Option<Uptime> {
+        let members: BTreeMap<String, u32> = self
+            .running()
+            .map(|(node, report)| (node.to_owned(), report.members))
+            .collect();
 
         let mut deadlines = Vec::new();
         for agent in self.agents.values_mut() {
@@ -151,8 +156,10 @@ impl AgentPresence {
 
     /// The nodes whose LBNode does not say yet that the agent is down, each with the time of its last report.
     pub fn nodes_to_mark(&self) -> impl Iterator<Item = (&str, Timestamp)> {
-        let agents = self.agents.iter();
-        let unmarked = agents.filter(|(_, agent)| agent.is_down && !agent.report.is_marked_down);
+        let unmarked = self
+            .agents
+            .iter()
+            .filter(|(_, agent)| agent.is_down && !agent.report.is_marked_down);
         unmarked.filter_map(|(node, agent)| Some((node.as_str(), agent.report.renewed?)))
     }
 
@@ -165,8 +172,7 @@ impl AgentPresence {
     /// The number of announcing agents whose gossip has fewer members than there are such agents.
     pub fn count_partitioned(&self) -> usize {
         let total = u32::try_from(self.announcing_nodes().count()).unwrap_or(u32::MAX);
-        let running = self.running();
-        running
+        self.running()
             .filter(|(_, report)| !report.is_withdrawn && report.members < total)
             .count()
     }

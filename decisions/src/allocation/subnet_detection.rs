@@ -14,6 +14,8 @@ use ipnet::{IpNet, Ipv6Net};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 
+use crate::Uptime;
+
 /// Time after which the report of a silent agent does not count.
 const REPORT_TTL: Duration = Duration::from_secs(RENEW_SECONDS * 5 / 2);
 /// A Service keeps addresses in at most this many old prefixes.
@@ -26,17 +28,17 @@ pub type NodeSubnets = BTreeMap<IpNet, bool>;
 #[derive(Debug, Default)]
 pub struct NodeSubnetReports {
     /// Each with the time of its report.
-    nodes: BTreeMap<String, (NodeSubnets, Duration)>,
+    nodes: BTreeMap<String, (NodeSubnets, Uptime)>,
     /// Time of the last report of any node.
-    last_report_at: Duration,
+    last_report_at: Uptime,
     /// End of the last time without any report. The API server may have been unreachable, so silence counts from here.
-    resumed_at: Duration,
+    resumed_at: Uptime,
 }
 
 impl NodeSubnetReports {
     /// Records the subnets of a node, and forgets silent nodes. Returns whether anything has changed.
-    pub fn record_report(&mut self, now: Duration, node: &str, subnets: NodeSubnets) -> bool {
-        if now.saturating_sub(self.last_report_at) > REPORT_TTL / 2 {
+    pub fn record_report(&mut self, now: Uptime, node: &str, subnets: NodeSubnets) -> bool {
+        if now.saturating_duration_since(self.last_report_at) > REPORT_TTL / 2 {
             self.resumed_at = now;
         }
         self.last_report_at = now;
@@ -54,8 +56,11 @@ impl NodeSubnetReports {
 
     /// The votes of the selected nodes.
     pub fn subnets_of_selected(&self, is_selected: impl Fn(&str) -> bool) -> Vec<&NodeSubnets> {
-        let selected = self.nodes.iter().filter(|(node, _)| is_selected(node));
-        selected.map(|(_, (subnets, _))| subnets).collect()
+        self.nodes
+            .iter()
+            .filter(|(node, _)| is_selected(node))
+            .map(|(_, (subnets, _))| subnets)
+            .collect()
     }
 }
 
@@ -89,10 +94,16 @@ pub fn detect_subnets(group: &Group, stored: &Detected, votes: &[&NodeSubnets], 
 
     // The API server stores whole seconds.
     let until = Timestamp::from_second(now.as_second() + i64::from(group.following.seconds)).ok();
-    let older = stored.old_prefixes.iter();
-    let older = older.filter_map(|old| Some((prefix::parse(&old.prefix)?, old.until.as_ref().map(|time| time.0))));
-    let old = previous.map(|net| (net, until)).into_iter().chain(older);
-    let old = old.filter(|(net, _)| Some(*net) != current).take(MOST_OLD);
+    let older = stored
+        .old_prefixes
+        .iter()
+        .filter_map(|old| Some((prefix::parse(&old.prefix)?, old.until.as_ref().map(|time| time.0))));
+    let old = previous
+        .map(|net| (net, until))
+        .into_iter()
+        .chain(older)
+        .filter(|(net, _)| Some(*net) != current)
+        .take(MOST_OLD);
 
     for (index, (net, until)) in old.enumerate() {
         // No node can announce an address of a prefix that none has.
@@ -116,8 +127,9 @@ fn elect_prefix(counts: &BTreeMap<IpNet, usize>, node_count: usize, previous: Op
         _ => None,
     });
     // While the provider is down, only the unique local prefix is left. Services wait for the next global one.
-    let candidates = candidates.filter(|net| prefix::is_global(*net) || !previous.is_some_and(prefix::is_global));
-    candidates.max_by_key(|net| (prefix::is_global(*net), Some(*net) == previous, Reverse(*net)))
+    candidates
+        .filter(|net| prefix::is_global(*net) || !previous.is_some_and(prefix::is_global))
+        .max_by_key(|net| (prefix::is_global(*net), Some(*net) == previous, Reverse(*net)))
 }
 
 /// Time until Services give up the next old prefix.

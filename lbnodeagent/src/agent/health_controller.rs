@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crds::Family;
+use decisions::Uptime;
 use decisions::placement::config::NodeConfig;
 use decisions::placement::health::{HealthCheck, SubnetHealth};
 use decisions::placement::plan;
@@ -33,8 +34,8 @@ pub(super) struct HealthController {
     /// The number of subnets in which other members pass the check of the firewall.
     open_firewalls: usize,
     rounds: u64,
-    next_round_at: Duration,
-    next_request_at: Duration,
+    next_round_at: Uptime,
+    next_request_at: Uptime,
 }
 
 impl HealthController {
@@ -81,11 +82,11 @@ impl HealthController {
     }
 
     /// `is_needed` asks for rounds even without VIPs.
-    pub(super) fn next_deadline(&self, is_needed: bool) -> Option<Duration> {
+    pub(super) fn next_deadline(&self, is_needed: bool) -> Option<Uptime> {
         (is_needed || !self.in_use.is_empty()).then_some(self.next_round_at)
     }
 
-    pub(super) fn is_due(&self, now: Duration) -> bool {
+    pub(super) fn is_due(&self, now: Uptime) -> bool {
         now >= self.next_round_at
     }
 
@@ -120,7 +121,7 @@ impl HealthController {
         ctx: &Context,
         round: &HealthRound,
         readings: &HealthReadings,
-    ) -> Option<Duration> {
+    ) -> Option<Uptime> {
         for (family, query) in &round.hosts {
             if let Some((host, reading)) = self.hosts.get_mut(family).zip(readings.hosts.get(family)) {
                 host.record(query, reading);
@@ -180,8 +181,9 @@ impl HealthController {
         let has_beacons = self.checked().any(|(_, monitor)| monitor.facts.needs_beacon);
         let is_fair = has_beacons && self.rounds % FAIR_ROUND == FAIR_ROUND - 1;
         for family in [Family::V4, Family::V6] {
-            let checked = self.checked();
-            let waiting = checked.flat_map(|(net, monitor)| monitor.waiting_requests().map(|it| (*net, it)));
+            let waiting = self
+                .checked()
+                .flat_map(|(net, monitor)| monitor.waiting_requests().map(|it| (*net, it)));
             let in_family = waiting.filter(|(_, waiting)| Family::of(waiting.request.ip) == family);
             let next = in_family.max_by_key(|(_, waiting)| (waiting.is_urgent && !is_fair, waiting.waited_rounds));
             if let Some((subnet, waiting)) = next
@@ -235,8 +237,9 @@ impl HealthController {
         } else {
             SubnetMonitor::gateway
         };
-        let mut gateways = self.checked().filter_map(|(_, monitor)| select(monitor));
-        gateways.find(|gateway| links.contains(&gateway.link))
+        self.checked()
+            .filter_map(|(_, monitor)| select(monitor))
+            .find(|gateway| links.contains(&gateway.link))
     }
 
     /// The faults that concern clients, each with its remedy.
@@ -276,9 +279,12 @@ fn is_served_elsewhere(ctx: &Context, kernel: &KernelSnapshot, config: &NodeConf
     if !health_setup::has_vips(ctx, subnet) {
         return plan::local_subnets(kernel, config).contains(&subnet) && !held.any(|vip| Some(vip.link) == dummy);
     }
-    let vips = ctx.cluster.managed_services().vips_from(subnet.network());
-    let mut vips = vips.take_while(|vip| subnet.contains(vip));
-    vips.any(|vip| ctx.cluster.is_announced(vip)) && !held.any(|vip| subnet.contains(&vip.ip))
+    ctx.cluster
+        .managed_services()
+        .vips_from(subnet.network())
+        .take_while(|vip| subnet.contains(vip))
+        .any(|vip| ctx.cluster.is_announced(vip))
+        && !held.any(|vip| subnet.contains(&vip.ip))
 }
 
 fn describe_long_frame_loss(setup: &SubnetSetup) -> String {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crds::servicegroup::Group;
 use crds::{Family, ServiceKey};
+use decisions::Uptime;
 use decisions::placement::config::NodeConfig;
 use decisions::placement::election::ElectionCache;
 use decisions::placement::plan::{
@@ -52,10 +53,10 @@ pub(super) struct VipPlanner {
     announced: BTreeMap<IpAddr, AnnouncedVip>,
     refused: BTreeMap<IpAddr, RefusedAddressChange>,
     /// Addresses that another node has won, and until when they stay here.
-    lingering: BTreeMap<LinkAddress, Duration>,
+    lingering: BTreeMap<LinkAddress, Uptime>,
     pub(super) isolated: IsolatedVipProber,
     pub(super) announcements: VipAnnouncements,
-    pub(super) last_takeover_at: Option<Duration>,
+    pub(super) last_takeover_at: Option<Uptime>,
     /// A node outside the gossip that has claimed a VIP of this one.
     rival: Option<String>,
     /// The nodes that take part, on both sides of a split. While there is a rival, departed ones are not forgotten.
@@ -85,7 +86,7 @@ struct RefusedAddressChange {
     change: AddressChange,
     error: String,
     backoff: Duration,
-    retry_at: Duration,
+    retry_at: Uptime,
 }
 
 /// The placement of some or all VIPs in one step.
@@ -148,8 +149,11 @@ impl VipPlanner {
         let local_addresses = cluster.internal_ips(ctx.node_name());
         let is_node_address = |ip: IpAddr| ip == ctx.settings.host || local_addresses.contains(&ip);
         let is_pooled = |ip| {
-            let mut pools = cluster.groups().values().flat_map(Group::pools);
-            pools.any(|pool| pool.range.contains(ip))
+            cluster
+                .groups()
+                .values()
+                .flat_map(Group::pools)
+                .any(|pool| pool.range.contains(ip))
         };
 
         let dummy = kernel.link_by_name(&config.dummy_interface).map(|link| link.index);
@@ -231,8 +235,11 @@ impl VipPlanner {
         let cluster = &ctx.cluster;
         let local_addresses = kernel.foreign_addresses();
         let members = ctx.peer_view.live_members.values().map(|member| member.addr.ip());
-        let node_ips = cluster.listed_node_addresses().map(|(_, ip)| ip).chain(members);
-        let node_ips = node_ips.filter(|ip| !cluster.managed_services().has_vip(*ip) || local_addresses.contains(ip));
+        let node_ips = cluster
+            .listed_node_addresses()
+            .map(|(_, ip)| ip)
+            .chain(members)
+            .filter(|ip| !cluster.managed_services().has_vip(*ip) || local_addresses.contains(ip));
         let mut reserved: BTreeMap<IpAddr, ReservedBy> = node_ips.map(|ip| (ip, ReservedBy::Node)).collect();
 
         let configured = ctx.settings.api_server.filter(|ip| !cluster.is_announced(*ip));
@@ -380,7 +387,7 @@ impl VipPlanner {
     /// Keeps addresses that another node has won for [`HANDOVER_DELAY`], until that node has announced them.
     fn delay_lost_vip_removal(
         &mut self,
-        now: Duration,
+        now: Uptime,
         plan: &VipPlan,
         kernel: &KernelSnapshot,
         desired: &mut BTreeSet<VipAddress>,
@@ -428,16 +435,22 @@ impl VipPlanner {
         let announcements = &mut self.announcements;
         announcements.announce_to_neighbors(last_sync, plan, scope, &(&added | &decision.lingered), effects);
         if ctx.settings.routing_daemon.is_some() {
-            let placements = plan.placements.iter();
-            let routed = placements.filter(|(_, placement)| matches!(placement, Placement::Routed(_)));
-            let routed = routed.map(|(ip, _)| *ip).filter(|ip| !self.refused.contains_key(ip));
+            let routed = plan
+                .placements
+                .iter()
+                .filter(|(_, placement)| matches!(placement, Placement::Routed(_)))
+                .map(|(ip, _)| *ip)
+                .filter(|ip| !self.refused.contains_key(ip));
             announcements.update_routed(scope, routed);
         }
 
         // Other nodes may have announced them while no agent ran here.
         effects.is_refresh_requested |= !decision.adopted.is_empty();
-        let mut adopted = decision.adopted.iter();
-        if adopted.any(|(_, ip)| decision.takeovers.contains_key(ip)) {
+        if decision
+            .adopted
+            .iter()
+            .any(|(_, ip)| decision.takeovers.contains_key(ip))
+        {
             effects.request_reannounce();
         }
         self.update_announced(ctx, decision, &added)
@@ -609,8 +622,12 @@ impl VipPlanner {
     ) {
         let (link, ip) = address;
         let target = self.announcements.local_vips().get(&ip);
-        let mut nodes = last_sync.nodes.candidates.iter();
-        let Some((name, node)) = nodes.find(|(_, node)| node.all_macs().any(|other| *other == mac)) else {
+        let Some((name, node)) = last_sync
+            .nodes
+            .candidates
+            .iter()
+            .find(|(_, node)| node.all_macs().any(|other| *other == mac))
+        else {
             let conflicts = &mut self.conflicts;
             if last_sync.config.detects_conflicts
                 && target.is_some_and(|target| target.link == link && target.mac != mac)

@@ -17,6 +17,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crds::Family;
+use decisions::Uptime;
 use decisions::placement::endpoint_slice::NodeNameHash;
 use decisions::placement::peer_state::OFF_LINK_INDEX;
 
@@ -42,13 +43,13 @@ pub struct SuspectNode {
     /// The address of its agent.
     pub address: SocketAddr,
     /// The start of the suspicion, which also identifies it.
-    pub since: Duration,
+    pub since: Uptime,
 }
 
 /// Nodes that may be dead, by name.
 pub type SuspectNodes = BTreeMap<String, SuspectNode>;
 /// The start of each suspicion, and whether the suspect has answered its last probe.
-pub type SuspectProbeResults = BTreeMap<String, (Duration, bool)>;
+pub type SuspectProbeResults = BTreeMap<String, (Uptime, bool)>;
 
 #[derive(Debug, Default)]
 pub struct DeadNodeDetector {
@@ -58,13 +59,13 @@ pub struct DeadNodeDetector {
     /// Suspects of the failure detector.
     silent: BTreeSet<String>,
     /// Suspects that did not answer a probe, and since when they answer again.
-    recovering: BTreeMap<String, Option<Duration>>,
+    recovering: BTreeMap<String, Option<Uptime>>,
 }
 
 impl DeadNodeDetector {
     pub fn update_suspects(
         &mut self,
-        now: Duration,
+        now: Uptime,
         local_node: &str,
         members: &LiveMembers,
         peer_states: &PeerStates,
@@ -76,8 +77,11 @@ impl DeadNodeDetector {
         self.addresses
             .retain(|name, _| members.contains_key(name) || node_exists(name));
 
-        let answering = peer_states.iter().filter(|(_, state)| state.is_answering());
-        let answering: BTreeSet<&String> = answering.map(|(target, _)| &target.node).collect();
+        let answering: BTreeSet<&String> = peer_states
+            .iter()
+            .filter(|(_, state)| state.is_answering())
+            .map(|(target, _)| &target.node)
+            .collect();
         let mut missing = BTreeSet::new();
         self.silent.clear();
         for (target, state) in peer_states {
@@ -115,7 +119,7 @@ impl DeadNodeDetector {
     /// The dead nodes, and when to call this again. Open connections are reset after `reset_after`, if at all.
     pub fn find_dead_nodes(
         &mut self,
-        now: Duration,
+        now: Uptime,
         results: &SuspectProbeResults,
         reset_after: Option<Duration>,
     ) -> (DeadNodes, Option<Duration>) {
@@ -131,7 +135,7 @@ impl DeadNodeDetector {
 
             if self.seems_dead(name, results) {
                 dead.nodes.insert(id);
-                match reset_after.map(|after| (suspect.since + after).saturating_sub(now)) {
+                match reset_after.map(|after| (suspect.since + after).saturating_duration_since(now)) {
                     // Only a probed node's connections are reset.
                     Some(Duration::ZERO) if has_answered.is_some() => _ = dead.resetting.insert(id),
                     remaining => waits.extend(remaining),
@@ -139,7 +143,7 @@ impl DeadNodeDetector {
             } else if has_answered == Some(true)
                 && let Some(since) = self.recovering.get_mut(name)
             {
-                let remaining = (*since.get_or_insert(now) + RECOVERY_DELAY).saturating_sub(now);
+                let remaining = (*since.get_or_insert(now) + RECOVERY_DELAY).saturating_duration_since(now);
                 if remaining.is_zero() {
                     self.recovering.remove(name);
                 } else {
@@ -160,8 +164,10 @@ impl DeadNodeDetector {
     }
 
     pub fn dead_names<'a>(&'a self, dead: &'a DeadNodes) -> impl Iterator<Item = &'a str> {
-        let names = self.suspects.keys().map(String::as_str);
-        names.filter(|name| dead.nodes.contains(&NodeNameHash::from_name(name)))
+        self.suspects
+            .keys()
+            .map(String::as_str)
+            .filter(|name| dead.nodes.contains(&NodeNameHash::from_name(name)))
     }
 }
 

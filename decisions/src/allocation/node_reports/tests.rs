@@ -164,8 +164,7 @@ fn group_with_unexpected_routing_gets_warning() {
         ),
     ] {
         let group = parse_group(spec);
-        let names = ["a", "b"].into_iter();
-        let nodes = apply_reports(names.zip(reports).collect());
+        let nodes = apply_reports(["a", "b"].into_iter().zip(reports).collect());
 
         for (warning, expected) in [
             (nodes.remote_in_subnet_warning(&group), subnet_warning),
@@ -544,11 +543,11 @@ fn address_that_no_node_takes_is_unannounced() {
     ]);
 
     assert_eq!(
-        nodes.expire_moves(Duration::ZERO),
-        (BTreeSet::new(), Some(MOVE_TIMEOUT))
+        nodes.expire_moves(Uptime::ZERO),
+        (BTreeSet::new(), Some(Uptime::ZERO + MOVE_TIMEOUT))
     );
     assert_eq!(status(&nodes), Some(announced_by_node("a", "eth0")));
-    assert_eq!(nodes.expire_moves(MOVE_TIMEOUT), ([ip].into(), None));
+    assert_eq!(nodes.expire_moves(Uptime::ZERO + MOVE_TIMEOUT), ([ip].into(), None));
     assert!(matches!(status(&nodes), Some(Voice::Nobody { .. })));
 
     nodes.apply_report("b", announcing_report(&[LOCAL_VIP]), |_| true);

@@ -10,6 +10,7 @@ use serde_json::json;
 use super::DepartureAge::{JustNow, LongAgo, Recently};
 use super::interfaces::usable_interfaces;
 use super::*;
+use crate::Uptime;
 use crate::fixtures::{parse_group, parse_groups};
 use crate::placement::endpoint_slice;
 use crate::placement::kernel::{DefaultRoute, IPVS_INTERFACE, KernelAddress, Link};
@@ -185,9 +186,10 @@ fn unused_interfaces_have_a_reason() {
         let mut kernel = kernel_snapshot();
         change(&mut kernel);
         let config = node_config(json!({"localInterface": local}));
-        let unused = unused_interfaces(&kernel, &config).into_iter();
-        let unused = unused.map(|(link, reason)| format!("{}: {reason}", link.name));
-        unused.collect::<Vec<_>>()
+        unused_interfaces(&kernel, &config)
+            .into_iter()
+            .map(|(link, reason)| format!("{}: {reason}", link.name))
+            .collect::<Vec<_>>()
     };
 
     let no_route = "eth1: localInterface is default, no default route leads there, and it has no address of the Node";
@@ -1184,7 +1186,7 @@ fn new_vip_is_probed_before_announcement() {
 
     cluster
         .conflicts
-        .record_results(std::time::Duration::ZERO, &[(2, ip)], &BTreeMap::from([(ip, [7; 6])]));
+        .record_results(Uptime::ZERO, &[(2, ip)], &BTreeMap::from([(ip, [7; 6])]));
     assert_eq!(cluster.describe("v1", "10.31.188.64"), "conflict 10.31.188.64 eth0 7");
     assert_eq!(
         describe(&cluster.place_service(&service_owned_by(NODES[0]))),
@@ -1193,7 +1195,7 @@ fn new_vip_is_probed_before_announcement() {
     );
     cluster
         .conflicts
-        .record_results(std::time::Duration::ZERO, &[(2, ip)], &BTreeMap::new());
+        .record_results(Uptime::ZERO, &[(2, ip)], &BTreeMap::new());
     assert_eq!(cluster.describe("v1", "10.31.188.64"), here);
 
     cluster.conflicts = ConflictDetector::default();
@@ -1684,8 +1686,8 @@ fn unnumbered_vip_has_a_host_prefix_and_its_owner_is_probed_on_another_link() {
         let candidate = cluster.candidates.get_mut(name).unwrap();
         candidate.unnumbered_subnets = unnumbered_subnets(&cluster.kernel).into_keys().collect();
     }
-    let mut vips = (1..50).map(|host| format!("10.56.0.{host}"));
-    let vip = vips
+    let vip = (1..50)
+        .map(|host| format!("10.56.0.{host}"))
         .find(|vip| cluster.describe("vlan", vip) == format!("other {}", NODES[2]))
         .unwrap();
 

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::Family;
+use decisions::Uptime;
 use decisions::placement::endpoint_slice::NodeNameHash;
 use ipnet::IpNet;
 use sha2::{Digest, Sha256};
@@ -130,8 +131,9 @@ impl ForwardingPeer {
 
     /// Its addresses of a family, each with the index of the link.
     pub fn link_addresses(&self, family: Family) -> impl Iterator<Item = (u32, IpAddr)> {
-        let addresses = self.addresses.iter();
-        addresses.filter_map(move |(&(link, address_family), &ip)| (address_family == family).then_some((link, ip)))
+        self.addresses
+            .iter()
+            .filter_map(move |(&(link, address_family), &ip)| (address_family == family).then_some((link, ip)))
     }
 }
 
@@ -159,7 +161,7 @@ pub struct LocalNode {
 struct PeerEntry {
     peer: ForwardingPeer,
     /// Since when it is no member, or a member without an address on a shared subnet.
-    missing_since: Option<Duration>,
+    missing_since: Option<Uptime>,
     /// Whether its agent runs, has written its table, and is of a release whose table answers probes.
     answers_probes: bool,
 }
@@ -170,13 +172,13 @@ pub struct PeerList {
     local: LocalNode,
     entries: BTreeMap<String, PeerEntry>,
     /// Peers that seem dead, though gossip may not have noticed, and since when.
-    dead_since: BTreeMap<String, Duration>,
+    dead_since: BTreeMap<String, Uptime>,
     has_changed: bool,
 }
 
 impl PeerList {
     /// Updates this node, and the peers from the list of members.
-    pub fn update(&mut self, now: Duration, local: LocalNode, members: &LiveMembers) {
+    pub fn update(&mut self, now: Uptime, local: LocalNode, members: &LiveMembers) {
         self.has_changed |= local != self.local;
         self.local = local;
 
@@ -267,7 +269,7 @@ impl PeerList {
     /// Adds the `previous` peers that are among these nodes and no peers yet. Returns their names.
     pub(crate) fn adopt<'a>(
         &mut self,
-        now: Duration,
+        now: Uptime,
         previous: &[ForwardingPeer],
         nodes: impl Iterator<Item = &'a String>,
     ) -> Vec<String> {
@@ -303,16 +305,19 @@ impl PeerList {
     /// `is_dead` gets the name of a peer, a link, and the peer's address there.
     pub(crate) fn mark_dead_hops(&mut self, is_dead: impl Fn(&str, u32, IpAddr) -> bool) {
         for (name, PeerEntry { peer, .. }) in &mut self.entries {
-            let addresses = peer.addresses.iter();
-            let dead = addresses.filter(|((link, _), ip)| is_dead(name, *link, **ip));
-            let dead = dead.map(|(hop, _)| *hop).collect();
+            let dead = peer
+                .addresses
+                .iter()
+                .filter(|((link, _), ip)| is_dead(name, *link, **ip))
+                .map(|(hop, _)| *hop)
+                .collect();
             self.has_changed |= std::mem::replace(&mut peer.dead_hops, dead) != peer.dead_hops;
         }
     }
 
     /// Updates which peers seem dead. New connections go to others at once. Packets of open ones are still sent there
     /// until their timeout, since the peer may be alive; then clients get a reset.
-    pub(crate) fn mark_dead(&mut self, now: Duration, timeouts: DeadPeerTimeouts, is_dead: impl Fn(&str) -> bool) {
+    pub(crate) fn mark_dead(&mut self, now: Uptime, timeouts: DeadPeerTimeouts, is_dead: impl Fn(&str) -> bool) {
         self.dead_since.retain(|name, _| is_dead(name));
         for (name, PeerEntry { peer, .. }) in &mut self.entries {
             let seems_dead = is_dead(name);
@@ -356,8 +361,11 @@ impl PeerList {
 
     /// The peers that should answer a probe.
     pub(super) fn probeable_peers(&self) -> impl Iterator<Item = &ForwardingPeer> {
-        let entries = self.entries.values().take(MAX_PEERS);
-        let running = entries.filter(|entry| entry.answers_probes && entry.missing_since.is_none());
+        let running = self
+            .entries
+            .values()
+            .take(MAX_PEERS)
+            .filter(|entry| entry.answers_probes && entry.missing_since.is_none());
         running.map(|entry| &entry.peer).filter(|peer| !peer.seems_dead)
     }
 
@@ -375,7 +383,7 @@ impl PeerList {
     }
 
     /// When [`Self::mark_dead`] has to run again.
-    pub(crate) fn next_dead_timeout(&self, now: Duration, timeouts: DeadPeerTimeouts) -> Option<Duration> {
+    pub(crate) fn next_dead_timeout(&self, now: Uptime, timeouts: DeadPeerTimeouts) -> Option<Uptime> {
         let deadlines = self.dead_since.iter().filter_map(|(name, since)| {
             let node = &self.get(name)?.node;
             Some([*since + timeouts.max_delay(node), *since + timeouts.removal])
@@ -384,7 +392,7 @@ impl PeerList {
     }
 
     /// When the next peer without an agent is removed.
-    pub(crate) fn next_removal(&self) -> Option<Duration> {
+    pub(crate) fn next_removal(&self) -> Option<Uptime> {
         let missing = self.entries.values().filter_map(|entry| entry.missing_since);
         missing.map(|since| since + ABSENCE_TIMEOUT).min()
     }

@@ -7,6 +7,7 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use crds::Family;
+use decisions::Uptime;
 use decisions::placement::endpoint_slice::{TCP, UDP};
 use decisions::placement::plan::{ForwardingMode, Placement, UnannouncedReason};
 use decisions::placement::reconcile_scope::ReconcileScope;
@@ -61,8 +62,9 @@ pub struct ForwardedVip {
 impl ForwardedVip {
     /// Whether it has a UDP port in mode Always.
     fn has_forced_udp(&self) -> bool {
-        let mut ports = self.ports.iter();
-        ports.any(|port| port.protocol == UDP && port.mode == ForwardingMode::Always)
+        self.ports
+            .iter()
+            .any(|port| port.protocol == UDP && port.mode == ForwardingMode::Always)
     }
 
     /// Whether its UDP flows are searched when next hops change. A next hop usually leaves just before its node or Pod
@@ -110,7 +112,7 @@ pub(super) struct VipTable {
     totals: PortTotals,
     backends: BackendsIdAllocator,
     /// The end of [`ForwardedVip::has_moved`].
-    move_deadlines: BTreeMap<IpAddr, Duration>,
+    move_deadlines: BTreeMap<IpAddr, Uptime>,
     /// The kernel's data about VIPs that have changed since the last update.
     changed: BTreeMap<IpAddr, Option<ForwardedVip>>,
 }
@@ -118,7 +120,7 @@ pub(super) struct VipTable {
 impl VipTable {
     pub(super) fn update<'a>(
         &mut self,
-        now: Duration,
+        now: Uptime,
         scope: &ReconcileScope,
         placements: &BTreeMap<IpAddr, Placement>,
         peers: &PeerList,
@@ -212,12 +214,15 @@ impl VipTable {
     }
 
     fn matching_vips(&self, predicate: impl Fn(&ForwardedVip) -> bool) -> Vec<IpAddr> {
-        let matching = self.vips.iter().filter(|(_, vip)| predicate(vip));
-        matching.map(|(ip, _)| *ip).collect()
+        self.vips
+            .iter()
+            .filter(|(_, vip)| predicate(vip))
+            .map(|(ip, _)| *ip)
+            .collect()
     }
 
     /// Records that packets of a VIP begin to arrive here.
-    pub(super) fn record_takeover(&mut self, now: Duration, ip: IpAddr, previous_owner: Option<u32>) {
+    pub(super) fn record_takeover(&mut self, now: Uptime, ip: IpAddr, previous_owner: Option<u32>) {
         if self.contains(ip) {
             self.move_deadlines.insert(ip, now + MOVE_TIMEOUT);
             self.modify(ip, |vip| (vip.previous_owner, vip.has_moved) = (previous_owner, true));
@@ -225,14 +230,14 @@ impl VipTable {
     }
 
     /// Records that nodes have joined or left, so that routers may choose other next hops.
-    pub(super) fn record_next_hop_change(&mut self, now: Duration) {
+    pub(super) fn record_next_hop_change(&mut self, now: Uptime) {
         for ip in self.matching_vips(ForwardedVip::has_routed_udp) {
             self.record_takeover(now, ip, None);
         }
     }
 
     /// Applies [`SHORT_MOVE_TIMEOUT`].
-    pub(super) fn shorten_move_timeouts(&mut self, now: Duration) {
+    pub(super) fn shorten_move_timeouts(&mut self, now: Uptime) {
         for (ip, until) in &mut self.move_deadlines {
             if !self.vips.get(ip).is_some_and(ForwardedVip::has_forced_udp) {
                 *until = (*until).min(now + SHORT_MOVE_TIMEOUT);
@@ -241,7 +246,7 @@ impl VipTable {
     }
 
     /// Ends the moves whose deadline is not after `now`.
-    pub(super) fn expire_moves(&mut self, now: Duration) {
+    pub(super) fn expire_moves(&mut self, now: Uptime) {
         let ended: Vec<_> = self.move_deadlines.extract_if(.., |_, until| *until <= now).collect();
         for (ip, _) in ended {
             self.modify(ip, |vip| vip.has_moved = false);
@@ -323,16 +328,19 @@ impl VipTable {
             let is_on_link = |ip: &IpAddr| subnets.iter().any(|(net, index)| *index == link && net.contains(ip));
             let previous = previous_targets.get(&key);
             let after = previous.map_or(Bound::Unbounded, |target| Bound::Excluded(target.ip()));
-            let vips = self.vips.range((after, Bound::Unbounded)).chain(&self.vips);
-            let vips = vips.filter(|(ip, vip)| Family::of(**ip) == family && (vip.is_routed || is_on_link(ip)));
-            let ports = vips.flat_map(|(ip, vip)| vip.ports.iter().map(move |port| (*ip, vip, port)));
-            let ports = ports.filter(|(_, vip, port)| port.mode != ForwardingMode::Never || vip.has_moved);
-
-            let best = ports.min_by_key(|(_, vip, port)| {
-                let needs_forwarding = vip.is_owned && port.backends.has_flag(BackendsId::REMOTE_ONLY_FLAG);
-                let is_auto = port.mode == ForwardingMode::Auto;
-                (!is_auto, !needs_forwarding, port.protocol != TCP)
-            });
+            let ports = self
+                .vips
+                .range((after, Bound::Unbounded))
+                .chain(&self.vips)
+                .filter(|(ip, vip)| Family::of(**ip) == family && (vip.is_routed || is_on_link(ip)))
+                .flat_map(|(ip, vip)| vip.ports.iter().map(move |port| (*ip, vip, port)));
+            let best = ports
+                .filter(|(_, vip, port)| port.mode != ForwardingMode::Never || vip.has_moved)
+                .min_by_key(|(_, vip, port)| {
+                    let needs_forwarding = vip.is_owned && port.backends.has_flag(BackendsId::REMOTE_ONLY_FLAG);
+                    let is_auto = port.mode == ForwardingMode::Auto;
+                    (!is_auto, !needs_forwarding, port.protocol != TCP)
+                });
             targets.extend(best.map(|(ip, _, port)| (key, SocketAddr::new(ip, port.port))));
         }
         targets

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crds::Family;
 use crds::event::Reason;
+use decisions::Uptime;
 use futures::FutureExt;
 use lbnodeagent::agent::{Agent, AgentInput, AgentSettings, Effect, HostOperations, Job, JobResult, Now, PeerView};
 use lbnodeagent::dataplane::forwarding::ForwardingCheckResult;
@@ -46,8 +47,11 @@ impl Simulation {
         sim_node.answers_probes = false;
 
         // The agent announces a VIP that its predecessor took, but didn't live to report.
-        let mut announcers = self.announcers.iter();
-        if announcers.any(|(vip, name)| sim_node.holds(*vip) && *name != sim_node.name) {
+        if self
+            .announcers
+            .iter()
+            .any(|(vip, name)| sim_node.holds(*vip) && *name != sim_node.name)
+        {
             self.rules.moved_at = self.now;
         }
 
@@ -75,7 +79,7 @@ impl Simulation {
             deadline: None,
             is_leaving: false,
             busy_loops: 0,
-            last_step_at: Duration::ZERO,
+            last_step_at: Uptime::ZERO,
             shutdown_steps: VecDeque::new(),
             is_ready: false,
             announced: AnnouncedVips::new(),
@@ -83,7 +87,7 @@ impl Simulation {
             inbound: InboundTraffic::default(),
             watches: VecDeque::new(),
         });
-        if self.options.scenario == Scenario::LateAllocator && self.now > Duration::ZERO {
+        if self.options.scenario == Scenario::LateAllocator && self.now > Uptime::ZERO {
             self.awaiting_adoption = Some(node);
         }
 
@@ -93,7 +97,7 @@ impl Simulation {
         self.spread_membership_within(node, 300 * MS);
 
         let mut objects = self.initial_watch_events(node);
-        objects.retain(|_| self.options.scenario != Scenario::RebootWithoutApi || self.now.is_zero());
+        objects.retain(|_| self.options.scenario != Scenario::RebootWithoutApi || self.now == Uptime::ZERO);
         let rules = JobResult::ProxyRules(Some(self.nodes[node].has_proxy_rules));
         let process = self.nodes[node].process.as_mut().unwrap();
         process.handle_input(self.now, AgentInput::JobDone(rules));
@@ -165,7 +169,7 @@ impl Simulation {
             return;
         }
 
-        let wait = sim_node.paused_until.saturating_sub(now);
+        let wait = sim_node.paused_until.saturating_duration_since(now);
         if !wait.is_zero() {
             let retry = SimEvent::Step(node, is_full_sync || matches!(event, SimEvent::Step(_, true)));
             return self.schedule(wait, retry);
@@ -186,15 +190,16 @@ impl Simulation {
         members.map(|member| (member.name.clone(), member)).collect()
     }
 
-    fn peer_view(&self, node: usize, started: Duration) -> PeerView {
+    fn peer_view(&self, node: usize, started: Uptime) -> PeerView {
         let sim_node = &self.nodes[node];
-        let last_seen = sim_node.detector.last_seen();
         PeerView {
             live_members: self.live_members(node),
             peer_states: sim_node.detector.peer_states(),
             peer_penalties: sim_node.detector.peer_penalties(),
-            last_seen: last_seen
-                .map(|(target, at)| (target, at.saturating_sub(started)))
+            last_seen: sim_node
+                .detector
+                .last_seen()
+                .map(|(target, at)| (target, Uptime::ZERO + at.saturating_duration_since(started)))
                 .collect(),
             ..PeerView::default()
         }
@@ -252,7 +257,7 @@ impl Simulation {
             .as_ref()
             .unwrap()
             .next_deadline()
-            .map(|at| process.started + at);
+            .map(|at| process.started + at.since_start());
         // A step may leave work for the next one.
         let before = if process.last_step_at == now {
             process.busy_loops
@@ -267,7 +272,7 @@ impl Simulation {
         if process.deadline != deadline {
             process.deadline = deadline;
             if let Some(deadline) = deadline {
-                self.schedule(deadline.saturating_sub(now), SimEvent::DeadlineReached(node));
+                self.schedule(deadline.saturating_duration_since(now), SimEvent::DeadlineReached(node));
             }
         }
     }
@@ -338,8 +343,9 @@ impl Simulation {
             Effect::ResetPeerState(target) => self.nodes[node].detector.reset_target(self.now, &target),
             Effect::SetOwnPenalties(penalties) => self.nodes[node].detector.set_own_penalties(penalties),
             Effect::ProbeConflicts(addresses, probe) => {
-                let holders = self.probe_conflicts(node, &probe).into_iter();
-                let holders = holders
+                let holders = self
+                    .probe_conflicts(node, &probe)
+                    .into_iter()
                     .map(|(ip, holder)| (ip, self.to_answering_host(holder)))
                     .collect();
                 self.end_probe(node, AgentInput::ConflictProbeDone(addresses, Ok(holders)));
@@ -366,12 +372,14 @@ impl Simulation {
         let spacing = SECOND.checked_div(self.topology().arp_burst_rate).unwrap_or_default();
         let turn = self.nodes[node].next_announcement_at.max(self.now);
         self.nodes[node].next_announcement_at = turn + spacing * u32::try_from(frames).unwrap();
-        turn.saturating_sub(self.now)
+        turn.saturating_duration_since(self.now)
     }
 
     fn count_stale_entries(&mut self, node: usize) {
-        let entries = self.neighbor_cache.iter();
-        let stale = entries.filter(|(vip, at)| **at == node && !self.nodes[node].holds(**vip));
+        let stale = self
+            .neighbor_cache
+            .iter()
+            .filter(|(vip, at)| **at == node && !self.nodes[node].holds(**vip));
         self.stale_entries_at_exit += stale.count();
     }
 
@@ -382,8 +390,10 @@ impl Simulation {
                     .announcing
                     .iter()
                     .filter(|entry| entry.interface.starts_with("eth"));
-                let addresses = local.flat_map(|entry| &entry.addresses);
-                let reported = addresses.map(|entry| entry.ip.parse().unwrap()).collect();
+                let reported = local
+                    .flat_map(|entry| &entry.addresses)
+                    .map(|entry| entry.ip.parse().unwrap())
+                    .collect();
                 self.trace(|| format!("node{node} reports {reported:?}"));
                 self.nodes[node].process.as_mut().unwrap().reported = reported;
                 self.problems
@@ -466,7 +476,7 @@ impl Simulation {
 pub(crate) struct SimHost<'a> {
     sim: &'a mut Simulation,
     node: usize,
-    started: Duration,
+    started: Uptime,
     phase: u32,
     has_snapshot: bool,
     results: Vec<JobResult>,
@@ -505,8 +515,9 @@ impl HostOperations for SimHost<'_> {
 
     fn cached_addresses(&mut self, vips: &BTreeSet<IpAddr>) -> Vec<KernelAddress> {
         self.enter_phase(0);
-        let addresses = self.sim.nodes[self.node].vips.values();
-        addresses
+        self.sim.nodes[self.node]
+            .vips
+            .values()
             .filter(|address| vips.contains(&address.ip))
             .copied()
             .collect()
