@@ -339,6 +339,13 @@ pub(crate) fn format_rate(rate: f64) -> String {
     format!("{scaled:.decimals$}{prefix}")
 }
 
+/// Such as `3.4 Mbit/s`.
+pub(crate) fn format_bit_rate(rate: f64) -> String {
+    let mut text = format_rate(rate);
+    text.insert(text.trim_end_matches(char::is_alphabetic).len(), ' ');
+    text + "bit/s"
+}
+
 /// One line for each request that failed.
 pub(crate) fn failed_read_lines(failures: &[String], style: TextStyle) -> String {
     let symbol = style.paint(TextColor::Yellow, "?");

@@ -5,6 +5,7 @@ use std::iter::Sum;
 
 use crds::ServiceKey;
 use crds::traffic::{PortTraffic, Traffic, TrafficCounts};
+use decisions::placement::plan::ForwardingMode;
 use kube::ResourceExt;
 use serde::Serialize;
 
@@ -14,7 +15,7 @@ use crate::render::join_first;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[expect(clippy::struct_field_names, reason = "the JSON keys name their unit")]
+#[allow(clippy::struct_field_names, reason = "the JSON keys name their unit")]
 pub struct TrafficRates {
     pub connections_per_second: f64,
     pub received_bits_per_second: f64,
@@ -60,14 +61,6 @@ impl NodeTraffic<'_> {
     pub(crate) fn current_rates(&self) -> TrafficRates {
         let counts = self.ports.iter().map(|port| port.last_interval).sum();
         TrafficRates::new(counts, self.report.last_interval_seconds)
-    }
-
-    pub(crate) fn tcp_counts(&self, period: fn(&PortTraffic) -> TrafficCounts) -> TrafficCounts {
-        self.ports
-            .iter()
-            .filter(|port| port.protocol == "TCP")
-            .map(period)
-            .sum()
     }
 }
 
@@ -125,8 +118,8 @@ fn find_gap(cluster: &ClusterSnapshot, node: &str, agent: &AgentView<'_>) -> Opt
             unavailable: Some(reason),
             ..
         }) => reason,
-        Some(report) if report.limit_reached => "the limit of counted ports is reached",
-        Some(_) if state.watch_problem.is_some() => "the agent may not know new Services",
+        Some(report) if report.limit_reached => "the node has reached its port limit",
+        Some(_) if state.watch_problem.is_some() => "the agent's Service list may be outdated",
         Some(_) => return None,
     };
     Some(reason.to_owned())
@@ -164,14 +157,20 @@ impl ClusterView<'_> {
             return self.traffic_gaps();
         }
 
+        self.describe_gaps(|node| self.may_serve_clients(key, managed, node))
+    }
+
+    /// Whether connections from outside the cluster can reach a Service on this node.
+    pub(crate) fn may_serve_clients(&self, key: &ServiceKey, managed: &ServiceView<'_>, node: &str) -> bool {
         let announcements = || managed.vips.iter().map(|vip| &vip.announcement);
         let is_local = announcements().all(|state| matches!(state, AnnouncementState::Local { .. }));
-        // With DSR, the Pods' nodes serve connections. With source ranges, any node can.
-        let is_backend = |node: &str| service.is_none_or(|service| service.is_restricted || service.has_pod_on(node));
-        self.describe_gaps(|node| {
-            announcements().any(|state| state.owner() == Some(node))
-                || (!is_local || is_backend(node)) && self.may_serve_traffic(node)
-        })
+        // With DSR, the Pods' nodes serve connections. For some kinds of Service, any node can.
+        let is_backend = self.announced_service(key).is_none_or(|service| {
+            (service.has_pod_on(node) || service.is_restricted || service.is_sticky || service.are_endpoints_nodeless)
+                && ForwardingMode::for_service(self.api_cache.groups(), service) != ForwardingMode::Never
+        });
+        announcements().any(|state| state.owner() == Some(node))
+            || (!is_local || is_backend) && self.may_serve_traffic(node)
     }
 
     /// A node keeps serving while its agent is down, and serves open connections while it's drained.

@@ -255,7 +255,7 @@ fn build_headline(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceVie
             format!("{key} has {ips}, but no Pod has the targetPort of port {unresolved}.")
         }
         None if is_healthy && finding::check_traffic(view, key).is_some() => {
-            format!("{key} has {ips}, and it is announced, but connections fail.")
+            format!("{key} has {ips}, and it is announced, but connections failed in the last minute.")
         }
         None if managed.has_unapplied_request() => format!("{key} keeps {ips}, but not all of its settings apply."),
         None if is_healthy && !view.cluster.has_agents() => {

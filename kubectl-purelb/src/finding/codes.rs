@@ -469,10 +469,10 @@ codes! {
         "The `PORTS` column of `kubectl get endpointslices -n NAMESPACE -l kubernetes.io/service-name=NAME`"
         "Correct `targetPort`, or name the port in the Pod template.";
     PLB449 Note "connections to a Service fail"
-        "A node [counted](traffic.md) at least 20 TCP connection attempts, and all were refused or ignored. A \
+        "A node [counted](traffic.md) at least 20 TCP attempts to one port, and all were refused or ignored. A \
          NetworkPolicy may drop them on purpose. Services with `loadBalancerSourceRanges` aren't checked."
         "`kubectl purelb explain SERVICE`"
-        "If they are refused, correct `targetPort` or the Pods' listen address. If they are ignored, check the Pods' \
+        "If connections are refused, correct `targetPort` or the Pods' listen address. If they are ignored, check the Pods' \
          readiness, NetworkPolicies and the node's firewall.";
     PLB501 Error "the API server would reject an object"
         "An object in the files of `check -f` has an unknown field, a wrong type or an invalid value, or breaks a CRD \

@@ -265,7 +265,7 @@ function renderHeader() {
   const problemCounts = [
     header.errors ? pluralize(header.errors, "error") : null,
     header.warnings ? pluralize(header.warnings, "warning") : null,
-    header.failingServices ? `connections to ${pluralize(header.failingServices, "Service")} fail` : null,
+    header.failingServices ? `${pluralize(header.failingServices, "Service")} with failed connections` : null,
   ]
     .filter(Boolean)
     .join(", ");

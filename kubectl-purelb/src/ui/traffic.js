@@ -88,7 +88,7 @@ function trafficCells(name, service, measure, spanMs) {
       "td",
       { class: "said" },
       button(`t-${name}`, name, () => explain(name)),
-      service.isFailing && el("span", { class: "pill error" }, "connections fail"),
+      service.isFailing && el("span", { class: "pill error" }, "failed connections"),
     ),
     rateCell(service.rates?.connectionsPerSecond, ""),
     rateCell(service.rates?.receivedBitsPerSecond, "bit/s"),

@@ -94,8 +94,8 @@ fn rates_are_shown_by_node_and_summed() {
     add_traffic(&mut cluster, "b", [120, 100, 15]);
     let text = explain_web(&cluster);
     for line in [
-        "80/TCP on a, last 60 s: 10 connections/s, 80kbit/s in, 8.0Mbit/s out; 601 answered, 0 refused, 0 ignored",
-        "80/TCP on b, last 60 s: 2.0 connections/s, 80kbit/s in, 8.0Mbit/s out; 100 answered, 15 refused, 5 ignored",
+        "80/TCP on a, last 60 s: 10 connections/s, 80 kbit/s in, 8.0 Mbit/s out; 601 answered, 0 refused, 0 ignored",
+        "80/TCP on b, last 60 s: 2.0 connections/s, 80 kbit/s in, 8.0 Mbit/s out; 100 answered, 15 refused, 5 ignored",
     ] {
         assert!(text.contains(line), "{text}");
     }
@@ -118,7 +118,10 @@ fn uncounted_owner_is_never_shown_as_idle() {
             |cluster| report(cluster, "a").unavailable = Some("eBPF\u{1b}[2J".to_owned()),
             "eBPF",
         ),
-        (|cluster| report(cluster, "a").limit_reached = true, "the limit"),
+        (
+            |cluster| report(cluster, "a").limit_reached = true,
+            "the node has reached",
+        ),
     ];
     for (change, reason) in changes {
         let mut cluster = idle_cluster();
@@ -141,16 +144,20 @@ fn failures_on_one_node_replace_all_is_well_but_keep_the_exit_code() {
     for (refused, cause) in [(20, "targetPort"), (0, "hung Pod"), (u64::MAX, "targetPort")] {
         let mut cluster = idle_cluster();
         add_traffic(&mut cluster, "a", [600, 600, 0]);
-        add_traffic(&mut cluster, "b", [20, 0, refused]);
+        add_traffic(&mut cluster, "b", [600, 600, 0]).port = 443;
+        add_traffic(&mut cluster, "a", [20, 0, refused]).port = 443;
         let message = finding_message(&cluster, "PLB449");
-        assert!(message.contains("on b failed") && message.contains(cause), "{message}");
+        assert!(
+            message.contains("port 443 failed on a") && message.contains(cause),
+            "{message}"
+        );
 
         let view = ClusterView::new(&cluster);
         let check = check::check_cluster(&view);
         assert!(check.is_healthy(true) && explain::explain_target(&view, "web", "default").unwrap().is_healthy());
         for text in [render_table(&check), render_table(&status::summarize_cluster(&view))] {
             assert!(
-                text.contains("connections to 1 Service fail") && !text.contains("all is well"),
+                text.contains("1 Service with failed connections") && !text.contains("all is well"),
                 "{text}"
             );
         }
@@ -161,18 +168,20 @@ fn failures_on_one_node_replace_all_is_well_but_keep_the_exit_code() {
 fn busy_service_is_reported_after_one_interval() {
     let mut cluster = idle_cluster();
     add_traffic(&mut cluster, "a", [600, 550, 0]).last_interval.answered = 0;
-    assert!(finding_message(&cluster, "PLB449").contains("the last 50 "));
+    assert!(finding_message(&cluster, "PLB449").contains(" 50 connection attempts"));
 }
 
 #[test]
-fn scanners_and_udp_are_not_reported() {
+fn scanners_udp_and_blocked_pods_are_not_reported() {
     let mut cluster = idle_cluster();
     add_traffic(&mut cluster, "a", [19, 0, 0]);
-    add_traffic(&mut cluster, "b", [100, 1, 0]);
-    add_traffic(&mut cluster, "c", [600, 0, 0]).protocol = "UDP".to_owned();
+    add_traffic(&mut cluster, "a", [100, 1, 0]).port = 81;
+    add_traffic(&mut cluster, "a", [600, 0, 0]).protocol = "UDP".to_owned();
+    // Node c neither announces the VIP nor has an endpoint.
+    add_traffic(&mut cluster, "c", [600, 0, 0]);
     assert_eq!(codes_and_objects(&cluster), []);
 
-    add_traffic(&mut cluster, "c", [600, 0, 0]);
+    add_traffic(&mut cluster, "a", [600, 0, 0]).port = 82;
     cluster.services[0].spec.as_mut().unwrap().load_balancer_source_ranges = Some(vec!["10.0.0.0/8".to_owned()]);
     assert_eq!(codes_and_objects(&cluster), []);
 }

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::cluster_view::traffic::TrafficRates;
 use crate::cluster_view::{ClusterView, ServiceView};
-use crate::render::{format_rate, text_if};
+use crate::render::{format_bit_rate, format_rate, text_if};
 
 const MAX_LINES: usize = 12;
 
@@ -61,12 +61,12 @@ pub(super) fn describe(
     let gaps = view.service_traffic_gaps(key, managed);
     let mut lines: Vec<String> = rows.iter().take(MAX_LINES).map(describe_row).collect();
     if rows.len() > MAX_LINES {
-        lines.push(format!("{} more; -o json has all", rows.len() - MAX_LINES));
+        lines.push(format!("{} more; use -o json to see all", rows.len() - MAX_LINES));
     }
     if rows.is_empty() && gaps.is_empty() {
         lines.push(view.counted_seconds().map_or_else(
             || "not available: no agent reports its traffic".to_owned(),
-            |seconds| format!("nothing arrived in the last {seconds:.0} s"),
+            |seconds| format!("nothing arrived in the last {seconds:.0} s (new traffic takes up to 6 s to show)"),
         ));
     }
     lines.extend(gaps);
@@ -89,11 +89,11 @@ fn describe_row(row: &PortRow) -> String {
         counts.answered, counts.refused
     );
     format!(
-        "{port}/{protocol} on {node}, last {seconds:.0} s: {} {}/s, {}bit/s in, {}bit/s out{}",
+        "{port}/{protocol} on {node}, last {seconds:.0} s: {} {}/s, {} in, {} out{}",
         format_rate(rates.connections_per_second),
         if is_tcp { "connections" } else { "flows" },
-        format_rate(rates.received_bits_per_second),
-        format_rate(rates.sent_bits_per_second),
+        format_bit_rate(rates.received_bits_per_second),
+        format_bit_rate(rates.sent_bits_per_second),
         text_if(is_tcp, outcomes),
     )
 }
