@@ -307,7 +307,7 @@ fn build_summary(view: &ClusterView<'_>, status: &status::StatusReport, cluster:
     }
 }
 
-pub(crate) fn truncate_text(mut text: String) -> String {
+fn truncate_text(mut text: String) -> String {
     if text.len() > MAX_TEXT_BYTES {
         text.truncate(text.floor_char_boundary(MAX_TEXT_BYTES));
         text.push('…');

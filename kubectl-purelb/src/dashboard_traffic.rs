@@ -2,13 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use crds::event::cut;
+use crds::lbnode::MOST_TEXT;
 use serde::Serialize;
 
 use crate::cluster_view::ClusterView;
 pub use crate::cluster_view::traffic::TrafficRates;
-use crate::dashboard_data::{MAX_VIPS, truncate_text};
 use crate::finding;
 
+const MAX_SERVICES: usize = 5_000;
 /// Entries in `nodes` of all Services together. The busiest Services get them first.
 const MAX_NODE_RATES: usize = 5_000;
 const MAX_GAPS: usize = 8;
@@ -38,7 +40,7 @@ pub(crate) fn build_traffic(view: &ClusterView<'_>) -> DashboardTraffic {
             .traffic_gaps()
             .into_iter()
             .take(MAX_GAPS)
-            .map(truncate_text)
+            .map(|gap| cut(&gap, MOST_TEXT))
             .collect(),
         services: BTreeMap::new(),
     };
@@ -67,7 +69,7 @@ pub(crate) fn build_traffic(view: &ClusterView<'_>) -> DashboardTraffic {
     let bandwidth = |service: &ServiceTraffic| service.rates.unwrap_or_default().bits_per_second();
     services.sort_by(|(_, a), (_, b)| bandwidth(b).total_cmp(&bandwidth(a)));
     let mut node_rates = 0;
-    for (name, mut service) in services.into_iter().take(MAX_VIPS) {
+    for (name, mut service) in services.into_iter().take(MAX_SERVICES) {
         node_rates += service.nodes.len();
         if node_rates > MAX_NODE_RATES {
             service.nodes.clear();
