@@ -447,7 +447,7 @@ bench-scale: kubernetes ## Measure processor time and memory with many Services 
 
 bench-load: needs-load kubernetes ## Measure short connections from wrk to nginx, with the default and with plain layer 2, and the cost of counting them (15 minutes)
 	e2e/labs --ignored --nocapture --test-threads 1 forwarding::load_benchmark
-	cargo test $(filter-out --test simulation,$(optimised)) --test traffic -- --ignored --nocapture
+	$(cargo_test) --quiet --test traffic -- --ignored --nocapture
 
 bench-failover: needs-failover kubernetes ## Measure the outage of an address, and compare it with the last release and keepalived (ROUNDS=20)
 	@e2e/released/build >/dev/null

@@ -23,8 +23,12 @@ const VIPS: [&str; 2] = ["10.31.0.1", "2001:db8::1"];
 const VISIBLE: TrafficInput = TrafficInput::Visibility(Visibility::Visible);
 
 fn service(name: &str, protocol: u8, numbers: RangeInclusive<u16>) -> TrafficInput {
+    service_on(&VIPS, name, protocol, numbers)
+}
+
+fn service_on(vips: &[&str], name: &str, protocol: u8, numbers: RangeInclusive<u16>) -> TrafficInput {
     let ports = ServicePorts {
-        vips: VIPS.map(addr).into(),
+        vips: vips.iter().copied().map(addr).collect(),
         ports: numbers.map(|number| Port { number, protocol }).collect(),
     };
     TrafficInput::Service(ServiceKey::new("default", name), Some(ports))
@@ -307,7 +311,7 @@ fn stopped_or_disabled_thread_leaves_no_table() {
 fn measure_reading_1000_active_ports() {
     const READINGS: u32 = 20;
     in_namespace(async || {
-        let mut node = CountingNode::start([VISIBLE, service("many", TCP, 1..=1_000)]);
+        let mut node = CountingNode::start([VISIBLE, service_on(&VIPS[..1], "many", TCP, 1..=1_000)]);
         // The refused connections below add each port's fifth counter.
         for port in 1..=1_000 {
             let _listener = TcpListener::bind(("::", port)).unwrap();
@@ -324,7 +328,7 @@ fn measure_reading_1000_active_ports() {
 
         let percent = 100.0 * busy.div_duration_f64(READ_INTERVAL * READINGS);
         println!(
-            "reading 1,000 dual-stack ports: {:.1?}, or {percent:.2}% of a core",
+            "reading 1,000 ports: {:.1?}, or {percent:.2}% of a core",
             busy / READINGS
         );
         assert_eq!(node.metrics.to_state().ports.len(), 1_000);

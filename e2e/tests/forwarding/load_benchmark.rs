@@ -36,7 +36,7 @@ const MIN_CLUSTER_RATIO: f64 = 0.7;
 const MIN_LOCAL_RATIO: f64 = 0.5;
 /// Entries of all sets, for each connection per second.
 const MAX_ENTRIES_PER_RATE: f64 = 15.0;
-const COUNTING_PAIRS: usize = 11;
+const COUNTING_PAIRS: usize = 61;
 /// The least share of the rate that must remain with traffic counters.
 const MIN_COUNTING_RATIO: f64 = 0.95;
 
@@ -174,36 +174,53 @@ fn short_connections_from_wrk_to_nginx() -> Result<()> {
     })
 }
 
+/// The rate drifts far more between agent restarts than counting changes it. So the test takes over the agents' tables,
+/// and switches them on and off every second. The agent's tests measure the cost of reading them.
 #[test]
 #[ignore = "a measurement: make bench-load"]
 fn counting_keeps_the_connection_rate() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         let BalancedSite { site, product, .. } = start_site(&lab).await?;
         let server = create_service(&lab, "default", "Cluster", "10.31.200.31").await?;
-        let mut agents = PODS
-            .iter()
-            .map(|node| product.agent(node).cloned())
-            .collect::<Result<Vec<_>>>()?;
-        let mut measure = async |is_counting: bool| {
-            for (agent, node) in agents.iter_mut().zip(PODS) {
-                agent.kill().await?;
-                *agent = lab
-                    .start_agent_with_env(node, &[("PURELB_COUNT_TRAFFIC", &is_counting.to_string())])
+        // Sockets in TIME_WAIT would slow down later rounds.
+        let no_time_wait = ["sysctl", "-qw", "net.ipv4.tcp_max_tw_buckets=0"];
+        lab.exec("client", no_time_wait).await?;
+        sleep(Duration::from_secs(2)).await;
+        for node in PODS {
+            lab.exec(&pod_namespace(&lab, node).await?, no_time_wait).await?;
+            let table = lab.exec(node, ["nft", "list table ip purelb-traffic"]).await?;
+            ensure!(table.contains(&server.ip().to_string()), "{table}");
+            lab.exec(node, ["nft", &table.replace("purelb-traffic", "counting")])
+                .await?;
+            product.agent(node)?.stop().await?;
+            lab.start_agent_with_env(node, &[("PURELB_COUNT_TRAFFIC", "false")])
+                .await?;
+            wait_for_ready_agent(&lab, node).await?;
+        }
+        sleep(ROUND_TIME).await;
+        site.wait_for_state("On").await?;
+
+        let measure = async |is_counting: bool| -> Result<f64> {
+            let flags = if is_counting { "" } else { "{ flags dormant; }" };
+            for node in PODS {
+                lab.exec(node, ["nft", &format!("add table ip counting {flags}")])
                     .await?;
-                wait_for_ready_agent(&lab, node).await?;
             }
-            sleep(ROUND_TIME / 2).await;
-            site.wait_for_state("On").await?;
-            let tables = lab.exec("w11", ["nft", "list", "tables"]).await?;
-            ensure!(tables.contains("purelb-traffic") == is_counting, "{tables}");
-            Ok(run_wrk(&lab, server).await?.per_second)
+            let read_counters = || lab.exec("w12", ["nft", "list set ip counting attempts"]);
+            let before = read_counters().await?;
+            let command = format!("wrk -t 1 -c 32 -d 1 -s {WRK_SCRIPT_PATH} http://{server}/");
+            let output = lab.exec("client", command.split(' ')).await?;
+            ensure!((read_counters().await? != before) == is_counting, "{before}");
+            let rate = output
+                .lines()
+                .find_map(|line| line.strip_prefix("result\t")?.split('\t').next());
+            Ok(rate.context("no rate")?.parse()?)
         };
 
         let mut ratios = Vec::new();
         for is_on_first in [true, false].into_iter().cycle().take(COUNTING_PAIRS) {
             let (first, second) = (measure(is_on_first).await?, measure(!is_on_first).await?);
             let (on, off) = if is_on_first { (first, second) } else { (second, first) };
-            println!("{on:.0} connections/s with counters, {off:.0} without");
             ratios.push(on / off);
         }
         ratios.sort_by(f64::total_cmp);
