@@ -445,9 +445,9 @@ bench-scale: kubernetes ## Measure processor time and memory with many Services 
 	programs=$(image_programs); PURELB_BIN_DIR=$$programs target/debug/bench-scale $(if $(LOCAL),--local) \
 	  --services $(or $(SERVICES),10000) --nodes $(or $(NODES),3) --aggregation $(or $(AGGREGATION),/32)
 
-bench-load: needs-load kubernetes ## Measure short connections from wrk to nginx, with the default and with plain layer 2, and the cost of counting them (15 minutes)
+bench-load: needs-load kubernetes ## Measure short connections from wrk to nginx, with the default and with plain layer 2, and the cost of counting them
 	e2e/labs --ignored --nocapture --test-threads 1 forwarding::load_benchmark
-	$(cargo_test) --quiet --test traffic -- --ignored --nocapture
+	$(cargo_test) --quiet --test traffic -- --ignored --nocapture measure_reading
 
 bench-failover: needs-failover kubernetes ## Measure the outage of an address, and compare it with the last release and keepalived (ROUNDS=20)
 	@e2e/released/build >/dev/null
@@ -461,12 +461,12 @@ bench-gossip: needs-unit needs-rust ## Measure how soon gossip detects a dead no
 bench-service: needs-test kubernetes ## Count failed connections when the node of a Pod or of the address dies (ROUNDS=10)
 	@e2e/released/build >/dev/null
 	ROUNDS=$(if $(filter command line,$(origin ROUNDS)),$(ROUNDS),10) e2e/labs --ignored --nocapture --test-threads 1 dead_nodes::benchmarks forwarding::benchmarks vlan::benchmark
-	$(cargo_test) --quiet --test forwarding -- --ignored load::measured_tenfold
+	$(cargo_test) --quiet --test forwarding -- --ignored measured_tenfold
 
 bench-routing: needs-test kubernetes ## Measure outages and broken connections when next hops fail, leave or join
 	@e2e/kubernetes/build --all >/dev/null
 	e2e/labs --ignored --nocapture --test-threads 1 routing::benchmarks
-	$(cargo_test) --quiet --test forwarding -- --ignored --nocapture load::measured_a_packet
+	$(cargo_test) --quiet --test forwarding -- --ignored --nocapture measured_a_packet
 
 bench-watch: needs-test kubernetes ## Measure monitoring cost and failover time with many nodes (NODES=60 VIPS=100 MINUTES=1)
 	$(if $(PURELB_BIN_DIR),,cargo build --quiet --locked --release --workspace --bin allocator --bin lbnodeagent)
