@@ -6,8 +6,8 @@ use std::time::Duration;
 
 /// A point on a monotonic clock that starts at zero, usually when the program starts.
 ///
-/// It works like [`std::time::Instant`], but tests and simulations can create any value. Only points on the same clock
-/// are comparable.
+/// Unlike with [`std::time::Instant`], tests and simulations can create any value. Only points on the same clock are
+/// comparable.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Uptime(Duration);
 

@@ -332,7 +332,7 @@ pub(crate) fn format_rate(rate: f64) -> String {
         .unwrap_or((1.0, ""));
     let scaled = rate / divisor;
     let decimals = match scaled {
-        ..=0.0 | 10.0.. => 0,
+        ..=0.0 | 9.95.. => 0,
         1.0.. => 1,
         _ => 2,
     };

@@ -29,7 +29,7 @@ const connectionRate = (rates) => rates?.connectionsPerSecond ?? 0;
 function formatRate(rate, unit) {
   const power = Math.min(3, Math.floor(Math.log10(Math.max(rate, 1)) / 3));
   const scaled = rate / 1000 ** power;
-  return `${scaled.toFixed(scaled > 0 && scaled < 10 ? 1 : 0)} ${["", "k", "M", "G"][power]}${unit}`.trim();
+  return `${scaled.toFixed(scaled > 0 && scaled < 9.95 ? 1 : 0)} ${["", "k", "M", "G"][power]}${unit}`.trim();
 }
 
 /** One bar for each sample, stacked by node. */

@@ -59,7 +59,7 @@ fn packets_of_peers_are_served_or_returned() {
                 );
             }
 
-            // A UDP flow is claimed also if it was never answered. QUIC that begins with a short header began
+            // A UDP flow is claimed even if it was never answered. QUIC that begins with a short header began
             // elsewhere.
             assert_eq!(
                 node.exchange(quic_datagram(family, 2004, 0xc3).sent_by(PEER_MACS[1], 0))
