@@ -3538,7 +3538,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -3557,7 +3557,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     component: allocator
     app.kubernetes.io/component: allocator
 ---
@@ -3570,7 +3570,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 ---
@@ -3583,7 +3583,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     component: purelb-bird
     app.kubernetes.io/component: purelb-bird
 data:
@@ -3631,7 +3631,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -3682,7 +3682,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -3707,7 +3707,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -3727,7 +3727,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -3748,7 +3748,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -3804,7 +3804,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -3822,7 +3822,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -3859,7 +3859,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -3880,7 +3880,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -3901,7 +3901,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -3922,7 +3922,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     component: purelb-bird
     app.kubernetes.io/component: purelb-bird
 spec:
@@ -3942,7 +3942,7 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.7.0"
+        app.kubernetes.io/version: "0.8.0"
         component: purelb-bird
         app.kubernetes.io/component: purelb-bird
       annotations:
@@ -3962,7 +3962,7 @@ spec:
         - operator: Exists
       containers:
         - name: bird
-          image: "localhost/bellwether/bird:0.7.0"
+          image: "localhost/bellwether/bird:0.8.0"
           imagePullPolicy: IfNotPresent
           command: [/bin/sh, /etc/bgp/start]
           readinessProbe:
@@ -3993,7 +3993,7 @@ spec:
             - name: expected
               mountPath: /run/bird/expected
         - name: bgp
-          image: "localhost/bellwether/lbnodeagent:0.7.0"
+          image: "localhost/bellwether/lbnodeagent:0.8.0"
           imagePullPolicy: IfNotPresent
           command: [/lbnodeagent, bgp]
           env:
@@ -4082,7 +4082,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -4100,7 +4100,7 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.7.0"
+        app.kubernetes.io/version: "0.8.0"
         component: lbnodeagent
         app.kubernetes.io/component: lbnodeagent
       annotations:
@@ -4129,7 +4129,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: lbnodeagent
-          image: "localhost/bellwether/lbnodeagent:0.7.0"
+          image: "localhost/bellwether/lbnodeagent:0.8.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: PURELB_NODE_NAME
@@ -4236,7 +4236,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -4256,7 +4256,7 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.7.0"
+        app.kubernetes.io/version: "0.8.0"
         component: allocator
         app.kubernetes.io/component: allocator
       annotations:
@@ -4284,7 +4284,7 @@ spec:
               component: allocator
       containers:
         - name: allocator
-          image: "localhost/bellwether/allocator:0.7.0"
+          image: "localhost/bellwether/allocator:0.8.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: PURELB_NAMESPACE
@@ -4351,7 +4351,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -4381,7 +4381,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -4408,7 +4408,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4448,7 +4448,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4516,7 +4516,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4556,7 +4556,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4586,7 +4586,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4624,7 +4624,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
 spec:
   policyName: purelb-authors
   validationActions: [Deny]
@@ -4637,7 +4637,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
 spec:
   policyName: purelb-allocator
   validationActions: [Deny]
@@ -4650,7 +4650,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
 spec:
   policyName: purelb-history
   validationActions: [Deny]
@@ -4663,7 +4663,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
 spec:
   policyName: purelb-secrets
   validationActions: [Deny]
@@ -4676,7 +4676,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
 spec:
   policyName: purelb-lbnodeagent
   validationActions: [Deny]

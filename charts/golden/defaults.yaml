@@ -9,9 +9,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -32,9 +32,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: allocator
     app.kubernetes.io/component: allocator
 ---
@@ -48,9 +48,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 ---
@@ -63,9 +63,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -117,9 +117,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -145,9 +145,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -168,9 +168,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -192,9 +192,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -247,9 +247,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -268,9 +268,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -306,9 +306,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -330,9 +330,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -354,9 +354,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -378,9 +378,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -399,9 +399,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.7.0"
+        app.kubernetes.io/version: "0.8.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.7.0
+        helm.sh/chart: purelb-0.8.0
         component: lbnodeagent
         app.kubernetes.io/component: lbnodeagent
       annotations:
@@ -430,7 +430,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: lbnodeagent
-          image: "localhost/bellwether/lbnodeagent:0.7.0"
+          image: "localhost/bellwether/lbnodeagent:0.8.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: PURELB_NODE_NAME
@@ -528,9 +528,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -551,9 +551,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.7.0"
+        app.kubernetes.io/version: "0.8.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.7.0
+        helm.sh/chart: purelb-0.8.0
         component: allocator
         app.kubernetes.io/component: allocator
       annotations:
@@ -582,7 +582,7 @@ spec:
               app.kubernetes.io/component: allocator
       containers:
         - name: allocator
-          image: "localhost/bellwether/allocator:0.7.0"
+          image: "localhost/bellwether/allocator:0.8.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: PURELB_NAMESPACE
@@ -653,9 +653,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -684,9 +684,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -706,9 +706,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -736,9 +736,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -779,9 +779,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -850,9 +850,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -893,9 +893,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -926,9 +926,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -967,9 +967,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
 spec:
   policyName: purelb-authors
   validationActions: [Deny]
@@ -983,9 +983,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
 spec:
   policyName: purelb-allocator
   validationActions: [Deny]
@@ -999,9 +999,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
 spec:
   policyName: purelb-history
   validationActions: [Deny]
@@ -1015,9 +1015,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
 spec:
   policyName: purelb-secrets
   validationActions: [Deny]
@@ -1031,9 +1031,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
 spec:
   policyName: purelb-lbnodeagent
   validationActions: [Deny]
@@ -1048,9 +1048,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1067,9 +1067,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -1086,9 +1086,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -1114,9 +1114,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -1142,9 +1142,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1166,9 +1166,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1193,9 +1193,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1223,9 +1223,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -1245,7 +1245,7 @@ spec:
       type: RuntimeDefault
   containers:
     - name: test
-      image: "localhost/bellwether/allocator:0.7.0"
+      image: "localhost/bellwether/allocator:0.8.0"
       imagePullPolicy: IfNotPresent
       args: ["reach-service","--service","purelb-test"]
       env:
@@ -1277,9 +1277,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -1295,9 +1295,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.7.0"
+        app.kubernetes.io/version: "0.8.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.7.0
+        helm.sh/chart: purelb-0.8.0
         component: crds
         app.kubernetes.io/component: crds
     spec:
@@ -1313,7 +1313,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: crds
-          image: "localhost/bellwether/allocator:0.7.0"
+          image: "localhost/bellwether/allocator:0.8.0"
           imagePullPolicy: IfNotPresent
           args: ["upgrade-crds"]
           env:

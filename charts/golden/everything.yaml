@@ -9,9 +9,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -32,9 +32,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: allocator
     app.kubernetes.io/component: allocator
 ---
@@ -48,9 +48,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 ---
@@ -64,9 +64,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
   annotations:
@@ -93,9 +93,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     grafana_dashboard: "1"
 data:
   purelb.json: |
@@ -930,9 +930,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -984,9 +984,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -1012,9 +1012,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -1035,9 +1035,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -1059,9 +1059,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -1114,9 +1114,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -1135,9 +1135,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -1173,9 +1173,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -1197,9 +1197,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -1221,9 +1221,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -1245,9 +1245,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -1271,9 +1271,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1297,9 +1297,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1318,16 +1318,16 @@ spec:
         app: purelb
         app.kubernetes.io/name: lb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.7.0"
+        app.kubernetes.io/version: "0.8.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.7.0
+        helm.sh/chart: purelb-0.8.0
         component: lbnodeagent
         app.kubernetes.io/component: lbnodeagent
       annotations:
         prometheus.io/port: '7473'
         prometheus.io/scrape: 'true'
         # Agents read the key from their environment, so a new key needs new Pods.
-        checksum/memberlist: 39951ff46118cb497363ac1437c4c7399cb1dab88565dbab0ef494fcdc4ceded
+        checksum/memberlist: 746a6c256f41ec6efbf7c2c2b55078e94c66b7ecede5da5afaed6ef271416b98
     spec:
       serviceAccountName: lbnodeagent
       imagePullSecrets:
@@ -1453,9 +1453,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -1476,9 +1476,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: lb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.7.0"
+        app.kubernetes.io/version: "0.8.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.7.0
+        helm.sh/chart: purelb-0.8.0
         component: allocator
         app.kubernetes.io/component: allocator
       annotations:
@@ -1587,9 +1587,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1618,9 +1618,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1643,9 +1643,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -1668,9 +1668,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1695,9 +1695,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1723,9 +1723,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -1745,9 +1745,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -1767,9 +1767,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
 spec:
   local:
     v4pool:
@@ -1787,9 +1787,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: allocator
     app.kubernetes.io/component: allocator
     release: prometheus
@@ -1813,9 +1813,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
     release: prometheus
@@ -1848,9 +1848,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -1891,9 +1891,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -1962,9 +1962,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -2005,9 +2005,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -2038,9 +2038,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -2079,9 +2079,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
 spec:
   policyName: purelb-authors
   validationActions: [Deny]
@@ -2095,9 +2095,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
 spec:
   policyName: purelb-allocator
   validationActions: [Deny]
@@ -2111,9 +2111,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
 spec:
   policyName: purelb-history
   validationActions: [Deny]
@@ -2127,9 +2127,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
 spec:
   policyName: purelb-secrets
   validationActions: [Deny]
@@ -2143,9 +2143,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
 spec:
   policyName: purelb-lbnodeagent
   validationActions: [Deny]
@@ -2160,9 +2160,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2179,9 +2179,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -2198,9 +2198,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -2226,9 +2226,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -2254,9 +2254,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2278,9 +2278,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2305,9 +2305,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2337,9 +2337,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: test
     app.kubernetes.io/component: test
   annotations:
@@ -2396,9 +2396,9 @@ metadata:
     app: purelb
     app.kubernetes.io/name: lb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.7.0"
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: purelb-0.7.0
+    helm.sh/chart: purelb-0.8.0
     component: crds
     app.kubernetes.io/component: crds
   annotations:
@@ -2414,9 +2414,9 @@ spec:
         app: purelb
         app.kubernetes.io/name: lb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.7.0"
+        app.kubernetes.io/version: "0.8.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: purelb-0.7.0
+        helm.sh/chart: purelb-0.8.0
         component: crds
         app.kubernetes.io/component: crds
     spec:
