@@ -70,6 +70,9 @@ fn outage_limit(fault: Fault, length: Duration, network: Network) -> Duration {
         Fault::Stop | Fault::Drain | Fault::LaggingWatches | Fault::NoApi | Fault::Kill | Fault::Pause => {
             return Duration::ZERO;
         }
+        // Only gossip carries a node's rank in a subnet without node addresses. If the node recovers just after demoting
+        // itself, its peers can choose another owner than it does until it has rejoined.
+        Fault::ReceivesNothing if network == Network::Vlan && length < 2 * SECOND => 1500 * MS,
         Fault::Disconnect
         | Fault::NoCarrier
         | Fault::NoIpv4
