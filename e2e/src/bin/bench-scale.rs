@@ -39,6 +39,9 @@ const MEMORY_LIMIT_SERVICES: usize = 10_000;
 const CONNTRACK_RULESET: &str = "add table inet tracking; add chain inet tracking seen { type filter hook prerouting \
     priority 0; }; \
                         add rule inet tracking seen ct state new counter";
+/// The chain by which the agent detects kube-proxy. Without it, the agent counts no traffic.
+const KUBE_PROXY_RULESET: &str =
+    "add table ip kube-proxy; add chain ip kube-proxy masquerading; add rule ip kube-proxy masquerading counter";
 /// Contains the local VIPs, and no address of a host.
 const LOCAL_POOL: &str = "10.31.0.0/17";
 /// How long an idle agent is measured.
@@ -93,6 +96,7 @@ async fn run_benchmark(lab: &Lab, flags: &Flags) -> Result<()> {
     lab.kubectl(["create", "namespace", "bench"]).await?;
     for node in lab.nodes() {
         lab.exec(&node.ns, ["nft", CONNTRACK_RULESET]).await?;
+        lab.exec(&node.ns, ["nft", KUBE_PROXY_RULESET]).await?;
     }
     let mut product = lab.start_product().await?;
     tokio::time::sleep(Duration::from_secs(5)).await;
@@ -126,6 +130,7 @@ async fn run_benchmark(lab: &Lab, flags: &Flags) -> Result<()> {
             last.kernel / first.kernel,
         );
     }
+    check_counted_ports(lab, existing).await?;
     measure_restart(lab, flags, &mut product, existing, false).await?;
     measure_restart(lab, flags, &mut product, existing + 1, true).await?;
 
@@ -141,6 +146,16 @@ async fn run_benchmark(lab: &Lab, flags: &Flags) -> Result<()> {
             MAX_AGENT_MIB
         };
         ensure!(mib < limit, "the agent of {node} took {mib:.1} MiB");
+    }
+    Ok(())
+}
+
+/// Fails unless the measurements included the traffic counters.
+async fn check_counted_ports(lab: &Lab, expected: usize) -> Result<()> {
+    for node in lab.nodes() {
+        let table = lab.exec(&node.ns, ["nft", "list table ip purelb-traffic"]).await?;
+        let ports = table.matches(" . 80").count();
+        ensure!(ports >= expected, "{} counts {ports} of {expected} ports", node.ns);
     }
     Ok(())
 }
