@@ -331,14 +331,14 @@ fn ignore_exclude_label_lets_nodes_announce() -> Result<()> {
 }
 
 #[test]
-fn policy_local_pod_move_keeps_vip_and_connections() -> Result<()> {
+fn policy_local_vip_follows_pods_and_keeps_connections() -> Result<()> {
     with_services(async |lab, _| {
-        // With a UDP port, the address would follow its Pods.
+        // A UDP port would turn DSR off.
         let policy = r#"{"spec":{"externalTrafficPolicy":"Local","ports":[{"name":"http","port":80}]}}"#;
         lab.kubectl(["patch", "service", "local", "-n", "web", "--type=merge", "-p", policy])
             .await?;
 
-        let holder = wait_for_owner(lab, VIP_V4).await?;
+        wait_for_owner(lab, VIP_V4).await?;
         let server = (VIP_V4.parse::<IpAddr>()?, 80).into();
         let pods = lab.wait_for_ready_pods("web", "app=web", 3).await?;
 
@@ -365,6 +365,7 @@ fn policy_local_pod_move_keeps_vip_and_connections() -> Result<()> {
             })
             .await?;
             sessions.extend(opened);
+            lab.wait_for_holders(VIP_V4, Some("eth0"), &[ns], WAIT_TIMEOUT).await?;
 
             tokio::task::block_in_place(|| {
                 sessions.iter_mut().try_for_each(|session| {
@@ -373,9 +374,6 @@ fn policy_local_pod_move_keeps_vip_and_connections() -> Result<()> {
                     response.with_context(|| format!("a connection to {} when the Pods are on {ns}", session.node))
                 })
             })?;
-
-            let holders = lab.nodes_with_address(VIP_V4, Some("eth0")).await?;
-            ensure!(holders == [holder], "{holder} had the address, now {holders:?}");
         }
         Ok(())
     })
