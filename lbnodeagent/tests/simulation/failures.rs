@@ -61,7 +61,10 @@ fn random_failures_converge_with_short_outages() {
     let (mut outages, reasons): (Vec<_>, Vec<_>) = runs.into_iter().unzip();
     assert_few_slow_runs(&reasons);
 
-    outages.retain(|(outage, _)| !outage.is_zero());
+    // `SIMULATION_SEED` may select a run without an outage.
+    if outages.len() > 1 {
+        outages.retain(|(outage, _)| !outage.is_zero());
+    }
     outages.sort();
     println!(
         "{} outages: median {:?}, 99 % {:?}, worst, with their seeds, {:?}",

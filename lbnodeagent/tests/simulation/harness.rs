@@ -284,10 +284,11 @@ impl Simulation {
                 self.record_missed_undrain(at, about);
                 let meta = self.nodes[about].meta.clone();
                 if self.can_gossip(at, about)
-                    && let Some(current) = self.nodes[at].live_members.get_mut(&about)
+                    && let Some(current) = self.nodes[at].live_members.get(&about)
                     && *current != meta
                 {
-                    *current = meta;
+                    self.record_return(at, about);
+                    self.nodes[at].live_members.insert(about, meta);
                     self.deliver_members(at);
                 }
             }

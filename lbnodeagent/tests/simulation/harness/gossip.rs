@@ -77,12 +77,13 @@ impl Simulation {
 
         let is_alive = self.can_gossip(at, about);
         let meta = self.nodes[about].meta.clone();
-        let live_members = &mut self.nodes[at].live_members;
-        if is_alive && !live_members.contains_key(&about) && meta.generation > 0 && !meta.is_starting {
-            self.rules.moved_at = self.now;
+        if is_alive {
+            self.record_return(at, about);
         }
+        let live_members = &mut self.nodes[at].live_members;
         let is_changed = if is_alive {
             self.rules.unmet_peers.remove(&(at, about));
+            self.rules.lost_drained_peers.remove(&(at, about));
             live_members.insert(about, meta.clone()) != Some(meta)
         } else {
             let last_meta = live_members.remove(&about);
@@ -91,6 +92,9 @@ impl Simulation {
                 .is_some_and(|it| it.generation == 0 || it.is_starting)
             {
                 self.rules.unmet_peers.insert((at, about));
+            }
+            if last_meta.as_ref().is_some_and(|it| it.is_drained) {
+                self.rules.lost_drained_peers.insert((at, about));
             }
             last_meta.is_some()
         };

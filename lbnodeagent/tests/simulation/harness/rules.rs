@@ -61,6 +61,8 @@ pub(crate) struct RuleMonitor {
     unserved: Vec<IpAddr>,
     /// Nodes, each with a peer that it lost from the gossip while that peer's agent was still starting.
     pub(crate) unmet_peers: BTreeSet<(usize, usize)>,
+    /// Nodes, each with a peer that it lost from the gossip while that peer was drained.
+    pub(crate) lost_drained_peers: BTreeSet<(usize, usize)>,
     checked_at: Uptime,
 }
 
@@ -141,12 +143,24 @@ impl Simulation {
             && next_hop.is_some_and(|node| self.nodes[*node].is_disconnected)
     }
 
-    /// Heartbeats don't say that a drain has ended, so both nodes keep a VIP until they can gossip again.
-    pub(crate) fn record_missed_undrain(&mut self, at: usize, about: usize) {
-        let seems_drained = self.nodes[at]
+    /// A peer that returns to the gossip, or has restarted unnoticed, may have announced this node's VIPs.
+    pub(crate) fn record_return(&mut self, at: usize, about: usize) {
+        let meta = &self.nodes[about].meta;
+        let was_away = self.nodes[at]
             .live_members
             .get(&about)
-            .is_some_and(|meta| meta.is_drained);
+            .is_none_or(|known| known.generation > 0 && known.generation != meta.generation);
+        if was_away && meta.generation > 0 && !meta.is_starting {
+            self.rules.moved_at = self.now;
+        }
+    }
+
+    /// Heartbeats don't say that a drain has ended, so both nodes keep a VIP until they can gossip again.
+    pub(crate) fn record_missed_undrain(&mut self, at: usize, about: usize) {
+        let seems_drained = match self.nodes[at].live_members.get(&about) {
+            Some(meta) => meta.is_drained,
+            None => self.rules.lost_drained_peers.contains(&(at, about)),
+        };
         if seems_drained && !self.nodes[about].meta.is_drained && !self.can_gossip(at, about) {
             self.rules.missed_undrains.insert((at.min(about), at.max(about)));
         }
