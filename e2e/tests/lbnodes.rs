@@ -282,9 +282,13 @@ fn api_outage_is_quiet_and_reported_later() -> Result<()> {
         );
         ensure!(used < Duration::from_secs(4), "{used:?}");
         ensure!(new_lines.len() < 40, "{} lines: {new_lines:#?}", new_lines.len());
-        let count_lines = |text: &str| log.lines().filter(|line| line.contains(text)).count();
+        // Each cause is logged once: an open connection is reset, and new ones are refused.
         for text in ["LBNode not written", "events not written", "annotation not written"] {
-            ensure!(count_lines(text) <= 1, "{text}: {log}");
+            let (refused, reset): (Vec<_>, Vec<_>) = log
+                .lines()
+                .filter(|line| line.contains(text))
+                .partition(|line| line.contains("Connection refused"));
+            ensure!(refused.len() <= 1 && reset.len() <= 1, "{text}: {log}");
         }
 
         lab.exec("m", ["nft", "delete", "table", "inet", "cut"]).await?;
