@@ -365,6 +365,18 @@ impl ClusterSimulation {
             .is_some_and(|condition| condition.status == "False" || condition.reason == "Incomplete")
     }
 
+    /// Whether two refused Services conflict. Their statuses don't say which one changed, so after a restart the older
+    /// one has priority.
+    fn has_ambiguous_conflict(&self) -> bool {
+        let is_refused = |holder: &ExpectedHolder| {
+            condition::allocated_condition(&self.services()[&holder.key]).is_some_and(|it| it.status == "False")
+        };
+        self.holders_by_address().into_values().any(|mut holders| {
+            holders.retain(is_refused);
+            holders.iter().skip(1).any(|other| !holders[0].may_share(other))
+        })
+    }
+
     /// The addresses of a group in a family, range by range, unless an older group has some of them.
     fn group_ranges(&self, name: &str, family: Family) -> Option<Vec<Vec<IpAddr>>> {
         let ranges_of = |name: &str| -> Option<Vec<Vec<IpAddr>>> {
@@ -844,7 +856,7 @@ impl ClusterSimulation {
     fn run_action(&mut self, action: &ClusterAction, delivery: WatchDelivery) -> Result<(), TestCaseError> {
         let is_restart = matches!(action, ClusterAction::Restart);
         let had_write_fault = self.has_write_fault();
-        let was_at_rest = !had_write_fault && self.undelivered == 0;
+        let was_at_rest = !had_write_fault && self.undelivered == 0 && !self.has_ambiguous_conflict();
         self.cluster.advance_time(Duration::from_secs(1));
         let before = self.comparable_services();
 
@@ -996,6 +1008,27 @@ fn conflict_between_services_of_another_class_is_left_alone() -> Result<(), Test
 
     let addresses = [0, 1].map(|index| ingress(&simulation.services()[&numbered_key(index)]));
     prop_assert_eq!(addresses, [[ipv6_address(0)]; 2]);
+    Ok(())
+}
+
+#[test]
+fn older_of_two_refused_services_has_priority_after_a_restart() -> Result<(), TestCaseError> {
+    let mut simulation = ClusterSimulation::with_default_group();
+    for action in [
+        put_ipv6_service(0, 3, 1, None),
+        put_ipv6_service(1, 3, 2, None),
+        ClusterAction::DeleteGroup { name: 0 },
+        put_ipv6_service(1, 3, 2, Some(5)),
+        put_ipv6_service(0, 0, 1, None),
+    ] {
+        simulation.run_action(&action, IMMEDIATE)?;
+    }
+    prop_assert!(simulation.has_ambiguous_conflict());
+
+    simulation.run_action(&ClusterAction::Restart, IMMEDIATE)?;
+    let services = [0, 1].map(|index| &simulation.services()[&numbered_key(index)]);
+    prop_assert_eq!(services.map(ingress), [[ipv6_address(0)]; 2]);
+    prop_assert_eq!(services.map(ClusterSimulation::is_waiting), [false, true]);
     Ok(())
 }
 
