@@ -103,6 +103,10 @@ pub struct SessionState {
 /// The state text of a family that an established session does not carry.
 pub(super) const FAMILY_NOT_NEGOTIATED: &str = "the neighbor has not enabled this address family";
 
+fn is_down(state: &str) -> bool {
+    ![ESTABLISHED, FAMILY_NOT_NEGOTIATED].contains(&state)
+}
+
 /// The sessions of a daemon, or why it did not return them.
 pub type SessionQueryResult = Result<Vec<SessionState>, String>;
 /// The number of prefixes sent to each neighbor; `None` while it has no established session.
@@ -123,7 +127,7 @@ const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
 fn neighbor_status(sessions: &[SessionState], neighbor: &str, state: &str, previous: Option<&Session>) -> Session {
     let mut sessions = sessions.iter().filter(|session| session.neighbor == neighbor);
     let established = sessions.clone().filter(|session| session.exported.is_ok());
-    let still_down = previous.filter(|previous| previous.state != ESTABLISHED && state != ESTABLISHED);
+    let still_down = previous.filter(|previous| is_down(&previous.state) && is_down(state));
 
     let mut since = established.clone().filter_map(|session| session.since).min();
     if let (Some(new), Some(Time(old))) = (since, previous.and_then(|previous| previous.since.as_ref()))
@@ -240,11 +244,17 @@ impl UnadvertisedCause {
         }
     }
 
-    /// Whether at most the states and errors differ.
+    /// Whether at most the states and errors of sessions that are down differ.
     fn is_like(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::NoAnswer(_), Self::NoAnswer(_)) => true,
-            (Self::NoSession(left), Self::NoSession(right)) => left.keys().eq(right.keys()),
+            (Self::NoSession(left), Self::NoSession(right)) => {
+                left.keys().eq(right.keys())
+                    && left
+                        .values()
+                        .zip(right.values())
+                        .all(|(left, right)| is_down(left) == is_down(right))
+            }
             _ => self == other,
         }
     }
@@ -329,7 +339,7 @@ pub struct UnadvertisedDebouncer {
 
 impl UnadvertisedDebouncer {
     /// Records the current causes, and returns the reported ones if they have changed. A cause keeps the details of its
-    /// first report until its neighbors change, since sessions that are down cycle through their states.
+    /// first report while the same sessions are down, since they cycle through their states.
     pub fn update(
         &mut self,
         now: Uptime,
@@ -611,6 +621,24 @@ mod tests {
             let reported = debouncer.update(Uptime::from_secs(second), current);
             let reported = reported.map(|causes| causes.get(&ip).map_or("", UnadvertisedCause::name));
             assert_eq!(reported, expected, "after {second} s");
+        }
+    }
+
+    #[test]
+    fn reports_follow_a_session_that_comes_up_without_the_family() {
+        let mut debouncer = UnadvertisedDebouncer::default();
+        let mut status = None;
+        for (minute, state) in (0..).zip(["Active", FAMILY_NOT_NEGOTIATED, "Idle"]) {
+            let result = Ok(vec![session("r", Family::V6, Err(state))]);
+            let causes = unadvertised_causes(&ips("fd00::1"), &result);
+            let now = Uptime::from_secs(60 * minute);
+            assert_eq!(debouncer.update(now, causes.clone()), None);
+            let reported = debouncer.update(now + REPORT_DELAY, causes.clone()).unwrap();
+            assert!(reported.values().eq(causes.values().flatten()), "{reported:?}");
+
+            let current = daemon_status(DaemonKind::Bird, &result, status.as_ref());
+            assert_eq!(current.sessions[0].state, state);
+            status = Some(current);
         }
     }
 
