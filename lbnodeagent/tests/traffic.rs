@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use common::{NeighborHost, addr, create_veth_pair, in_namespace, run_nft};
+use common::{NeighborHost, addr, create_veth_pair, in_namespace, ip, run_nft};
 use crds::ServiceKey;
 use crds::traffic::TrafficCounts;
 use decisions::placement::endpoint_slice::{TCP, UDP};
@@ -142,6 +142,26 @@ fn attempts_are_answered_refused_or_ignored() {
             r#"purelb_service_connections_refused_total{service="default/closed",port="81",protocol="TCP",node="a"} 2"#;
         assert!(exported.contains(series), "{exported}");
         assert_eq!(exported.matches("{service=").count(), 3 * 5 + 3, "{exported}");
+    });
+}
+
+#[test]
+fn probes_of_peers_and_their_answers_are_not_counted() {
+    in_namespace(async || {
+        let mut node = CountingNode::start([VISIBLE, service("web", TCP, 80..=80)]);
+        // Replies are counted only for a port that has received traffic.
+        node.connect(80..=80);
+        let before = node.read("web");
+
+        let listener = TcpListener::bind("[::]:80").unwrap();
+        for (vip, source) in VIPS.into_iter().zip(["192.0.0.8", "100:0:0:1::1"]) {
+            node.client.ip(&format!("address add {source} dev far0 nodad"));
+            node.client.ip(&format!("route add {vip} dev far0 src {source}"));
+            ip(&format!("route add {source} dev eth0"));
+            node.client.run(|| TcpStream::connect((vip, 80)).unwrap());
+            assert_eq!(listener.accept().unwrap().1.ip().to_canonical(), addr(source));
+        }
+        assert_eq!(node.read("web"), before);
     });
 }
 

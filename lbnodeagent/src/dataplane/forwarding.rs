@@ -40,6 +40,7 @@ use self::counters::{CounterValues, FlowCounter};
 use self::health::{ForwardingFailure, ForwardingHealth, HopProbe, PROBE_INTERVAL, PeerHop, ProbeFault};
 use self::peers::{ForwardingNodes, ForwardingPeer, MAX_PEERS, PeerList};
 use self::port_backends::PortWithBackends;
+pub(crate) use self::rules::probe_source;
 use self::slots::BackendNodes;
 use self::vip_table::VipTable;
 pub use self::vip_table::{ForwardedPort, ForwardedVip};

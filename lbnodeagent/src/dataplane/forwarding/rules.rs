@@ -98,7 +98,7 @@ impl<'a> ChainWriter<'a> {
 }
 
 /// The source of probes, which no client has (RFC 7600, RFC 9780).
-pub(super) fn probe_source(family: Family) -> IpAddr {
+pub(crate) fn probe_source(family: Family) -> IpAddr {
     match family {
         Family::V4 => Ipv4Addr::new(192, 0, 0, 8).into(),
         Family::V6 => Ipv6Addr::new(0x100, 0, 0, 1, 0, 0, 0, 1).into(),

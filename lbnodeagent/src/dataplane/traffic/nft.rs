@@ -8,6 +8,7 @@
 //!     type filter hook prerouting priority -120
 //!     TO != @ports accept
 //!     iif lo accept
+//!     ip saddr 192.0.0.8 accept
 //!     update @received { TO counter } ct state new goto new-flow
 //! }
 //! chain new-flow {
@@ -19,6 +20,7 @@
 //!     type filter hook postrouting priority 120
 //!     FROM != @received accept
 //!     oif lo accept
+//!     ip daddr 192.0.0.8 accept
 //!     update @sent { FROM counter } tcp flags syn,ack / syn,ack update @answered { FROM counter }
 //!     tcp flags rst / rst tcp sequence 0 update @refused { FROM counter }
 //! }
@@ -26,7 +28,7 @@
 //!
 //! `prerouting` runs after DSR has passed on the packets of other nodes, and before kube-proxy translates the
 //! destination. `postrouting` runs once the source of a reply is the VIP again. The loopback interface carries the
-//! agent's probes.
+//! agent's probes. A peer's probes come from 192.0.0.8, and can reach a Pod until this node has its DSR table.
 //!
 //! A port gets its other counters only if it has room in `received`, so it's never counted in part. Counters have no
 //! timeout: one that expired and returned between two readings would look like one that had kept counting.
@@ -39,6 +41,7 @@ use crds::traffic::TrafficCounts;
 
 use super::history::MAX_ACTIVE_PORTS;
 use super::ports::{Port, VipPort};
+use crate::dataplane::forwarding::probe_source;
 use crate::dataplane::netfilter::expr::*;
 use crate::dataplane::netfilter::table::*;
 use crate::dataplane::netfilter::uapi::{NF_INET_POST_ROUTING, NF_INET_PRE_ROUTING};
@@ -195,11 +198,13 @@ fn create_table(table: NftTable, batch: &mut NftBatch) {
     table.add_chain(batch, NEW_FLOW_CHAIN, None);
     table.add_chain(batch, POSTROUTING_CHAIN, Some(POSTROUTING_HOOK));
 
+    let is_probe = || compare(KEY_REG, CmpOp::Equal, &address_bytes(probe_source(table.family)));
     let count_request = |set| sequence([table.load_vip_port(KEY_REG), count_in_set(set)]);
     let count_reply = |set| sequence([table.load_reply_vip_port(KEY_REG), count_in_set(set)]);
     rules! { table, batch, PREROUTING_CHAIN;
         table.load_vip_port(KEY_REG), is_not_in_set(PORTS_SET), accept_packet();
         is_from_link(LOOPBACK_IFINDEX), accept_packet();
+        table.load_source(KEY_REG), is_probe(), accept_packet();
         count_request("received"), has_ct_state(CT_NEW), go_to(NEW_FLOW_CHAIN);
     }
     rules! { table, batch, NEW_FLOW_CHAIN;
@@ -211,6 +216,7 @@ fn create_table(table: NftTable, batch: &mut NftBatch) {
     rules! { table, batch, POSTROUTING_CHAIN;
         table.load_reply_vip_port(KEY_REG), is_not_in_set("received"), accept_packet();
         is_to_link(LOOPBACK_IFINDEX), accept_packet();
+        table.load_destination(KEY_REG), is_probe(), accept_packet();
         count_reply("sent"), is_tcp_syn_ack(), count_reply("answered");
         is_tcp_refusal(), count_reply("refused");
     }
