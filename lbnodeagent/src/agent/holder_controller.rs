@@ -136,6 +136,7 @@ impl HolderController {
             address,
             is_reachable,
             is_partly_silent: has_peer_state(&ctx.peer_view.peer_states, name, PeerState::Silent),
+            is_gossip_member: candidate.is_some_and(|peer| peer.state == MemberState::Member),
         })
     }
 

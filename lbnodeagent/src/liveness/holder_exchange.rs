@@ -1,8 +1,8 @@
 //! The protocol by which agents learn which VIPs their peers hold, without the API server. Pure: time is a parameter.
 //!
-//! An agent sends its list to every reachable peer when the list changes, when the peer returns, and now and then
-//! otherwise. It repeats the request until the peer replies with its own list. An agent that tracks no peers only
-//! replies.
+//! An agent sends its list to every reachable peer when the list changes, when the peer returns or partly fails,
+//! and now and then otherwise. It repeats the request until the peer replies with its own list. An agent that tracks no
+//! peers only replies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -31,6 +31,13 @@ pub(crate) struct PeerContact {
     pub(crate) is_reachable: bool,
     /// Whether the failure detector misses it in any subnet.
     pub(crate) is_partly_silent: bool,
+    pub(crate) is_gossip_member: bool,
+}
+
+impl PeerContact {
+    const fn is_worse_than(self, previous: Self) -> bool {
+        (self.is_partly_silent && !previous.is_partly_silent) || (!self.is_gossip_member && previous.is_gossip_member)
+    }
 }
 
 /// The result of an election for this node.
@@ -50,6 +57,7 @@ struct PeerSession {
     /// The version of this node's list that the peer has.
     acknowledged: ListVersion,
     last_request_at: Uptime,
+    is_poll_due: bool,
     unanswered_since: Option<Uptime>,
     wait: Option<ListWait>,
     /// The failure detector finds a returning peer in one subnet after the other. This limits the wait for the last.
@@ -72,10 +80,12 @@ impl PeerSession {
                 address,
                 is_reachable: false,
                 is_partly_silent: false,
+                is_gossip_member: false,
             },
             received: ListVersion::default(),
             acknowledged: ListVersion::default(),
             last_request_at: Uptime::ZERO,
+            is_poll_due: false,
             unanswered_since: None,
             wait: None,
             recovers_until: None,
@@ -119,6 +129,7 @@ impl PeerSession {
             ListStatus::LastKnown => return None,
             ListStatus::Unavailable => poll_interval,
             _ if self.unanswered_since.is_some() => LIST_RETRY_INTERVAL,
+            _ if self.is_poll_due => Duration::ZERO,
             _ if self.acknowledged != version || self.wait.is_some_and(|wait| !wait.has_reply) => Duration::ZERO,
             _ => poll_interval,
         };
@@ -204,6 +215,8 @@ impl HolderExchange {
                     session.start_wait(now);
                 }
                 (true, false) if !self.is_catching_up => session.wait = None,
+                // If lists no longer pass, both agents must time out together: one releases VIPs that the other takes.
+                (true, true) => session.is_poll_due |= contact.is_worse_than(session.contact),
                 _ => {}
             }
             session.contact = contact;
@@ -403,6 +416,7 @@ impl HolderExchange {
                 .is_some_and(|at| at <= now)
             {
                 session.last_request_at = now;
+                session.is_poll_due = false;
                 session.unanswered_since.get_or_insert(now);
                 due.push((session.contact.address, session.received, session.acknowledged));
             }

@@ -1,6 +1,7 @@
 //! ServiceGroups with `preempt: false`: a VIP stays on its node for as long as that node is healthy and eligible.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use decisions::Uptime;
@@ -252,6 +253,27 @@ fn failover_without_a_gateway_is_immediate() {
     let mut sim = Simulation::warmed_up(0, 2, topology);
     fail_and_return(&mut sim, 1, Fault::Crash, 12 * SECOND);
     assert!(sim.longest_outage < 250 * MS, "{:?}", sim.longest_outage);
+}
+
+/// Lists travel over IPv4, and heartbeats over both families. The IPv6 VIPs return to their default owner.
+#[test]
+fn agents_without_gossip_fall_back_to_the_default_election_together() {
+    // The delays cover the interval between two polls.
+    run_cases(vec![0, 700, 1400], 1, |&delay: &u32, seed| {
+        let mut sim = Simulation::warmed_up(seed, 3, Network::Flat.topology());
+        let vip = sim.vips().into_iter().find(IpAddr::is_ipv6).unwrap();
+        sim.schedule(NOW, SimEvent::SetPreempt(false));
+        sim.run_for(SECOND);
+        let default_owner = sim.holders(vip)[0];
+        fail_and_return(&mut sim, default_owner, Fault::NoIpv6, 2 * SECOND);
+        let holder = sim.holders(vip)[0];
+        assert_ne!(holder, default_owner);
+
+        sim.inject(Fault::NoIpv4, holder, delay * MS, SETTLE_TIME);
+        sim.run_for(SETTLE_TIME);
+        assert_eq!(sim.holders(vip), [default_owner]);
+        assert!(sim.longest_vacancy < 500 * MS, "{:?}", sim.longest_vacancy);
+    });
 }
 
 #[test]
