@@ -332,6 +332,7 @@ impl Simulation {
                 meta.reaches_pods &= !self.nodes[node].is_old_release;
                 self.trace(|| format!("node{node} says {meta:?}"));
                 self.has_forwarding_failed |= meta.has_forwarding_failed;
+                self.note_returning_link(node, &meta);
                 self.nodes[node].meta = meta.clone();
                 self.schedule(Duration::ZERO, SimEvent::MetaUpdate { at: node, about: node });
                 for at in (0..self.nodes.len()).filter(|at| *at != node) {

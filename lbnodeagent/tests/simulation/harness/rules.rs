@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use crds::Family;
 use decisions::Uptime;
+use decisions::placement::health::{HealthCheck, SubnetHealth};
+use lbnodeagent::liveness::members::NodeMeta;
 
 use super::scenario::{FAULT_WINDOW, Illness};
 use super::topology::{ROUTER, link_of};
@@ -96,6 +98,19 @@ impl Simulation {
             .outside_claims
             .iter()
             .any(|(by, at)| *by == node && LATE_RECLAIM.contains(&self.now.saturating_duration_since(*at)))
+    }
+
+    /// If a link gets its first answer just after a move, the gateway may have missed the announcements. They are repeated.
+    pub(crate) fn note_returning_link(&mut self, node: usize, meta: &NodeMeta) {
+        let has_link = |health: &SubnetHealth| health.passes(HealthCheck::Link);
+        let has_returned = self.nodes[node]
+            .meta
+            .health
+            .iter()
+            .any(|(subnet, before)| !has_link(before) && meta.health.get(subnet).is_some_and(has_link));
+        if has_returned && self.has_vip_moved() {
+            self.rules.moved_at = self.now;
+        }
     }
 
     pub(crate) fn has_vip_moved(&self) -> bool {
