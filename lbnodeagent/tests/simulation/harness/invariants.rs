@@ -23,6 +23,10 @@ const REFRESH_INTERVAL: Duration = Duration::from_mins(2);
 /// Routine announcements take up to 4 s per VIP and family.
 const REFRESH_TIME_PER_VIP: Duration = Duration::from_secs(4);
 
+fn mac_text(node: usize) -> String {
+    format!("02:00:00:00:00:{node:02x}")
+}
+
 impl Simulation {
     /// Ranks these nodes for a VIP, assuming that all agents are of one release.
     fn ranking<'a>(&self, names: impl IntoIterator<Item = &'a str>, vip: IpAddr) -> Vec<&'a str> {
@@ -83,8 +87,16 @@ impl Simulation {
                 .get(&peer)
                 .is_some_and(|at| *at + AGENT_RESTART_GRACE <= self.now)
         };
-        let mut named = (0..self.nodes.len()).filter(|peer| message.contains(&format!("02:00:00:00:00:{peer:02x}")));
+        let mut named = (0..self.nodes.len()).filter(|peer| message.contains(&mac_text(*peer)));
         named.any(|peer| is_unknown(peer) || is_long_absent(peer))
+    }
+
+    /// A node that rejoins without a usable link gossips no MAC, so it stays listed as a duplicate for now.
+    fn is_member_without_mac(&self, reporter: usize, mac: &str) -> bool {
+        self.nodes[reporter]
+            .live_members
+            .iter()
+            .any(|(peer, meta)| mac == mac_text(*peer) && meta.macs.is_empty() && meta.unnumbered_macs.is_empty())
     }
 
     /// Only nodes have VIPs, so no foreign host may be reported. Such a report could cost a Service its address.
@@ -95,10 +107,9 @@ impl Simulation {
             }
             Effect::StartJob(Job::WriteLbNode(_, status)) => {
                 !status.conflicts.is_empty()
-                    || status
-                        .duplicates
-                        .iter()
-                        .any(|host| !self.names_long_absent_agent(node, &host.mac))
+                    || status.duplicates.iter().any(|host| {
+                        !self.names_long_absent_agent(node, &host.mac) && !self.is_member_without_mac(node, &host.mac)
+                    })
             }
             _ => false,
         };
