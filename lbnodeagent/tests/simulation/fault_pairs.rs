@@ -65,21 +65,21 @@ const EVERYDAY_PAIRS: [(Faults, u32); 11] = {
 
 /// The longest time for which one fault may interrupt a VIP.
 fn outage_limit(fault: Fault, length: Duration, network: Network) -> Duration {
-    let ends_after_leaving = (SECOND..2 * SECOND).contains(&length);
+    let ends_just_after_gossip_timeout = (SECOND..2 * SECOND).contains(&length);
     let detection = match fault {
         Fault::BlockedAgent if length > AGENT_RESTART_GRACE => LATE_RECLAIM_TIME,
         Fault::Stop | Fault::Drain | Fault::LaggingWatches | Fault::NoApi | Fault::Kill | Fault::Pause => {
             return Duration::ZERO;
         }
         // Only gossip carries a node's rank and handbacks in a subnet without node addresses. If the node recovers just
-        // after leaving the gossip, its peers can choose another owner than it does until it has rejoined.
+        // after leaving the gossip, its peers can choose a different owner until it has rejoined.
         Fault::Disconnect | Fault::NoIpv4 | Fault::ReceivesNothing
-            if network == Network::Vlan && ends_after_leaving =>
+            if network == Network::Vlan && ends_just_after_gossip_timeout =>
         {
             1500 * MS
         }
         // The address returns within the takeover delay, but is held down. Peers learn that when the node rejoins.
-        Fault::NoIpv4 if network == Network::Delayed && ends_after_leaving => SECOND,
+        Fault::NoIpv4 if network == Network::Delayed && ends_just_after_gossip_timeout => SECOND,
         Fault::Disconnect
         | Fault::NoCarrier
         | Fault::NoIpv4

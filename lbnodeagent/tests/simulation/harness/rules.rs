@@ -100,7 +100,7 @@ impl Simulation {
             .any(|(by, at)| *by == node && LATE_RECLAIM.contains(&self.now.saturating_duration_since(*at)))
     }
 
-    /// If a link gets its first answer just after a move, the gateway may have missed the announcements. They are repeated.
+    /// If a link recovers just after a move, the node repeats the announcements that the gateway may have missed.
     pub(crate) fn note_returning_link(&mut self, node: usize, meta: &NodeMeta) {
         let has_link = |health: &SubnetHealth| health.passes(HealthCheck::Link);
         let has_returned = self.nodes[node]
