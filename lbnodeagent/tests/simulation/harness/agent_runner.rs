@@ -464,6 +464,7 @@ impl Simulation {
             self.rules.moved_at = self.now;
         }
         if result == Some(AddAddressOutcome::New) && change.key().0 != DUMMY_LINK {
+            self.rules.took_vip_at.insert(node, self.now);
             self.check_takeover(node, change.key().1);
         }
         AddressChangeResult {

@@ -79,6 +79,9 @@ impl Simulation {
                 && self.router_answers(family)
             {
                 readings.answers.insert((request.link, request.ip));
+                self.record_gateway_reply(node, request.ip);
+            } else {
+                self.rules.silent_gateways.insert((node, request.ip));
             }
         }
 

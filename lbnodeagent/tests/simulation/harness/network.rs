@@ -259,20 +259,19 @@ impl Simulation {
                 || (*other != by && self.nodes[*other].is_firewalled)
                 || (0..self.topology().links).any(|link| !self.are_connected(by, *other, link, Family::of(ip)))
         };
+        let has_bad_cable = |node: usize| self.nodes[node].has_illness(Illness::PacketLoss);
+        let seems_lost = |peer: usize| is_lost(&peer) || has_bad_cable(by) || has_bad_cable(peer);
         // The budget is per peer, so a failure adds to the probes that another silent peer got in the same second.
         let follows_other_peer = (0..self.nodes.len()).filter(|other| *other != at).any(|other| {
             let probe = self.rules.kernel_probes.get(&(by, other, Family::of(ip)));
-            probe.is_some_and(|(time, _)| self.now < *time + SECOND) && (is_lost(&at) || is_lost(&other))
+            probe.is_some_and(|(time, _)| self.now < *time + SECOND) && (seems_lost(at) || seems_lost(other))
         });
         let is_mass_failure = follows_other_peer || (is_lost(&at) && (0..self.nodes.len()).filter(is_lost).count() > 1);
 
         let key = (by, at, Family::of(ip));
         let previous = self.rules.kernel_probes.get(&key);
         let is_repeat = previous.is_some_and(|(at, _)| self.now < *at + 100 * MS) && !self.options.scenario.is_paced();
-        let is_lossy = self.options.loss_percent > 0
-            || [by, at]
-                .iter()
-                .any(|it| self.nodes[*it].has_illness(Illness::PacketLoss));
+        let is_lossy = self.options.loss_percent > 0 || has_bad_cable(by) || has_bad_cable(at);
         let lost_at = self.rules.heartbeat_lost_at.get(&by);
         let is_after_loss = is_repeat && lost_at.is_some_and(|at| self.now < *at + 20 * SECOND);
         let is_burst = is_mass_failure || is_after_loss || (is_lossy && (is_repeat || self.is_alerted(at)));

@@ -44,6 +44,11 @@ pub(crate) struct RuleMonitor {
     pub(crate) peak_kernel_probes: usize,
     /// The last time at which a VIP has moved, or may have.
     pub(crate) moved_at: Uptime,
+    /// When each node last took a VIP.
+    pub(crate) took_vip_at: BTreeMap<usize, Uptime>,
+    /// Nodes, each with a gateway that missed its last request.
+    pub(crate) silent_gateways: BTreeSet<(usize, IpAddr)>,
+    gateway_replied_at: BTreeMap<(usize, IpAddr), Uptime>,
     /// The last alert about each node. Every other node then probes its kernel.
     pub(crate) alerted_at: BTreeMap<usize, Uptime>,
     /// The last kernel probe of each node to each other one, and whether it was a part of a burst.
@@ -109,6 +114,15 @@ impl Simulation {
             .iter()
             .any(|(subnet, before)| !has_link(before) && meta.health.get(subnet).is_some_and(has_link));
         if has_returned && self.has_vip_moved() {
+            self.rules.moved_at = self.now;
+        }
+    }
+
+    /// A node that took a VIP while a gateway was silent repeats its announcements when that gateway replies.
+    pub(crate) fn record_gateway_reply(&mut self, node: usize, gateway: IpAddr) {
+        let previous_reply = self.rules.gateway_replied_at.insert((node, gateway), self.now);
+        let was_silent = self.rules.silent_gateways.remove(&(node, gateway));
+        if was_silent && self.rules.took_vip_at.get(&node).copied() > previous_reply {
             self.rules.moved_at = self.now;
         }
     }
