@@ -34,11 +34,16 @@ fn healthy_node_serves_while_fault_lasts() {
 }
 
 /// In a pair, the gateway has to miss requests too. It gets few of them, so that takes longer in some runs.
+/// With four nodes, a second one starts losing packets 5 s later, and may take the first one's VIPs before it is demoted.
 #[test]
 fn healthy_node_serves_while_packets_are_lost() {
     let is_slow = simulate(6, options(Scenario::IllNodes(Illness::PacketLoss), 2, 28), |sim| {
         let is_slow = sim.longest_outage >= 15 * SECOND;
-        assert!(!is_slow || sim.nodes.len() == 2, "{:?}", sim.longest_outage);
+        match sim.nodes.len() {
+            2 => {}
+            3 => assert!(!is_slow, "{:?}", sim.longest_outage),
+            _ => assert!(sim.longest_outage < 20 * SECOND, "{:?}", sim.longest_outage),
+        }
         is_slow
     });
     assert!(
