@@ -37,7 +37,7 @@ const MAX_SLOW_PERCENT: usize = 6;
 /// The same for the other networks, whose smaller sample varies more.
 const MAX_SLOW_PERCENT_OF_SAMPLE: usize = 9;
 
-const EVERYDAY_SEEDS: usize = 12;
+const MEDIAN_SEEDS: usize = 12;
 /// Pairs that most clusters see sooner or later, each with the limit for its median outage in milliseconds.
 const EVERYDAY_PAIRS: [(Faults, u32); 11] = {
     use Fault::{Crash, Disconnect, Drain, Kill, NoApi, NoCarrier, Stop};
@@ -71,11 +71,9 @@ fn outage_limit(fault: Fault, length: Duration, network: Network) -> Duration {
         Fault::Stop | Fault::Drain | Fault::LaggingWatches | Fault::NoApi | Fault::Kill | Fault::Pause => {
             return Duration::ZERO;
         }
-        // Only gossip carries a node's rank and handbacks in a subnet without node addresses. If the node recovers just
-        // after leaving the gossip, its peers can choose a different owner until it has rejoined.
-        Fault::Disconnect | Fault::NoIpv4 | Fault::ReceivesNothing
-            if network == Network::Vlan && ends_just_after_gossip_timeout =>
-        {
+        // Only gossip carries a node's rank and handbacks in a subnet without node addresses. After a fault that outlasts
+        // the gossip's timeout, a VIP can be down until the node has rejoined.
+        Fault::Disconnect | Fault::NoIpv4 | Fault::ReceivesNothing if network == Network::Vlan && length >= SECOND => {
             1500 * MS
         }
         // The address returns within the takeover delay, but is held down. Peers learn that when the node rejoins.
@@ -419,12 +417,25 @@ fn pairs_heal_on_other_networks() {
 #[test]
 #[ignore = "too slow without optimisation: make simulation runs it"]
 fn everyday_pairs_have_short_median_outages() {
+    assert_median_outages(Network::Flat, &EVERYDAY_PAIRS);
+}
+
+/// Only a few runs need the higher [`outage_limit`] of this network.
+#[test]
+#[ignore = "too slow without optimisation: make simulation runs it"]
+fn vlan_faults_have_short_median_outages() {
+    let limits = [Fault::Disconnect, Fault::NoIpv4, Fault::ReceivesNothing]
+        .map(|fault| [6, 45].map(|seconds| (Faults::Single(fault, seconds * SECOND), 500)));
+    assert_median_outages(Network::Vlan, limits.as_flattened());
+}
+
+fn assert_median_outages(network: Network, limits_in_ms: &[(Faults, u32)]) {
     let mut failures = Vec::new();
-    for (faults, limit) in EVERYDAY_PAIRS {
-        let medians = run_cases(cases(&[Network::Flat], &[faults]), 1, |case, first_seed| {
-            let mut results: Vec<_> = (first_seed..).take(EVERYDAY_SEEDS).map(|seed| case.run(seed)).collect();
+    for &(faults, limit) in limits_in_ms {
+        let medians = run_cases(cases(&[network], &[faults]), 1, |case, first_seed| {
+            let mut results: Vec<_> = (first_seed..).take(MEDIAN_SEEDS).map(|seed| case.run(seed)).collect();
             results.sort_by_key(|result| result.outage);
-            results.swap_remove((EVERYDAY_SEEDS - 1) / 2)
+            results.swap_remove((MEDIAN_SEEDS - 1) / 2)
         });
 
         for CaseResult { name, outage, .. } in medians {
