@@ -283,12 +283,24 @@ fn router_that_limits_arp_moves_nothing_and_gets_fewer_requests() {
             4,
             |_| options(3, Topology { router, ..IPV4 }, 50),
             |sim| {
-                assert_undisturbed(sim);
-                assert_eq!(sim.full_syncs, 0, "seed {}: {router:?}", sim.seed);
-                sim.health_requests
+                // At this rate, a node occasionally misses a dozen replies in a row, and reports the gateway.
+                let is_reported = matches!(router, RouterFault::Loss(50))
+                    && sim.problems.iter().any(|(_, text)| text.contains("does not answer"));
+                if is_reported {
+                    assert_eq!((sim.takeovers, sim.problems.len()), (0, 1), "seed {}", sim.seed);
+                } else {
+                    assert_undisturbed(sim);
+                    assert_eq!(sim.full_syncs, 0, "seed {}: {router:?}", sim.seed);
+                }
+                (sim.health_requests, is_reported)
             },
         );
-        results.into_iter().sum::<u32>()
+        let reports = results.iter().filter(|(_, is_reported)| *is_reported).count();
+        assert!(
+            reports <= results.len().div_ceil(20),
+            "{reports} runs report the gateway"
+        );
+        results.iter().map(|(requests, _)| requests).sum::<u32>()
     };
 
     let at_rest = run(RouterFault::None);
