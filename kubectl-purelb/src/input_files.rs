@@ -1,9 +1,11 @@
 //! Reads the files of `-f` as YAML or JSON documents. Errors give the place and never quote the file, which can contain
 //! passwords.
 
+use std::fs::File;
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, ensure};
 use serde_json::Value;
 use serde_saphyr::Error;
 use serde_saphyr::budget::BudgetBreach;
@@ -19,6 +21,8 @@ const YAML_ERROR_HINTS: [(&str, &str); 3] = [
     ("```", ". Remove the Markdown fences"),
     ("\u{a0}", ". Replace its no-break spaces with spaces"),
 ];
+/// Leaves room for indentation and UTF-16 in a file with [`MAX_YAML_MIB`] of text.
+const MAX_FILE_BYTES: u64 = 256 << 20;
 /// Limit of documents and of YAML nodes in a file. The parser's default is too low for the Services of a large cluster.
 const MAX_YAML_NODES: usize = 20_000_000;
 /// Limit of the text in all keys and values of a file.
@@ -114,14 +118,33 @@ impl InputFiles {
     }
 }
 
-fn read_text(path: &Path) -> std::io::Result<String> {
-    let mut bytes = Vec::new();
-    if path.as_os_str() == "-" {
-        std::io::Read::read_to_end(&mut std::io::stdin(), &mut bytes)?;
+fn read_text(path: &Path) -> Result<String> {
+    let source: Box<dyn Read> = if path.as_os_str() == "-" {
+        Box::new(std::io::stdin())
     } else {
-        bytes = std::fs::read(path)?;
+        let file = File::open(path)?;
+        check_file_size(file.metadata().map_or(0, |metadata| metadata.len()))?;
+        Box::new(file)
+    };
+
+    // The size of a pipe or device is unknown in advance.
+    let mut bytes = Vec::new();
+    let mut limited = source.take(MAX_FILE_BYTES);
+    limited.read_to_end(&mut bytes)?;
+    if limited.limit() == 0 {
+        let excess = limited.into_inner().read(&mut [0])?;
+        check_file_size(MAX_FILE_BYTES + excess as u64)?;
     }
     Ok(decode_text(&bytes))
+}
+
+fn check_file_size(bytes: u64) -> Result<()> {
+    ensure!(
+        bytes <= MAX_FILE_BYTES,
+        "too large: the limit is {} MiB per file. Split the file",
+        MAX_FILE_BYTES >> 20
+    );
+    Ok(())
 }
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark, which redirections of PowerShell write.
@@ -137,11 +160,9 @@ fn decode_text(bytes: &[u8]) -> String {
 
 /// The documents of a text, with the items of lists in the place of the lists.
 pub fn parse_documents(text: &str) -> Result<Vec<Value>> {
-    // kubectl also accepts JSON objects without a separator, as jq prints them.
-    let json: serde_json::Result<Vec<Value>> = serde_json::Deserializer::from_str(text).into_iter().collect();
-    let documents = match json {
-        Ok(documents) if documents.len() > 1 && documents.iter().all(Value::is_object) => documents,
-        _ => parse_yaml(text)?,
+    let documents = match parse_json_stream(text)? {
+        Some(documents) => documents,
+        None => parse_yaml(text)?,
     };
 
     let objects = documents
@@ -152,6 +173,25 @@ pub fn parse_documents(text: &str) -> Result<Vec<Value>> {
             _ => vec![document],
         });
     Ok(objects.collect())
+}
+
+/// Parses several JSON objects without a separator, which jq prints and kubectl accepts. `None` for any other text.
+fn parse_json_stream(text: &str) -> Result<Option<Vec<Value>>> {
+    if !text.trim_start().starts_with('{') {
+        return Ok(None);
+    }
+
+    // The JSON parser has no size limit. Each key and value in an object follows one of these characters.
+    let nodes = text.bytes().filter(|byte| matches!(byte, b'{' | b'[' | b',' | b':'));
+    ensure!(nodes.count() <= MAX_YAML_NODES, "too large: {}", describe_node_limit());
+
+    let values = serde_json::Deserializer::from_str(text).into_iter::<Value>();
+    let objects: Option<Vec<Value>> = values.map(|value| value.ok().filter(Value::is_object)).collect();
+    Ok(objects.filter(|objects| objects.len() > 1))
+}
+
+fn describe_node_limit() -> String {
+    format!("it has more than {MAX_YAML_NODES} keys and values. Split the file")
 }
 
 fn parse_yaml(text: &str) -> Result<Vec<Value>> {
@@ -199,7 +239,7 @@ fn describe_exceeded_limit(error: &Error) -> Option<String> {
                 format!("it has more than {MAX_YAML_ALIASES} aliases, anchors or merge keys. Split the file")
             }
             BudgetBreach::Events { .. } | BudgetBreach::Nodes { .. } | BudgetBreach::Documents { .. } => {
-                format!("it has more than {MAX_YAML_NODES} keys and values. Split the file")
+                describe_node_limit()
             }
             BudgetBreach::SequenceUnbalanced => return None,
             _ => format!("it has more than {MAX_YAML_MIB} MiB of text. Split the file"),
