@@ -118,7 +118,7 @@ release-test:
     - make release-test
 
 # Publishes a tag like v1.2.3: images and chart in the project's container registry, the plugin and install.yaml in its package registry. It
-# is unsigned. Whoever has the key builds the same files from the same commit, and adds the signatures with make release and make publish.
+# is unsigned. docs/releases.md shows how to sign the published digests.
 publish:
   needs: [release-test]
   interruptible: false

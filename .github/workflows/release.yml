@@ -1,9 +1,7 @@
 # Publishes a release when a tag like v1.2.3 is pushed: images and chart in ghcr.io/OWNER/REPOSITORY, the plugin and install.yaml on the
 # tag's page. It needs no settings and no secrets.
 #
-# It is unsigned. Whoever has the key builds the same files from the same commit, and adds the signatures:
-#   make release VERSION=1.2.3 REGISTRY=ghcr.io/OWNER/REPOSITORY KEY=…
-#   make publish FROM=target/release-1.2.3
+# The release is unsigned. docs/releases.md shows how to sign the published digests.
 name: release
 on:
   push: {tags: ["v[0-9]*"]}
