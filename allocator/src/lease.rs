@@ -104,7 +104,7 @@ impl LeaderElector {
 
         std::thread::Builder::new().name("lease".into()).spawn(move || {
             if let Err(error) = runtime.block_on(election) {
-                tracing::error!(error = format!("{error:#}"), "cannot run for the Lease");
+                tracing::error!(error = format!("{error:#}"), "cannot start leader election");
             }
         })?;
 
@@ -204,9 +204,9 @@ impl ElectionLoop {
                 // One line per cause. After a conflict the next round finds out who has the Lease.
                 let cause = daemon::describe_causes(&*error);
                 if logged_cause.as_ref() == Some(&cause) || is_conflict(&error) {
-                    tracing::debug!(error = %cause, lease = LEASE, "request about the Lease failed again");
+                    tracing::debug!(error = %cause, lease = LEASE, "Lease request failed again");
                 } else {
-                    tracing::warn!(error = %cause, lease = LEASE, "request about the Lease failed, will retry");
+                    tracing::warn!(error = %cause, lease = LEASE, "Lease request failed, will retry");
                     logged_cause = Some(cause);
                 }
                 sleep(self.timing.retry_delay()).await;
@@ -469,12 +469,16 @@ mod tests {
 
         /// A candidate in the test's own runtime.
         fn spawn_elector(self: &Arc<Self>, identity: &str) -> LeaderElector {
+            self.spawn_elector_with(identity, TIMING)
+        }
+
+        fn spawn_elector_with(self: &Arc<Self>, identity: &str, timing: LeaseTiming) -> LeaderElector {
             let (leadership_tx, leadership) = watch::channel(Leadership::Unknown);
             let (resign_tx, resign_rx) = oneshot::channel();
             let election = ElectionLoop {
                 api: Api::namespaced(self.client(), "purelb"),
                 identity: identity.to_owned(),
-                timing: TIMING,
+                timing,
                 leadership: leadership_tx,
             };
             tokio::spawn(election.run(resign_rx));
@@ -558,9 +562,12 @@ mod tests {
     #[tokio::test]
     async fn released_lease_is_acquired_at_once() {
         let server = Arc::new(FakeLeaseServer::new(json!({})));
-        let mut first = server.spawn_elector("one");
+        let timing = LeaseTiming {
+            duration: Duration::from_mins(5),
+        };
+        let mut first = server.spawn_elector_with("one", timing);
         time_until_leading(&mut first).await;
-        let mut second = server.spawn_elector("two");
+        let mut second = server.spawn_elector_with("two", timing);
         second
             .leadership
             .wait_for(|leadership| *leadership == Leadership::Following)
@@ -568,8 +575,8 @@ mod tests {
             .unwrap();
 
         first.resign().await;
-        let elapsed = time_until_leading(&mut second).await;
-        assert!(elapsed < TIMING.duration / 2, "{elapsed:?}");
+        let acquired = timeout(timing.duration / 10, time_until_leading(&mut second)).await;
+        assert!(acquired.is_ok(), "the standby waits for the Lease to expire");
         assert_eq!(server.lease_json()["spec"]["leaseTransitions"], 2);
     }
 

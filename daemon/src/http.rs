@@ -327,27 +327,33 @@ async fn rebind_if_address_changed(listener: &TcpListener) -> Option<TcpListener
 mod tests {
     use super::*;
     use crate::http_server::{HEADER_TIMEOUT, MAX_HEADER_BYTES};
-    use std::sync::atomic::{AtomicU16, Ordering};
+    use std::sync::Mutex;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::TcpStream;
+    use tokio::net::{TcpSocket, TcpStream};
     use tokio::time::timeout;
 
     fn unconnected_client() -> Client {
         Client::try_from(kube::Config::new("http://127.0.0.1:1".parse().unwrap())).unwrap()
     }
 
-    /// A port below the ephemeral range. A free ephemeral port may be taken by another process a moment later.
-    fn unique_port() -> u16 {
-        static NEXT_PORT: AtomicU16 = AtomicU16::new(21_000);
-        NEXT_PORT.fetch_add(1, Ordering::Relaxed)
+    /// The kernel gives a bound socket's port to no other process. As long as that socket doesn't listen,
+    /// `SO_REUSEADDR` lets the server bind the port too.
+    fn reserve_port() -> u16 {
+        static RESERVATIONS: Mutex<Vec<TcpSocket>> = Mutex::new(Vec::new());
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind((Ipv4Addr::UNSPECIFIED, 0).into()).unwrap();
+        socket.set_reuseaddr(true).unwrap();
+        let port = socket.local_addr().unwrap().port();
+        RESERVATIONS.lock().unwrap().push(socket);
+        port
     }
 
     fn listen_flags() -> ListenFlags {
         ListenFlags {
-            port: unique_port(),
+            port: reserve_port(),
             metrics_address: Some(Ipv4Addr::LOCALHOST.into()),
             metrics_auth: false,
-            health_port: unique_port(),
+            health_port: reserve_port(),
             health_address: None,
         }
     }

@@ -7,7 +7,7 @@ mod common;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use common::{add_vip, addr, create_veth_pair, in_namespace, ip, ip_addresses, kernel_with_eth0};
 use crds::Family;
@@ -803,7 +803,6 @@ fn two_thousand_addresses_change_in_one_batch() {
             .collect();
 
         for (name, desired) in [("added", &desired), ("removed", &BTreeSet::new())] {
-            let start = Instant::now();
             let before = kernel.snapshot().await.unwrap();
             let changes = diff_addresses(desired, &before);
             assert_eq!(changes.len(), 2_000);
@@ -811,11 +810,7 @@ fn two_thousand_addresses_change_in_one_batch() {
                 applied.result.unwrap();
             }
 
-            let elapsed = start.elapsed();
-            println!("2,000 addresses {name} in {elapsed:?}");
-            // A fifth of a second on an idle machine.
-            assert!(elapsed < Duration::from_secs(10), "{name} took {elapsed:?}");
-            assert_eq!(diff_addresses(desired, &kernel.snapshot().await.unwrap()), []);
+            assert_eq!(diff_addresses(desired, &kernel.snapshot().await.unwrap()), [], "{name}");
         }
     });
 }

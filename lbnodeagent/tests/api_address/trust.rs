@@ -242,18 +242,15 @@ fn flood_of_client_lists_causes_bounded_segments() {
         }
     };
 
-    // The flood lasts long enough to use up the burst.
+    // The flood lasts long enough to use up the burst. On a busy machine, it goes on until the node has reacted.
     let start = Instant::now();
-    wait_until("the flood ends", || {
+    wait_until("the node has sent a full list's segments", || {
         flood();
-        start.elapsed() > Duration::from_secs(12)
+        start.elapsed() > Duration::from_secs(12) && count_segments() >= MAX_CLIENTS as u64
     });
 
     let segments = count_segments();
     let limit = BURST + SEGMENTS_PER_SECOND * (start.elapsed().as_secs() + 1);
-    assert!(
-        (MAX_CLIENTS as u64..=limit).contains(&segments),
-        "{segments} of {limit}"
-    );
+    assert!(segments <= limit, "{segments} of {limit}");
     assert!(node.host.has(VIP_V4) && node.is_ready());
 }

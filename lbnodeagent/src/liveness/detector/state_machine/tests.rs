@@ -252,6 +252,23 @@ fn kernel_answers_keep_peer_alive() {
 }
 
 #[test]
+fn unanswered_kernel_probes_alternate_their_sender() {
+    let mut fixture = ContinuousFixture::new();
+    fixture.disconnect();
+    fixture.run(Duration::from_secs(1), Some(PeerState::Unheard));
+
+    let senders = fixture.sent.iter().filter_map(|(_, message)| match message {
+        OutgoingMessage::KernelProbe { neighbor_probe, .. } => Some(neighbor_probe.own_ip),
+        _ => None,
+    });
+    let own_ip = neighbor_probe().own_ip;
+    assert_eq!(
+        senders.collect::<Vec<_>>(),
+        [own_ip, IpAddr::from([0, 0, 0, 0]), own_ip]
+    );
+}
+
+#[test]
 fn kernel_stays_alive_if_one_form_of_probe_is_dropped() {
     for sender in [neighbor_probe().own_ip, IpAddr::from([0, 0, 0, 0])] {
         let mut fixture = ContinuousFixture::new();
