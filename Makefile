@@ -95,7 +95,7 @@ UNITS := --lib --bin demo $(addprefix --test ,$(call test_names,%))
 
 # `make test` and `make smoke` divide those programs and the simulation between them.
 KERNEL_TESTS := $(sort $(call test_names,lbnodeagent/%))
-SMOKE_TESTS := controller $(call test_names,fuzz/% xtask/%)
+SMOKE_TESTS := controller memory $(call test_names,fuzz/% xtask/%)
 QUICK_TESTS := $(filter-out $(KERNEL_TESTS) $(SMOKE_TESTS),$(call test_names,%))
 # `make smoke` runs the library tests of these packages. Excluding them changes no feature of a dependency while xtask stays selected.
 SMOKE_LIBRARIES := fuzz kubectl-purelb
