@@ -940,10 +940,6 @@ rules:
   - apiGroups: [""]
     resources: [services]
     verbs: [get, list, watch]
-  # For allocators of earlier releases during an upgrade: they change externalTrafficPolicy from Local to Cluster on local addresses.
-  - apiGroups: [""]
-    resources: [services]
-    verbs: [patch]
   # To write the address and its owner in one request.
   - apiGroups: [""]
     resources: [services/status]
@@ -1881,8 +1877,8 @@ spec:
         variables.written.join(', ') + ': PureLB writes this annotation to say what it did; take it out of the manifest'
 ---
 # Source: purelb/templates/admission.yaml
-# The allocator can change these parts of a Service: load balancer and conditions of the status, annotations of purelb.io, the external
-# traffic policy, and finalizers of groups whose addresses come from another program.
+# The allocator can change these parts of a Service: the status's load balancer and conditions, purelb.io annotations, and external IPAM
+# finalizers. Its role allows no spec change. The traffic policy is exempt because a rollback to 0.1 with kubectl leaves this policy in place.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:

@@ -91,10 +91,11 @@ fn used_permissions(event: &Value) -> Vec<AuditedRequest> {
     creation.into_iter().chain([request]).collect()
 }
 
-/// Parses an audit event. `None` if the request was denied.
+/// Parses an audit event. `None` if the request was denied, or if a test sent it with kubectl.
 fn parse_request(event: &Value) -> Option<AuditedRequest> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    if event["annotations"]["authorization.k8s.io/decision"] != "allow" {
+    let is_from_kubectl = text(&event["userAgent"]).starts_with("kubectl");
+    if is_from_kubectl || event["annotations"]["authorization.k8s.io/decision"] != "allow" {
         return None;
     }
 
@@ -120,4 +121,23 @@ fn parse_request(event: &Value) -> Option<AuditedRequest> {
             String::new()
         },
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kubectl_uses_no_permission_of_the_product() {
+        for (user_agent, expected) in [(None, 1), (Some("kubectl/v1.31.0 (linux/amd64) kubernetes/9edcffc"), 0)] {
+            let event = json!({
+                "annotations": {"authorization.k8s.io/decision": "allow"},
+                "user": {"username": "system:serviceaccount:purelb:allocator"},
+                "userAgent": user_agent,
+                "verb": "patch",
+                "objectRef": {"resource": "services"},
+            });
+            assert_eq!(used_permissions(&event).len(), expected, "{user_agent:?}");
+        }
+    }
 }

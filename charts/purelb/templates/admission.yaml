@@ -54,8 +54,8 @@ spec:
   policyName: purelb-authors
   validationActions: [{{ .Values.admissionPolicies.authors }}]
 ---
-# The allocator can change these parts of a Service: load balancer and conditions of the status, annotations of purelb.io, the external
-# traffic policy, and finalizers of groups whose addresses come from another program.
+# The allocator can change these parts of a Service: the status's load balancer and conditions, purelb.io annotations, and external IPAM
+# finalizers. Its role allows no spec change. The traffic policy is exempt because a rollback to 0.1 with kubectl leaves this policy in place.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:

@@ -14,10 +14,6 @@ rules:
   - apiGroups: [""]
     resources: [services]
     verbs: [get, list, watch]
-  # For allocators of earlier releases during an upgrade: they change externalTrafficPolicy from Local to Cluster on local addresses.
-  - apiGroups: [""]
-    resources: [services]
-    verbs: [patch]
   # To write the address and its owner in one request.
   - apiGroups: [""]
     resources: [services/status]

@@ -306,6 +306,15 @@ fn allocator_changes_only_its_service_fields() -> Result<()> {
         };
         let patch_command = |patch: &str| format!("patch service web --type=merge -p {patch}");
 
+        let set_local = patch_command(r#"{"spec":{"externalTrafficPolicy":"Local"}}"#);
+        wait_for_policy(async |_| allocator.expect_denied(&set_local, "cannot patch resource").await).await?;
+
+        // The policy also limits a wider role, such as an earlier release's.
+        lab.kubectl_script(
+            "kubectl create role wider --verb patch --resource services
+             kubectl create rolebinding wider --role wider --serviceaccount purelb:allocator",
+        )
+        .await?;
         wait_for_policy(async |number| {
             let patch = format!("{{\"spec\":{{\"selector\":{{\"a\":\"b{number}\"}}}}}}");
             allocator
