@@ -959,9 +959,9 @@ spec:
                     (has(self.matchExpressions) && size(self.matchExpressions) > 0)
             type: object
             x-kubernetes-validations:
-            - message: local.pool and local.subnet belong together
+            - message: local.pool and local.subnet must be set together
               rule: "!has(self.local) || has(self.local.pool) == has(self.local.subnet)"
-            - message: "routes needs remote: routers learn no other addresses"
+            - message: "routes needs remote: only remote pools are advertised to routers"
               rule: "!has(self.routes) || has(self.remote)"
             - message: one of local and netbox must be specified
               rule: has(self.local) || has(self.remote) || has(self.external) || has(self.netbox)
@@ -2090,9 +2090,9 @@ spec:
                     (has(self.matchExpressions) && size(self.matchExpressions) > 0)
             type: object
             x-kubernetes-validations:
-            - message: local.pool and local.subnet belong together
+            - message: local.pool and local.subnet must be set together
               rule: "!has(self.local) || has(self.local.pool) == has(self.local.subnet)"
-            - message: "routes needs remote: routers learn no other addresses"
+            - message: "routes needs remote: only remote pools are advertised to routers"
               rule: "!has(self.routes) || has(self.remote)"
             - message: exactly one of local, remote, or external must be specified
               rule: "(has(self.netbox) && !has(self.local) && !has(self.remote) && !has(self.external)) || (has(self.local) ? 1 : 0) + (has(self.remote) ? 1 : 0) + (has(self.external) ? 1 : 0) == 1"

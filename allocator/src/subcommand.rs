@@ -21,7 +21,7 @@ const FIELD_MANAGER: &str = "purelb";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_CONCURRENT_CONNECTS: usize = 100;
 const UNHANDLED_SERVICE_MESSAGE: &str =
-    "no address, and no allocator has handled the Service: does one run, and is defaultAnnouncer PureLB?";
+    "no address, and no allocator has handled the Service: is one running, and is defaultAnnouncer PureLB?";
 
 /// One-shot command to run instead of the allocator.
 #[derive(Subcommand, Clone, Debug)]

@@ -23,7 +23,7 @@ const NAMESPACE_SEPARATOR: &str = " by the installation in namespace ";
 
 /// Error of a name that no load-balancer class can have.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} cannot be a load-balancer class: write a name such as example.org/internal, and commas between several")]
+#[error("{0:?} cannot be a load-balancer class: use names such as example.org/internal, separated by commas")]
 pub struct InvalidClass(String);
 
 /// The load-balancer classes that an installation serves.

@@ -110,7 +110,7 @@ impl Conflict {
         let Self { mac, node } = self;
         format!(
             "{ip} is not announced: node {node} finds that the host {mac} has it already. \
-             Take it off that host, or give \
+             Remove it from that host, or give \
              the Service another address"
         )
     }

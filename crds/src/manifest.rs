@@ -94,12 +94,12 @@ const NAME_LENGTH_RULE: (&str, &str) = (
 
 const ROUTES_NEED_REMOTE_RULE: (&str, &str) = (
     "!has(self.routes) || has(self.remote)",
-    "routes needs remote: routers learn no other addresses",
+    "routes needs remote: only remote pools are advertised to routers",
 );
 
 const POOL_NEEDS_SUBNET_RULE: (&str, &str) = (
     "!has(self.local) || has(self.local.pool) == has(self.local.subnet)",
-    "local.pool and local.subnet belong together",
+    "local.pool and local.subnet must be set together",
 );
 
 fn lb_node_agent_crd() -> CustomResourceDefinition {

@@ -74,9 +74,9 @@ impl ParseFault {
 impl fmt::Display for ParseFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let effect = if self.is_in_spec {
-            "running programs keep the last readable version, and programs that start ignore the field"
+            "running components keep the last readable version, and restarted ones ignore the field"
         } else {
-            "the programs ignore it"
+            "it is ignored"
         };
         write!(
             f,

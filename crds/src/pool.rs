@@ -75,10 +75,10 @@ pub enum PoolError {
         ip: String,
     },
     /// The ends of a range are of different families.
-    #[error("invalid IP range \"{0}\": start and end are of different families")]
+    #[error("invalid IP range \"{0}\": start and end are in different IP families")]
     MixedFamilies(String),
     /// The range runs backwards.
-    #[error("invalid IP range \"{0}\": the start lies behind the end; swap them")]
+    #[error("invalid IP range \"{0}\": the start is after the end; swap them")]
     Reversed(String),
     /// The range leaves the subnet.
     #[error("{} range ({first} - {last}) not contained by network {subnet}", uppercase_family(*first))]
@@ -104,7 +104,7 @@ pub enum PoolError {
     #[error("invalid aggregation \"{0}\": write default, or a slash and a prefix length such as /32")]
     Aggregation(String),
     /// A pool stands in the field of the other family.
-    #[error("{field} holds the {found} pool {pool}; move it to the field of its family")]
+    #[error("{field} holds the {found} pool {pool}; move it to the field for its IP family")]
     WrongField {
         /// The field, such as `v4pools`.
         field: &'static str,
@@ -460,13 +460,13 @@ mod tests {
                 "10.0.0.1-fd00::1",
                 "10.0.0.0/8",
                 "",
-                "invalid IP range \"10.0.0.1-fd00::1\": start and end are of different families",
+                "invalid IP range \"10.0.0.1-fd00::1\": start and end are in different IP families",
             ),
             (
                 "10.0.0.9-10.0.0.1",
                 "10.0.0.0/8",
                 "",
-                "invalid IP range \"10.0.0.9-10.0.0.1\": the start lies behind the end; swap them",
+                "invalid IP range \"10.0.0.9-10.0.0.1\": the start is after the end; swap them",
             ),
             (
                 "10.1.0.1-10.1.0.9",

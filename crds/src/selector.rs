@@ -22,8 +22,8 @@ pub enum SelectorError {
     Empty(&'static str),
     /// A name that no label can have.
     #[error(
-        "spec.{field}: {name:?} cannot be the name of a label: \
-         write letters, digits, -, _ and ., such as app or example.org/app"
+        "spec.{field}: {name:?} is not a valid label name: use letters, digits, -, _ and ., such as app or \
+         example.org/app"
     )]
     Name {
         /// The field.
@@ -185,17 +185,11 @@ mod tests {
                 "{matchLabels: {}, matchExpressions: []}",
                 "spec.f does not specify a label: add one",
             ),
-            (
-                "{matchLabels: {'a b': c}}",
-                "spec.f: \"a b\" cannot be the name of a label",
-            ),
-            (
-                "{matchLabels: {'/a': c}}",
-                "spec.f: \"/a\" cannot be the name of a label",
-            ),
+            ("{matchLabels: {'a b': c}}", "spec.f: \"a b\" is not a valid label name"),
+            ("{matchLabels: {'/a': c}}", "spec.f: \"/a\" is not a valid label name"),
             (
                 "{matchLabels: {'a/b/c': c}}",
-                "spec.f: \"a/b/c\" cannot be the name of a label",
+                "spec.f: \"a/b/c\" is not a valid label name",
             ),
             ("{matchLabels: {a: -c}}", "spec.f: no label can have the value \"-c\""),
             (

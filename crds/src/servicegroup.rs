@@ -560,8 +560,8 @@ pub enum GroupError {
     NetboxAuthority,
     /// A Netbox that does not get the token.
     #[error(
-        "the NetBox at \"{0}\" is not the one that the Secret netbox-client names under the key url: \
-         correct one of the two. Only that one gets the token"
+        "the NetBox at \"{0}\" does not match the url in the Secret netbox-client: correct one of them. The token is \
+         sent only to the Secret's URL"
     )]
     OtherNetbox(String),
     /// A Netbox that cannot be found.
@@ -577,13 +577,13 @@ pub enum GroupError {
     #[error("spec.local.interface \"{0}\" is neither default, a name nor a regular expression")]
     Interface(String),
     /// Half a flat pool.
-    #[error("spec.local.pool and spec.local.subnet belong together: add the missing one")]
+    #[error("spec.local.pool and spec.local.subnet must be set together: add the missing one")]
     HalfFlat,
     /// The flat form doubles a pool of its family.
     #[error("Invalid Spec: both legacy Pool and {0}Pool are IP{0}")]
     FlatTwice(&'static str),
     /// Two ranges of one group share addresses.
-    #[error("its ranges {0} and {1} overlap; take the common addresses out of one")]
+    #[error("its ranges {0} and {1} overlap; remove the overlap from one of them")]
     OverlapInside(String, String),
 }
 
@@ -970,7 +970,7 @@ local:
             ),
             (
                 "local: {pool: 10.0.0.0/24}",
-                "spec.local.pool and spec.local.subnet belong together: add the missing one",
+                "spec.local.pool and spec.local.subnet must be set together: add the missing one",
             ),
             (
                 "local: {pool: 10.0.0.0/24, subnet: 10.0.0.0/24, v4pool: {pool: 10.1.0.0/24, subnet: 10.1.0.0/24}}",
@@ -978,15 +978,15 @@ local:
             ),
             (
                 "local: {v4pools: [{pool: 10.0.0.0/24, subnet: 10.0.0.0/16}, {pool: 10.0.0.9, subnet: 10.0.0.0/16}]}",
-                "its ranges 10.0.0.0/24 and 10.0.0.9 overlap; take the common addresses out of one",
+                "its ranges 10.0.0.0/24 and 10.0.0.9 overlap; remove the overlap from one of them",
             ),
             (
                 "remote: {v4pool: {pool: fd00::/120, subnet: fd00::/64}}",
-                "v4pool holds the IPv6 pool fd00::/120; move it to the field of its family",
+                "v4pool holds the IPv6 pool fd00::/120; move it to the field for its IP family",
             ),
             (
                 "remote: {v6pool: {pool: fd00::9-fd00::1, subnet: fd00::/64}}",
-                "invalid IP range \"fd00::9-fd00::1\": the start lies behind the end; swap them",
+                "invalid IP range \"fd00::9-fd00::1\": the start is after the end; swap them",
             ),
         ] {
             assert_eq!(spec(yaml).parse().unwrap_err().to_string(), message, "{yaml}");

@@ -218,7 +218,7 @@ fn group_is_chosen_by_labels_then_order() -> Result<()> {
         services.apply("next", &[], json!({})).await?;
         services.wait_for_ingress("next", &["10.31.203.1"]).await?;
         services
-            .wait_for_event("next", "from pool second, of order 2, because \"first\" is full")
+            .wait_for_event("next", "from pool second, which has order 2, because \"first\" is full")
             .await?;
 
         // Both versions of the API have each field.

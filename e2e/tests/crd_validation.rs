@@ -164,7 +164,7 @@ const VALIDATION_CASES: &[ValidationCase] = &[
         "half a flat pool",
         "v1",
         "{local: {pool: 10.0.0.1-10.0.0.9}}",
-        Some("local.pool and local.subnet belong together"),
+        Some("local.pool and local.subnet must be set together"),
     ),
     (
         "flat and v4pool",

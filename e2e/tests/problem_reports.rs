@@ -251,7 +251,7 @@ fn misplaced_groups_and_moves_are_reported() -> Result<()> {
         lab.apply(&misconfigured_objects()).await?;
 
         let near = [
-            "its range 10.31.210.1-10.31.210.9 has addresses of 10.31.0.0/16",
+            "its range 10.31.210.1-10.31.210.9 overlaps the node subnet 10.31.0.0/16",
             "Make the group local",
         ];
         wait_for_event(&lab, created, ("ServiceGroup", "near"), "RemoteInSubnet", &near).await?;

@@ -234,6 +234,17 @@ impl StatusPatchBuilder<'_> {
     /// Reports the settings that a grant does not follow. Returns the condition for the grant.
     fn report_unapplied(&mut self, request: &AddressRequest, grant: &AddressGrant) -> AllocatedCondition {
         let service = self.service;
+        // Partners on other addresses are reported once the last partner has left this Service's address.
+        let ledger = &self.ctx.ledger;
+        if request.pinned.is_empty()
+            && ledger
+                .partners_elsewhere(&service.key, &request.claim, &grant.addresses)
+                .next()
+                .is_some()
+        {
+            self.unapplied.insert(service.key.clone());
+        }
+
         let Some(unapplied) = UnappliedSettings::find(&self.ctx.ledger, service, request, grant) else {
             self.events.reset_reason(&service.key, Reason::AddressKept);
             return AllocatedCondition::for_grant(grant, None);

@@ -46,7 +46,7 @@ impl DownAgentReporter {
 
     pub(super) fn finish_write(&mut self, ctx: &mut Context, key: &ObjectKey, result: Result<(), ApiError>) {
         if let Some(error) = self.writes.finish(ctx, key, result.err()) {
-            tracing::warn!(node = %key.1, %error, "LBNode of an agent that is down not written, will try again");
+            tracing::warn!(node = %key.1, %error, "cannot mark an agent as down in its LBNode, will try again");
         }
     }
 

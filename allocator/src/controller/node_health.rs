@@ -95,7 +95,7 @@ impl NodeHealthMonitor {
             Err(error) => {
                 ctx.metrics.client.update_errors.inc();
                 if should_log {
-                    tracing::warn!(node, %error, "Pods of a dead node not marked, will try again");
+                    tracing::warn!(node, %error, "cannot mark a dead node's Pods not ready, will try again");
                 }
             }
         }

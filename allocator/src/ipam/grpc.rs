@@ -126,7 +126,9 @@ impl GrpcClient {
             }
         }
 
-        Err(IpamError::Exhausted("all that it offers have another use".into()))
+        Err(IpamError::Exhausted(
+            "all offered addresses are reserved or in use".into(),
+        ))
     }
 
     async fn send_allocate(&self, query: &IpamQuery) -> Result<Vec<String>, IpamError> {

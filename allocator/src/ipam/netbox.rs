@@ -200,7 +200,7 @@ impl NetboxClient {
         match exhausted {
             Some(wanted) if taken.is_empty() => {
                 let skipped = first_skipped.get().map_or_else(String::new, |ip| {
-                    format!(", except for addresses that have another use, such as {ip}")
+                    format!(", except for addresses that are used elsewhere, such as {ip}")
                 });
                 let message = format!("no {wanted} with status reserved for tenant {}{skipped}", self.tenant);
                 Err(IpamError::Exhausted(message))
@@ -353,7 +353,7 @@ impl NetboxClient {
         }
         let address = &current.address;
         let actual = current.status().unwrap_or_default();
-        let message = format!("{address} is {actual} after it was made {status}");
+        let message = format!("{address} is {actual} after it was set to {status}");
         Err(unreadable_error(message))
     }
 

@@ -455,24 +455,6 @@ impl ClusterSimulation {
                 continue;
             }
 
-            let mut shared_addresses = model
-                .iter()
-                .filter(|(ip, _)| Family::of(**ip) == family)
-                .filter(|(_, holders)| {
-                    let shares_key =
-                        |other: &ExpectedHolder| other.key != holder.key && other.sharing_key == holder.sharing_key;
-                    holder.sharing_key.is_some() && holders.iter().any(shares_key)
-                })
-                .map(|(ip, _)| *ip)
-                .peekable();
-            if shared_addresses.peek().is_some() {
-                prop_assert!(
-                    shared_addresses.any(|shared| shared == ip),
-                    "{ip} is not where its key is"
-                );
-                continue;
-            }
-
             let group = request.pinned.iter().find_map(|pin| {
                 let family = Family::of(*pin);
                 let contains_pin = |name: &&&str| {
@@ -485,7 +467,19 @@ impl ClusterSimulation {
                 GROUP_NAMES.iter().find(contains_pin).copied()
             });
             let group = group.or(request.groups.first().map(String::as_str)).unwrap();
-            self.check_search_order(request, group, ip)?;
+
+            // The key counts only within the group.
+            let is_partner = |other: &ExpectedHolder| {
+                let has_same_key = holder.sharing_key.is_some() && other.sharing_key == holder.sharing_key;
+                other.key != holder.key && has_same_key
+            };
+            let mut shared = self.group_ranges(group, family).unwrap_or_default().concat();
+            shared.retain(|ip| model.get(ip).is_some_and(|holders| holders.iter().any(is_partner)));
+            if !shared.contains(&ip) {
+                let may_stay_apart = !request.pinned.is_empty() || request.former.contains(&ip);
+                prop_assert!(shared.is_empty() || may_stay_apart, "{ip} is not where its key is");
+                self.check_search_order(request, group, ip)?;
+            }
         }
         Ok(())
     }
@@ -938,43 +932,6 @@ fn expand_range(range: &str) -> Vec<IpAddr> {
         IpAddr::V6(ip) => ip.octets()[15],
     };
     (number(first)..=number(last)).map(ip).collect()
-}
-
-/// A re-evaluation waits for a family that the new group lacks. A Service that joins the old address ends the wait.
-#[test]
-fn sharing_partner_ends_waiting_reevaluation() -> Result<(), TestCaseError> {
-    let put_service = |index, group, families, ports| ClusterAction::PutService {
-        index,
-        spec: ServiceParams {
-            group,
-            families,
-            sharing_key: 4,
-            ports,
-            pin: None,
-            multi_pool: false,
-        },
-    };
-    let pools = GroupParams {
-        v4: Vec::new(),
-        v6: Some((0, 0)),
-        mode: 0,
-    };
-
-    let mut simulation = ClusterSimulation::with_default_group();
-    for action in [
-        put_service(0, 0, 3, 1),
-        put_service(0, 1, 3, 1),
-        ClusterAction::ReEvaluate { index: 0 },
-        ClusterAction::DeleteGroup { name: 0 },
-        ClusterAction::PutGroup { name: 1, pools },
-    ] {
-        simulation.run_action(&action, IMMEDIATE)?;
-    }
-    prop_assert!(ClusterSimulation::is_waiting(&simulation.services()[&numbered_key(0)]));
-
-    simulation.run_action(&put_service(1, 1, 2, 2), IMMEDIATE)?;
-    prop_assert!(!ClusterSimulation::is_waiting(&simulation.services()[&numbered_key(0)]));
-    Ok(())
 }
 
 const fn put_ipv6_service(index: u8, sharing_key: u8, ports: u8, pin: Option<u8>) -> ClusterAction {

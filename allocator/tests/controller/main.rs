@@ -12,6 +12,7 @@ mod other_writers;
 mod provider_simulation;
 mod restore;
 mod service_edits;
+mod sharing_keys;
 mod step_effects;
 mod subnet_detection;
 mod swaps;

@@ -329,7 +329,7 @@ fn unusable_former_address_is_replaced_with_one_event() {
     let huge = "10.0.0.5,".repeat(20_000);
     for (former, cause) in [
         ("10.0.0.1", "10.0.0.1 is in use by default/holder"),
-        ("10.0.0.8", "10.0.0.8 is in use by a Service of another namespace"),
+        ("10.0.0.8", "10.0.0.8 is in use by a Service in another namespace"),
         ("10.0.0.9", "10.0.0.9 is the cluster IP"),
         ("10.9.9.9", "10.9.9.9 is outside the ServiceGroups"),
         ("10.0.1.5", "10.0.1.5 is outside the ServiceGroups"),
@@ -381,12 +381,12 @@ fn unusable_former_address_is_replaced_with_one_event() {
 }
 
 #[test]
-fn requests_and_sharing_keys_take_precedence() {
+fn requests_take_precedence_but_sharing_keys_do_not() {
     for (setting, expected, warning_count) in [
         ((ADDRESSES, "10.0.0.7"), "10.0.0.7", 0),
         ((RE_EVALUATE, "true"), "10.0.0.2", 0),
         ((SERVICE_GROUP, "other"), "10.0.1.9", 1),
-        ((ALLOW_SHARED_IP, "key"), "10.0.0.1", 1),
+        ((ALLOW_SHARED_IP, "key"), "10.0.0.5", 0),
     ] {
         let mut cluster = cluster_with_default_group();
         cluster.put_group("other", &group_spec(1, 9));

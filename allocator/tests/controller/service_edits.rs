@@ -67,8 +67,8 @@ const EDITS: &[(&str, &[(&str, Outcome)])] = &[
     ("", &[("allow-shared-ip=k", Keeps("has 10.0.0.5")), ("addresses=10.0.0.5", Gets("10.0.0.5"))]),
     ("", &[("allow-shared-ip=new", Unchanged)]),
     ("allow-shared-ip=k", &[("allow-shared-ip=", Gets("10.0.0.1"))]),
-    ("allow-shared-ip=k", &[("addresses=10.0.0.3", Keeps("in all Services with this key"))]),
-    ("allow-shared-ip=k", &[("service-group=routed", Keeps("a new key"))]),
+    ("allow-shared-ip=k", &[("addresses=10.0.0.3", Keeps("in all Services that share it"))]),
+    ("allow-shared-ip=k", &[("service-group=routed", Keeps("re-evaluate")), ("re-evaluate=true", Gets("10.9.0.1"))]),
     ("allow-shared-ip=k", &[("ports=[{port:53}]", Loses("port TCP/53"))]),
     ("allow-shared-ip=wide", &[("allow-shared-ip-namespaces=other", Keeps("has 10.0.0.6"))]),
     ("", &[("allow-shared-ip-namespaces=other", Linted("without purelb.io/allow-shared-ip"))]),
@@ -99,7 +99,7 @@ const EDITS: &[(&str, &[(&str, Outcome)])] = &[
 ];
 
 /// A merge patch from words `NAME=VALUE`. A name is an annotation of purelb.io, `labels` or a field of the spec.
-fn parse_settings(settings: &str) -> Value {
+pub(crate) fn parse_settings(settings: &str) -> Value {
     let mut patch = json!({});
     for (name, text) in settings.split(' ').filter_map(|word| word.split_once('=')) {
         let value: Value = match text.chars().next() {
@@ -117,13 +117,13 @@ fn parse_settings(settings: &str) -> Value {
     patch
 }
 
-fn manifest_with(settings: &str) -> Value {
+pub(crate) fn manifest_with(settings: &str) -> Value {
     let mut manifest = service_manifest();
     merge_patch(&mut manifest, &parse_settings(settings));
     manifest
 }
 
-fn put_groups(cluster: &mut FakeCluster) {
+pub(crate) fn put_groups(cluster: &mut FakeCluster) {
     let pool = |net: &str| json!({"pool": format!("{net}.1-{net}.9"), "subnet": format!("{net}.0/24")});
     let v6pool = json!({"pool": "fd00::1-fd00::9", "subnet": "fd00::/64"});
     let remote = |net: &str| json!({"v4pool": pool(net)});
@@ -150,11 +150,11 @@ fn put_groups(cluster: &mut FakeCluster) {
     }
 }
 
-fn addresses_of(cluster: &FakeCluster, name: &str) -> String {
+pub(crate) fn addresses_of(cluster: &FakeCluster, name: &str) -> String {
     join_all(ingress(&cluster.services[&service_key(name)]), " ")
 }
 
-fn condition_of(cluster: &FakeCluster, name: &str) -> String {
+pub(crate) fn condition_of(cluster: &FakeCluster, name: &str) -> String {
     let condition = allocated_condition(&cluster.services[&service_key(name)]);
     condition.map(|condition| condition.message.clone()).unwrap_or_default()
 }

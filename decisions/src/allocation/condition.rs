@@ -43,21 +43,22 @@ pub(crate) const REASON_OVERWRITTEN: &str = "StatusOverwritten";
 const KNOWN_CONTROLLERS: [(&[&str], &str); 3] = [
     (
         &["cilium.io/IPAMRequestSatisfied", "io.cilium/lb-ipam-request-satisfied"],
-        "Cilium's LB-IPAM does so: set defaultLBServiceIPAM: none in its chart, and restart cilium-operator. Delete a \
-         CiliumLoadBalancerIPPool only after kubectl purelb move has taken over its Services",
+        "Cilium's LB-IPAM manages this Service: set defaultLBServiceIPAM: none in its chart, and restart \
+         cilium-operator. Delete a CiliumLoadBalancerIPPool only after kubectl purelb move has taken over its \
+         Services",
     ),
     (
         &[
             "metallb.io/ip-allocated-from-pool",
             "metallb.universe.tf/ip-allocated-from-pool",
         ],
-        "MetalLB does so: take over its other Services with kubectl purelb move. Then remove it, or start it with \
-         --lb-class=metallb.io/metallb",
+        "MetalLB manages this Service: take over its other Services with kubectl purelb move. Then remove it, or start \
+         it with --lb-class=metallb.io/metallb",
     ),
     (
         &["kube-vip.io/vipHost"],
-        "kube-vip does so: take over its other Services with kubectl purelb move. Then set its variable lb_class_only \
-         to \"true\", or svc_enable to \"false\"",
+        "kube-vip manages this Service: take over its other Services with kubectl purelb move. Then set its variable \
+         lb_class_only to \"true\", or svc_enable to \"false\"",
     ),
 ];
 /// Advice if no mark on the Service names the controller.
@@ -272,9 +273,12 @@ mod tests {
         let annotated = |key: &str| serde_json::json!({"metadata": {"annotations": {key: "x"}}});
 
         for (service, expected) in [
-            (cilium, "Cilium's LB-IPAM does so"),
-            (annotated("metallb.io/ip-allocated-from-pool"), "MetalLB does so"),
-            (annotated("kube-vip.io/vipHost"), "kube-vip does so"),
+            (cilium, "Cilium's LB-IPAM manages this Service"),
+            (
+                annotated("metallb.io/ip-allocated-from-pool"),
+                "MetalLB manages this Service",
+            ),
+            (annotated("kube-vip.io/vipHost"), "kube-vip manages this Service"),
             (annotated("other"), "Switch that controller off (K3s"),
         ] {
             let advice = other_controller_advice(&serde_json::from_value(service).unwrap());

@@ -3,6 +3,7 @@
 mod former;
 pub mod offered;
 mod renumber;
+mod sharing;
 
 use std::net::IpAddr;
 
@@ -340,7 +341,7 @@ impl<'a> AllocationContext<'a> {
                 taken.push(*pin);
                 continue;
             }
-            match self.check_pinned(*pin) {
+            match self.check_pinned(*pin, &held) {
                 Ok(()) => taken.push(*pin),
                 Err(refusal @ Refusal::Awaited { .. }) => return Err(refusal),
                 Err(refusal) => missing = missing.or(Some(refusal)),
@@ -357,7 +358,7 @@ impl<'a> AllocationContext<'a> {
         Ok(taken)
     }
 
-    fn check_pinned(&self, ip: IpAddr) -> Result<(), Refusal> {
+    fn check_pinned(&self, ip: IpAddr, held: &[IpAddr]) -> Result<(), Refusal> {
         let Self { ledger, request, .. } = self;
         let Some((group, _)) = ledger.pool_of(ip) else {
             return self.check_pinned_outside_pools(ip);
@@ -365,24 +366,7 @@ impl<'a> AllocationContext<'a> {
 
         let namespaces = ledger.namespace_rules();
         namespaces.check_access(&request.service.namespace, group, Some(ip))?;
-        if let Some(key) = request.claim.sharing_key() {
-            let mut bound = ledger.shared_addresses(&request.service, &request.claim, Family::of(ip));
-            if let Some(first) = bound.next()
-                && first != ip
-                && bound.all(|bound| bound != ip)
-                && ledger
-                    .partners_elsewhere(&request.service, &request.claim, &[ip])
-                    .next()
-                    .is_some()
-            {
-                return Err(Refusal::KeyBoundElsewhere {
-                    key: key.to_owned(),
-                    bound: first,
-                    requested: ip,
-                });
-            }
-        }
-
+        self.check_partners_follow(held, ip)?;
         self.check_pinned_claim(ip)?;
         let config = ledger.group(group);
         config.map_or(Ok(()), |config| check_group_enabled(group, config))
@@ -514,13 +498,14 @@ impl<'a> AllocationContext<'a> {
     }
 
     /// The addresses that survive a re-evaluation: those of the first group that can serve the Service today. A shared
-    /// address stays until the other Services have left it.
+    /// address stays until the other Services have left it, unless the Service names another group.
     fn kept_on_reevaluation(&self, family: Family, held: &[IpAddr]) -> Vec<IpAddr> {
         let Self { ledger, request, .. } = self;
         for candidate in self.usable_groups().filter(|candidate| !candidate.group.is_disabled) {
             let stays = |ip: &IpAddr| {
                 self.group_contains(candidate, *ip)
-                    || ledger.has_sharing_partners(*ip, &request.service, &request.claim)
+                    || (ledger.has_sharing_partners(*ip, &request.service, &request.claim)
+                        && !ledger.is_in_unnamed_group(*ip, request))
             };
             let limit = if candidate.is_multi_pool { usize::MAX } else { 1 };
             let remaining: Vec<IpAddr> = held.iter().copied().filter(stays).take(limit).collect();
@@ -560,12 +545,10 @@ impl<'a> AllocationContext<'a> {
 
     fn take_one_address(&self, candidate: &CandidateGroup, family: Family) -> AddressResult {
         let Self { ledger, request, .. } = self;
-        let shared = || ledger.shared_addresses(&request.service, &request.claim, family);
-        let former = self.former_in_group(candidate, family);
-        let shared_former = former.filter(|former| shared().any(|ip| ip == *former));
-        let shared_in_group = shared_former.or_else(|| shared().find(|ip| self.group_contains(candidate, *ip)));
-        // With several groups there is an address of each to share.
-        if let Some(ip) = shared_in_group.or_else(|| shared().next().filter(|_| !self.wants_each_group)) {
+        if let Some(former) = self.former_in_group(candidate, family) {
+            return Ok(vec![former]);
+        }
+        if let Some(ip) = self.address_to_share(candidate, family) {
             return self.take_shared_address(ip);
         }
 
@@ -573,33 +556,13 @@ impl<'a> AllocationContext<'a> {
             return offered::take_offered(ledger, request, candidate.name, family, None);
         }
 
-        let free = former.or_else(|| ledger.next_free_address(candidate.name, family, self.search_order()));
+        let free = ledger.next_free_address(candidate.name, family, self.search_order());
         let free = free.ok_or_else(|| self.exhaustion_refusal(candidate, family))?;
         Ok(vec![free])
     }
 
     fn former_in_group(&self, candidate: &CandidateGroup, family: Family) -> Option<IpAddr> {
         self.available_former(|ip| Family::of(ip) == family && is_in_ranges(candidate.group, ip))
-    }
-
-    /// Takes the address that the Service's sharing key is bound to.
-    fn take_shared_address(&self, ip: IpAddr) -> AddressResult {
-        let Self { ledger, request, .. } = self;
-        if let Some((group, _)) = ledger.pool_of(ip) {
-            let namespaces = ledger.namespace_rules();
-            namespaces.check_access(&request.service.namespace, group, Some(ip))?;
-        }
-        ledger.check_claim(ip, &request.service, &request.claim)?;
-
-        let origin = ledger.source_group(ip);
-        if let Some((name, group)) = origin.and_then(|name| Some((name, ledger.group(name)?))) {
-            check_group_enabled(name, group)?;
-            if group.is_elsewhere() {
-                // The provider must record each Service that shares the address. The query names the shared address.
-                return offered::take_offered(ledger, request, name, Family::of(ip), None);
-            }
-        }
-        Ok(vec![ip])
     }
 
     /// With multi-pool, adds to `held` one address of every range that has none. Held addresses outside of all ranges

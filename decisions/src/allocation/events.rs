@@ -57,7 +57,7 @@ pub fn addresses_assigned(service: &Service, request: &AddressRequest, grant: &A
     }
 
     if request.re_evaluate && !replaced.is_empty() {
-        let message = format!("Released [{}], decided about again", join_all(&replaced, " "));
+        let message = format!("Released [{}] after re-evaluation", join_all(&replaced, " "));
         events.push(Notice::normal(Reason::AddressReleased, message));
     }
 
@@ -133,7 +133,7 @@ fn go_ingress_entry(ip: &IpAddr) -> String {
 fn group_selection_suffix(selection: &GroupSelection) -> String {
     let rule = match selection.rule {
         SelectionRule::Selector => ", whose serviceSelector selects this Service".to_owned(),
-        SelectionRule::Order(order) => format!(", of order {order}"),
+        SelectionRule::Order(order) => format!(", which has order {order}"),
         SelectionRule::Namespace | SelectionRule::Default => String::new(),
     };
     if selection.skipped.is_empty() {
@@ -171,7 +171,7 @@ pub fn address_conflict(ip: IpAddr, refusal: &Refusal, instead: &[IpAddr]) -> No
     let message = match refusal {
         Refusal::Reserved { reason, .. } => format!("{ip} {reason} and cannot be assigned: {advice}"),
         Refusal::ForeignHost { host, .. } => {
-            let found = format!("The host {} has {ip} already, as node {} found", host.mac, host.node);
+            let found = format!("Node {} detected that host {} uses {ip}", host.node, host.mac);
             let fix = ". Remove it from that host, or request another address with purelb.io/addresses";
             format!("{found}: {advice}{}", if instead.is_empty() { fix } else { "" })
         }
@@ -193,11 +193,11 @@ pub fn quarantine_limit_reached(ip: IpAddr, mac: Mac, node: &str, limit: Quarant
     let cause = match limit {
         QuarantineLimit::ServiceMoves => "the Service has already moved twice in ten minutes",
         QuarantineLimit::PerHost => "this host has reached its limit of blocked addresses",
-        QuarantineLimit::PerSubnet => "the hosts of this subnet have reached their limit of blocked addresses",
+        QuarantineLimit::PerSubnet => "the hosts in this subnet have reached their limit of blocked addresses",
     };
 
     let message = format!(
-        "The host {mac} has {ip}, as node {node} found, but {cause}. The Service keeps the address, which is not \
+        "Node {node} detected that host {mac} uses {ip}, but {cause}. The Service keeps the address, which is not \
          announced. Remove it from that host, or from the pool. If a router answers for all addresses (proxy ARP), set \
          detectConflicts: false in the LBNodeAgent"
     );
@@ -265,7 +265,7 @@ pub fn release_impossible(group: &str, is_rejected: bool, finalizer: &str) -> No
         )
     } else {
         format!(
-            "ServiceGroup \"{group}\" is gone, or its addresses come from elsewhere now, so the allocator cannot \
+            "ServiceGroup \"{group}\" was deleted or has a different provider now, so the allocator cannot \
              return this Service's address to the provider: free it there by hand"
         )
     };
@@ -285,7 +285,7 @@ pub fn forged_finalizers() -> Notice {
 /// A release at a provider failed. `is_deleted`: the Service's deletion waits for it.
 pub fn release_failed(refusal: &Refusal, is_deleted: bool) -> Notice {
     let suffix = if is_deleted {
-        "; until then this Service stays"
+        "; the Service's deletion waits for that"
     } else {
         ""
     };

@@ -130,7 +130,7 @@ pub fn excluded_addresses_message(name: &str, ledger: &Ledger) -> Option<String>
     };
     let listed = message_parts::join_limited(&reasons, "; ");
     Some(format!(
-        "these addresses of its ranges are never assigned: {listed}{held_note}"
+        "these addresses in its ranges are never assigned: {listed}{held_note}"
     ))
 }
 

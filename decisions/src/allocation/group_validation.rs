@@ -45,11 +45,11 @@ impl GroupValidity {
                 other_range,
                 own_range,
             } => Some(format!(
-                "Pool overlaps with already defined pool \"{older_group}\": {own_range} has addresses of {other_range} \
-                 there, and the older group counts"
+                "Pool overlaps with already defined pool \"{older_group}\": {own_range} overlaps {other_range}, and \
+                 the older group takes precedence"
             )),
             Self::OutOfScope { install_namespace, .. } => Some(format!(
-                "it is in namespace \"{namespace}\", and only those in \"{install_namespace}\" count"
+                "it is in namespace \"{namespace}\", but must be in \"{install_namespace}\""
             )),
         }
     }

@@ -168,7 +168,7 @@ fn is_from_allocator(service: &Service, ip: IpAddr, ledger: &Ledger) -> bool {
     ledger.pool_of(ip).is_some()
         || is_reserved_by_provider(service, ledger)
         || condition::allocated_condition(service)
-            .is_some_and(|allocated| allocated.message == "addresses of a pool that is gone")
+            .is_some_and(|allocated| allocated.message == "addresses from a deleted pool")
 }
 
 fn is_reserved_by_provider(service: &Service, ledger: &Ledger) -> bool {

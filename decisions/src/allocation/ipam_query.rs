@@ -171,10 +171,10 @@ pub enum IpamError {
     #[error("gave {0}, which is in use by {1}; correct its records")]
     UsedByService(IpAddr, RedactedServices),
     /// An address that a host outside the cluster has.
-    #[error("gave {0}, which is in use by {1}; take it off that host, or correct its records")]
+    #[error("gave {0}, which is in use by {1}; remove it from that host, or correct the provider's records")]
     UsedByForeignHost(IpAddr, ForeignHost),
     /// An address in a range of another group.
-    #[error("gave {0}, which is in a range of ServiceGroup \"{1}\"; take it out of one of them")]
+    #[error("gave {0}, which is in a range of ServiceGroup \"{1}\"; remove it from that range or from the provider")]
     InOtherGroup(IpAddr, String),
 }
 

@@ -38,7 +38,7 @@ pub fn build_agent_status(
     let namespace = agent.namespace().unwrap_or_default();
     let name = agent.name_any();
     if namespace != install_namespace {
-        let problem = format!("it is in namespace \"{namespace}\", and only those in \"{install_namespace}\" count");
+        let problem = format!("it is in namespace \"{namespace}\", but must be in \"{install_namespace}\"");
         let message = format!(
             "Ignored: LBNodeAgents are read only from the PureLB install namespace, and {namespace} is not it. Move \
              it: kubectl get lbnodeagent {name} -n {namespace} -o yaml | sed 's/namespace: {namespace}/namespace: \

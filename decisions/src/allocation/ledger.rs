@@ -520,13 +520,55 @@ impl Ledger {
             .or_else(|| free().next())
     }
 
-    /// The address that `service` must use because of its sharing key: the first in a family that a sharing partner
-    /// holds. An address that it holds alone does not count.
+    /// Whether an address belongs to a different group than those that a Service without static IPs names.
+    pub(crate) fn is_in_unnamed_group(&self, ip: IpAddr, request: &AddressRequest) -> bool {
+        let is_unnamed = |group: &str| request.groups.iter().all(|name| name != group);
+        request.pinned.is_empty() && !request.groups.is_empty() && self.source_group(ip).is_some_and(is_unnamed)
+    }
+
+    /// The sharing key's addresses that suit a request. Those without a conflict come first, led by a former address.
+    ///
+    /// A Service with a static IP in one family doesn't share the other family with Services on a different IP.
+    pub(crate) fn joinable_addresses(&self, request: &AddressRequest, family: Family) -> Vec<IpAddr> {
+        let AddressRequest { service, claim, .. } = request;
+        let has_pinned_family = |ip: &IpAddr| request.pinned.iter().any(|pin| Family::of(*pin) == Family::of(*ip));
+        let suits_pins = |ip: &IpAddr| {
+            let partners = self.sharing_partners(*ip, service, claim);
+            let mut held = partners.flat_map(|partner| self.addresses_of(&partner.service));
+            !held.any(has_pinned_family) || self.has_partner_on_pinned_address(*ip, request)
+        };
+
+        let mut addresses: Vec<IpAddr> = self
+            .shared_addresses(service, claim, family)
+            .filter(suits_pins)
+            .collect();
+        addresses.sort_by_cached_key(|ip| {
+            (
+                self.check_claim(*ip, service, claim).is_err(),
+                !request.former.contains(ip),
+            )
+        });
+        addresses
+    }
+
+    /// Whether a sharing partner on `ip` holds or requests one of a request's static IPs.
+    pub(crate) fn has_partner_on_pinned_address(&self, ip: IpAddr, request: &AddressRequest) -> bool {
+        self.sharing_partners(ip, &request.service, &request.claim)
+            .any(|partner| {
+                let held = self.addresses_of(&partner.service);
+                request
+                    .pinned
+                    .iter()
+                    .any(|pin| held.contains(pin) || partner.claim.requests_to_share(*pin))
+            })
+    }
+
+    /// The first address in a family that a sharing partner of `service` holds.
     pub(crate) fn shared_address(&self, service: &ServiceKey, claim: &AddressClaim, family: Family) -> Option<IpAddr> {
         self.shared_addresses(service, claim, family).next()
     }
 
-    /// All addresses that a claim's sharing key is bound to in a family: Services with several groups have several.
+    /// All addresses in a family that sharing partners of `service` hold.
     pub(crate) fn shared_addresses(
         &self,
         service: &ServiceKey,

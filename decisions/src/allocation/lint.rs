@@ -179,7 +179,7 @@ fn sharing_key_warning(key: &str, value: &str) -> Option<String> {
         ))
     } else if value.trim() != value {
         Some(format!(
-            "{key} is {:?}, with spaces at its ends: only Services with the same spaces can share the address",
+            "{key} is {:?}, with leading or trailing spaces: only Services with the same spaces can share the address",
             truncate_quoted(value)
         ))
     } else {

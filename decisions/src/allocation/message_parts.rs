@@ -56,8 +56,8 @@ impl RedactedServices {
     pub(crate) fn join(&self, separator: &str) -> String {
         let hidden = match self.hidden_count {
             0 => None,
-            1 => Some("a Service of another namespace".to_owned()),
-            count => Some(format!("{count} Services of other namespaces")),
+            1 => Some("a Service in another namespace".to_owned()),
+            count => Some(format!("{count} Services in other namespaces")),
         };
 
         let mut parts: Vec<String> = self.named.iter().map(ToString::to_string).collect();

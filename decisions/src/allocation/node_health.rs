@@ -411,7 +411,7 @@ fn resolved_message(check: HealthCheckKind, node: &str, health: &HealthReport) -
             let agents = if others == 1 { "agent" } else { "agents" };
             format!("The agent of node {node} reaches {others} other {agents} again")
         }
-        HealthCheckKind::AgentSilent => format!("The agent of node {node} writes its LBNode again"),
+        HealthCheckKind::AgentSilent => format!("The agent of node {node} is updating its LBNode again"),
         HealthCheckKind::NodeProblem => format!("All problems of node {node} are resolved"),
         HealthCheckKind::RoutingDaemon => format!("{daemon} on node {node} answers again"),
         HealthCheckKind::Forwarding => format!("Direct server return (DSR) is on again on node {node}"),

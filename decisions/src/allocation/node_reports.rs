@@ -578,8 +578,8 @@ impl NodeReports {
         })?;
 
         Some(format!(
-            "its range {range} has addresses of {net}, a subnet of the nodes. One node announces each of them there, \
-             and no router learns them. Make the group local, or use a range outside of the nodes' subnets"
+            "its range {range} overlaps the node subnet {net}. Those addresses are announced on layer 2, and no router \
+             learns them. Make the group local, or use a range outside of the nodes' subnets"
         ))
     }
 

@@ -65,7 +65,7 @@ impl OtherWriters {
                 "The Service keeps its addresses, but backups will lack them: request a static IP to keep it after a \
                  restore",
             ),
-            UndonePart::Status => ("status", "In between, the Service can be unreachable"),
+            UndonePart::Status => ("status", "Between repairs, the Service can be unreachable"),
             UndonePart::Finalizers => (
                 "finalizers of ipam.purelb.io",
                 "Without them, the provider may keep the address of a deleted Service",

@@ -66,7 +66,7 @@ pub enum Refusal {
     },
     /// The group has pools of host parts, and no prefix for them.
     #[error(
-        "ServiceGroup \"{0}\" waits for an IPv6 prefix of the nodes: see the PROBLEM column of kubectl get \
+        "ServiceGroup \"{0}\" is waiting for the nodes' IPv6 prefix: see the PROBLEM column of kubectl get \
         servicegroups"
     )]
     NoPrefix(String),
@@ -140,8 +140,8 @@ pub enum Refusal {
     },
     /// The address is shared in another namespace.
     #[error(
-        "can't change sharing key for \"{service}\", address also in use by a Service of another namespace (to share \
-         {ip}, each of the two has to name the other's namespace in purelb.io/allow-shared-ip-namespaces)"
+        "can't change sharing key for \"{service}\", address also in use by a Service in another namespace (to share \
+         {ip}, each Service must list the other's namespace in purelb.io/allow-shared-ip-namespaces)"
     )]
     OtherNamespace { service: ServiceKey, ip: IpAddr },
     /// The address is shared, and one of the two takes traffic on the nodes of its own endpoints only.
@@ -161,10 +161,10 @@ pub enum Refusal {
         /// The Service with this port.
         holder: RedactedServices,
     },
-    /// A sharing key already has another address.
+    /// The Service shares its address with another Service that does not request the new one.
     #[error(
         "sharing key \"{key}\" is bound to {bound}, cannot use {requested}: request the same address in all Services \
-         with this key, or use another key"
+         that share it, or use another key"
     )]
     KeyBoundElsewhere {
         key: String,

@@ -76,7 +76,9 @@ impl fmt::Display for ReservedReason {
         match self {
             Self::Special(description) | Self::Unusual(description) => write!(f, "is {description}"),
             Self::Broadcast(net) => write!(f, "is the broadcast address of {net}"),
-            Self::SubnetRouterAnycast(net) => write!(f, "is the address of all routers in {net} (RFC 4291, 2.6.1)"),
+            Self::SubnetRouterAnycast(net) => {
+                write!(f, "is the Subnet-Router anycast address of {net} (RFC 4291, 2.6.1)")
+            }
             Self::Anycast(net) => write!(f, "is reserved for anycast in {net} (RFC 2526)"),
             Self::ApiAddress | Self::UnconfirmedApiAddress => {
                 f.write_str("is the API server's address (lbnodeagent api-address)")
@@ -84,8 +86,8 @@ impl fmt::Display for ReservedReason {
             Self::Node(name, _) => write!(f, "is an address of Node {name}"),
             Self::ApiServer => f.write_str("is an address of the API server"),
             Self::ClusterIp(service) => write!(f, "is the cluster IP of Service {service}"),
-            Self::ServiceNetwork(net) => write!(f, "is in the network of cluster IPs, {net}"),
-            Self::PodNetwork(net, node) => write!(f, "is in the network of Node {node}'s Pods, {net}"),
+            Self::ServiceNetwork(net) => write!(f, "is in the Service CIDR {net}"),
+            Self::PodNetwork(net, node) => write!(f, "is in Node {node}'s Pod CIDR {net}"),
             Self::ExternalIp(service) => write!(f, "is in spec.externalIPs of Service {service}"),
             Self::Interface(node) => write!(f, "is on an interface of Node {node}"),
             Self::Gateway(node) => write!(f, "is the gateway of Node {node}"),
@@ -98,10 +100,10 @@ impl ReservedReason {
     pub(crate) fn message_for(&self, service: &ServiceKey) -> String {
         match self {
             Self::ClusterIp(owner) if owner.namespace != service.namespace => {
-                "is the cluster IP of a Service of another namespace".to_owned()
+                "is the cluster IP of a Service in another namespace".to_owned()
             }
             Self::ExternalIp(owner) if owner.namespace != service.namespace => {
-                "is in spec.externalIPs of a Service of another namespace".to_owned()
+                "is in spec.externalIPs of a Service in another namespace".to_owned()
             }
             reason => reason.to_string(),
         }
@@ -134,7 +136,7 @@ impl ReservedReason {
 const DISCOURAGED_NETWORKS: [(IpNet, &str); 3] = [
     (ipv4_net([0, 0, 0, 0], 8), "an address of \"this network\" (RFC 1122)"),
     (ipv4_net([169, 254, 0, 0], 16), "a link-local address (RFC 3927)"),
-    (ipv4_net([240, 0, 0, 0], 4), "an address of class E (RFC 1112)"),
+    (ipv4_net([240, 0, 0, 0], 4), "a class E address (RFC 1112)"),
 ];
 
 /// Networks that no host can use (RFC 6890 and those named).

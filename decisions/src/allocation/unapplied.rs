@@ -77,9 +77,9 @@ impl ComparedService<'_> {
             .filter_map(|(ip, origin)| Some((*ip, origin.as_deref()?)))
     }
 
-    /// The step that moves a Service to the addresses that it would get today.
-    fn next_step(&self) -> &'static str {
-        if self.request.claim.sharing.is_some() {
+    /// The step that moves a Service from `ip` to the address that it would get today.
+    fn next_step(&self, ip: IpAddr) -> &'static str {
+        if self.request.claim.sharing.is_some() && !self.ledger.is_in_unnamed_group(ip, self.request) {
             "give all Services that share it a new key in purelb.io/allow-shared-ip, together with \
              purelb.io/re-evaluate=true"
         } else {
@@ -126,8 +126,8 @@ impl ComparedService<'_> {
             .iter()
             .filter_map(|name| check_group(ledger, request, name).err());
         Some(match refusals.next() {
-            Some(refusal) => format!("{start}: {refusal}. Correct that, and then {}", self.next_step()),
-            None => format!("{start}. To move it, {}", self.next_step()),
+            Some(refusal) => format!("{start}: {refusal}. Correct that, and then {}", self.next_step(ip)),
+            None => format!("{start}. To move it, {}", self.next_step(ip)),
         })
     }
 
@@ -157,7 +157,7 @@ impl ComparedService<'_> {
                 .find(|name| self.can_serve(name, Family::of(ip)))?;
             Some(format!(
                 "{ip} of ServiceGroup {origin} stays, although the Service would use {first} today. To move it, {}",
-                self.next_step()
+                self.next_step(ip)
             ))
         })
     }
@@ -210,13 +210,24 @@ impl ComparedService<'_> {
         ))
     }
 
-    /// Finds a Service with the same sharing key on another address.
+    /// Finds a Service with the same sharing key on another address, unless static IPs or groups explain that, or this
+    /// Service shares its address already.
     fn check_sharing_key(&self) -> Option<String> {
         let Self { ledger, request, .. } = self;
         let key = request.claim.sharing_key()?;
+        if !request.pinned.is_empty() {
+            return None;
+        }
+
+        let could_replace = |own: IpAddr, other: IpAddr| {
+            let groups = ledger.source_group(own).zip(ledger.source_group(other));
+            Family::of(own) == Family::of(other)
+                && groups.is_none_or(|(own_group, other_group)| own_group == other_group)
+                && !ledger.has_sharing_partners(own, &request.service, &request.claim)
+        };
         let (other, _) = ledger
             .partners_elsewhere(&request.service, &request.claim, &self.grant.addresses)
-            .next()?;
+            .find(|(other, _)| self.grant.addresses.iter().any(|own| could_replace(*own, *other)))?;
         Some(format!(
             "Another Service with the sharing key \"{key}\" has {other}, and each keeps its address. To share one, \
              request it in {} of all these Services",

@@ -45,7 +45,7 @@ fn conflicting_address_is_released_and_replaced() -> Result<()> {
         .await?;
 
         for ip in ["10.31.201.1", "10.31.201.2"] {
-            let message = format!("The host {mac} has {ip} already");
+            let message = format!("detected that host {mac} uses {ip}");
             services.wait_for_event("web", &message).await?;
             ensure!(
                 lab.nodes_with_address(ip, Some("eth0")).await?.is_empty(),

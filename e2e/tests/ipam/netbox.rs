@@ -134,7 +134,7 @@ fn addresses_are_activated_and_released() -> Result<()> {
         // An allocator whose Secret names another Netbox sends the token only there.
         let environment = [TOKEN[0], ("NETBOX_URL", "https://netbox.example.com/")];
         let other_url = lab.start_allocator_replica("bound", &environment).await?;
-        wait_for_group_rejection(&lab, "is not the one that the Secret netbox-client names").await?;
+        wait_for_group_rejection(&lab, "does not match the url in the Secret netbox-client").await?;
         other_url.stop().await?;
 
         let allocator = lab.start_allocator_replica("allocator", &TOKEN).await?;
@@ -226,7 +226,7 @@ fn conflicting_netbox_address_is_replaced() -> Result<()> {
         // Write the report of a node that finds the host.
         let node = lab.node("m")?.name.clone();
         let message = format!(
-            "The host 02:00:00:00:00:99 has 10.230.0.1 already, as node {node} found: \
+            "Node {node} detected that host 02:00:00:00:00:99 uses 10.230.0.1: \
              this Service has 10.230.0.2 instead"
         );
         let mac = Mac([2, 0, 0, 0, 0, 0x99]);

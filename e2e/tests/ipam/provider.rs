@@ -239,7 +239,7 @@ fn slow_provider_delays_only_its_services() -> Result<()> {
         services
             .wait_for_event(
                 "fourth",
-                "Failed to return addresses to the provider, will try again; until then this Service stays",
+                "Failed to return addresses to the provider, will try again; the Service's deletion waits for that",
             )
             .await?;
 

@@ -69,7 +69,7 @@ fn reserved_address_is_never_allocated() -> Result<()> {
                 "10.188.0.1",
                 "is the cluster IP of Service default/kubernetes",
             ),
-            ("cluster-ip", "10.188.0.9", "is in the network of cluster IPs"),
+            ("cluster-ip", "10.188.0.9", "is in the Service CIDR"),
             ("broadcast", "10.31.255.255", "is the broadcast address of 10.31.0.0/16"),
             (
                 "another-claims",
@@ -111,7 +111,7 @@ fn reserved_address_is_never_allocated() -> Result<()> {
         for (group, text) in [
             ("nodes", node.as_str()),
             ("end", "10.31.255.255 is the broadcast address"),
-            ("cluster", "is in the network of cluster IPs"),
+            ("cluster", "is in the Service CIDR"),
             (
                 "default",
                 "10.31.200.1 is in spec.externalIPs of Service default/external",
@@ -247,7 +247,7 @@ fn changed_claim_yields_and_keys_are_namespaced() -> Result<()> {
                 &other_services,
                 name,
                 "SharingKeyConflict",
-                "has to name the other's namespace",
+                "must list the other's namespace",
             )
             .await?;
         }

@@ -129,6 +129,29 @@ fn invalid_object_error_names_the_field() {
     }
 }
 
+#[cfg(unix)]
+#[test]
+fn oversized_input_is_refused_with_its_limit() {
+    let directory = std::env::temp_dir().join(format!("purelb-oversized-{}", std::process::id()));
+    std::fs::create_dir_all(&directory).unwrap();
+    let (sparse, dense) = (directory.join("sparse.yaml"), directory.join("dense"));
+    std::fs::File::create(&sparse).unwrap().set_len(3 << 30).unwrap();
+    std::fs::write(&dense, format!("{{}}{{\"a\":[{}0]}}", "0,".repeat(20_000_000))).unwrap();
+
+    for (path, limit) in [
+        (sparse, "256 MiB"),
+        ("/dev/zero".into(), "256 MiB"),
+        (dense, "20000000 keys"),
+    ] {
+        let error = format!("{:#}", InputFiles::from_paths(&[path]).map(drop).unwrap_err());
+        assert!(error.contains(limit), "{error}");
+    }
+
+    let files = InputFiles::from_paths(std::slice::from_ref(&directory)).unwrap();
+    assert!(files.unreadable[0].1.contains("256 MiB"), "{files:?}");
+    std::fs::remove_dir_all(directory).unwrap();
+}
+
 #[test]
 fn valid_objects_pass_all_rules() {
     let selector = "{matchExpressions: [{key: a, operator: In, values: [b]}]}";
@@ -291,10 +314,7 @@ fn pool_among_cluster_ips_is_reported() {
 
     let report = check::check_manifests(&ClusterView::new(&cluster), &check_text(&group_manifest("")), "default");
     let text = report.to_text(TextStyle::default());
-    assert!(
-        text.contains("PLB303") && text.contains("network of cluster IPs"),
-        "{text}"
-    );
+    assert!(text.contains("PLB303") && text.contains("Service CIDR"), "{text}");
 }
 
 #[tokio::test]

@@ -113,7 +113,7 @@ pub fn build_query(ledger: &Ledger, request: &AddressRequest, group: &str, curre
 
     let shared = [Family::V4, Family::V6]
         .into_iter()
-        .filter_map(|family| ledger.shared_address(&request.service, &request.claim, family));
+        .flat_map(|family| ledger.joinable_addresses(request, family));
     IpamQuery {
         pool: group.to_owned(),
         service: request.service.clone(),

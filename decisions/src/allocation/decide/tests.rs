@@ -268,9 +268,9 @@ fn reevaluation_moves_to_shared_address() {
     assert_eq!(allocate(&mut ledger, &first).unwrap(), ips(&["10.0.0.1"]));
     let second = AddressRequest {
         claim: claim("k", 81),
-        ..request("two", "default", &[Family::V4])
+        ..request("two", "v4", &[Family::V4])
     };
-    assert_eq!(allocate(&mut ledger, &second).unwrap(), ips(&["10.0.0.2"]));
+    let shared = allocate(&mut ledger, &second).unwrap();
 
     first.claim = claim("k", 80);
     assert_eq!(
@@ -281,11 +281,13 @@ fn reevaluation_moves_to_shared_address() {
 
     first.groups = vec!["v4".into()];
     first.re_evaluate = true;
-    assert_eq!(allocate(&mut ledger, &first).unwrap(), ips(&["10.0.0.2"]));
+    assert_eq!(allocate(&mut ledger, &first).unwrap(), shared);
 
-    // The last holder is free to move.
+    // Without a named group, only the last holder is free to move.
+    first.groups.clear();
+    assert_eq!(allocate(&mut ledger, &first).unwrap(), shared);
     assert!(ledger.release(&service_key("two")));
-    assert_ne!(allocate(&mut ledger, &first).unwrap(), ips(&["10.0.0.2"]));
+    assert_ne!(allocate(&mut ledger, &first).unwrap(), shared);
 }
 
 #[test]
@@ -350,12 +352,12 @@ fn sharing_key_binds_services_to_one_address() {
          purelb.io/allow-shared-ip"
     );
 
-    let mut bound_elsewhere = shared("c", 82);
+    let mut bound_elsewhere = shared("b", 81);
     bound_elsewhere.pinned = ips(&["10.0.0.2"]);
     assert_eq!(
         allocate(&mut ledger, &bound_elsewhere).unwrap_err(),
-        "sharing key \"k\" is bound to 10.0.0.1, cannot use 10.0.0.2: request the same address in all Services with \
-         this key, or use another key"
+        "sharing key \"k\" is bound to 10.0.0.1, cannot use 10.0.0.2: request the same address in all Services that \
+         share it, or use another key"
     );
 }
 
@@ -742,7 +744,7 @@ fn offer_of_used_address_is_refused() {
     assert_eq!(
         allocate(&mut ledger, &req).unwrap_err(),
         "pool \"ext\": its provider \"Acme\" gave 10.0.0.2, which is in a range of ServiceGroup \"default\"; \
-         take it out of one of them"
+         remove it from that range or from the provider"
     );
 }
 

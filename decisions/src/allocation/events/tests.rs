@@ -117,7 +117,7 @@ fn assignment_events_have_purelb_text() {
     assert_eq!(moved.len(), 2);
     assert_eq!(
         moved[1],
-        ("AddressReleased", "Released [10.0.0.1], decided about again".to_owned())
+        ("AddressReleased", "Released [10.0.0.1] after re-evaluation".to_owned())
     );
 
     let ambiguous = AddressGrant {
@@ -145,7 +145,7 @@ fn assignment_event_explains_group_selection() {
     for (rule, skipped, expected) in [
         (SelectionRule::Default, vec![], "from pool g"),
         (SelectionRule::Namespace, vec![], "from pool g"),
-        (SelectionRule::Order(2), vec![], "from pool g, of order 2"),
+        (SelectionRule::Order(2), vec![], "from pool g, which has order 2"),
         (
             SelectionRule::Selector,
             vec![],
@@ -244,15 +244,15 @@ fn failure_and_release_events_have_reasons() {
             release_impossible("g", false, "purelb.io/ipam.g"),
             Kind::Warning,
             "ReleaseFailed",
-            "ServiceGroup \"g\" is gone, or its addresses come from elsewhere now, so the allocator cannot return this \
+            "ServiceGroup \"g\" was deleted or has a different provider now, so the allocator cannot return this \
              Service's address to the provider: free it there by hand",
         ),
         (
             release_failed(&full, true),
             Kind::Warning,
             "ReleaseFailed",
-            "Failed to return addresses to the provider, will try again; until then this Service stays: no free \
-             address in ",
+            "Failed to return addresses to the provider, will try again; the Service's deletion waits for that: no \
+             free address in ",
         ),
         (
             release_failed(&full, false),

@@ -58,14 +58,14 @@ fn each_validity_has_its_event() {
         (
             Kind::Warning,
             "ParseFailed",
-            "Failed to parse: invalid IP range \"10.0.0.9-10.0.0.1\": the start lies behind the end; swap them",
+            "Failed to parse: invalid IP range \"10.0.0.9-10.0.0.1\": the start is after the end; swap them",
         ),
         (Kind::Normal, "Parsed", "ServiceGroup parsed successfully"),
         (
             Kind::Warning,
             "ParseFailed",
-            "Pool overlaps with already defined pool \"good\": 10.0.0.0/25 has addresses of 10.0.0.0/24 there, and the \
-             older group counts",
+            "Pool overlaps with already defined pool \"good\": 10.0.0.0/25 overlaps 10.0.0.0/24, and the \
+             older group takes precedence",
         ),
     ]
     .map(|(kind, reason, message)| (kind, reason, message.to_owned()));
@@ -84,8 +84,8 @@ fn older_group_wins_any_overlap() {
         ("10.0.0.10-10.0.0.20", "10.0.0.20-10.0.0.30"),
     ] {
         let refused = format!(
-            "a-young: Pool overlaps with already defined pool \"b-old\": {younger} has addresses of {older} there, and \
-             the older group counts"
+            "a-young: Pool overlaps with already defined pool \"b-old\": {younger} overlaps {older}, and \
+             the older group takes precedence"
         );
         assert_eq!(
             event_messages(&[
@@ -130,7 +130,7 @@ fn invalid_group_does_not_affect_others() {
             ("purelb", "good", NEWER_TIMESTAMP, "10.0.0.0/24")
         ]),
         [
-            "bad: Failed to parse: invalid IP range \"10.0.0.9-10.0.0.1\": the start lies behind the end; swap them",
+            "bad: Failed to parse: invalid IP range \"10.0.0.9-10.0.0.1\": the start is after the end; swap them",
             "good: ServiceGroup parsed successfully"
         ]
     );

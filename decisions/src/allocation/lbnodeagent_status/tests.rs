@@ -56,7 +56,7 @@ fn status_counts_nodes_and_names_problem() {
             "default",
             json!({"local": {}}),
             reports_by_node(&[("n1", healthy())]),
-            "it is in namespace \"default\", and only those in \"purelb\" count",
+            "it is in namespace \"default\", but must be in \"purelb\"",
             0,
             Some("LBNodeAgentOutOfScope"),
         ),

@@ -57,8 +57,8 @@ fn cross_namespace_sharing_needs_both_sides() {
         let refusal = ledger.check_claim(ip("10.0.0.1"), &b, &claim_b).err();
         assert_eq!(refusal.is_none(), may_share, "{name}");
         if let Some(refusal) = refusal {
-            let message = "can't change sharing key for \"b/web\", address also in use by a Service of another \
-                namespace (to share 10.0.0.1, each of the two has to name the other's namespace in \
+            let message = "can't change sharing key for \"b/web\", address also in use by a Service in another \
+                namespace (to share 10.0.0.1, each Service must list the other's namespace in \
                 purelb.io/allow-shared-ip-namespaces)";
             assert_eq!(refusal.to_string(), message, "{name}");
         }

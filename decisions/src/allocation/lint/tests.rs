@@ -233,7 +233,7 @@ fn invalid_value_names_expected_values() {
         ("addresses", " ", "has no effect: it has to be IP addresses"),
         ("allow-shared-ip", "", "has no effect: it has to be a sharing key"),
         ("allow-shared-ip", "false", "remove the annotation"),
-        ("allow-shared-ip", "web ", "with spaces at its ends"),
+        ("allow-shared-ip", "web ", "with leading or trailing spaces"),
         (
             "allow-shared-ip-namespaces",
             "a",

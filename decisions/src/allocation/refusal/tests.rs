@@ -231,7 +231,7 @@ fn refusals_hide_names_of_other_namespaces() {
             "{messages}"
         );
         assert!(
-            messages.contains("of another namespace") || messages.contains("of other namespaces"),
+            messages.contains("in another namespace") || messages.contains("in other namespaces"),
             "{messages}"
         );
         seen.extend(kind_if_naming_services(&refusal));
@@ -261,9 +261,9 @@ fn other_namespaces_are_counted_not_named() {
     for (others, expected) in [
         (&["default/a"][..], "default/a"),
         (&["default/a", "default/b"], "default/a, default/b"),
-        (&["x/a"], "a Service of another namespace"),
-        (&["x/a", "y/a"], "2 Services of other namespaces"),
-        (&["x/a", "default/b"], "default/b and a Service of another namespace"),
+        (&["x/a"], "a Service in another namespace"),
+        (&["x/a", "y/a"], "2 Services in other namespaces"),
+        (&["x/a", "default/b"], "default/b and a Service in another namespace"),
         (
             &[
                 "a/1",
@@ -276,7 +276,7 @@ fn other_namespaces_are_counted_not_named() {
                 "x/8",
                 "x/9",
             ],
-            "default/4, default/5, 6 Services of other namespaces, …",
+            "default/4, default/5, 6 Services in other namespaces, …",
         ),
     ] {
         let others: Vec<ServiceKey> = others.iter().map(|text| key(text)).collect();

@@ -87,7 +87,7 @@ fn cluster_addresses_are_reserved_with_reason() {
         ("10.32.0.255", "is the broadcast address of 10.32.0.0/24", false),
         (
             "fd00::",
-            "is the address of all routers in fd00::/64 (RFC 4291, 2.6.1)",
+            "is the Subnet-Router anycast address of fd00::/64 (RFC 4291, 2.6.1)",
             false,
         ),
         (
@@ -102,22 +102,18 @@ fn cluster_addresses_are_reserved_with_reason() {
         ),
         (
             "fd01::100",
-            "is the address of all routers in fd01::100/120 (RFC 4291, 2.6.1)",
+            "is the Subnet-Router anycast address of fd01::100/120 (RFC 4291, 2.6.1)",
             false,
         ),
-        ("240.0.0.1", "is an address of class E (RFC 1112)", false),
+        ("240.0.0.1", "is a class E address (RFC 1112)", false),
         ("255.255.255.255", "is the limited broadcast address (RFC 919)", true),
         ("239.0.0.1", "is a multicast address (RFC 5771)", true),
         ("10.31.188.11", "is an address of Node w11", true),
         ("fd00::11", "is an address of Node w11", true),
         ("10.31.188.1", "is an address of the API server", true),
         ("10.96.0.1", "is the cluster IP of Service default/web", true),
-        ("10.96.0.2", "is in the network of cluster IPs, 10.96.0.0/12", false),
-        (
-            "10.244.1.7",
-            "is in the network of Node w11's Pods, 10.244.1.0/24",
-            false,
-        ),
+        ("10.96.0.2", "is in the Service CIDR 10.96.0.0/12", false),
+        ("10.244.1.7", "is in Node w11's Pod CIDR 10.244.1.0/24", false),
         ("10.31.200.9", "is in spec.externalIPs of Service default/web", false),
     ] {
         assert_eq!(reason_text(&reserved, address).as_deref(), Some(expected), "{address}");

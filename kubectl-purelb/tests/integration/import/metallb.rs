@@ -85,7 +85,7 @@ fn metallb_ranges_become_groups() {
             vec![
                 ("default", "10.0.1.9-10.0.1.1 is left out: invalid IP range"),
                 ("default", "nonsense is left out"),
-                ("default", "different families"),
+                ("default", "different IP families"),
                 ("default", "10.0.0.0/40 is left out"),
                 ("metallb-system/b", "its range x is left out"),
             ],
@@ -105,7 +105,7 @@ fn metallb_ranges_become_groups() {
             vec![
                 (
                     "metallb-system/a",
-                    "overlap; take the common addresses out of one; it is left out",
+                    "overlap; remove the overlap from one of them; it is left out",
                 ),
                 ("metallb-system/c", "overlaps"),
             ],

@@ -1,0 +1,79 @@
+//! Which address a sharing key leads to. A key can have several addresses, because it never overrides a static IP or a
+//! named group.
+
+use std::net::IpAddr;
+
+use crds::Family;
+
+use super::{AddressResult, AllocationContext, CandidateGroup, check_group_enabled, offered};
+use crate::allocation::refusal::Refusal;
+
+impl AllocationContext<'_> {
+    /// The address that the Service must take instead of a free one of `candidate`.
+    pub(super) fn address_to_share(&self, candidate: &CandidateGroup, family: Family) -> Option<IpAddr> {
+        let Self { ledger, request, .. } = self;
+        request.claim.sharing_key()?;
+        let joinable = ledger.joinable_addresses(request, family);
+        let first_in = |group: &CandidateGroup| {
+            let is_in_group = |ip: &IpAddr| ledger.source_group(*ip) == Some(group.name);
+            joinable.iter().copied().find(is_in_group)
+        };
+
+        if !request.groups.is_empty() {
+            return first_in(candidate);
+        }
+        if !request.pinned.is_empty() {
+            let has_same_pin = |ip: &IpAddr| ledger.has_partner_on_pinned_address(*ip, request);
+            return first_in(candidate).or_else(|| joinable.iter().copied().find(has_same_pin));
+        }
+
+        // A Service that requests nothing follows its key into any group.
+        self.available_former(|ip| joinable.contains(&ip))
+            .or_else(|| first_in(candidate))
+            .or_else(|| self.usable_groups().find_map(first_in))
+            .or_else(|| ledger.shared_address(&request.service, &request.claim, family))
+    }
+
+    /// Refuses a move to `requested` that would leave a sharing partner behind on one of the `held` addresses.
+    pub(super) fn check_partners_follow(&self, held: &[IpAddr], requested: IpAddr) -> Result<(), Refusal> {
+        let Self { ledger, request, .. } = self;
+        let Some(key) = request.claim.sharing_key() else {
+            return Ok(());
+        };
+        if ledger.has_sharing_partners(requested, &request.service, &request.claim) {
+            return Ok(());
+        }
+
+        let left_behind = ledger
+            .partners_elsewhere(&request.service, &request.claim, &[requested])
+            .map(|(ip, _)| ip)
+            .find(|ip| held.contains(ip) && !request.is_pinned(*ip));
+        match left_behind {
+            Some(bound) => Err(Refusal::KeyBoundElsewhere {
+                key: key.to_owned(),
+                bound,
+                requested,
+            }),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn take_shared_address(&self, ip: IpAddr) -> AddressResult {
+        let Self { ledger, request, .. } = self;
+        if let Some((group, _)) = ledger.pool_of(ip) {
+            let namespaces = ledger.namespace_rules();
+            namespaces.check_access(&request.service.namespace, group, Some(ip))?;
+        }
+        ledger.check_claim(ip, &request.service, &request.claim)?;
+
+        let origin = ledger.source_group(ip);
+        if let Some((name, group)) = origin.and_then(|name| Some((name, ledger.group(name)?))) {
+            check_group_enabled(name, group)?;
+            if group.is_elsewhere() {
+                // The provider must record each Service that shares the address. The query names the shared address.
+                return offered::take_offered(ledger, request, name, Family::of(ip), None);
+            }
+        }
+        Ok(vec![ip])
+    }
+}
