@@ -1,5 +1,8 @@
 //! Metrics of the allocator, with PureLB's names if PureLB has them.
 
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError};
+
 use crds::Family as IpFamily;
 use crds::servicegroup::Group;
 use daemon::{ApiClientMetrics, ApiError};
@@ -21,6 +24,18 @@ type FloatGauge = Gauge<f64, std::sync::atomic::AtomicU64>;
 type Labels<const N: usize> = [(&'static str, String); N];
 
 const MAX_OUT_OF_SCOPE_SERIES: usize = 100;
+
+/// The values of [`Refusal::metric_label`] for a group that exists.
+const REJECTION_REASONS: [&str; 8] = [
+    "exhausted",
+    "no_usable_pool",
+    "sharing_key_conflict",
+    "port_conflict",
+    "namespace_denied",
+    "ambiguous_namespace_default",
+    "multipool_refused",
+    "other",
+];
 
 /// Gauges that have a series only while its fault lasts.
 #[derive(Clone, Debug, Default)]
@@ -62,6 +77,8 @@ pub struct AllocatorMetrics {
     multi_pool: Family<Labels<1>, Counter>,
     multi_pool_partial: Family<Labels<1>, Counter>,
     balanced: Family<Labels<1>, Counter>,
+    /// The groups whose counters were created at zero.
+    counted_groups: Arc<Mutex<BTreeSet<String>>>,
     out_of_scope: Family<Labels<3>, Gauge>,
     status_writes: Family<[(&'static str, &'static str); 1], Counter>,
     /// Calls to external IPAM providers.
@@ -70,6 +87,7 @@ pub struct AllocatorMetrics {
 
 impl AllocatorMetrics {
     pub fn registry(&self) -> Registry {
+        self.create_known_series();
         let mut registry = self.client.registry();
 
         let pool = registry.sub_registry_with_prefix("address_pool");
@@ -101,6 +119,35 @@ impl AllocatorMetrics {
         self.register_faults(allocator);
 
         registry
+    }
+
+    /// Prometheus's `increase()` misses the event that creates a series.
+    fn create_known_series(&self) {
+        for outcome in ["success", "conflict", "forbidden", "other"] {
+            drop(self.status_writes.get_or_create(&[("outcome", outcome)]));
+        }
+        for reason in REJECTION_REASONS {
+            drop(self.rejected.get_or_create(&rejection_labels("<none>", reason)));
+        }
+        drop(
+            self.rejected
+                .get_or_create(&rejection_labels("<unknown>", "unknown_pool")),
+        );
+    }
+
+    /// Creates the counters of new groups at zero, and removes those of groups that are gone.
+    pub(crate) fn set_counted_groups(&self, groups: BTreeSet<String>) {
+        let mut previous = self.counted_groups.lock().unwrap_or_else(PoisonError::into_inner);
+        for name in groups.symmetric_difference(&previous) {
+            let exists = groups.contains(name);
+            for reason in REJECTION_REASONS {
+                set_series_exists(&self.rejected, &rejection_labels(name, reason), exists);
+            }
+            for family in [&self.multi_pool, &self.multi_pool_partial, &self.balanced] {
+                set_series_exists(family, &[("pool", name.clone())], exists);
+            }
+        }
+        *previous = groups;
     }
 
     fn register_faults(&self, allocator: &mut Registry) {
@@ -191,7 +238,7 @@ impl AllocatorMetrics {
             Refusal::UnknownGroup { .. } => "<unknown>",
             _ => refusal.group().or(requested_group).unwrap_or("<none>"),
         };
-        let labels = [("pool", pool.into()), ("reason", refusal.metric_label().into())];
+        let labels = rejection_labels(pool, refusal.metric_label());
         self.rejected.get_or_create(&labels).inc();
     }
 
@@ -217,6 +264,18 @@ impl AllocatorMetrics {
             Err(_) => "other",
         };
         self.status_writes.get_or_create(&[("outcome", outcome)]).inc();
+    }
+}
+
+fn rejection_labels(pool: &str, reason: &str) -> Labels<2> {
+    [("pool", pool.into()), ("reason", reason.into())]
+}
+
+fn set_series_exists<const N: usize>(family: &Family<Labels<N>, Counter>, labels: &Labels<N>, exists: bool) {
+    if exists {
+        drop(family.get_or_create(labels));
+    } else {
+        family.remove(labels);
     }
 }
 
@@ -273,6 +332,12 @@ mod tests {
                 "{line} is not in\n{scraped}"
             );
         }
+
+        let first_rejection = "rejected_total{pool=\"new\",reason=\"exhausted\"} 0";
+        metrics.set_counted_groups(["new".to_owned()].into());
+        assert!(scrape(&metrics).contains(first_rejection));
+        metrics.set_counted_groups(BTreeSet::new());
+        assert!(!scrape(&metrics).contains("pool=\"new\""));
 
         metrics.clear_leader_gauges();
         assert!(!scrape(&metrics).contains("address_pool_used{"), "the leader knows");

@@ -89,6 +89,8 @@ impl GroupCatalog {
         let out_of_scope = self.iter().filter(|(_, _, validity)| is_out_of_scope(validity));
         let types = out_of_scope.map(|(key, object, _)| (key, object.spec.kind()));
         ctx.metrics.reset_groups(types);
+        let names = in_scope(&self.validity).map(|(key, _)| key.1.to_string());
+        ctx.metrics.set_counted_groups(names.collect());
         ctx.ledger.set_rejected_groups(rejection_reasons(&self.validity));
         let mut change = GroupChangeScope::OutOfScope;
         if in_scope(&previous).ne(in_scope(&self.validity)) {

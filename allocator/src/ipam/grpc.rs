@@ -48,6 +48,7 @@ pub struct GrpcClient {
 
 impl GrpcClient {
     pub fn new(socket: &str, metrics: RpcMetrics) -> Self {
+        metrics.create_series(socket);
         let path = PathBuf::from(socket);
         let connector = tower::service_fn(move |_: Uri| {
             let path = path.clone();
@@ -208,11 +209,7 @@ impl GrpcClient {
         let result = tokio::time::timeout(REQUEST_TIMEOUT, call).await;
         let result = result.unwrap_or_else(|_| Err(Status::deadline_exceeded("")));
 
-        let code = match &result {
-            Ok(_) => "OK".to_owned(),
-            Err(status) => format!("{:?}", status.code()),
-        };
-        let method = format!("/purelb.ipam.v1.IPAM/{method}");
+        let code = result.as_ref().map_or_else(Status::code, |_| Code::Ok);
         self.metrics
             .record_call(&self.socket, method, code, started_at.elapsed());
         result.map(Response::into_inner)

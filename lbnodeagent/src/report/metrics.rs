@@ -16,9 +16,10 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
-use strum::{EnumIter, IntoEnumIterator, IntoStaticStr};
+use strum::{EnumIter, IntoEnumIterator, IntoStaticStr, VariantNames};
 
 use crate::bgp::status::SentPrefixCounts;
+use crate::dataplane::forwarding::counters::FlowCounter;
 use crate::liveness::detector::DetectorCounters;
 use crate::liveness::members::GossipMetrics;
 use crate::vips::neighbor::AnnouncementCounters;
@@ -63,7 +64,7 @@ impl EncodeMetric for AnnouncedMetric {
 type Label<V = &'static str> = [(&'static str, V); 1];
 
 /// Why this node has taken an address over from another node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, IntoStaticStr)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, EnumIter, IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
 pub enum TakeoverCause {
     /// The owner stopped answering the failure detector.
@@ -164,6 +165,7 @@ impl Default for TakeoverSeconds {
 
 impl AgentMetrics {
     pub fn registry(&self) -> Registry {
+        self.create_known_series();
         let mut registry = self.client.registry();
         self.register_agent(registry.sub_registry_with_prefix("lbnodeagent"));
 
@@ -186,6 +188,24 @@ impl AgentMetrics {
         registry
     }
 
+    /// Prometheus's `increase()` misses the event that creates a series.
+    fn create_known_series(&self) {
+        for cause in TakeoverCause::iter() {
+            let labels = [("cause", cause.into())];
+            drop(self.takeovers.get_or_create(&labels));
+            drop(self.takeover_seconds.0.get_or_create(&labels));
+        }
+        for (family, kinds) in [
+            (&self.flow_segments, FlowCounter::VARIANTS),
+            (&self.corrections, &["restored", "leftover"]),
+            (&self.reconciles, &["all", "some"]),
+        ] {
+            for kind in kinds {
+                drop(family.get_or_create(&[("kind", kind)]));
+            }
+        }
+    }
+
     fn register_agent(&self, agent: &mut Registry) {
         register_metrics! { agent;
             "announced", self.announced, "1 for each address this node announces";
@@ -197,7 +217,7 @@ impl AgentMetrics {
             "flow_table_full", self.flow_table_full, "1 if the DSR flow table had no room for a flow in the last minute";
             "dead_nodes", self.dead_nodes, "Other nodes whose agent and kernel are both unresponsive";
             "address_additions", self.additions, "Addresses added";
-            "address_withdrawals", self.withdrawals, "Addresses taken off";
+            "address_withdrawals", self.withdrawals, "Addresses removed";
             "looks", self.reconciles, "Evaluations of all addresses (all), or of those affected by a change (some)";
             "address_renewals", self.renewals, "Address lifetime renewals";
             "address_renewal_errors", self.renewal_errors, "Failed address lifetime renewals";
@@ -393,6 +413,9 @@ mod tests {
             "purelb_lbnodeagent_bgp_peers{state=\"active\"} 1",
             "purelb_lbnodeagent_bgp_session_up{neighbor=\"s\"} 0",
             "purelb_lbnodeagent_bgp_prefixes_sent{neighbor=\"r\"} 4",
+            "purelb_lbnodeagent_takeovers_total{cause=\"departed\"} 0",
+            "purelb_lbnodeagent_takeover_seconds_count{cause=\"departed\"} 0",
+            "purelb_lbnodeagent_kernel_corrections_total{kind=\"restored\"} 0",
             "purelb_lbnodeagent_garp_sent_total 0",
             "purelb_election_member_count 0",
             "purelb_standby_packets_total{kind=\"probe\"} 0",
