@@ -103,6 +103,9 @@ fn served_metrics(text: &str) -> BTreeSet<String> {
 fn mentioned_metrics(text: &str) -> BTreeSet<String> {
     text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_')
         .filter(|word| word.starts_with("purelb_"))
-        .map(str::to_owned)
+        .map(|word| {
+            word.replace("_seconds_sum", "_seconds")
+                .replace("_seconds_count", "_seconds")
+        })
         .collect()
 }
