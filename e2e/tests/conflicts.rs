@@ -343,7 +343,7 @@ fn node_address_is_never_announced() -> Result<()> {
             let events = lab.kubectl(["get", "events", "-A", "-o", "wide"]).await?;
             // The allocator revokes the address, unless an agent detects the conflict first.
             let expected = [
-                "10.31.188.64 is announced by no node",
+                "10.31.188.64 is not announced: it is",
                 "10.31.188.64 is an address of Node late",
             ];
             ensure!(expected.iter().any(|expected| events.contains(expected)), "{events}");

@@ -289,7 +289,7 @@ fn user_of_one_namespace_learns_which_role_is_missing() -> Result<()> {
         lab.kubectl_script(script).await?;
         let kubeconfig = lab.service_account_kubeconfig("default", "developer").await?;
 
-        for command in [&["explain", "web"][..], &["import"], &["move"]] {
+        for command in [&["status"][..], &["import"], &["move"]] {
             let options = ["--kubeconfig", &kubeconfig];
             let output = lab.run_plugin(command.iter().chain(&options)).await?;
             check_error_message(&output.stderr, "at the cluster scope. The plugin reads all namespaces")?;

@@ -83,7 +83,7 @@ async fn check_traffic_probe(lab: &Lab) -> Result<()> {
     lab.kubectl(["delete", "service", "deaf", "-n", "web"]).await?;
     let output = lab.run_plugin(["check", "--traffic"]).await?;
     ensure!(
-        output.stdout.contains("answer a Pod on node ") && output.stdout.contains("answer node "),
+        output.stdout.contains("√ a Pod on node ") && output.stdout.contains("√ node "),
         "{output:?}"
     );
 

@@ -118,7 +118,7 @@ async fn wait_until_no_findings(lab: &Lab) -> Result<()> {
 /// Waits until `explain` prints these parts with this exit code. A new Service may not be announced yet.
 async fn wait_for_explanation(lab: &Lab, target: &str, expected: i32, parts: &[&str]) -> Result<()> {
     wait_until(&format!("{target} is explained"), LONG_TIMEOUT, async || {
-        let output = lab.run_plugin(["explain", target]).await?;
+        let output = lab.run_plugin(["explain", target, "-owide"]).await?;
         let actual = exit_code(&output)?;
         ensure!(actual == expected, "exit code {actual}: {output:?}");
         for part in parts {
@@ -235,7 +235,7 @@ async fn check_healthy_output(lab: &Lab) -> Result<()> {
         &["default", "local", "2", "28", "██····", "10.31.200.3"],
     )
     .await?;
-    let nodes = check_output(lab, &["nodes"], &["eth0", "10.31.188.11/16", "speaking"]).await?;
+    let nodes = check_output(lab, &["nodes"], &["eth0", "10.31.188.11/16", "running"]).await?;
     ensure!(nodes.lines().count() == 4, "{nodes}");
 
     wait_for_explanation(
@@ -246,9 +246,9 @@ async fn check_healthy_output(lab: &Lab) -> Result<()> {
             &vip,
             "is announced",
             "no group named → group default",
-            "election",
-            "standby",
-            "ready endpoints",
+            "Election:",
+            "Standby:",
+            " ready on ",
         ],
     )
     .await?;
@@ -401,7 +401,7 @@ async fn check_reader_role(lab: &Lab) -> Result<()> {
                 .run_plugin([verb, "--kubeconfig", &kubeconfig])
                 .await?
                 .into_stdout()?;
-            ensure!(!output.contains("not asked"), "{output}");
+            ensure!(!output.contains("not checked"), "{output}");
             Ok(())
         })
         .await?;

@@ -146,7 +146,7 @@ pub(crate) async fn check_planned_changes(lab: &Lab) -> Result<()> {
     let holder = &lab
         .node(&wait_for_sole_holder(lab, vip, None, SHORT_TIMEOUT).await?)?
         .name;
-    let explanation = lab.run_plugin(["explain", vip]).await?.stdout;
+    let explanation = lab.run_plugin(["explain", vip, "-owide"]).await?.stdout;
     ensure!(
         explanation.contains(&format!("→ {holder} (preempt: false)")),
         "{explanation}"

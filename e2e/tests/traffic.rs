@@ -1,6 +1,7 @@
 //! The traffic counters match real clients. `vlan`, `vm` and `cni` check them on their own platforms.
 
 mod dashboard;
+mod drills;
 mod reports;
 
 use std::net::UdpSocket;

@@ -16,17 +16,39 @@ use crate::kubeconfig::{load_config, read_kubeconfig};
 use crate::render::{describe_causes, text_if};
 
 const PAGE_SIZE: u32 = 500;
+pub(crate) const FORBIDDEN_ADVICE: &str = ". The plugin reads all namespaces, except for explain SERVICE. Ask an \
+    administrator for the role in kubectl-purelb/role.yaml (docs/kubectl.md#install)";
 
 /// A type that the API server's objects are parsed into.
 pub(crate) trait ApiObject: Clone + DeserializeOwned + Debug {}
 impl<K: Clone + DeserializeOwned + Debug> ApiObject for K {}
 
+/// kubectl's impersonation options.
+#[derive(clap::Args, Clone, Debug)]
+pub struct Impersonation {
+    /// User or ServiceAccount to impersonate
+    #[arg(long = "as", global = true, value_name = "USER")]
+    as_user: Option<String>,
+    /// Group to impersonate. Can be repeated
+    #[arg(long, global = true, value_name = "GROUP")]
+    as_group: Vec<String>,
+}
+
 /// A connection to the API server of a context, and the context's namespace.
 ///
 /// # Errors
 /// If no kubeconfig can be read, or it lacks the context.
-pub(crate) fn connect(kubeconfig: Option<&Path>, context: Option<&str>) -> Result<(Client, String)> {
-    let config = load_config(kubeconfig, context)?;
+pub(crate) fn connect(
+    kubeconfig: Option<&Path>,
+    context: Option<&str>,
+    user: &Impersonation,
+) -> Result<(Client, String)> {
+    let mut config = load_config(kubeconfig, context)?;
+    let auth = &mut config.auth_info;
+    auth.impersonate = user.as_user.clone().or(auth.impersonate.take());
+    if !user.as_group.is_empty() {
+        auth.impersonate_groups = Some(user.as_group.clone());
+    }
     let namespace = config.default_namespace.clone();
     let credential_plugin = config.auth_info.exec.as_ref().and_then(|exec| exec.command.clone());
 
@@ -47,13 +69,8 @@ pub(crate) fn context_name(kubeconfig: Option<&Path>, context: Option<&str>) -> 
 /// The error of a listing that a command can't do without. `kinds` is a plural, such as `Services`.
 pub(crate) fn listing_error(kinds: &str, error: &kube::Error) -> anyhow::Error {
     let is_forbidden = matches!(error, kube::Error::Api(status) if status.code == 403);
-    let advice = ". The plugin reads all namespaces, even for one Service. Ask an administrator to bind the \
-                  ClusterRole purelb:plugin to you (docs/kubectl.md#install)";
-    anyhow!(
-        "{kinds} cannot be read: {}{}",
-        describe_causes(error),
-        text_if(is_forbidden, advice)
-    )
+    let advice = text_if(is_forbidden, FORBIDDEN_ADVICE);
+    anyhow!("{kinds} cannot be read: {}{advice}", describe_causes(error))
 }
 
 /// The API server's clock.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand};
 use ipnet::IpNet;
 
+use crate::api_client::Impersonation;
 use crate::commands::{pools, vips};
 use crate::import::SourceBalancer;
 use crate::render::OutputFormat;
@@ -26,10 +27,16 @@ pub struct Cli {
 
 /// Options of all verbs.
 #[derive(Args, Clone, Debug)]
+#[command(next_help_heading = "Global options")]
 pub struct GlobalOptions {
     /// Namespace of the Services. Default: the context's namespace for a single Service, otherwise all namespaces
     #[arg(short, long, global = true, value_name = "NAMESPACE")]
     pub namespace: Option<String>,
+    /// List Services in all namespaces
+    #[arg(short = 'A', long, global = true)]
+    pub all_namespaces: bool,
+    #[command(flatten)]
+    pub user: Impersonation,
     /// The kubeconfig context to use
     #[arg(long, global = true, value_name = "CONTEXT")]
     pub context: Option<String>,
@@ -129,7 +136,7 @@ pub enum ShowCommand {
     Vips(vips::VipFilter),
     /// Show the usage of each ServiceGroup, and how many nodes can announce its addresses
     Pools(pools::PoolsArgs),
-    /// Show the state of each node: interfaces, announced addresses, BGP sessions, problems
+    /// Show the state of each node: interfaces, VIPs, BGP sessions, problems
     #[command(visible_alias = "election")]
     Nodes {
         /// Only nodes whose name begins with this prefix
@@ -147,11 +154,14 @@ pub enum ShowCommand {
         /// Only this node or this address
         what: Option<String>,
     },
-    /// Explain one Service or address: request, assigned addresses, announcing node, problems
+    /// Say whether a Service works and what to check next. -o wide adds the election
     #[command(visible_alias = "inspect")]
     Explain {
         /// SERVICE, NAMESPACE/SERVICE or an address
+        #[arg(value_name = "SERVICE")]
         what: String,
+        /// The name in kubectl's form, `svc NAME`
+        name: Option<String>,
     },
     /// Find problems and suggest fixes
     #[command(visible_alias = "validate")]
@@ -166,14 +176,14 @@ pub enum ShowCommand {
         /// Run pre-installation checks
         #[arg(long, conflicts_with = "files")]
         pre: bool,
-        /// Also connect to every address, from a Pod and from a node. Creates two Jobs and deletes them
+        /// Also connect to every VIP, from a Pod and from a node. Creates two Jobs and deletes them
         #[arg(long, conflicts_with_all = ["files", "pre", "watch"])]
         traffic: bool,
         /// Explain a code, such as PLB404: its cause, how to check it, how to fix it
         #[arg(long, value_name = "CODE", conflicts_with_all = ["files", "pre"])]
         explain: Option<String>,
     },
-    /// List events and address moves, sorted by time
+    /// List events and VIP moves, sorted by time
     Events {
         /// Only events for this SERVICE, NAMESPACE/SERVICE or address
         what: Option<String>,
@@ -190,11 +200,7 @@ pub enum ShowCommand {
         since: Option<Duration>,
     },
     /// Print commands that pin each Service's current VIPs as static IPs, so that a rebuilt cluster assigns them again
-    Pin {
-        /// Include all namespaces
-        #[arg(short = 'A', long)]
-        all_namespaces: bool,
-    },
+    Pin,
     /// Show BGP sessions, and routes that are not advertised
     Bgp {
         /// Only nodes whose name begins with this prefix

@@ -13,7 +13,7 @@ use decisions::placement::endpoint_slice;
 use ipnet::IpNet;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::{Node, Pod, PodSpec, Service};
+use k8s_openapi::api::core::v1::{Node, Pod, PodSpec, Service, ServiceSpec};
 use k8s_openapi::api::events::v1::Event;
 use k8s_openapi::jiff::Timestamp;
 use kube::{Resource, ResourceExt};
@@ -38,6 +38,8 @@ pub struct ClusterSnapshot {
     pub has_crds: bool,
     /// All Services, reduced to what the programs read of them.
     pub services: Vec<Service>,
+    /// The unreduced specs of the Services that `explain` shows.
+    pub full_specs: BTreeMap<ServiceKey, ServiceSpec>,
     /// EndpointSlices, reduced to the nodes with endpoints.
     pub slices: Vec<endpoint_slice::SlimEndpointSlice>,
     pub api_server_ips: Vec<IpAddr>,
@@ -82,6 +84,8 @@ pub struct StateResponses {
     pub allocators: BTreeMap<String, AllocatorState>,
     /// Pods whose state could not be read, by the reason.
     pub failures: BTreeMap<String, Vec<String>>,
+    /// Nodes whose response is from the previous poll.
+    pub reused: Vec<String>,
     /// The failures only explain missing traffic, and aren't listed as failed reads.
     pub is_optional: bool,
 }
@@ -262,6 +266,13 @@ pub(crate) fn filter_by_namespace<'a, K: Resource>(objects: &'a [K], namespace: 
 
 pub(crate) fn has_name(object: &impl Resource, namespace: &str, name: &str) -> bool {
     object.meta().namespace.as_deref() == Some(namespace) && object.meta().name.as_deref() == Some(name)
+}
+
+/// Accepts kubectl's `service/NAME` too.
+pub(crate) fn parse_service_target(text: &str, namespace: &str) -> ServiceKey {
+    let kinds = ["svc/", "service/", "services/"];
+    let name = kinds.iter().find_map(|kind| text.strip_prefix(kind));
+    parse_service_key(name.unwrap_or(text), namespace)
 }
 
 /// Parses `NAMESPACE/NAME`, or a name in `namespace`.

@@ -4,9 +4,9 @@ mod agent_scheduling;
 mod agents;
 mod api_address;
 mod election;
+mod endpoints;
 mod pod_reachability;
 mod services;
-mod target_ports;
 pub(crate) mod traffic;
 
 pub use self::agents::{AgentLiveness, AgentView};
@@ -50,6 +50,8 @@ pub struct ClusterView<'a> {
     pub services: BTreeMap<ServiceKey, ServiceView<'a>>,
     /// By node name, including agents whose Node is gone.
     pub agents: BTreeMap<String, AgentView<'a>>,
+    /// Nodes that the other agents can't reach. Kubernetes notices that much later.
+    pub(crate) dead_nodes: BTreeSet<&'a str>,
     pub(crate) api_cache: ApiCache,
     traffic: traffic::TrafficIndex<'a>,
     holders: OnceLock<HolderTable>,
@@ -95,6 +97,7 @@ impl<'a> ClusterView<'a> {
 
         Self {
             traffic: traffic::TrafficIndex::new(cluster, &agents),
+            dead_nodes: agents::find_dead_nodes(&agents),
             cluster,
             classes,
             group_validity,

@@ -17,6 +17,7 @@ use crate::commands::history::HistoryReport;
 use crate::commands::{bgp, history, nodes, pools, status, vips};
 use crate::dashboard_traffic::{DashboardTraffic, build_traffic};
 use crate::finding::{self, Finding, Severity};
+use crate::render::short_node_names;
 
 pub(crate) const MAX_FINDINGS: usize = 200;
 pub(crate) const MAX_NODES: usize = 1_000;
@@ -51,6 +52,7 @@ pub struct DashboardData {
     /// Neighbours of routing daemons that are in no segment.
     pub routers: Vec<BgpRouter>,
     pub nodes: Vec<nodes::NodeRow>,
+    pub short_node_names: BTreeMap<String, String>,
     /// Addresses, and Services that have none.
     pub vips: Vec<vips::VipRow>,
     pub groups: Vec<GroupCard>,
@@ -113,7 +115,7 @@ pub struct ClusterSummary {
     pub errors: usize,
     /// Findings that are warnings.
     pub warnings: usize,
-    /// Services whose connection attempts all fail on some node.
+    /// Services with failed connections (PLB449).
     pub failing_services: usize,
 }
 
@@ -275,6 +277,7 @@ pub fn build_dashboard(view: &ClusterView<'_>, cluster: &str) -> DashboardData {
         header: build_summary(view, &status, cluster),
         findings: build_findings(view, &mut omitted),
         nodes: build_node_rows(view, &mut omitted),
+        short_node_names: short_node_names(view.agents.keys().take(MAX_NODES)),
         vips: build_vip_rows(rows, &segments, &mut omitted),
         groups: build_groups(view, &mut omitted),
         traffic: build_traffic(view),
@@ -324,13 +327,13 @@ fn truncate_list<T>(items: &mut Vec<T>, limit: usize) -> usize {
 
 fn build_findings(view: &ClusterView<'_>, omitted: &mut OmittedCounts) -> Vec<DashboardFinding> {
     let mut findings = finding::collect_findings(view);
-    findings.sort_by_key(|finding| finding.severity);
+    findings.sort_by_key(Finding::urgency);
     omitted.findings = truncate_list(&mut findings, MAX_FINDINGS);
     findings.into_iter().map(to_dashboard_finding).collect()
 }
 
 fn to_dashboard_finding(finding: Finding) -> DashboardFinding {
-    let code = finding::CODES.iter().find(|code| code.name == finding.code);
+    let code = finding::find_code(finding.code);
     let name = |kind: &str| finding.object.strip_prefix(kind).map(ToOwned::to_owned);
     DashboardFinding {
         severity: finding.severity,

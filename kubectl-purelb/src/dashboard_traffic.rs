@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::cluster_view::ClusterView;
 pub use crate::cluster_view::traffic::TrafficRates;
-use crate::finding;
+use crate::verdict::Health;
 
 const MAX_SERVICES: usize = 5_000;
 /// Entries in `nodes` of all Services together. The busiest Services get them first.
@@ -30,7 +30,11 @@ pub struct ServiceTraffic {
     pub rates: Option<TrafficRates>,
     /// Whether the real rates may be higher.
     pub is_partial: bool,
+    /// Whether a node's rates are from the previous poll.
+    pub is_reused: bool,
     pub is_failing: bool,
+    pub health: Health,
+    pub failed_percent: Option<u64>,
     pub nodes: BTreeMap<String, TrafficRates>,
 }
 
@@ -57,10 +61,15 @@ pub(crate) fn build_traffic(view: &ClusterView<'_>) -> DashboardTraffic {
             .filter(|(_, rates)| rates.bits_per_second() > 0.0)
             .collect();
         let is_partial = !view.service_traffic_gaps(key, managed).is_empty();
+        let port = view.service_verdict(key);
+        let reused = &view.cluster.program_states.reused;
         let service = ServiceTraffic {
             rates: (!is_partial || !nodes.is_empty()).then(|| nodes.values().copied().sum()),
             is_partial,
-            is_failing: finding::check_traffic(view, key).is_some(),
+            is_reused: reused.iter().any(|node| nodes.contains_key(node)),
+            is_failing: port.is_conclusive,
+            health: port.reported_health().unwrap_or_default(),
+            failed_percent: port.shown_percent(),
             nodes,
         };
         services.push((key.to_string(), service));

@@ -24,7 +24,7 @@ use crate::render::{
     OutputFormat, Report, TextStyle, describe_error, pluralize, print_stderr, print_stdout, render_as, text_if,
 };
 use crate::snapshot_reader::{self, SnapshotOptions};
-use crate::{api_client, import, logs, migration_executor, support_bundle, top, traffic_check, ui};
+use crate::{api_client, import, logs, migration_executor, service_reader, support_bundle, top, traffic_check, ui};
 
 /// Refresh interval of `--watch` and `--wait`.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
@@ -58,7 +58,8 @@ struct ClusterConnection<'a> {
 
 impl<'a> ClusterConnection<'a> {
     fn open(global: &'a GlobalOptions) -> Result<Self> {
-        let (client, namespace) = api_client::connect(global.kubeconfig.as_deref(), global.context.as_deref())?;
+        let (client, namespace) =
+            api_client::connect(global.kubeconfig.as_deref(), global.context.as_deref(), &global.user)?;
         Ok(Self {
             global,
             client,
@@ -134,7 +135,12 @@ pub async fn run_command(cli: Cli) -> Result<CommandOutcome> {
 }
 
 /// Reads the cluster and prints a command's report, repeatedly with `--watch`.
-async fn run_show(global: &GlobalOptions, command: ShowCommand) -> Result<CommandOutcome> {
+async fn run_show(global: &GlobalOptions, mut command: ShowCommand) -> Result<CommandOutcome> {
+    if let ShowCommand::Explain { what, name: Some(name) } = &mut command {
+        let is_service = ["svc", "service", "services"].contains(&what.to_lowercase().as_str());
+        ensure!(is_service, "explain takes one Service or address: explain [svc] NAME");
+        what.clone_from(name);
+    }
     match command {
         ShowCommand::Check {
             explain: Some(code), ..
@@ -160,7 +166,12 @@ async fn run_show(global: &GlobalOptions, command: ShowCommand) -> Result<Comman
     }
 
     loop {
-        let cluster = session.read_snapshot(read_options_for(&command)).await?;
+        let mut cluster = session.read_snapshot(read_options_for(&command)).await;
+        if let ShowCommand::Explain { what, .. } = &command {
+            let read = service_reader::complete_snapshot(&session.client, cluster, what, &session.namespace);
+            cluster = Box::pin(read).await;
+        }
+        let cluster = cluster?;
         if let ShowCommand::Check {
             traffic: true, strict, ..
         } = command
@@ -200,7 +211,8 @@ async fn run_status_all_contexts(global: &GlobalOptions, timeout: Duration) -> R
     loop {
         let install_namespace = global.install_namespace.as_deref();
         let snapshots =
-            snapshot_reader::read_all_contexts(global.kubeconfig.as_deref(), install_namespace, timeout).await?;
+            snapshot_reader::read_all_contexts(global.kubeconfig.as_deref(), install_namespace, &global.user, timeout)
+                .await?;
         let clusters = all_contexts::summarize_clusters(&snapshots);
         if !print_and_wait(global, &render_report(global, &clusters)?).await? {
             let all_healthy = clusters.all_healthy();
@@ -249,7 +261,7 @@ fn render_show_command(
         }
         ShowCommand::Vips(filter) => {
             let filter = vips::VipFilter {
-                namespace: global.namespace.clone(),
+                namespace: global.namespace.clone().filter(|_| !global.all_namespaces),
                 ..filter.clone()
             };
             (render_report(global, &vips::list_vips(&view, &filter))?, true)
@@ -267,7 +279,7 @@ fn render_show_command(
             let addresses = ip::list_addresses(&view, what.as_deref())?;
             (render_report(global, &addresses)?, true)
         }
-        ShowCommand::Explain { what } => {
+        ShowCommand::Explain { what, .. } => {
             let explanations = explain::explain_target(&view, what, namespace)?;
             (render_report(global, &explanations)?, explanations.is_healthy())
         }
@@ -290,8 +302,8 @@ fn render_show_command(
             let history = history::list_history(&view, what.as_deref(), namespace, since.map(to_seconds));
             (render_report(global, &history)?, true)
         }
-        ShowCommand::Pin { all_namespaces } => {
-            let namespace = (!all_namespaces).then_some(namespace);
+        ShowCommand::Pin => {
+            let namespace = (!global.all_namespaces).then_some(namespace);
             let pins = pin::list_pins(&view, namespace);
             // Nobody reads the comments of an output that goes to a shell.
             if !std::io::stdout().is_terminal() {
@@ -336,7 +348,7 @@ async fn run_import(global: &GlobalOptions, options: &cli::ImportArgs) -> Result
         Box::pin(cluster_reader::fetch_import_objects(&session.client)).await?
     };
     for failed in &sources.failed_reads {
-        print_stderr(format!("? not asked: {failed}"));
+        print_stderr(format!("? not checked: {failed}"));
     }
 
     let import_options = import::ImportOptions {
@@ -501,7 +513,7 @@ async fn run_logs(session: &ClusterConnection<'_>, options: cli::LogsArgs) -> Re
     };
 
     for failure in Box::pin(logs::print_logs(&session.client, &cluster.pods, &options)).await? {
-        print_stderr(format!("? not asked: {failure}"));
+        print_stderr(format!("? not checked: {failure}"));
     }
     Ok(CommandOutcome::Healthy)
 }
@@ -512,10 +524,8 @@ async fn run_support_bundle(session: &ClusterConnection<'_>, file: Option<&Path>
         events: true,
         history: true,
         foreign_balancers: true,
-        network_plugins: false,
-        purelb_additions: false,
         program_states: true,
-        reachable_states: false,
+        ..SnapshotOptions::default()
     };
     let cluster = session.read_snapshot(extras).await?;
     let mut files = support_bundle::collect_files(&ClusterView::new(&cluster), &session.namespace)?;
@@ -564,10 +574,14 @@ async fn run_ui(client: Client, options: ui::DashboardOptions, opens_browser: bo
 
 /// Reads the cluster until it has no problem, or the time is up.
 async fn wait_until_settled(session: &ClusterConnection<'_>, timeout: Duration) -> Result<CommandOutcome> {
+    let extras = SnapshotOptions {
+        reachable_states: true,
+        ..SnapshotOptions::default()
+    };
     let deadline = Instant::now() + timeout;
     let mut last_problem = String::new();
     loop {
-        let cluster = session.read_snapshot(SnapshotOptions::default()).await;
+        let cluster = session.read_snapshot(extras).await;
         let problem = match &cluster {
             Ok(cluster) if cluster.has_crds => {
                 let status = status::summarize_cluster(&ClusterView::new(cluster));

@@ -17,7 +17,13 @@ use crate::cluster_view::ClusterView;
 pub use codes::*;
 pub use model::{Finding, FindingArea, FindingCode, Severity};
 pub(crate) use services::check_service;
-pub(crate) use traffic::{check_traffic, count_failing_services, describe_failing_services};
+pub(crate) use traffic::{
+    count_failing_services, describe_failing_services, describe_verdict, suggest_step, summarize_problems,
+};
+
+pub(crate) fn find_code(name: &str) -> Option<&'static FindingCode> {
+    CODES.iter().find(|code| code.name == name)
+}
 
 /// All findings, sorted by area and severity.
 pub fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {

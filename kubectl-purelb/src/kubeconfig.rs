@@ -38,8 +38,9 @@ pub(crate) fn read_kubeconfig(path: Option<&Path>) -> Result<Kubeconfig> {
     };
     paths.retain(|path| !path.as_os_str().is_empty());
     if paths.is_empty() {
-        let home = std::env::home_dir().context("the home directory is unknown")?;
-        paths.push(home.join(".kube/config"));
+        let home = cfg!(windows).then(|| find_windows_home(|name| std::env::var(name).ok()));
+        let home = home.flatten().or_else(std::env::home_dir);
+        paths.push(home.context("the home directory is unknown")?.join(".kube/config"));
     }
 
     // A missing file is an error only if all are missing.
@@ -57,6 +58,15 @@ pub(crate) fn read_kubeconfig(path: Option<&Path>) -> Result<Kubeconfig> {
         merged = merged.merge(file)?;
     }
     Ok(merged)
+}
+
+/// The first home directory with a kubeconfig, in client-go's order.
+pub fn find_windows_home(variable: impl Fn(&str) -> Option<String>) -> Option<PathBuf> {
+    let read = |name: &&str| variable(name).filter(|value| !value.is_empty());
+    [&["HOME"][..], &["HOMEDRIVE", "HOMEPATH"], &["USERPROFILE"]]
+        .iter()
+        .filter_map(|names| names.iter().map(read).collect::<Option<String>>().map(PathBuf::from))
+        .find(|home| home.join(".kube/config").exists())
 }
 
 fn read_file(path: &Path) -> Result<Kubeconfig> {

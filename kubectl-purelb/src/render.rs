@@ -1,7 +1,7 @@
 //! How reports are shown: tables for people, JSON and YAML for programs.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Display, Write as _};
 use std::io::Write as _;
 
@@ -311,6 +311,20 @@ pub fn join_first<T: ToString>(items: impl IntoIterator<Item = T>, limit: usize,
     shown.join(separator)
 }
 
+/// Short, unique node names: up to the first dot and, if that is long, without the prefix that all nodes share.
+pub(crate) fn short_node_names<'a>(names: impl Iterator<Item = &'a String> + Clone) -> BTreeMap<String, String> {
+    let host = |name: &'a String| name.split('.').next().unwrap_or(name);
+    let are_unique = names.clone().map(host).collect::<BTreeSet<_>>().len() == names.clone().count();
+    let hosts = names.clone().map(|name| if are_unique { host(name) } else { name });
+
+    let first = hosts.clone().next().unwrap_or_default();
+    let mut prefixes = first.rmatch_indices('-').filter_map(|(index, _)| first.get(..=index));
+    let is_long = hosts.clone().count() > 1 && hosts.clone().any(|host| host.len() > 16);
+    let prefix = prefixes.find(|prefix| is_long && hosts.clone().all(|host| host.starts_with(prefix)));
+    let short = hosts.map(|host| host.replacen(prefix.unwrap_or_default(), "", 1));
+    names.cloned().zip(short).collect()
+}
+
 /// An optional part of a line: the text, or nothing.
 pub(crate) fn text_if(condition: bool, text: impl Into<String>) -> String {
     if condition { text.into() } else { String::new() }
@@ -351,7 +365,7 @@ pub(crate) fn failed_read_lines(failures: &[String], style: TextStyle) -> String
     let symbol = style.paint(TextColor::Yellow, "?");
     failures
         .iter()
-        .map(|failure| format!("{symbol} not asked: {failure}"))
+        .map(|failure| format!("{symbol} not checked: {failure}"))
         .map(|line| terminal_line(&line))
         .collect()
 }

@@ -26,8 +26,8 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::api_client::{
-    connect, get_object, list_by_field, list_newest_version, list_objects, list_parsed, listing_error, object_key,
-    server_time,
+    Impersonation, connect, get_object, list_by_field, list_newest_version, list_objects, list_parsed, listing_error,
+    object_key, server_time,
 };
 use crate::cluster_snapshot::{ClusterSnapshot, filter_by_namespace};
 use crate::foreign_balancers::read_foreign_objects;
@@ -245,6 +245,7 @@ async fn read_history(client: &Client, namespace: &str) -> kube::Result<Vec<Hist
 pub(crate) async fn read_all_contexts(
     kubeconfig: Option<&Path>,
     install_namespace: Option<&str>,
+    user: &Impersonation,
     time_limit: Duration,
 ) -> Result<Vec<(String, Result<ClusterSnapshot>)>> {
     let file = read_kubeconfig(kubeconfig).context("no cluster: set KUBECONFIG or --kubeconfig")?;
@@ -254,11 +255,12 @@ pub(crate) async fn read_all_contexts(
     // One thread for each, because a credential plugin of the kubeconfig blocks the thread that runs it.
     let (tx, mut rx) = mpsc::unbounded_channel();
     for (index, context) in contexts.iter().cloned().enumerate() {
-        let tx = tx.clone();
+        let (tx, user) = (tx.clone(), user.clone());
         let kubeconfig = kubeconfig.map(Path::to_path_buf);
         let namespace = install_namespace.map(ToOwned::to_owned);
         std::thread::Builder::new().spawn(move || {
-            let result = read_context_blocking(kubeconfig.as_deref(), &context, namespace.as_deref(), time_limit);
+            let result =
+                read_context_blocking(kubeconfig.as_deref(), &context, namespace.as_deref(), &user, time_limit);
             let _ = tx.send((index, result));
         })?;
     }
@@ -278,14 +280,16 @@ fn read_context_blocking(
     kubeconfig: Option<&Path>,
     context: &str,
     install_namespace: Option<&str>,
+    user: &Impersonation,
     time_limit: Duration,
 ) -> Result<ClusterSnapshot> {
     let extras = SnapshotOptions {
         foreign_balancers: true,
+        reachable_states: true,
         ..SnapshotOptions::default()
     };
     let read = async {
-        let (client, _) = connect(kubeconfig, Some(context))?;
+        let (client, _) = connect(kubeconfig, Some(context), user)?;
         Box::pin(read_snapshot(&client, install_namespace, extras)).await
     };
 

@@ -93,8 +93,9 @@ async fn fetch_with_deadline(
     time_limit: Duration,
 ) -> (Pod, Result<Vec<u8>, String>) {
     let response = timeout_at(deadline, fetch_state(&client, &pod)).await;
-    let response = response.unwrap_or_else(|_| Err(format!("no answer for {time_limit:?}")));
-    (pod, response)
+    let port = env_value(&pod, "PURELB_PORT").unwrap_or(DEFAULT_METRICS_PORT);
+    let reason = format!("no answer within {time_limit:?}. The node is down, or blocks TCP port {port}");
+    (pod, response.unwrap_or(Err(reason)))
 }
 
 fn parse_state<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
@@ -123,17 +124,17 @@ async fn fetch_state(client: &Client, pod: &Pod) -> Result<Vec<u8>, String> {
     if status.is_success() {
         return Ok(body.into());
     }
-    Err(describe_failure(status, &body, &namespace))
+    Err(describe_failure(status, &body, &namespace, port))
 }
 
 /// The reason for a failed request, without the Pod's name, so that equal failures can be grouped.
-fn describe_failure(status: http::StatusCode, body: &[u8], namespace: &str) -> String {
+fn describe_failure(status: http::StatusCode, body: &[u8], namespace: &str, port: &str) -> String {
     let api_status: Option<Value> = serde_json::from_slice(body).ok();
     let message = api_status.as_ref().and_then(|json| json.get("message")?.as_str());
     match (status.as_u16(), message) {
         (403, Some(_)) => format!("you may not get pods/proxy in namespace {namespace}"),
         (404, None) => "its version does not report its state".to_owned(),
-        (_, Some(_)) => "the API server does not reach it".to_owned(),
+        (_, Some(_)) => format!("the API server can't reach its TCP port {port}"),
         _ => format!("it answers {status}"),
     }
 }
@@ -175,10 +176,10 @@ mod tests {
             (
                 StatusCode::SERVICE_UNAVAILABLE,
                 br#"{"kind":"Status","message":"error trying to reach service: dial tcp"}"#,
-                "the API server does not reach it",
+                "the API server can't reach its TCP port 7472",
             ),
         ] {
-            assert_eq!(describe_failure(status, body, "purelb"), expected);
+            assert_eq!(describe_failure(status, body, "purelb", "7472"), expected);
         }
     }
 }

@@ -4,6 +4,8 @@
 //! terminal, the clock and the connection.
 
 use std::borrow::Cow;
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::io::IsTerminal as _;
 use std::sync::Arc;
 
@@ -12,7 +14,7 @@ use crds::event::line;
 use kube::Client;
 use ratatui::Frame;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
-use ratatui::layout::Constraint::{Fill, Length, Max, Min};
+use ratatui::layout::Constraint::{Fill, Length, Min};
 use ratatui::layout::{Layout, Margin, Rect};
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
@@ -27,15 +29,18 @@ use crate::dashboard_server::SnapshotCache;
 use crate::dashboard_traffic::{DashboardTraffic, TrafficRates};
 use crate::finding::{Severity, describe_failing_services};
 use crate::render::{
-    DASH, Report, TextStyle, describe_error, format_age, format_count, format_rate, join_all, or_dash, outage_note,
-    pluralize, text_if, usage_bar,
+    DASH, Report, TextStyle, describe_error, format_count, format_rate, join_all, or_dash, outage_note, pluralize,
+    text_if, usage_bar,
 };
 use crate::ui::{self, DashboardOptions};
+use crate::verdict::Health;
 
 /// For the findings, the moves and the groups.
 const MAX_SECTION_LINES: usize = 5;
-/// Room for `<pending>`.
-const MIN_ADDRESS_WIDTH: u16 = 9;
+/// Room for `no reply`.
+const MIN_STATE_WIDTH: usize = 8;
+/// A narrower terminal omits the bandwidth.
+const WIDE_SCREEN: usize = 100;
 
 const ERROR_STYLE: Style = Style::new().fg(Color::Red);
 const DIM_STYLE: Style = Style::new().fg(Color::DarkGray);
@@ -80,7 +85,9 @@ fn matches_filter(vip: &VipRow, filter: &str) -> bool {
 }
 
 impl TopScreen {
-    pub fn set_data(&mut self, data: DashboardData) {
+    pub fn set_data(&mut self, mut data: DashboardData) {
+        data.vips
+            .sort_by_key(|vip| Reverse((vip.health, !vip.is_healthy, vip.failed_percent.unwrap_or(0) / 10)));
         self.data = Some(data);
         self.error = None;
     }
@@ -233,7 +240,7 @@ impl TopScreen {
         let rows = self.filtered_rows();
         let mut state = self.table;
         state.select((!rows.is_empty()).then(|| self.selected_index(&rows)));
-        frame.render_stateful_widget(vip_table(data, &rows), vips_area, &mut state);
+        frame.render_stateful_widget(vip_table(data, &rows, vips_area.width.into()), vips_area, &mut state);
         self.table = state;
 
         if let Some(popup) = &self.popup {
@@ -267,6 +274,13 @@ fn summary_line(data: &DashboardData) -> Line<'_> {
     let mut line = Line::from(Span::styled(title, Style::new().add_modifier(Modifier::BOLD)));
     let mut add = |text: String, style: Style| line.extend([Span::raw(" · "), Span::styled(text, style)]);
 
+    if header.waiting > 0 {
+        let waiting = pluralize(header.waiting, "Service");
+        add(format!("{waiting} without address"), ERROR_STYLE);
+    }
+    if header.failing_services > 0 {
+        add(describe_failing_services(header.failing_services), ERROR_STYLE);
+    }
     let agents = format!("{}/{} agents", header.agents, header.agents_expected);
     add(agents, health_style(header.agents >= header.agents_expected));
     let leader = header.allocator.as_deref().filter(|_| header.allocator_alive);
@@ -276,13 +290,6 @@ fn summary_line(data: &DashboardData) -> Line<'_> {
     let addresses = pluralize(header.addresses, "address");
     let announced = format!("{} of {addresses} announced", header.announced);
     add(announced, health_style(header.announced >= header.addresses));
-    if header.waiting > 0 {
-        let waiting = pluralize(header.waiting, "Service");
-        add(format!("{waiting} without address"), ERROR_STYLE);
-    }
-    if header.failing_services > 0 {
-        add(describe_failing_services(header.failing_services), ERROR_STYLE);
-    }
     add(format!("{} UTC", format_time(data.time)), DIM_STYLE);
     line
 }
@@ -294,6 +301,7 @@ fn finding_lines(data: &DashboardData) -> Vec<Line<'_>> {
         let style = match finding.severity {
             Severity::Error => ERROR_STYLE,
             Severity::Warning => Style::new().fg(Color::Yellow),
+            Severity::Note if finding.code == "PLB449" => ERROR_STYLE,
             Severity::Note => DIM_STYLE,
         };
         lines.push(Line::from(vec![
@@ -334,7 +342,7 @@ fn group_line(group: &GroupCard) -> Line<'_> {
 fn move_lines(data: &DashboardData) -> Vec<Line<'_>> {
     let moves = data.recent_events.iter().filter(|event| event.what == "moved");
     let lines = moves.take(MAX_SECTION_LINES).map(|event| {
-        let [from, to] = [&event.from, &event.to].map(|node| node.as_deref().unwrap_or(DASH));
+        let [from, to] = [&event.from, &event.to].map(|node| short_name(data, node.as_deref().unwrap_or(DASH)));
         let time = format_time(event.time);
         let cause = event.cause.as_deref().unwrap_or("moved");
         let outage = outage_note(event.milliseconds);
@@ -357,42 +365,58 @@ fn traffic_cells(traffic: &DashboardTraffic, vip: &VipRow) -> [String; 2] {
     })
 }
 
-fn vip_table(data: &DashboardData, rows: &[&VipRow]) -> Table<'static> {
-    let has_traffic = !data.traffic.services.is_empty();
-    let address_width = data
-        .vips
-        .iter()
-        .filter_map(|vip| u16::try_from(vip.address?.to_string().len()).ok())
-        .fold(MIN_ADDRESS_WIDTH, u16::max);
-    let rows = rows.iter().map(|vip| {
-        let age = vip
-            .since
-            .map(|since| format_age(data.time.duration_since(since).as_secs()));
-        let mut cells: Vec<String> = vip
-            .main_cells()
-            .into_iter()
-            .chain([or_dash(age), vip.state.clone()])
-            .collect();
-        if has_traffic {
-            cells.extend(traffic_cells(&data.traffic, vip));
-        }
-        Row::new(cells).style(health_style(vip.is_healthy))
-    });
+fn short_name<'a>(data: &'a DashboardData, node: &'a str) -> &'a str {
+    data.short_node_names.get(node).map_or(node, String::as_str)
+}
 
-    let mut widths = vec![
-        Max(address_width),
-        Fill(3),
-        Fill(1),
-        Fill(2),
-        Fill(2),
-        Length(6),
-        Fill(3),
-    ];
-    let mut heading = vec!["ADDRESS", "SERVICE", "GROUP", "OWNER", "STANDBY", "SINCE", "STATE"];
-    if has_traffic {
-        widths.extend([Length(6), Length(6)]);
-        heading.extend(["CONN/S", "BIT/S"]);
+/// Cuts the middle out of a column's long cells, at the place that keeps most of them distinct. Returns its width.
+fn fit_column(rows: &mut [Vec<String>], column: usize, limit: usize) -> usize {
+    let elide = |text: &String, head: usize| {
+        let excess = text.chars().count().saturating_sub(limit);
+        let tail = ['…'].into_iter().chain(text.chars().skip(head + excess + 1));
+        let short = text.chars().take(head).chain(tail);
+        if excess == 0 { text.clone() } else { short.collect() }
+    };
+    let cells = rows.iter().filter_map(|row| row.get(column));
+    let width = cells.clone().map(|cell| cell.chars().count()).fold(7, usize::max);
+    let long: BTreeSet<_> = cells.filter(|cell| cell.len() > limit).collect();
+    let distinct = |head| long.iter().map(|cell| elide(cell, head)).collect::<BTreeSet<_>>().len();
+    let head = (0..limit).max_by_key(|head| (distinct(*head), Reverse(head.abs_diff(limit / 3))));
+
+    for cell in rows.iter_mut().filter_map(|row| row.get_mut(column)) {
+        *cell = elide(cell, head.unwrap_or_default());
     }
+    width.min(limit)
+}
+
+fn vip_table(data: &DashboardData, vips: &[&VipRow], width: usize) -> Table<'static> {
+    let numbers = match width {
+        _ if data.traffic.services.is_empty() => &[][..],
+        ..WIDE_SCREEN => &["FAILED", "CONN/S"],
+        _ => &["FAILED", "CONN/S", "BIT/S"],
+    };
+    let mut rows = Vec::new();
+    for vip in vips {
+        let [address, service, _, owner, _] = vip.main_cells();
+        let owner = short_name(data, &owner).to_owned();
+        let failed = or_dash(vip.failed_percent.map(|percent| format!("{percent}%")));
+        let mut cells = vec![address, service, owner, vip.state.clone(), failed];
+        cells.extend(traffic_cells(&data.traffic, vip));
+        cells.truncate(4 + numbers.len());
+        rows.push(cells);
+    }
+
+    let (address, node) = (fit_column(&mut rows, 0, width / 4), fit_column(&mut rows, 2, width / 6));
+    let taken = address + node + MIN_STATE_WIDTH + 3 + 7 * numbers.len();
+    let service = fit_column(&mut rows, 1, width.saturating_sub(taken));
+    let names = [address, service, node].map(|width| Length(u16::try_from(width).unwrap_or(u16::MAX)));
+    let widths = [&names[..], &[Fill(1)], &vec![Length(6); numbers.len()]].concat();
+    let heading = [&["ADDRESS", "SERVICE", "OWNER", "STATE"], numbers].concat();
+
+    let rows = rows.into_iter().zip(vips).map(|(cells, vip)| match vip.health {
+        Health::Degraded => Row::new(cells).style(Color::Yellow),
+        health => Row::new(cells).style(health_style(health != Health::Failing)),
+    });
     Table::new(rows, widths)
         .header(Row::new(heading).style(Style::new().add_modifier(Modifier::BOLD)))
         .row_highlight_style(Style::new().add_modifier(Modifier::REVERSED))
@@ -447,7 +471,7 @@ pub(crate) async fn run_top(client: Client, options: DashboardOptions) -> Result
                     _ => {}
                 },
                 Some(_) => {}
-                None => break Err(anyhow!("the keyboard is gone")),
+                None => break Err(anyhow!("the terminal was closed")),
             },
             _ = tokio::signal::ctrl_c() => break Ok(()),
         }

@@ -117,7 +117,7 @@ impl TrafficReport {
 
         if by_service.is_empty() {
             let ports = pluralize(targets.len(), "port");
-            self.passed.push(format!("{ports} of addresses answer {client}"));
+            self.passed.push(format!("{client} can connect to {ports}"));
         }
         for (key, failures) in by_service {
             let message = format!(
@@ -242,7 +242,7 @@ async fn wait_for_result(pods: &Api<Parsed<Pod>>, job: &str) -> Result<(String, 
                 .flat_map(|status| status.conditions.iter().flatten())
                 .filter(|condition| condition.status == "False");
             let reason = reason.or_else(|| unmet.find_map(|condition| condition.message.as_deref()));
-            reason.unwrap_or("its Pod runs still").clone_into(&mut wait_reason);
+            reason.unwrap_or("its Pod still runs").clone_into(&mut wait_reason);
         }
 
         if Instant::now() >= deadline {
@@ -282,7 +282,7 @@ mod tests {
         traffic.add_results(ProbeOrigin::Node, "w11", &failures, &targets);
         traffic.add_results(ProbeOrigin::Pod, "w12", &[], &targets);
 
-        assert_eq!(traffic.passed, ["2 ports of addresses answer a Pod on node w12"]);
+        assert_eq!(traffic.passed, ["a Pod on node w12 can connect to 2 ports"]);
         let finding = traffic.findings.first().unwrap();
         assert_eq!((finding.code, finding.object.as_str()), ("PLB436", "Service shop/web"));
         assert!(

@@ -22,11 +22,11 @@ const INTERVAL_PER_AGENT: Duration = Duration::from_millis(100);
 /// While no agent answers, for example because the user lacks the permission.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a snapshot waits for new responses before it uses the previous ones.
-const RESPONSE_WAIT: Duration = Duration::from_millis(200);
+const RESPONSE_WAIT: Duration = Duration::from_millis(500);
 /// A slower agent's previous response is dropped. If its node has died, other nodes now count that traffic.
 const MAX_RESPONSE_TIME: Duration = Duration::from_millis(1500);
 /// Time between the requests of one poll.
-const REQUEST_SPACING: Duration = Duration::from_millis(25);
+const REQUEST_SPACING: Duration = Duration::from_millis(10);
 /// If a poll is this late, the previous responses are too old to show, and the snapshot waits for new ones.
 const MAX_POLL_DELAY: Duration = Duration::from_secs(30);
 
@@ -74,6 +74,7 @@ impl TrafficPoller {
                     .unwrap_or_else(|| "no answer yet".to_owned());
                 states.failures.entry(reason).or_default().push(pod);
             }
+            states.reused.extend(response.reused);
             states.agents.extend(response.agents);
         }
         cluster.program_states = states;
@@ -104,6 +105,7 @@ impl TrafficPoller {
         for (index, pod) in (0_u32..).zip(pods) {
             let latest = previous.remove(&pod.name_any()).unwrap_or_default();
             self.responses.insert(pod.name_any(), latest.clone());
+            latest.send_modify(|previous| previous.reused = previous.agents.keys().cloned().collect());
             let (client, pod) = (client.clone(), (*pod).clone());
             requests.push(tokio::spawn(async move {
                 sleep(REQUEST_SPACING * index).await;

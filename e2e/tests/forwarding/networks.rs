@@ -111,7 +111,7 @@ fn filter_between_nodes_causes_fallback() -> Result<()> {
         site.wait_for_state("On").await?;
 
         // The hold-down keeps the pinned VIP with its Pod. Both the election and the event say why.
-        let explanation = lab.run_plugin(["explain", "local"]).await?.stdout;
+        let explanation = lab.run_plugin(["explain", "local", "-owide"]).await?.stdout;
         for reason in ["required because DSR failed recently", "elected: DSR failed recently"] {
             ensure!(explanation.contains(reason), "{explanation}");
         }

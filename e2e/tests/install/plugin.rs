@@ -67,9 +67,9 @@ async fn check_sample_roles(lab: &Lab, vip: &str) -> Result<()> {
 }
 
 async fn check_program_state_shown(lab: &Lab, vip: &str) -> Result<()> {
-    let explained = plugin_stdout(lab, &["explain", vip]).await?;
+    let explained = plugin_stdout(lab, &["explain", vip, "-owide"]).await?;
     ensure!(
-        explained.contains(", which has watched ") && explained.contains(": its agent answers"),
+        explained.contains("has monitored the owner") && explained.contains(": its agent answers"),
         "{explained}"
     );
 
@@ -88,7 +88,7 @@ async fn check_program_state_shown(lab: &Lab, vip: &str) -> Result<()> {
 
     for output in [&explained, &nodes.to_string(), &vips.to_string()] {
         ensure!(
-            !output.contains("not asked") && !output.contains("notAsked"),
+            !output.contains("not checked") && !output.contains("notAsked"),
             "{output}"
         );
     }

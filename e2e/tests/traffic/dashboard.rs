@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use e2e::{Browser, GroupManifest, Lab, LabOptions, NODES, NodeNames, ROOT, ServiceManifest, collect_manifests};
 use futures::future::try_join_all;
+use serde_json::json;
 use tokio::time::sleep;
 
 use crate::fixtures::{Clients, LONG_TIMEOUT, Load, expose_agent_state, segment_group, wait_for_http};
@@ -29,7 +30,7 @@ async fn wait_for_serving_nodes(page: &mut Browser, nodes: &str) -> Result<()> {
 }
 
 async fn check_nothing_is_cut_off(page: &mut Browser) -> Result<()> {
-    page.wait_for("[...document.querySelectorAll('html, #who .chip')].every((it) => it.scrollWidth <= it.clientWidth)")
+    page.wait_for("[...document.querySelectorAll('html, #who .chip, #traffic .body')].every((it) => it.scrollWidth <= it.clientWidth)")
         .await
 }
 
@@ -48,6 +49,8 @@ async fn check_failover(lab: &Lab, page: &mut Browser) -> Result<()> {
     .await?;
     page.wait_for("document.querySelector('#traffic').textContent.includes('not available on w11')")
         .await?;
+    page.wait_for(&format!("{FIRST_ROW}.querySelector('.graph .uncertain') !== null"))
+        .await?;
     page.save_screenshot("traffic-failure", true).await?;
 
     lab.plug_in("w11").await?;
@@ -55,6 +58,32 @@ async fn check_failover(lab: &Lab, page: &mut Browser) -> Result<()> {
     sleep(PHASE_TIME).await;
     check_nothing_is_cut_off(page).await?;
     page.save_screenshot("traffic", true).await
+}
+
+/// A Service that refuses its clients moves to the top and turns red.
+async fn check_failing_service(lab: &Lab, page: &mut Browser) -> Result<()> {
+    let [.., (name, vip, _)] = SERVICES;
+    let service = |port: u16| {
+        ServiceManifest::web(name)
+            .addresses(vip)
+            .ports(json!([{"port": 80, "targetPort": port}]))
+    };
+    lab.apply(&service(8080)).await?;
+    page.wait_for(&format!("{FIRST_ROW}.querySelector('.wrong')?.textContent === '100%'"))
+        .await?;
+    page.wait_for("document.querySelector('#who .chip.bad')?.textContent.includes('grafana')")
+        .await?;
+    for width in [400, 1400] {
+        page.set_viewport(width, "light").await?;
+        check_nothing_is_cut_off(page).await?;
+        page.save_screenshot(&format!("refused-{width}"), true).await?;
+    }
+    page.click("#traffic tbody button").await?;
+    page.wait_for("document.querySelector('#explain .headline.wrong + p')?.textContent.includes('8080')")
+        .await?;
+    page.save_screenshot("refused-explain", false).await?;
+    page.press_key("Escape").await?;
+    lab.apply(&service(80)).await.map(drop)
 }
 
 async fn check_200_services(lab: &Lab, page: &mut Browser) -> Result<()> {
@@ -67,7 +96,7 @@ async fn check_200_services(lab: &Lab, page: &mut Browser) -> Result<()> {
         .await?;
     page.wait_for(&format!("{FIRST_ROW}.textContent.includes('ingress-nginx-controller')"))
         .await?;
-    for (width, scheme) in [(390, "light"), (1280, "dark")] {
+    for (width, scheme) in [(400, "light"), (1400, "dark")] {
         page.set_viewport(width, scheme).await?;
         check_nothing_is_cut_off(page).await?;
         page.save_screenshot(&format!("traffic-200-{width}"), true).await?;
@@ -119,6 +148,7 @@ fn page_shows_traffic_through_a_failover() -> Result<()> {
             page.set_viewport(1280, "light").await?;
             page.open(&url).await?;
             check_failover(&lab, &mut page).await?;
+            check_failing_service(&lab, &mut page).await?;
             check_200_services(&lab, &mut page).await?;
 
             let errors = page.console_errors().await?;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use e2e::{Lab, LabOptions, NODES, wait_until};
+use e2e::{Lab, LabOptions, NODES, ProductProcesses, ServiceManifest, wait_until};
 use futures::future::try_join_all;
 use serde_json::{Value, json};
 
@@ -50,7 +50,7 @@ fn panel_query(title: &str, index: usize, service: &str) -> Result<String> {
     let panels = dashboard.get("panels").and_then(Value::as_array).context("no panels")?;
     let query = panels
         .iter()
-        .find(|panel| panel["title"] == title)
+        .find(|panel| panel["title"] == title && panel["type"] != "row")
         .and_then(|panel| panel.pointer(&format!("/targets/{index}/expr"))?.as_str());
     Ok(query
         .context("no such query")?
@@ -70,9 +70,15 @@ async fn check_queries(prometheus: &Prometheus<'_>) -> Result<()> {
         ),
         ("$service: bandwidth by node", 0, "web", "count(QUERY > 10000) == 3"),
         ("$service: bandwidth by node", 1, "web", "count(QUERY > 10000) == 3"),
-        ("$service: unanswered connections", 0, "web", "count(QUERY < 0.02) == 3"),
-        ("$service: unanswered connections", 0, "refusing", "min(QUERY) == 1"),
-        ("$service: unanswered connections", 0, "empty", "min(QUERY) == 1"),
+        ("$service: failed connections", 0, "web", "count(QUERY < 0.02) == 3"),
+        ("$service: failed connections", 0, "refusing", "min(QUERY) == 1"),
+        ("$service: failed connections", 0, "empty", "min(QUERY) == 1"),
+        ("$service: failed connections", 0, "lost", "min(QUERY) == 1"),
+        ("Failing Services", 0, "", "count(QUERY > 0.9) == 5"),
+        ("Active allocators", 0, "", "QUERY == 1"),
+        ("Pending Services", 0, "", "QUERY == 0"),
+        ("Agents down or partitioned", 0, "", "QUERY == 0"),
+        ("Failovers", 0, "", "count(QUERY) == 4"),
     ] {
         let query = format!("({})", panel_query(title, index, service)?);
         prometheus.wait_for_series(&condition.replace("QUERY", &query)).await?;
@@ -82,7 +88,34 @@ async fn check_queries(prometheus: &Prometheus<'_>) -> Result<()> {
         .split_once("expr: |")
         .and_then(|(_, rest)| rest.split_once("for:"));
     let alert = alert.context("no example alert")?.0.replace("[5m]", "[15s]");
-    prometheus.wait_for_series(&format!("count({alert}) == 4")).await
+    prometheus.wait_for_series(&format!("count({alert}) == 5")).await?;
+
+    for line in DASHBOARD
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("\"expr\": "))
+    {
+        let query: String = serde_json::from_str(line.trim_end_matches(','))?;
+        prometheus
+            .query(&query.replace("$__rate_interval", "15s"))
+            .await
+            .context(query)?;
+    }
+    Ok(())
+}
+
+/// The counters see their first event, and the top row notices a dead allocator.
+async fn check_first_failures(lab: &Lab, product: &ProductProcesses, prometheus: &Prometheus<'_>) -> Result<()> {
+    lab.apply(&ServiceManifest::web("taken").addresses(WEB_VIP)).await?;
+    lab.unplug("w11").await?;
+    for title in ["Failovers", "Failover time", "Rejected VIP requests"] {
+        let query = panel_query(title, 0, "")?.replace("[15s]", "{cause!='elected'}[5m]");
+        prometheus.wait_for_series(&format!("({query}) > 0")).await?;
+    }
+
+    product.allocator.kill().await?;
+    prometheus
+        .wait_for_series(&format!("({}) == 0", panel_query("Active allocators", 0, "")?))
+        .await
 }
 
 #[test]
@@ -97,6 +130,7 @@ fn failing_connections_are_reported_with_their_cause() -> Result<()> {
                 "10.31.200.31",
                 json!({"ports": [{"port": 80, "targetPort": 81}]}),
             ),
+            ("lost", "10.31.200.35", json!({})),
             ("empty", "10.31.200.32", json!({"selector": {"app": "none"}})),
             ("hung", "10.31.200.33", json!({"selector": {"app": "hung"}})),
             (
@@ -107,13 +141,16 @@ fn failing_connections_are_reported_with_their_cause() -> Result<()> {
         ] {
             servers.push(site.create_service(name, vip, spec).await?);
         }
+        let lose_replies = "add table ip loss; add chain ip loss drops { type filter hook forward priority 0; }
+            add rule ip loss drops ip saddr 10.31.200.35 drop";
+        lab.exec("router", ["nft", lose_replies]).await?;
         let _paused = PausedPod::new(&lab, "hung").await?;
 
         wait_for_explanation(&lab, "hung", &["not available", "cannot read the agent's state"]).await?;
         for node in NODES {
             expose_agent_state(&lab, node).await?;
         }
-        wait_for_explanation(&lab, "hung", &["nothing arrived in the last"]).await?;
+        wait_for_explanation(&lab, "hung", &["no packets to 80/TCP"]).await?;
         let quiet_check = lab.run_plugin(["check", "--strict"]).await?;
         let prometheus = start_prometheus(&lab).await?;
 
@@ -133,20 +170,16 @@ fn failing_connections_are_reported_with_their_cause() -> Result<()> {
             }
         }));
         let checks = async {
-            wait_for_explanation(
-                &lab,
-                "refusing",
-                &["connections fail", "0 answered", "listen on the targetPort"],
-            )
-            .await?;
-            wait_for_explanation(&lab, "empty", &["0 answered, 0 refused", "No endpoint is ready"]).await?;
-            wait_for_explanation(&lab, "hung", &["0 answered, 0 refused", "a hung Pod"]).await?;
-            wait_for_explanation(&lab, "web", &["it is announced.", "0 refused, 0 ignored"]).await?;
+            wait_for_explanation(&lab, "refusing", &["(100%) were refused", "listen on port 81"]).await?;
+            wait_for_explanation(&lab, "empty", &["(100%) were refused", "no ready endpoint"]).await?;
+            wait_for_explanation(&lab, "hung", &["(100%) got no reply", "a hung Pod"]).await?;
+            wait_for_explanation(&lab, "lost", &["PLB449", "return route"]).await?;
+            wait_for_explanation(&lab, "web", &["were answered"]).await?;
             check_queries(&prometheus).await?;
 
             let check = lab.run_plugin(["check", "--strict"]).await?;
             ensure!(
-                check.stdout.matches("PLB449").count() == 3 && !check.stdout.contains("all is well"),
+                check.stdout.matches("PLB449").count() == 4 && !check.stdout.contains("all is well"),
                 "{}",
                 check.stdout
             );
@@ -159,7 +192,8 @@ fn failing_connections_are_reported_with_their_cause() -> Result<()> {
             wait_for_check_output(&lab, &["PLB449 Service default/hung"], LONG_TIMEOUT).await?;
             let rate = panel_query("$service: connections by node", 0, "web")?;
             let no_spike = format!("max_over_time(sum({rate})[5m:1s]) < 1.5 * {CONNECTIONS_PER_SECOND}");
-            prometheus.wait_for_series(&no_spike).await
+            prometheus.wait_for_series(&no_spike).await?;
+            check_first_failures(&lab, &product, &prometheus).await
         };
         tokio::select! {
             result = loads => result.map(drop),

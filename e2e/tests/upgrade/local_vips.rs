@@ -120,7 +120,7 @@ async fn wait_for_owner(lab: &Lab, vips: &BTreeSet<IpAddr>, owner: &str) -> Resu
     assert_stays(&description, SETTLE_TIME, check_holders).await?;
 
     wait_until("the plugin agrees", SHORT_TIMEOUT, async || {
-        let output = lab.run_plugin(["explain", "local0"]).await?.stdout;
+        let output = lab.run_plugin(["explain", "local0", "-owide"]).await?.stdout;
         let election = output
             .lines()
             .find(|line| line.contains(" < "))

@@ -1,7 +1,7 @@
 //! The nodes and their agents: configuration, liveness, and subnets.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crds::LBNodeAgent;
@@ -165,6 +165,17 @@ pub(super) fn collect_agents<'a>(cluster: &'a ClusterSnapshot, cache: &ApiCache)
     }
     mark_renamed_nodes(cluster, &mut agents);
     agents
+}
+
+/// Ignores the reports of nodes that are called dead themselves.
+pub(super) fn find_dead_nodes<'a>(agents: &BTreeMap<String, AgentView<'a>>) -> BTreeSet<&'a str> {
+    let named_by_all_but = |ignored: BTreeSet<&str>| -> BTreeSet<&'a str> {
+        let reporting = agents.iter().filter(|(_, it)| it.liveness == AgentLiveness::Reporting);
+        let trusted = reporting.filter(|(name, _)| !ignored.contains(name.as_str()));
+        let lists = trusted.filter_map(|(_, agent)| Some(&agent.status?.dead_nodes));
+        lists.flatten().map(String::as_str).collect()
+    };
+    named_by_all_but(named_by_all_but(BTreeSet::new()))
 }
 
 /// Marks the last report under a node's former name as stale. Its Node is gone, or a later report has its addresses.

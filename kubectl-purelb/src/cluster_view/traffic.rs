@@ -12,6 +12,7 @@ use serde::Serialize;
 use super::{AgentView, AnnouncementState, ClusterView, ServiceView};
 use crate::cluster_snapshot::ClusterSnapshot;
 use crate::render::join_first;
+use crate::verdict::{MIN_ATTEMPTS, PortVerdict, ServiceSetup, Verdict, judge_port};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -134,6 +135,44 @@ impl ClusterView<'_> {
             .map_or(&[], Vec::as_slice)
     }
 
+    /// The verdict of a Service's worst port, or of its busiest one if none fails.
+    pub(crate) fn service_verdict(&self, key: &ServiceKey) -> PortVerdict<'_> {
+        let Some((managed, service)) = self.services.get(key).zip(self.announced_service(key)) else {
+            return PortVerdict::default();
+        };
+        let mut by_port: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for traffic in self.traffic_by_node(key) {
+            let serves = self.may_serve_clients(key, managed, traffic.node);
+            for port in traffic.ports {
+                let nodes = by_port.entry((port.port, &port.protocol)).or_default();
+                nodes.push((traffic.node, port, serves));
+            }
+        }
+        let owners = managed.vips.iter().filter_map(|vip| vip.announcement.owner());
+        let setup = ServiceSetup {
+            owners_without_pod: owners.filter(|node| !service.has_pod_on(node)).collect(),
+            lacks_endpoints: self.lacks_endpoints(key),
+            has_source_ranges: service.is_restricted,
+        };
+
+        let ports: Vec<_> = by_port.values().map(|nodes| judge_port(nodes, &setup)).collect();
+        let evidence = ports.iter().map(|port| port.evidence).fold(0, u64::saturating_add);
+        let mut worst = ports.into_iter().max_by_key(PortVerdict::rank).unwrap_or_default();
+        worst.is_conclusive &= evidence >= MIN_ATTEMPTS;
+        if by_port.is_empty() && self.service_traffic_gaps(key, managed).is_empty() {
+            worst.verdict = Verdict::NoNewConnections;
+        }
+        worst
+    }
+
+    pub(crate) fn counted_period(&self, is_recent: bool) -> String {
+        match self.counted_seconds() {
+            _ if is_recent => "last 5 s".to_owned(),
+            Some(seconds @ ..55.0) => format!("last {seconds:.0} s"),
+            _ => "last minute".to_owned(),
+        }
+    }
+
     /// The time for which all counting nodes report traffic. `None` if no node counts.
     pub(crate) const fn counted_seconds(&self) -> Option<f64> {
         self.traffic.seconds
@@ -141,8 +180,8 @@ impl ClusterView<'_> {
 
     /// Why the traffic of some nodes is missing, one sentence for each reason.
     pub(crate) fn traffic_gaps(&self) -> Vec<String> {
-        if !self.cluster.has_agents() {
-            return vec!["not available: the installation has no agents".to_owned()];
+        if self.counted_seconds().is_none() && self.traffic.gaps.is_empty() {
+            return vec!["not available: no agent reports traffic".to_owned()];
         }
         self.describe_gaps(|node| self.counted_seconds().is_none() || self.may_serve_traffic(node))
     }
@@ -190,7 +229,10 @@ impl ClusterView<'_> {
         }
         by_reason
             .into_iter()
-            .map(|(reason, nodes)| format!("not available on {}: {reason}", join_first(nodes, 3, ", ")))
+            .map(|(reason, nodes)| match nodes.len() {
+                count if count == self.agents.len() => format!("not available: {reason}"),
+                _ => format!("not available on {}: {reason}", join_first(nodes, 3, ", ")),
+            })
             .collect()
     }
 }

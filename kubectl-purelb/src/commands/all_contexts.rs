@@ -7,7 +7,7 @@ use serde_with::skip_serializing_none;
 use crate::cluster_snapshot::ClusterSnapshot;
 use crate::cluster_view::ClusterView;
 use crate::commands::status::{StatusReport, summarize_cluster};
-use crate::render::{DASH, Report, TextColor, TextStyle, TextTable, describe_error, or_dash, pluralize, text_if};
+use crate::render::{DASH, Report, TextColor, TextStyle, TextTable, describe_error, or_dash, text_if};
 
 /// Applies unless the table is wide.
 const MAX_PROBLEM_CHARS: usize = 100;
@@ -61,26 +61,20 @@ impl ClustersReport {
 
 /// The worst problem, shortened to fit.
 fn state_cell(status: &StatusReport, style: TextStyle) -> (String, TextColor) {
-    let (count_text, color) = match (status.errors, status.warnings) {
-        (0, 0) => return ("all is well".to_owned(), TextColor::Green),
-        (0, warnings) => (pluralize(warnings, "warning"), TextColor::Yellow),
-        (errors, _) => (pluralize(errors, "error"), TextColor::Red),
-    };
-
     let worst = status.worst_finding.as_deref().unwrap_or_default();
     let shortened = if style.is_wide || worst.chars().count() <= MAX_PROBLEM_CHARS {
         worst.to_owned()
     } else {
         worst.chars().take(MAX_PROBLEM_CHARS - 1).chain(['…']).collect()
     };
-    (format!("{count_text}, first {shortened}"), color)
+    status.summary(&format!(", first {shortened}"))
 }
 
 impl Report for ClustersReport {
     const KIND: &'static str = "Clusters";
 
     fn to_text(&self, style: TextStyle) -> String {
-        let mut table = TextTable::new("CONTEXT, VERSION, AGENTS, ANNOUNCED, WAIT, STATE");
+        let mut table = TextTable::new("CONTEXT, VERSION, AGENTS, ANNOUNCED, PENDING, STATE");
         for row in &self.clusters {
             if let Some(status) = &row.status {
                 let (state, color) = state_cell(status, style);

@@ -6,9 +6,9 @@ use strum::IntoEnumIterator as _;
 use crate::cluster_snapshot::ClusterSnapshot;
 use crate::cluster_view::{AgentView, ClusterView};
 use crate::finding::FindingArea::{Groups, Installation, Nodes, Services};
-use crate::finding::{self, CODES, Finding, FindingArea, Severity};
+use crate::finding::{self, Finding, FindingArea, Severity};
 use crate::manifest_check::CheckedManifests;
-use crate::render::{Report, TextColor, TextStyle, add_line, failed_read_lines, join_all, pluralize};
+use crate::render::{Report, TextColor, TextStyle, add_line, failed_read_lines, pluralize};
 use crate::traffic_check::TrafficReport;
 
 const MAX_FINDINGS_PER_CODE: usize = 10;
@@ -74,20 +74,13 @@ impl CheckReport {
     }
 
     fn summary(&self, style: TextStyle) -> String {
-        if self.is_healthy(true) {
-            if let failing @ 1.. = finding::count_failing_services(&self.findings) {
-                return style.paint(TextColor::Yellow, &finding::describe_failing_services(failing));
-            }
-            let checked = self.files.as_ref().map(|files| files.checked);
-            let scope = checked.map(|count| format!(" with {}", pluralize(count, "checked object")));
-            return style.paint(TextColor::Green, &format!("all is well{}", scope.unwrap_or_default()));
+        let failing = finding::count_failing_services(&self.findings);
+        if let Some((counts, color)) = finding::summarize_problems(self.errors, failing, self.warnings) {
+            return style.paint(color, &counts) + ". kubectl purelb check --explain CODE explains a code";
         }
-
-        let errors = (self.errors > 0).then(|| style.paint(TextColor::Red, &pluralize(self.errors, "error")));
-        let warnings =
-            (self.warnings > 0).then(|| style.paint(TextColor::Yellow, &pluralize(self.warnings, "warning")));
-        let counts = join_all(errors.into_iter().chain(warnings), ", ");
-        format!("{counts}. kubectl purelb check --explain CODE explains a code")
+        let checked = self.files.as_ref().map(|files| files.checked);
+        let scope = checked.map(|count| format!(" with {}", pluralize(count, "checked object")));
+        style.paint(TextColor::Green, &format!("all is well{}", scope.unwrap_or_default()))
     }
 }
 
@@ -177,16 +170,16 @@ fn passed_area_summaries(view: &ClusterView<'_>, findings: &[Finding]) -> Vec<(F
     }
 
     let text = match view.valid_groups().count() {
-        1 => "1 group gives out addresses that nodes can announce".to_owned(),
-        several => format!("{several} groups give out addresses that nodes can announce"),
+        1 => "1 group has addresses that nodes can announce".to_owned(),
+        several => format!("{several} groups have addresses that nodes can announce"),
     };
     let codes = ["PLB301", "PLB302", "PLB305", "PLB306", "PLB308"];
     add(Groups, &["servicegroups", "lbnodes"], &codes, &text);
 
     if view.services.values().all(|managed| managed.pending.is_none()) {
         let text = match view.services.len() {
-            1 => "1 Service has the addresses that it asks for".to_owned(),
-            several => format!("{several} Services have the addresses that they ask for"),
+            1 => "1 Service has its requested VIPs".to_owned(),
+            several => format!("{several} Services have their requested VIPs"),
         };
         add(
             Services,
@@ -196,8 +189,8 @@ fn passed_area_summaries(view: &ClusterView<'_>, findings: &[Finding]) -> Vec<(F
         );
     }
     let text = match view.services_by_address().len() {
-        1 => "1 address is announced".to_owned(),
-        several => format!("{several} addresses are announced"),
+        1 => "1 VIP is announced".to_owned(),
+        several => format!("{several} VIPs are announced"),
     };
     if cluster.has_agents() {
         let codes = ["PLB430", "PLB431", "PLB432", "PLB433", "PLB434", "PLB437", "PLB439"];
@@ -277,8 +270,7 @@ pub struct CodeExplanation {
 
 /// The explanation of a code; `None` if there is no such code.
 pub fn explain_code(code: &str) -> Option<CodeExplanation> {
-    let code = code.to_uppercase();
-    let entry = CODES.iter().find(|entry| entry.name == code)?;
+    let entry = finding::find_code(&code.to_uppercase())?;
     Some(CodeExplanation {
         code: entry.name,
         severity: entry.severity,

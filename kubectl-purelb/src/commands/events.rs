@@ -193,8 +193,8 @@ impl Report for EventsReport {
             return "no events. Kubernetes keeps them for an hour\n".to_owned();
         }
 
-        let wide = text_if(style.is_wide, "BY, ");
-        let mut table = TextTable::new(&format!("TIME, KIND, REASON, OBJECT, {wide}WHAT"));
+        let wide = text_if(style.is_wide, "SOURCE, ");
+        let mut table = TextTable::new(&format!("TIME, KIND, REASON, OBJECT, {wide}MESSAGE"));
 
         for row in &self.events {
             let time = row.time_text();

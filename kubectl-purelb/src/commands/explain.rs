@@ -1,41 +1,62 @@
-//! `explain`: describes one Service or address in sentences.
+//! `explain`: says whether a Service works, and describes it or an address.
 
 mod counted_traffic;
+mod summary;
 
 use std::net::IpAddr;
 
 use anyhow::{Result, bail};
 use crds::event::line;
-use crds::service::is_load_balancer;
+use crds::service::{ingress, is_load_balancer};
 use crds::servicegroup::Group;
-use crds::{Announce, Family, ServiceKey, annotations};
+use crds::{Announce, Family, ServiceKey, annotations, record};
 use decisions::allocation::decide::decide_addresses;
-use decisions::allocation::ingress_ownership::IngressOwnership;
 use decisions::allocation::request::ParsedService;
 use decisions::placement::endpoint_slice::UDP;
-use decisions::placement::plan::{ForwardingMode, ManagedService, UnannouncedReason, prefers_pod_node};
+use decisions::placement::plan::{ForwardingMode, UnannouncedReason, prefers_pod_node};
 use ipnet::IpNet;
+use k8s_openapi::api::core::v1::Service;
 use serde::Serialize;
 
-use crate::cluster_snapshot::parse_service_key;
-use crate::cluster_view::{
-    AgentView, AnnouncementState, AssignedVip, ClusterView, ElectionResult, PendingReason, ServiceView,
-};
+use crate::cluster_snapshot::{parse_service_key, parse_service_target};
+use crate::cluster_view::{AgentView, AnnouncementState, AssignedVip, ClusterView, ElectionResult, ServiceView};
 use crate::commands::events;
 use crate::finding::{self, Finding, Severity};
 use crate::render::{
-    Report, TextColor, TextStyle, add_line, failed_read_lines, format_age, format_count, join_all, join_first,
-    pluralize, shell_command, text_if,
+    Report, TextColor, TextStyle, TextTable, add_line, failed_read_lines, format_age, format_count, join_all,
+    join_first, or_dash, pluralize, shell_command, text_if,
 };
+use crate::verdict::{Health, Verdict};
 
-/// Ports of a Service that are listed as not forwarded.
-const MAX_LISTED_PORTS: usize = 4;
+const MAX_LISTED_PORTS: usize = 6;
+
+/// The facts in the order shown: each one's label in JSON, its title, and whether it needs `-o wide` while all goes well.
+const FACT_TITLES: [(&str, &str, bool); 14] = [
+    ("asked", "Request", true),
+    ("given", "Address", false),
+    ("group", "Group", false),
+    ("announced", "Node", false),
+    ("standby", "Standby", false),
+    ("election", "Election", true),
+    ("no part", "Ineligible", true),
+    ("held back", "Held back", false),
+    ("moved", "Moves", true),
+    ("ports", "Ports", false),
+    ("traffic", "Endpoints", false),
+    ("policy", "Policy", false),
+    ("forwarding", "DSR", false),
+    ("counted", "Traffic", false),
+];
 
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Explanation {
     object: String,
     headline: String,
+    next_step: String,
+    verdict: Verdict,
+    health: Health,
+    /// Decides the exit code, which traffic never changes.
     #[serde(rename = "well")]
     is_healthy: bool,
     /// The four steps from a request to traffic. Empty unless the allocator serves the Service.
@@ -44,6 +65,8 @@ struct Explanation {
     facts: FactList,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     traffic: Vec<counted_traffic::PortRow>,
+    #[serde(skip)]
+    traffic_table: Option<TextTable>,
     findings: Vec<Finding>,
     /// Commands that correct the problems.
     commands: Vec<String>,
@@ -74,6 +97,7 @@ enum StageState {
 struct LabeledFact {
     #[serde(rename = "about")]
     label: &'static str,
+    title: &'static str,
     #[serde(rename = "said")]
     text: String,
 }
@@ -86,12 +110,13 @@ const MAX_EVENTS: usize = 8;
 /// If there is no such Service.
 pub fn explain_target(view: &ClusterView<'_>, target: &str, namespace: &str) -> Result<ExplainReport> {
     if let Ok(ip) = target.parse::<IpAddr>() {
-        let items = explain_address(view, ip);
+        let items = explain_address(view, ip)?;
         return Ok(ExplainReport { items });
     }
 
-    let name = target.strip_prefix("service/").or(target.strip_prefix("svc/"));
-    let key = parse_service_key(name.unwrap_or(target), namespace);
+    // `services` is kubectl's plural, but can also be a namespace.
+    let literal = Some(parse_service_key(target, namespace)).filter(|key| view.cluster.find_service(key).is_some());
+    let key = literal.unwrap_or_else(|| parse_service_target(target, namespace));
     if view.cluster.find_service(&key).is_some() {
         let items = vec![explain_service(view, &key)];
         return Ok(ExplainReport { items });
@@ -109,7 +134,8 @@ struct FactList(Vec<LabeledFact>);
 impl FactList {
     fn add(&mut self, label: &'static str, text: impl AsRef<str>) {
         let text = line(text.as_ref()).into_owned();
-        self.0.push(LabeledFact { label, text });
+        let title = FACT_TITLES.iter().find(|it| it.0 == label).map_or(label, |it| it.1);
+        self.0.push(LabeledFact { label, title, text });
     }
 }
 
@@ -121,6 +147,16 @@ fn explain_service(view: &ClusterView<'_>, key: &ServiceKey) -> Explanation {
         failed_reads: view.cluster.failed_read_messages(),
         ..Explanation::default()
     };
+    let service = view.cluster.find_service(key).filter(|it| is_load_balancer(it));
+    if let (Some(service), false) = (service, view.cluster.was_read("servicegroups")) {
+        let facts = &mut explanation.facts;
+        facts.add("given", or_dash(Some(join_all(ingress(service), ", "))));
+        let announced = record::condition(service, record::ANNOUNCED);
+        facts.add("announced", or_dash(announced.map(|condition| &condition.message)));
+        add_endpoint_facts(facts, view, key, service);
+        let (summary, is_healthy) = summary::summarize_conditions(view, key, service);
+        return explanation.with_summary(summary, is_healthy);
+    }
     let Some(managed) = view.services.get(key) else {
         (explanation.headline, explanation.findings) = explain_unmanaged(view, key);
         explanation.is_healthy = explanation.findings.is_empty();
@@ -130,26 +166,41 @@ fn explain_service(view: &ClusterView<'_>, key: &ServiceKey) -> Explanation {
     let facts = &mut explanation.facts;
     add_request_facts(facts, view, managed);
     add_allocation_facts(facts, view, managed);
+    let knows_nodes = view.cluster.was_read("nodes") && view.cluster.was_read("lbnodes");
     for vip in &managed.vips {
-        facts.add("announced", describe_announcement(view, vip));
-        if vip.announcement != AnnouncementState::External {
+        let prefix = text_if(managed.vips.len() > 1, format!("{}: ", vip.ip));
+        facts.add("announced", prefix + &describe_announcement(view, vip));
+        if vip.announcement != AnnouncementState::External && knows_nodes {
             add_election_facts(facts, view, vip.ip);
             add_held_back_nodes(facts, view, vip.ip);
         }
     }
-    add_traffic_facts(facts, view, key, managed);
-    explanation.traffic = counted_traffic::port_rows(view, key);
-    for line in counted_traffic::describe(view, key, managed, &explanation.traffic) {
-        facts.add("counted", line);
+    add_endpoint_facts(facts, view, key, managed.service);
+    add_dsr_facts(facts, view, key, managed);
+    if !managed.vips.is_empty() {
+        let rows = counted_traffic::port_rows(view, key);
+        for line in counted_traffic::describe(view, &rows, view.service_traffic_gaps(key, managed)) {
+            facts.add("counted", line);
+        }
+        explanation.traffic_table = (!rows.is_empty()).then(|| counted_traffic::build_table(view, key, &rows));
+        (explanation.traffic, explanation.verdict) = (rows, view.service_verdict(key).verdict);
     }
     add_move_facts(facts, view, managed);
 
     explanation.steps = service_stages(view, key, managed);
     explanation.findings = related_findings(view, key, managed);
     explanation.commands = suggested_commands(view, key, managed);
-    explanation.is_healthy = Severity::Error.count_in(&explanation.findings) == 0;
-    explanation.headline = build_headline(view, key, managed, explanation.is_healthy);
-    explanation
+    let is_healthy = Severity::Error.count_in(&explanation.findings) == 0;
+    let summary = summary::summarize(view, key, managed, &explanation.findings);
+    explanation.with_summary(summary, is_healthy)
+}
+
+impl Explanation {
+    fn with_summary(mut self, (health, headline, step): summary::Summary, is_healthy: bool) -> Self {
+        [self.headline, self.next_step] = [headline, step].map(|text| format!("{}.", line(text.trim_end_matches('.'))));
+        (self.health, self.is_healthy) = (health, is_healthy);
+        self
+    }
 }
 
 fn service_stages(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_>) -> Vec<ServiceStage> {
@@ -173,10 +224,12 @@ fn service_stages(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceVie
     let announced = announcements.max().unwrap_or(StageState::Pending);
 
     let is_unreachable = |vip: &AssignedVip| view.unreachable_reason(key, vip.ip).is_some();
+    let health = view.service_verdict(key).health;
     let traffic = match view.announced_service(key) {
         _ if managed.vips.iter().any(is_unreachable) => StageState::Failed,
         _ if !view.unresolved_target_ports(managed.service).is_empty() => StageState::Failed,
-        _ if finding::check_traffic(view, key).is_some() => StageState::Pending,
+        _ if health == Health::Failing => StageState::Failed,
+        _ if health == Health::Degraded || view.endpoint_fault(key).is_some() => StageState::Pending,
         Some(service) if service.has_endpoints || !service.endpoint_nodes.is_empty() => StageState::Healthy,
         _ => StageState::Pending,
     };
@@ -220,50 +273,6 @@ fn related_findings(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceV
     findings.sort();
     findings.dedup();
     findings
-}
-
-fn build_headline(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_>, is_healthy: bool) -> String {
-    let ips = join_first(managed.vips.iter().map(|vip| vip.ip), 4, ", ");
-    if let Some(PendingReason { since, message, .. }) = managed.refusal() {
-        let since = since.map(|since| format!(" since {} ({})", since.strftime("%F %H:%M UTC"), view.age_text(since)));
-        let since = since.unwrap_or_default();
-        return if ips.is_empty() {
-            format!("{key} has no address{since}: {message}.")
-        } else {
-            format!("{key} keeps {ips}, but not what it asks for{since}: {message}.")
-        };
-    }
-    if let IngressOwnership::Foreign(foreign_ips) = &managed.ownership {
-        return format!("{key} has {}, from another controller.", foreign_ips.join(", "));
-    }
-    if managed.vips.is_empty() {
-        return format!("{key} has no address yet.");
-    }
-
-    let problem = managed.vips.iter().find_map(|vip| match &vip.announcement {
-        AnnouncementState::Nobody { .. } => Some(format!("and no node announces {}", vip.ip)),
-        AnnouncementState::Unreported => Some("and no node has reported yet that it announces it".to_owned()),
-        _ => vip
-            .duplicate_host
-            .map(|_| format!("but another host has {} too", vip.ip)),
-    });
-    let unresolved = view.unresolved_target_ports(managed.service).into_iter();
-    let unresolved = join_first(unresolved.map(|(port, _)| port), MAX_LISTED_PORTS, ", ");
-    match problem {
-        Some(state) => format!("{key} has {ips}, {state}."),
-        None if !unresolved.is_empty() => {
-            format!("{key} has {ips}, but no Pod has the targetPort of port {unresolved}.")
-        }
-        None if is_healthy && finding::check_traffic(view, key).is_some() => {
-            format!("{key} has {ips}, and it is announced, but connections failed in the last minute.")
-        }
-        None if managed.has_unapplied_request() => format!("{key} keeps {ips}, but not all of its settings apply."),
-        None if is_healthy && !view.cluster.has_agents() => {
-            format!("{key} has {ips}, for another program to announce.")
-        }
-        None if is_healthy => format!("{key} has {ips}, and it is announced."),
-        None => format!("{key} has {ips}, but there is a problem."),
-    }
 }
 
 fn explain_unmanaged(view: &ClusterView<'_>, key: &ServiceKey) -> (String, Vec<Finding>) {
@@ -343,7 +352,7 @@ fn describe_origin(view: &ClusterView<'_>, vip: &AssignedVip) -> String {
         Some(pool) => {
             let usage = view.ledger.usage(name, Family::of(vip.ip));
             let free = format_count(usage.free);
-            format!("from {} of group {name} ({} used, {free} free)", pool.text, usage.used)
+            format!("from group {name} ({}, {free} free)", pool.text)
         }
         None if view.ledger.old_prefix_address(vip.ip).is_some() => format!("from an old prefix of group {name}"),
         None => format!("from group {name}, which no longer contains it"),
@@ -364,15 +373,7 @@ fn describe_announcement(view: &ClusterView<'_>, vip: &AssignedVip) -> String {
             since,
             stale_seconds,
         } => {
-            let on_link = view
-                .agents
-                .get(node)
-                .into_iter()
-                .flat_map(AgentView::subnets)
-                .find(|(name, net)| name == interface && net.contains(&ip));
-
-            let mut text = format!("{ip} by {node} on {interface}");
-            text.extend(on_link.map(|(_, net)| format!(" ({net})")));
+            let mut text = format!("{node}, {interface}");
             text.extend(since.map(|since| format!(", for {}", view.age_text(since))));
             text.extend(stale_seconds.map(|age| format!("; its agent has not reported for {}", format_age(age))));
             text
@@ -380,11 +381,12 @@ fn describe_announcement(view: &ClusterView<'_>, vip: &AssignedVip) -> String {
         AnnouncementState::Routed { remark } => {
             let nodes = pluralize(view.agents_routing(ip).count(), "node");
             let remark = remark.as_ref().map(|remark| format!("; {remark}")).unwrap_or_default();
-            format!("{ip} routed, on kube-lb0 of {nodes}{remark}")
+            let nodes = text_if(view.cluster.was_read("lbnodes"), format!(", on kube-lb0 of {nodes}"));
+            format!("routed{nodes}{remark}")
         }
-        AnnouncementState::Nobody { message, .. } => format!("{ip} is not announced: {message}"),
-        AnnouncementState::Unreported => format!("no node has reported yet that it announces {ip}"),
-        AnnouncementState::External => format!("{ip} is left to another program, because no agents are installed"),
+        AnnouncementState::Nobody { message, .. } => format!("none: {message}"),
+        AnnouncementState::Unreported => "none yet".to_owned(),
+        AnnouncementState::External => "left to another program, because no agents are installed".to_owned(),
     }
 }
 
@@ -402,9 +404,10 @@ fn add_election_facts(facts: &mut FactList, view: &ClusterView<'_>, ip: IpAddr) 
     let reported = view.cluster.program_states.vip_state(&owner, ip);
     let reported = reported.and_then(|vip| vip.standby.clone()).map(ElectionResult::Node);
     let standby = match reported.or_else(|| elect(Some(&owner))) {
-        Some(ElectionResult::Node(node)) => format!("; standby {node}{}", describe_probe(view, &node, &owner, ip)),
-        _ => "; no standby: no other node can announce it".to_owned(),
+        Some(ElectionResult::Node(node)) => Some(node),
+        _ => None,
     };
+    facts.add("standby", standby.as_deref().unwrap_or("none is eligible"));
 
     let order = view.ranked_candidates(ip);
     let reason = match order.first() {
@@ -412,7 +415,10 @@ fn add_election_facts(facts: &mut FactList, view: &ClusterView<'_>, ip: IpAddr) 
         _ => String::new(),
     };
     let order = join_first(order, 6, " < ");
-    facts.add("election", format!("{order} → {owner}{reason}{standby}"));
+    facts.add("election", format!("{order} → {owner}{reason}"));
+    if let Some(probe) = standby.and_then(|node| describe_probe(view, &node, &owner, ip)) {
+        facts.add("election", probe);
+    }
 
     let nodes = view.agents.iter().filter(|(_, agent)| agent.node.is_some());
     let ineligible = nodes.filter_map(|(name, agent)| describe_ineligible(view, name, agent, ip));
@@ -477,11 +483,8 @@ fn describe_ineligible(view: &ClusterView<'_>, name: &str, agent: &AgentView<'_>
 }
 
 /// Describes a standby's probe of the owner, if the standby reports it.
-fn describe_probe(view: &ClusterView<'_>, prober: &str, owner: &str, ip: IpAddr) -> String {
-    let Some(probe) = view.probe_of_owner(prober, owner, ip) else {
-        return String::new();
-    };
-
+fn describe_probe(view: &ClusterView<'_>, prober: &str, owner: &str, ip: IpAddr) -> Option<String> {
+    let probe = view.probe_of_owner(prober, owner, ip)?;
     let since = probe.since.as_ref();
     let since = since.map_or_else(String::new, |since| format!(" for {}", view.age_text(since.0)));
 
@@ -491,7 +494,7 @@ fn describe_probe(view: &ClusterView<'_>, prober: &str, owner: &str, ip: IpAddr)
         "silent" => "it no longer answers",
         _ => "it has not answered yet",
     };
-    format!(", which has watched {owner}{since}: {result}")
+    Some(format!("the standby has monitored the owner{since}: {result}"))
 }
 
 /// Explains why a node lacks the subnet of an address. Names the unused interface that has it, if there is one.
@@ -511,37 +514,55 @@ fn explain_missing_subnet(view: &ClusterView<'_>, node: &str, ip: IpAddr) -> Str
     "it does not have the subnet".to_owned()
 }
 
-fn describe_traffic(view: &ClusterView<'_>, managed: &ServiceView<'_>, announced: &ManagedService) -> String {
-    let spec = managed.service.spec.as_ref();
+fn add_endpoint_facts(facts: &mut FactList, view: &ClusterView<'_>, key: &ServiceKey, service: &Service) {
+    let ports = view.service_ports(key).map(|(port, protocol)| {
+        let target = or_dash(view.target_port(key, port, protocol));
+        format!("{port}/{protocol} → targetPort {target}")
+    });
+    facts.add("ports", join_first(ports, MAX_LISTED_PORTS, ", "));
+
+    let selector = view.cluster.full_specs.get(key).and_then(|spec| spec.selector.as_ref());
+    let labels = selector.into_iter().flatten();
+    let selector = join_first(labels.map(|(name, value)| format!("{name}={value}")), 8, ",");
+    let selector = text_if(!selector.is_empty(), format!(" (selector {selector})"));
+    facts.add("traffic", describe_endpoints(view, key, service) + &selector);
+
+    let spec = service.spec.as_ref();
     let policy = spec.and_then(|spec| spec.external_traffic_policy.as_deref());
     let policy = policy.unwrap_or("Cluster");
     let source_address = match (policy, view.cluster.network_plugins.cilium_mode.as_deref()) {
-        ("Local", _) => "Pods see clients' addresses",
-        (_, Some("dsr")) => "Pods see clients' addresses, because Cilium uses DSR",
-        (_, Some("hybrid")) => "Pods see clients' addresses with TCP, because Cilium uses DSR for it",
-        _ => "Pods see a node's address",
+        ("Local", _) => "Pods see the client source IP",
+        (_, Some("dsr")) => "Pods see the client source IP, because Cilium uses DSR",
+        (_, Some("hybrid")) => "Pods see the client source IP with TCP, because Cilium uses DSR for it",
+        _ => "Pods see a node IP as the source",
     };
-
-    let port_count = spec.and_then(|spec| spec.ports.as_ref()).map_or(0, Vec::len);
-    let endpoints = if port_count > 0 && view.unresolved_target_ports(managed.service).len() == port_count {
-        "no ready endpoint has the targetPort".to_owned()
-    } else if !announced.endpoint_nodes.is_empty() {
-        format!("ready endpoints on {}", join_first(&announced.endpoint_nodes, 4, ", "))
-    } else if announced.has_endpoints {
-        "endpoints that are not on a cluster node".to_owned()
-    } else {
-        "no endpoint is ready".to_owned()
-    };
-    format!("{endpoints}; policy {policy}: {source_address}")
+    facts.add("policy", format!("{policy}: {source_address}"));
 }
 
-/// The Service's endpoints, and whether the nodes that receive its packets forward new connections.
-fn add_traffic_facts(facts: &mut FactList, view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_>) {
+fn describe_endpoints(view: &ClusterView<'_>, key: &ServiceKey, service: &Service) -> String {
+    // A dual-stack Pod is an endpoint in each family.
+    let endpoints = view.api_cache.endpoints(key).flat_map(|slice| &slice.endpoints);
+    let addresses = endpoints.filter(|it| it.is_ready).map(|it| it.address);
+    let (v4, v6): (Vec<IpAddr>, Vec<_>) = addresses.partition(IpAddr::is_ipv4);
+    let ready = v4.len().max(v6.len());
+
+    let unresolved = view.unresolved_target_ports(service).len();
+    match view.announced_service(key).map(|service| &*service.endpoint_nodes) {
+        _ if !view.cluster.was_read("endpointslices") => "unknown".to_owned(),
+        _ if unresolved > 0 && unresolved == view.service_ports(key).count() => {
+            "no ready endpoint has the targetPort".to_owned()
+        }
+        None | Some([]) => format!("{ready} ready"),
+        Some([node]) => format!("{ready} ready on {node}"),
+        Some(nodes) => format!("{ready} ready on {} nodes", nodes.len()),
+    }
+}
+
+/// Whether the nodes that receive the Service's packets forward new connections.
+fn add_dsr_facts(facts: &mut FactList, view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_>) {
     let Some(service) = view.announced_service(key) else {
         return;
     };
-    facts.add("traffic", describe_traffic(view, managed, service));
-
     let mut states = managed.vips.iter().map(|vip| &vip.announcement);
     let owners: Vec<&str> = states.clone().filter_map(AnnouncementState::owner).collect();
     let is_routed = states.any(|state| matches!(state, AnnouncementState::Routed { .. }));
@@ -563,27 +584,29 @@ fn add_traffic_facts(facts: &mut FactList, view: &ClusterView<'_>, key: &Service
         _ => None,
     };
 
-    for (status, mut nodes) in view.nodes_by_forwarding() {
+    let mut by_status = view.nodes_by_forwarding();
+    by_status.retain_mut(|(_, nodes)| {
         nodes.retain(|node| is_routed || owners.contains(node));
+        !nodes.is_empty() && (service_state.is_some() || service.ports.iter().any(|port| mode.is_safe_for(port)))
+    });
+    for (status, nodes) in &by_status {
         let state = service_state.unwrap_or_else(|| match mode {
-            _ if !service.ports.iter().any(|port| mode.is_safe_for(port)) => "off for all its ports",
             _ if service.has_ftp_port() => "off: FTP needs all its ports on the same Pod",
             ForwardingMode::Always if status.needs_evidence() => "on: its group has directServerReturn: true",
             _ => status.message.trim_start_matches("forwarding is "),
         });
-        if !nodes.is_empty() {
-            facts.add("forwarding", format!("{}: {state}", join_first(nodes, 4, ", ")));
-        }
+        let nodes = text_if(by_status.len() > 1, format!("{}: ", join_first(nodes, 2, ", ")));
+        facts.add("forwarding", nodes + state);
     }
 
     let plain_ports = service.ports.iter().filter(|port| !mode.is_safe_for(port));
     for port in plain_ports.take(MAX_LISTED_PORTS).filter(|_| service_state.is_none()) {
         let cause = match port.protocol {
-            _ if port.needs_conntrack_helper() => "it needs a helper of connection tracking",
-            UDP => "UDP needs directServerReturn: true in its group",
+            _ if port.needs_conntrack_helper() => "it needs a conntrack helper",
+            UDP => "the default for UDP",
             _ => "DSR supports only TCP and UDP",
         };
-        facts.add("forwarding", format!("off for port {}: {cause}", port.port));
+        facts.add("forwarding", format!("not used for port {} ({cause})", port.port));
     }
 }
 
@@ -633,10 +656,13 @@ fn is_similar_name(a: &str, b: &str) -> bool {
     length > 2 && common.count() + 2 >= length
 }
 
-fn explain_address(view: &ClusterView<'_>, ip: IpAddr) -> Vec<Explanation> {
+fn explain_address(view: &ClusterView<'_>, ip: IpAddr) -> Result<Vec<Explanation>> {
     let holders: Vec<ServiceKey> = view.ledger.services_holding(ip).cloned().collect();
     if !holders.is_empty() {
-        return holders.iter().map(|key| explain_service(view, key)).collect();
+        return Ok(holders.iter().map(|key| explain_service(view, key)).collect());
+    }
+    if !view.cluster.was_read("servicegroups") {
+        bail!("no Service in this namespace has {ip}, and you may not read the pools. Choose a namespace with -n");
     }
 
     let mut facts = FactList::default();
@@ -646,7 +672,7 @@ fn explain_address(view: &ClusterView<'_>, ip: IpAddr) -> Vec<Explanation> {
             let foreign_host = view.ledger.foreign_hosts().by_address().get(&ip);
             let reserved = view.ledger.excluded_ranges(group).find(|(range, _)| range.contains(ip));
             match (foreign_host, reserved) {
-                (Some(host), _) => format!("{ip} is in use by {host}, as node {} found out.", host.node),
+                (Some(host), _) => format!("{ip} is in use by {host}. Node {} detected that.", host.node),
                 (None, Some((_, reason))) => format!("{ip} {reason}, so no Service gets it."),
                 (None, None) => format!("{ip} is free."),
             }
@@ -655,7 +681,9 @@ fn explain_address(view: &ClusterView<'_>, ip: IpAddr) -> Vec<Explanation> {
     };
 
     let candidates: Vec<&str> = view.ranked_candidates(ip);
-    if candidates.is_empty() {
+    if !view.cluster.was_read("lbnodes") {
+        facts.add("election", "unknown");
+    } else if candidates.is_empty() {
         let routed = view.ledger.pool_of(ip).and_then(|(group, _)| view.ledger.group(group));
         let consequence = match routed.map(|group| group.announce) {
             Some(Announce::Local) => "so no node can announce it",
@@ -667,14 +695,14 @@ fn explain_address(view: &ClusterView<'_>, ip: IpAddr) -> Vec<Explanation> {
         facts.add("election", format!("{order} could announce it, in this order"));
     }
 
-    vec![Explanation {
+    Ok(vec![Explanation {
         object: format!("address {ip}"),
         headline,
         is_healthy: true,
         facts,
         failed_reads: view.cluster.failed_read_messages(),
         ..Explanation::default()
-    }]
+    }])
 }
 
 #[derive(Debug, Serialize)]
@@ -701,36 +729,40 @@ impl Report for ExplainReport {
 }
 
 fn render_explanation(explanation: &Explanation, style: TextStyle) -> String {
-    let color = if !explanation.is_healthy {
-        TextColor::Red
-    } else if finding::count_failing_services(&explanation.findings) > 0 {
-        TextColor::Yellow
-    } else {
-        TextColor::Green
-    };
+    let color = explanation.health.color().unwrap_or(TextColor::Bold);
     let mut text = style.paint(color, &line(&explanation.headline)) + "\n";
-
-    let mut last_label = "";
-    for fact in &explanation.facts.0 {
-        let label = if fact.label == last_label { "" } else { fact.label };
-        last_label = fact.label;
-        add_line!(text, "  {label:<10} {}", fact.text);
+    if !explanation.next_step.is_empty() {
+        text = text + &explanation.next_step + "\n\n";
     }
 
+    // The details are the reason why a Service has no address or owner.
+    let is_stuck = |step: &ServiceStage| step.name != "traffic" && step.state != StageState::Healthy;
+    let shows_details = style.is_wide || explanation.steps.iter().any(is_stuck) || explanation.steps.is_empty();
+    for (label, title, _) in FACT_TITLES.iter().filter(|(.., is_detail)| shows_details || !is_detail) {
+        for (index, fact) in explanation.facts.0.iter().filter(|it| it.label == *label).enumerate() {
+            add_line!(text, "{:<12}{}", text_if(index == 0, format!("{title}:")), fact.text);
+        }
+    }
+    let table = explanation.traffic_table.as_ref().map(|table| table.to_text(style));
+    text.extend(table.unwrap_or_default().lines().map(|row| format!("  {row}\n")));
+
+    text += &text_if(!explanation.findings.is_empty(), "Problems:\n");
     for finding in &explanation.findings {
         let object = text_if(finding.object != explanation.object, format!("{}: ", finding.object));
         let symbol = finding.severity.painted_symbol(style);
-        add_line!(text, "  {symbol} {} {object}{}", finding.code, finding.message);
+        let is_shown = format!("{} {}", explanation.headline, explanation.next_step).contains(&finding.message);
+        let message = match finding::find_code(finding.code) {
+            Some(code) if is_shown => code.title,
+            _ => &finding.message,
+        };
+        add_line!(text, "  {symbol} {} {object}{message}", finding.code);
     }
-
     for command in &explanation.commands {
         add_line!(text, "  try: {command}");
     }
 
-    if !explanation.events.is_empty() {
-        add_line!(text, "  {}", style.paint(TextColor::Gray, "events, the latest first:"));
-    }
-    for row in &explanation.events {
+    text += &text_if(!explanation.events.is_empty(), "Events:\n");
+    for row in explanation.events.iter().rev() {
         add_line!(text, "  {}", row.description());
     }
     text + &failed_read_lines(&explanation.failed_reads, style)

@@ -228,7 +228,7 @@ impl Report for HistoryReport {
 
         if !self.entries.is_empty() {
             text.push('\n');
-            let mut table = TextTable::new("TIME, ADDRESS, WHAT, SERVICE, HOW");
+            let mut table = TextTable::new("TIME, ADDRESS, EVENT, SERVICE, DETAILS");
             for row in &self.entries {
                 let (action, service, detail) = describe_row(row);
                 let time = format_time(row.entry.time);

@@ -126,7 +126,7 @@ impl Report for IpReport {
     const KIND: &'static str = "Addresses";
 
     fn to_text(&self, style: TextStyle) -> String {
-        let mut table = TextTable::new("NODE, INTERFACE, ADDRESS, WHOSE, SINCE");
+        let mut table = TextTable::new("NODE, INTERFACE, ADDRESS, USED BY, SINCE");
         for row in &self.addresses {
             let holder = match (&row.address, row.services.is_empty()) {
                 (None, _) => "Services, routed".to_owned(),

@@ -136,7 +136,7 @@ impl NodeRow {
         let mut cells = vec![
             self.name.clone(),
             if self.ready { "yes" } else { "no" }.to_owned(),
-            self.agent.clone(),
+            self.agent.replace("speaking", "running"),
             self.members.to_string(),
             or_dash(self.configuration.as_deref()),
             or_dash(Some(join_all(interfaces, ", "))),
@@ -268,7 +268,7 @@ impl Report for NodesReport {
     fn to_text(&self, style: TextStyle) -> String {
         let wide = text_if(style.is_wide, "WATCHES, STARTED, VERSION, ");
         let heading =
-            format!("NODE, READY, AGENT, MEMBERS, LBNA, INTERFACES, OWNS, STANDBY OF, ROUTES, BGP, {wide}PROBLEM");
+            format!("NODE, READY, AGENT, MEMBERS, CONFIG, INTERFACES, VIPS, STANDBY FOR, ROUTES, BGP, {wide}PROBLEM");
         let mut table = TextTable::new(&heading);
         for row in &self.nodes {
             table.add_colored_row(row.cells(style), (!row.is_healthy).then_some(TextColor::Red));

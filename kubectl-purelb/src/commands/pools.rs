@@ -412,7 +412,7 @@ impl Report for PoolsReport {
             return "no matching ServiceGroup\n".to_owned();
         }
 
-        let mut table = TextTable::new("GROUP, KIND, RANGE, USED, FREE, FULL, WAIT, SERVED BY, PROBLEM");
+        let mut table = TextTable::new("GROUP, KIND, RANGE, USED, FREE, FULL, PENDING, SERVED BY, PROBLEM");
 
         for group in &self.groups {
             group.add_to_table(&mut table, style);

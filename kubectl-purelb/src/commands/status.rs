@@ -25,8 +25,10 @@ pub struct StatusReport {
     pub(crate) versions: Vec<String>,
     pub(crate) errors: usize,
     pub(crate) warnings: usize,
-    /// Services whose connection attempts all fail on some node.
+    /// Services with failed connections (PLB449).
     pub(crate) failing_services: usize,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    traffic_gaps: Vec<String>,
     pub(crate) allocator: AllocatorSummary,
     pub(crate) agents: AgentSummary,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -139,7 +141,7 @@ impl AddressSummary {
     fn describe(&self, style: TextStyle, has_agents: bool) -> String {
         let unannounced = format!(" · {} not announced", join_first(&self.unannounced, 3, ", "));
         let unannounced = style.paint(TextColor::Red, &text_if(!self.unannounced.is_empty(), unannounced));
-        let waiting = format!(" · {} wait", pluralize(self.waiting, "Service"));
+        let waiting = format!(" · {} pending", pluralize(self.waiting, "Service"));
         let waiting = style.paint(TextColor::Red, &text_if(self.waiting > 0, waiting));
         let announced = text_if(has_agents, format!(", {} announced", self.announced));
         format!("{} in use{announced}{unannounced}{waiting}", self.in_use)
@@ -164,7 +166,7 @@ impl GroupSummary {
         }
         let size = format_count(self.size);
         let bar = usage_bar(self.used, self.size);
-        let waiting = text_if(self.waiting > 0, format!(" {} wait", self.waiting));
+        let waiting = text_if(self.waiting > 0, format!(" {} pending", self.waiting));
         format!("{} {}/{size} {bar}{waiting}", self.name, self.used)
     }
 }
@@ -183,7 +185,7 @@ impl RoutingSummary {
             .daemons
             .iter()
             .map(|(name, nodes)| format!("{name} on {}", pluralize(*nodes, "node")));
-        let daemons = join_all(daemons, ", ") + &text_if(self.daemons.is_empty(), "no daemon that answers");
+        let daemons = join_all(daemons, ", ") + &text_if(self.daemons.is_empty(), "no routing daemon found");
         let sessions = format!("{}/{} sessions", self.established, self.sessions);
         format!("{daemons}, {sessions} · {} routed", self.addresses)
     }
@@ -199,7 +201,7 @@ pub(crate) struct ForwardingSummary {
 
 pub fn summarize_cluster(view: &ClusterView<'_>) -> StatusReport {
     let findings = finding::collect_findings(view);
-    let worst = findings.iter().min_by_key(|finding| finding.severity);
+    let worst = findings.iter().min_by_key(|finding| finding.urgency());
     let versions: BTreeSet<&String> = view.agent_reports().map(|(_, status)| &status.version).collect();
     let groups = pools::list_pools(view, &pools::PoolsArgs::default()).groups;
     let last_move = events::move_rows(view).pop();
@@ -211,6 +213,7 @@ pub fn summarize_cluster(view: &ClusterView<'_>) -> StatusReport {
         errors: Severity::Error.count_in(&findings),
         warnings: Severity::Warning.count_in(&findings),
         failing_services: finding::count_failing_services(&findings),
+        traffic_gaps: view.traffic_gaps(),
         allocator: summarize_allocator(view.cluster),
         agents: summarize_agents(view),
         api_addresses: summarize_api_addresses(view),
@@ -358,17 +361,18 @@ impl StatusReport {
         }
     }
 
+    /// `detail` follows the problem counts.
+    pub(super) fn summary(&self, detail: &str) -> (String, TextColor) {
+        match finding::summarize_problems(self.errors, self.failing_services, self.warnings) {
+            Some((counts, color)) => (counts + detail, color),
+            None if self.traffic_gaps.is_empty() => ("all is well".to_owned(), TextColor::Green),
+            None => ("all is well, but traffic is unchecked".to_owned(), TextColor::Bold),
+        }
+    }
+
     fn headline(&self, style: TextStyle) -> String {
-        let advice = |count, noun| format!("{}: kubectl purelb check", pluralize(count, noun));
-        let summary = match (self.errors, self.warnings) {
-            (0, 0) if self.failing_services > 0 => {
-                let failing = finding::describe_failing_services(self.failing_services);
-                style.paint(TextColor::Yellow, &format!("{failing}: kubectl purelb check"))
-            }
-            (0, 0) => style.paint(TextColor::Green, "all is well"),
-            (0, warnings) => style.paint(TextColor::Yellow, &advice(warnings, "warning")),
-            (errors, _) => style.paint(TextColor::Red, &advice(errors, "error")),
-        };
+        let (summary, color) = self.summary(": kubectl purelb check");
+        let summary = style.paint(color, &summary);
         let version = text_if(!self.versions.is_empty(), format!(" {}", self.versions.join(" and ")));
         format!("purelb{version} in namespace {}   {summary}", self.namespace)
     }
@@ -393,7 +397,7 @@ impl Report for StatusReport {
         }
         add_line!(
             text,
-            "  addresses   {}",
+            "  VIPs        {}",
             self.addresses.describe(style, self.has_agents)
         );
         let groups = self.groups.iter().map(|group| group.describe(style));
@@ -407,7 +411,10 @@ impl Report for StatusReport {
             if status.is_fault() || status.is_flow_table_full() {
                 state = style.paint(TextColor::Yellow, &state);
             }
-            add_line!(text, "  forwarding  {}: {state}", pluralize(*nodes, "node"));
+            add_line!(text, "  DSR         {}: {state}", pluralize(*nodes, "node"));
+        }
+        for gap in &self.traffic_gaps {
+            add_line!(text, "  traffic     {gap}");
         }
 
         if let Some(events::EventRow { message, reason, .. }) = &self.last_move {

@@ -8,8 +8,10 @@ use serde::Serialize;
 use serde_with::skip_serializing_none;
 
 use crate::cluster_view::{AnnouncementState, AssignedVip, ClusterView, ServiceView};
-use crate::finding;
-use crate::render::{Report, TextColor, TextStyle, TextTable, format_age, or_dash, pluralize, text_if};
+use crate::finding::{self, Finding, Severity};
+use crate::logs::contains_term;
+use crate::render::{Report, TextStyle, TextTable, failed_read_lines, format_age, or_dash, pluralize, text_if};
+use crate::verdict::{Health, PortVerdict};
 
 /// Options of `vips`.
 #[derive(clap::Args, Clone, Debug, Default)]
@@ -79,6 +81,9 @@ pub struct VipRow {
     pub(crate) sharing_key: Option<String>,
     #[serde(rename = "well")]
     pub(crate) is_healthy: bool,
+    pub(crate) health: Health,
+    /// Of the worst port's TCP connection attempts.
+    pub(crate) failed_percent: Option<u64>,
     pub(crate) state: String,
 }
 
@@ -127,16 +132,16 @@ fn address_row(
         .any(|(key, _)| view.unreachable_reason(key, vip.ip).is_some())
     {
         row.is_healthy = false;
-        row.state += ", but reaches no Pod";
+        "announced, but reaches no Pod".clone_into(&mut row.state);
     }
 
     let mut services = holders.iter().filter_map(|(key, _)| view.services.get(*key));
     match services.find_map(|managed| managed.pending.as_ref()) {
         _ if !row.is_healthy => {}
         Some(pending) => (row.is_healthy, row.state) = (pending.is_partial, pending.message.clone()),
-        None if row.endpoint_nodes == 0 && view.cluster.was_read("endpointslices") => row.state += ", no endpoint",
         None => {}
     }
+    row.set_verdict(view, &holders.iter().map(|(key, _)| *key).collect::<Vec<_>>());
     Some(row)
 }
 
@@ -150,12 +155,38 @@ fn pending_row(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'
         group: pending.and_then(|pending| pending.group.clone()),
         since,
         seconds: since.map(|since| view.seconds_since(since)),
+        health: Health::Failing,
         state: state.unwrap_or_else(|| "waiting for the allocator".to_owned()),
         ..VipRow::default()
     }
 }
 
 impl VipRow {
+    /// Failures that the overviews don't report replace "ok" too, but get no colour.
+    fn set_verdict(&mut self, view: &ClusterView<'_>, keys: &[&ServiceKey]) {
+        let ports = keys.iter().map(|key| view.service_verdict(key));
+        let port = ports.max_by_key(PortVerdict::rank).unwrap_or_default();
+        self.failed_percent = port.shown_percent();
+        let services = keys.iter().filter_map(|key| view.services.get_key_value(*key));
+        let mut findings = services.flat_map(|(key, managed)| finding::check_service(view, key, managed));
+        let name = self.name();
+        let is_fatal = |it: &Finding| it.severity == Severity::Error && contains_term(&it.message, &name);
+        let fatal = findings.find(|it| is_fatal(it) || it.code == finding::PLB448.name);
+
+        if !self.is_healthy {
+            let has_route = self.routed_by.is_some() && port.health < Health::Failing;
+            self.health = if has_route { Health::Degraded } else { Health::Failing };
+        } else if let Some(code) = fatal.and_then(|it| finding::find_code(it.code)) {
+            (self.is_healthy, self.health, self.state) = (false, Health::Failing, code.title.to_owned());
+        } else if let Some((fault, _)) = keys.iter().find_map(|key| view.endpoint_fault(key)) {
+            (self.health, self.state) = (port.reported_health().unwrap_or(Health::Degraded), fault.to_owned());
+        } else if port.health >= Health::Degraded {
+            self.state = format!("{} ({} of {})", port.verdict, port.failed, port.counts.attempts);
+            self.health = port.reported_health().unwrap_or_default();
+        }
+        self.is_healthy &= !port.is_conclusive;
+    }
+
     fn set_announcement(&mut self, view: &ClusterView<'_>, vip: &AssignedVip, standby: Option<&String>) {
         (self.is_healthy, self.state) = match &vip.announcement {
             AnnouncementState::Local {
@@ -228,13 +259,13 @@ impl Report for VipsReport {
 
             let shared = row.sharing_key.as_ref().map(|key| format!(", shared (key {key})"));
             cells.push(format!("{}{}", row.state, shared.unwrap_or_default()));
-            table.add_colored_row(cells, (!row.is_healthy).then_some(TextColor::Red));
+            table.add_colored_row(cells, row.health.color());
         }
 
         if self.vips.is_empty() {
-            return "no matching address\n".to_owned();
+            return "no matching address\n".to_owned() + &failed_read_lines(&self.failed_reads, style);
         }
-        table.to_text(style)
+        table.to_text(style) + &failed_read_lines(&self.failed_reads, style)
     }
 
     fn object_names(&self) -> Vec<String> {

@@ -469,11 +469,11 @@ codes! {
         "The `PORTS` column of `kubectl get endpointslices -n NAMESPACE -l kubernetes.io/service-name=NAME`"
         "Correct `targetPort`, or name the port in the Pod template.";
     PLB449 Note "connections to a Service fail"
-        "A node [counted](traffic.md) at least 20 TCP attempts to one port, and all were refused or ignored. A \
-         NetworkPolicy may drop them on purpose. Services with `loadBalancerSourceRanges` aren't checked."
+        "The nodes [counted](traffic.md#verdicts) refused connections, missing replies, or replies that clients don't \
+         acknowledge."
         "`kubectl purelb explain SERVICE`"
-        "If connections are refused, correct `targetPort` or the Pods' listen address. If they are ignored, check the Pods' \
-         readiness, NetworkPolicies and the node's firewall.";
+        "For refusals, correct `targetPort` or the Pods' listen address. For missing replies, check NetworkPolicies \
+         and firewalls. For unacknowledged replies, check the return route.";
     PLB501 Error "the API server would reject an object"
         "An object in the files of `check -f` has an unknown field, a wrong type or an invalid value, or breaks a CRD \
          validation rule. The other checks skip it."

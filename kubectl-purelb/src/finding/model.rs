@@ -110,6 +110,13 @@ pub struct Finding {
     pub message: String,
 }
 
+impl Finding {
+    /// A sort key. Failed connections come before warnings, although they never change the exit code.
+    pub(crate) fn urgency(&self) -> (bool, bool, Severity) {
+        (self.severity != Severity::Error, self.code != "PLB449", self.severity)
+    }
+}
+
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}: {}", self.code, self.object, self.message)

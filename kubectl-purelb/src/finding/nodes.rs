@@ -74,10 +74,20 @@ fn check_gossip(view: &ClusterView<'_>) -> Vec<Finding> {
             connected.push(name);
         }
     }
-    let suspect = match connected.as_slice() {
-        [node] => format!(" The agent on {node} receives gossip from all agents, or has just died."),
-        _ => String::new(),
-    };
+
+    // A dead node's last report still counts all members.
+    let is_suspect = |node: &&&str| connected.len() == 1 || view.dead_nodes.contains(**node);
+    let suspects: Vec<_> = connected.iter().filter(is_suspect).collect();
+    let survivors = total as usize - suspects.len();
+    if !partitioned.is_empty() && partitioned.keys().all(|members| *members as usize >= survivors) {
+        let others = join_first(partitioned.values().flatten(), MAX_LISTED_NODES, ", ");
+        let nodes = join_first(suspects, MAX_LISTED_NODES, ", ");
+        let message = format!(
+            "{others} can't reach {nodes}. Check that the node and its agent are running. If they are, open TCP and \
+             UDP port 7934, so that all agents receive gossip"
+        );
+        return vec![PLB201.finding(format!("Node {nodes}"), message)];
+    }
 
     let mut findings = Vec::new();
     for (members, names) in partitioned {
@@ -93,7 +103,7 @@ fn check_gossip(view: &ClusterView<'_>) -> Vec<Finding> {
         let message = format!(
             "{nodes} {verb} gossip from {others}, and {total} agents are running. So {pronoun} may announce addresses \
              that another node announces. Open TCP and UDP port 7934 between the nodes, and check that all agents use \
-             the same key, which is in the Secret purelb-memberlist.{suspect}"
+             the same key, which is in the Secret purelb-memberlist"
         );
         findings.push(PLB201.finding(format!("Node {nodes}"), message));
     }

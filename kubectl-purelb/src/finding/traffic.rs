@@ -1,67 +1,81 @@
-//! The finding about a Service whose connection attempts fail.
-
-use std::collections::BTreeSet;
+//! A Service's verdict in words, and the finding about failing connections.
 
 use crds::ServiceKey;
-use crds::traffic::{PortTraffic, TrafficCounts};
 
 use super::codes::PLB449;
 use super::model::Finding;
 use crate::cluster_view::ClusterView;
-use crate::render::{join_first, pluralize};
+use crate::render::{TextColor, join_all, join_first, pluralize, text_if};
+use crate::verdict::{PortVerdict, Verdict};
 
-/// Fewer attempts may be those of a scanner that a `NetworkPolicy` drops.
-const MIN_ATTEMPTS: u64 = 20;
-
-pub(crate) fn check_traffic(view: &ClusterView<'_>, key: &ServiceKey) -> Option<Finding> {
-    let service = view.announced_service(key).filter(|service| !service.is_restricted)?;
-    let managed = view.services.get(key)?;
-    let (mut nodes, mut ports, mut failed) = (BTreeSet::new(), BTreeSet::new(), TrafficCounts::default());
-    // Other nodes see only their own Pods' attempts.
-    for traffic in view
-        .traffic_by_node(key)
-        .iter()
-        .filter(|traffic| view.may_serve_clients(key, managed, traffic.node))
-    {
-        for port in traffic.ports {
-            if let Some(counts) = failed_attempts(port) {
-                nodes.insert(traffic.node);
-                ports.insert(port.port);
-                failed = failed + counts;
-            }
-        }
-    }
-    if nodes.is_empty() {
-        return None;
-    }
-
-    let TrafficCounts { attempts, refused, .. } = failed;
-    let cause = if !view.cluster.was_read("endpointslices") {
-        "Check the Service's endpoints"
-    } else if !service.has_endpoints {
-        "No endpoint is ready"
-    } else if refused > 0 {
-        "Check that the Pods listen on the targetPort"
-    } else if service.is_traffic_local && !nodes.iter().any(|node| service.has_pod_on(node)) {
-        "The traffic policy is Local, and no endpoint is ready there"
-    } else {
-        "Endpoints are ready, so look for a hung Pod, a NetworkPolicy or a firewall"
-    };
-    let message = format!(
-        "within the last minute, {attempts} connection attempts in a row to port {} failed on {} ({refused} refused, {} \
-         ignored). {cause}",
-        join_first(ports, 4, ", "),
-        join_first(nodes, 4, ", "),
-        attempts.saturating_sub(refused),
-    );
+pub(super) fn check_traffic(view: &ClusterView<'_>, key: &ServiceKey) -> Option<Finding> {
+    let port = Some(view.service_verdict(key)).filter(|port| port.is_conclusive)?;
+    let message = format!("{}. {}", describe_verdict(view, &port), suggest_step(view, key, &port));
     Some(PLB449.finding(format!("Service {key}"), message))
 }
 
-/// The last interval shows the failure of a busy Service before the last minute does.
-fn failed_attempts(port: &PortTraffic) -> Option<TrafficCounts> {
-    [port.last_minute, port.last_interval]
-        .into_iter()
-        .find(|counts| port.protocol == "TCP" && counts.attempts >= MIN_ATTEMPTS && counts.answered == 0)
+/// What was observed on a port that had traffic.
+pub(crate) fn describe_verdict(view: &ClusterView<'_>, port: &PortVerdict<'_>) -> String {
+    let (attempts, answered, refused) = (port.counts.attempts, port.counts.answered, port.counts.refused);
+    let (failed, percent) = (port.failed, port.failed_percent());
+    let name = format!("{}/{}", port.port, port.protocol);
+    let share = format!("{failed} of {attempts} connection attempts to {name} ({percent}%)");
+    let passed = attempts.saturating_sub(failed);
+    let observed = match port.verdict {
+        Verdict::Unknown | Verdict::NoNewConnections => format!("{name} had traffic, but no new connections"),
+        Verdict::Answered if port.protocol != "TCP" => format!("{name} received packets and sent replies"),
+        Verdict::Answered => format!("{passed} of {attempts} connections to {name} were answered"),
+        _ if port.protocol != "TCP" => format!("{name} received packets, but sent no replies"),
+        Verdict::Unacknowledged => {
+            format!("clients didn't acknowledge replies from {name} ({answered} replies to {attempts} attempts)")
+        }
+        _ if (1..failed).contains(&refused) => format!("{share} were refused ({refused}) or got no reply"),
+        Verdict::Refused => format!("{share} were refused"),
+        Verdict::NoReply => format!("{share} got no reply"),
+    };
+
+    let nodes = format!(", mostly on {}", join_first(&port.nodes, 1, " and "));
+    let nodes = text_if(!port.nodes.is_empty() && port.verdict > Verdict::Answered, nodes);
+    format!("{observed} in the {}{nodes}", view.counted_period(port.is_recent))
+}
+
+/// The next step towards the cause.
+pub(crate) fn suggest_step(view: &ClusterView<'_>, key: &ServiceKey, port: &PortVerdict<'_>) -> String {
+    if let Some((fault, step)) = view.endpoint_fault(key) {
+        return format!("It has {fault}. {step}");
+    }
+    let Some(service) = view.announced_service(key) else {
+        return "Check the Service's endpoints".to_owned();
+    };
+
+    let target = view.target_port(key, port.port.into(), port.protocol);
+    let target = target.map_or("the targetPort".to_owned(), |port| format!("port {port} (targetPort)"));
+    let dead = view.dead_nodes.iter().find(|node| service.has_pod_on(node));
+    let mut failing = view.traffic_by_node(key).iter().map(|traffic| traffic.node);
+    let has_local_pod =
+        failing.any(|node| (port.nodes.is_empty() || port.nodes.contains(&node)) && service.has_pod_on(node));
+    let step = match port.verdict {
+        Verdict::Refused if port.counts.answered > 0 => &format!("Check that every Pod listens on {target}"),
+        Verdict::Refused => &format!("Check that the Pods listen on {target}, and not only on localhost"),
+        Verdict::Unacknowledged => "Check the return route from the nodes to the clients, and any firewall on it",
+        Verdict::NoReply if let Some(node) = dead => &format!("Check node {node}, which has a Pod and is unreachable"),
+        Verdict::NoReply if port.protocol != "TCP" => {
+            &format!("Unless the traffic is one-way, like syslog, check that the Pods listen on {target}")
+        }
+        Verdict::NoReply if service.is_restricted => {
+            "If real clients fail, check loadBalancerSourceRanges, then NetworkPolicies"
+        }
+        Verdict::NoReply if service.is_traffic_local && !has_local_pod && !service.endpoint_nodes.is_empty() => {
+            "externalTrafficPolicy is Local: check why clients reach a node without a ready Pod"
+        }
+        Verdict::NoReply => {
+            "Look for a NetworkPolicy, a firewall, a hung Pod, or a broken Pod network between the nodes"
+        }
+        Verdict::Answered => "If clients still fail, check the port that they use, and the application's logs",
+        _ if port.counts.is_zero() => "If clients fail, check their port (other ports are dropped), DNS and routes",
+        _ => "Long-lived connections look like this. If new clients fail, check their address and port",
+    };
+    step.to_owned()
 }
 
 pub(crate) fn count_failing_services(findings: &[Finding]) -> usize {
@@ -70,4 +84,15 @@ pub(crate) fn count_failing_services(findings: &[Finding]) -> usize {
 
 pub(crate) fn describe_failing_services(count: usize) -> String {
     format!("{} with failed connections", pluralize(count, "Service"))
+}
+
+/// Such as `1 Service with failed connections, 2 warnings`. `None` without any problem.
+pub(crate) fn summarize_problems(errors: usize, failing: usize, warnings: usize) -> Option<(String, TextColor)> {
+    let parts = [
+        (errors > 0).then(|| pluralize(errors, "error")),
+        (failing > 0).then(|| describe_failing_services(failing)),
+        (warnings > 0).then(|| pluralize(warnings, "warning")),
+    ];
+    let color = if errors > 0 { TextColor::Red } else { TextColor::Yellow };
+    (errors + failing + warnings > 0).then(|| (join_all(parts.iter().flatten(), ", "), color))
 }

@@ -94,23 +94,9 @@ const serviceLabel = (vip) =>
         ? ` +${vip.services.length - 1 + (vip.moreServices ?? 0)}`
         : "");
 
-/** A short, unique name of a node: up to the first dot and, if that is long, without the prefix of all nodes. */
-function shortNodeName(name) {
-  if (shortNodeName.page !== page) {
-    shortNodeName.page = page;
-    const names = page.nodes.map((node) => node.name);
-    const heads = names.map((fullName) => fullName.split(".")[0]);
-    const short = new Set(heads).size === heads.length ? heads : names;
-    let common = short[0] ?? "";
-    for (const fullName of short) while (!fullName.startsWith(common)) common = common.slice(0, -1);
-    const cut = short.length > 1 ? common.lastIndexOf("-") + 1 : 0;
-    shortNodeName.names = new Map(
-      names.map((fullName, index) => [fullName, short[index].length > 16 ? short[index].slice(cut) : short[index]]),
-    );
-  }
-  return shortNodeName.names.get(name) ?? name;
-}
+const shortNodeName = (name) => (Object.hasOwn(page.shortNodeNames, name) ? page.shortNodeNames[name] : name);
 
+const HEALTH_CLASSES = { healthy: "good", unknown: "", degraded: "waits", failing: "wrong" };
 const SEVERITY_SYMBOLS = { error: "×", warning: "‼", note: "·" };
 
 // ---- Requests
@@ -160,7 +146,7 @@ function subscribe() {
 
   source.addEventListener("error", () => {
     const isRefused = source.readyState === EventSource.CLOSED;
-    const hint = isRefused ? ", whose URL is another one if it was started again" : "";
+    const hint = isRefused ? " (its URL changes when it restarts)" : "";
     connectionError = `connection to kubectl purelb lost${hint}`;
     renderConnection();
     // A browser reconnects after a network error, but not after an error status.
@@ -244,6 +230,7 @@ function vipDuringSpan(vip, span) {
     standby: undefined,
     segment: segment === -1 ? undefined : segment,
     well: true,
+    health: "unknown",
     state: "as it was then",
   };
 }
@@ -258,6 +245,14 @@ const nodeMatchesFilter = (name) => filter !== "" && name.toLowerCase().includes
 
 // ---- Header and findings
 
+const isFailing = () => page.header.errors > 0 || page.vips.some((vip) => vip.health === "failing");
+
+/** Failed connections are only a note for the exit code, so they take their Service's colour. */
+function findingPill({ code, severity, title }, health) {
+  const shown = code !== "PLB449" ? severity : health === "failing" ? "error" : "warning";
+  return el("span", { class: `pill ${shown}`, title }, `${SEVERITY_SYMBOLS[shown]} ${code}`);
+}
+
 function renderHeader() {
   const { header } = page;
   document.title = `${header.errors ? `(${header.errors}) ` : ""}purelb · ${header.cluster}`;
@@ -269,20 +264,16 @@ function renderHeader() {
   ]
     .filter(Boolean)
     .join(", ");
+  const caveat = page.traffic.gaps.length ? ", but traffic is unchecked" : "";
 
   replaceContent(
     byId("summary"),
     el("span", { class: "said" }, header.cluster),
     dot(header.agents < header.agentsExpected ? "bad" : "", `${header.agents}/${header.agentsExpected} agents`),
     header.allocatorAlive ? dot("", `${header.allocator} is active`) : dot("bad", "no allocator is active"),
-    dot(
-      header.announced < header.addresses ? "bad" : "",
-      `${header.announced}/${header.addresses} addresses announced`,
-    ),
-    header.waiting
-      ? dot("bad", `${pluralize(header.waiting, "Service")} ${header.waiting === 1 ? "waits" : "wait"}`)
-      : null,
-    problemCounts ? dot(header.errors ? "bad" : "warn", problemCounts) : dot("", "all is well"),
+    dot(header.announced < header.addresses ? "bad" : "", `${header.announced}/${header.addresses} VIPs announced`),
+    header.waiting ? dot("bad", `${pluralize(header.waiting, "Service")} pending`) : null,
+    problemCounts ? dot(isFailing() ? "bad" : "warn", problemCounts) : dot("", `all is well${caveat}`),
   );
 }
 
@@ -291,17 +282,13 @@ const MAX_COLLAPSED_FINDINGS = 6;
 
 function renderFindings() {
   const section = byId("needs");
-  if (isUpToDate("needs", page.findings, page.notAsked, page.header.errors, showsAllFindings)) return;
+  if (isUpToDate("needs", page.findings, page.notAsked, isFailing(), showsAllFindings)) return;
 
-  section.classList.toggle("alarm", page.header.errors > 0);
+  section.classList.toggle("alarm", isFailing());
   const rows = (showsAllFindings ? page.findings : page.findings.slice(0, MAX_COLLAPSED_FINDINGS)).map((finding) =>
     div(
       "finding",
-      el(
-        "span",
-        { class: `pill ${finding.severity}`, title: finding.title },
-        `${SEVERITY_SYMBOLS[finding.severity]} ${finding.code}`,
-      ),
+      findingPill(finding, page.traffic.services[finding.explain]?.health),
       div("said", el("b", {}, finding.object), ": ", finding.message),
       el(
         "span",
@@ -319,7 +306,7 @@ function renderFindings() {
   const more = page.findings.length - MAX_COLLAPSED_FINDINGS;
   replaceContent(
     section.querySelector(".body"),
-    rows.length ? rows : el("p", { class: "good" }, "√ Nothing is wrong."),
+    rows.length ? rows : el("p", { class: "good" }, "√ No problems found."),
     more > 0
       ? button("more-findings", showsAllFindings ? "show fewer" : `show ${more} more`, () => {
           showsAllFindings = !showsAllFindings;
@@ -327,7 +314,7 @@ function renderFindings() {
         })
       : null,
     page.leftOut.findings ? quietText(`${page.leftOut.findings} more: kubectl purelb check -o json has all.`) : null,
-    page.notAsked.map((what) => el("p", { class: "waits said" }, `? not asked: ${what}`)),
+    page.notAsked.map((what) => el("p", { class: "quiet said" }, `? not checked: ${what}`)),
   );
 }
 
@@ -346,8 +333,9 @@ const explainTarget = (vip) => vip.address ?? vip.services[0];
 function vipChip(vip, kind, extra) {
   const label = vip.address ?? "no address";
   const text = [el("b", {}, label), " ", el("span", { class: "who" }, serviceLabel(vip), extra ? ` ${extra}` : "")];
+  const doubt = at === null && !vip.state.startsWith("ok") ? "unsure" : "";
   return button(`c-${kind}-${label}-${vip.services[0]}`, text, () => explain(explainTarget(vip)), {
-    class: `chip ${vip.well ? kind : "bad"}`,
+    class: `chip ${kind} ${vip.health === "degraded" ? "degraded" : vip.well ? doubt : "bad"}`,
     title: `${label} ${vip.services.join(", ")}: ${vip.state}`,
   });
 }
@@ -357,11 +345,12 @@ const MINIMAP_CELL = { size: 8, step: 10 };
 
 /** Addresses as small squares, one path for each colour. */
 function vipMinimap(vips, columns) {
-  const path = { used: "", trouble: "", hit: "" };
+  const path = { used: "", degraded: "", trouble: "", hit: "" };
   vips.forEach((vip, number) => {
     const x = (number % columns) * MINIMAP_CELL.step,
       y = Math.floor(number / columns) * MINIMAP_CELL.step;
-    const kind = filter && matchesFilter(vip) ? "hit" : vip.well ? "used" : "trouble";
+    const state = vip.health === "degraded" ? "degraded" : vip.well ? "used" : "trouble";
+    const kind = filter && matchesFilter(vip) ? "hit" : state;
     path[kind] += `M${x} ${y}h${MINIMAP_CELL.size}v${MINIMAP_CELL.size}h-${MINIMAP_CELL.size}z`;
   });
 
@@ -402,11 +391,6 @@ function nodeCard(name, segmentIndex, maxChips, owned, standbyOf, routed) {
   const shown = filter ? owned.filter(matchesFilter) : owned;
   const standbys = filter ? standbyOf.filter(matchesFilter) : standbyOf;
   const chipLimit = filter ? Math.max(maxChips, 4) : maxChips;
-  const standbyShown = filter
-    ? standbys.slice(0, chipLimit)
-    : maxChips >= 5
-      ? standbys.slice(0, owned.length ? 3 : 5)
-      : [];
 
   const isDim = filter && shown.length === 0 && standbys.length === 0 && !nodeMatchesFilter(name);
   const nodeAddress = node
@@ -441,13 +425,12 @@ function nodeCard(name, segmentIndex, maxChips, owned, standbyOf, routed) {
       rest > 0 && chipLimit
         ? button(`m-${segmentIndex}-${name}`, `${rest} more`, () => openNodeDialog(name), { class: "more" })
         : null,
-      standbyShown.map((vip) => vipChip(vip, "standby", "(standby)")),
     ),
     owned.length > chipLimit ? vipMinimap(owned, maxChips ? 16 : 12) : null,
     div(
       "meta below",
       [
-        standbyOf.length > standbyShown.length ? `stands by for ${standbyOf.length}` : null,
+        standbyOf.length ? `standby for ${standbyOf.length}` : null,
         routed && maxChips ? `${routed} routed` : null,
         node?.sessions && (maxChips || node.sessionsEstablished < node.sessions)
           ? `${node.routingDaemon} ${node.sessionsEstablished}/${node.sessions}`
@@ -556,7 +539,7 @@ function renderAddresses() {
 
   const placed = new Set(page.segments.flatMap((segment) => segment.nodes));
   const others = page.nodes.map((node) => node.name).filter((name) => !placed.has(name) || owned.has(`-/${name}`));
-  if (others.length) wires.push(wire("-", others, el("b", {}, "no subnet is known of"), []));
+  if (others.length) wires.push(wire("-", others, el("b", {}, "No known subnet"), []));
   if (page.routers.length)
     wires.push(
       el(
@@ -596,7 +579,7 @@ function renderAddresses() {
     chipList(
       "Not announced",
       unowned.filter((vip) => vip.address !== undefined),
-      "bad",
+      "unsure",
       (vip) => vip.state,
     ),
     chipList(
@@ -617,7 +600,7 @@ function renderAddresses() {
   if (at !== null)
     replaceContent(
       past,
-      `This is how it was at ${formatMoment(at)} UTC, as far as history has it. `,
+      `The recorded state at ${formatMoment(at)} UTC. `,
       button("past-now", "back to now", viewNow),
     );
 
@@ -717,10 +700,10 @@ function renderSimulation() {
     addresses.slice(0, 6).join(", ") + (addresses.length > 6 ? ` and ${addresses.length - 6} more` : "");
   replaceContent(
     container,
-    el("b", {}, `If ${simulation.node} goes: `),
+    el("b", {}, `If ${simulation.node} fails: `),
     simulation.moves.length
       ? `${pluralize(simulation.moves.length, "address")} ${simulation.moves.length === 1 ? "moves" : "move"}. `
-      : "it announces nothing by itself. ",
+      : "it owns no VIP. ",
     simulation.lost.length
       ? el("span", { class: "wrong" }, `${pluralize(simulation.lost.length, "address")} would have no owner. `)
       : "Nothing is left without an owner. ",
@@ -774,7 +757,7 @@ function renderVipTable(all) {
     el("td", { class: "said", title: vip.owner }, vip.owner ? shortNodeName(vip.owner) : routedLabel(vip)),
     el("td", { class: "said", title: vip.standby }, vip.standby ? shortNodeName(vip.standby) : "–"),
     el("td", {}, vip.since ? formatMoment(vip.since) : "–"),
-    el("td", { class: `said${vip.well ? "" : " wrong"}` }, vip.state),
+    el("td", { class: `said ${HEALTH_CLASSES[vip.health]}` }, vip.state),
   ];
 
   replaceContent(
@@ -805,11 +788,11 @@ function openNodeDialog(name) {
       fact("problem", node.problem, "wrong"),
       fact(
         "agent",
-        `${node.agent}${node.version ? `, ${node.version}` : ""}; sees ${pluralize(node.members, "member")}`,
+        `${node.agent.replace("speaking", "running")}${node.version ? `, ${node.version}` : ""}; sees ${pluralize(node.members, "member")}`,
         node.agent === "speaking" ? "" : "wrong",
       ),
       fact("Kubernetes", node.ready ? "ready" : "not ready", node.ready ? "" : "wrong"),
-      fact("excluded", node.excluded ? "by its label or a taint: it carries no addresses" : null, "waits"),
+      fact("excluded", node.excluded ? "by its label or a taint: it carries no addresses" : null),
       fact("LBNodeAgent", node.configuration ?? "none applies"),
       Object.entries(node.interfaces).map(([interfaceName, nets]) => fact(interfaceName, nets.join(", "))),
       fact("routed", node.routes ? pluralize(node.routes, "address") : null),
@@ -823,14 +806,14 @@ function openNodeDialog(name) {
     ),
     div(
       "row",
-      button("simulate", "What if it goes?", () => simulateDrain(name)),
+      button("simulate", "Simulate a failure", () => simulateDrain(name)),
     ),
     el("h3", {}, `Announces ${pluralize(owned.length, "address")}`),
     div(
       "chips across",
       owned.slice(0, MAX_TABLE_ROWS).map((vip) => vipChip(vip, "own")),
     ),
-    el("h3", {}, `Stands by for ${pluralize(standby.length, "address")}`),
+    el("h3", {}, `Standby for ${pluralize(standby.length, "address")}`),
     div(
       "chips across",
       standby.slice(0, MAX_TABLE_ROWS).map((vip) => vipChip(vip, "standby", vip.owner ? `of ${vip.owner}` : "")),
@@ -843,7 +826,7 @@ function openNodeDialog(name) {
 // ---- Pool usage
 
 const CELL_CLASSES = { u: "used", p: "part", h: "foreign", x: "never", f: "free" };
-const CELL_LABELS = { u: "in use", p: "in use in part", h: "a foreign host has it", x: "not for Services", f: "free" };
+const CELL_LABELS = { u: "in use", p: "partly used", h: "used by another host", x: "not for Services", f: "free" };
 const mapIsOpen = new Map();
 const mapCursors = new Map();
 
@@ -1009,9 +992,7 @@ function renderPoolUsage() {
         el("span", { class: "quiet said" }, `${kind || "refused"} · ${group.servedBy}`),
       ),
       bars,
-      group.waiting
-        ? div("wrong", `${pluralize(group.waiting, "Service")} ${group.waiting === 1 ? "waits" : "wait"}`)
-        : null,
+      group.waiting ? div("wrong", `${pluralize(group.waiting, "Service")} pending`) : null,
       group.problem ? div("wrong said", group.problem) : null,
       details,
     );
@@ -1114,7 +1095,7 @@ function renderMoves() {
       const x1 = x(from),
         x2 = Math.max(x(until), x1 + 1);
       const tooltip =
-        `${track.address} ${span.node ?? "routed, or not known where"}${span.service ? `, ${span.service}` : ""}: ` +
+        `${track.address} ${span.node ?? "routed, or on an unknown node"}${span.service ? `, ${span.service}` : ""}: ` +
         `${span.from ? formatMoment(from) : "before"} – ${span.until ? formatMoment(until) : "now"}` +
         `${span.cause ? `; ${span.cause}` : ""}` +
         `${span.milliseconds === undefined ? "" : `, ${span.milliseconds} ms outage`}`;
@@ -1179,7 +1160,7 @@ function renderMoves() {
     body,
     shown.length
       ? chart
-      : quietText(filter ? "Nothing that fits has moved in this time." : "Nothing has moved in this time."),
+      : quietText(filter ? "No matching VIP moved in this period." : "No VIP moved in this period."),
     rest > 0 ? quietText(`${rest} more addresses: filter to see them`) : null,
   );
 
@@ -1207,8 +1188,8 @@ function renderEventTable() {
     event.what === "moved"
       ? `${event.from === undefined ? "–" : shortNodeName(event.from)} → ${shortNodeName(event.to)}, ${event.cause}`
       : event.what === "given"
-        ? "given"
-        : "taken";
+        ? "assigned"
+        : "released";
 
   const titles = ["time", "address", "Service", "what", "gap"];
   const headings = titles.map((text) => el("th", { scope: "col", class: text === "gap" ? "number" : "" }, text));
@@ -1243,7 +1224,7 @@ function viewNow() {
 
 // ---- Explain dialog
 
-const STEP_TITLES = { asked: "asked", given: "given", announced: "announced", traffic: "endpoints" };
+const STEP_TITLES = { asked: "Request", given: "Address", announced: "Node", traffic: "Endpoints" };
 const STEP_SYMBOLS = { well: "√", waits: "…", wrong: "×" };
 
 function showError(error) {
@@ -1263,7 +1244,7 @@ async function explain(target) {
     return;
   }
 
-  replaceContent(dialog.querySelector(".body"), quietText("asking…"));
+  replaceContent(dialog.querySelector(".body"), quietText("loading…"));
   try {
     const report = await fetchJson("explain", { what: target });
     replaceContent(dialog.querySelector(".body"), report.items.map(explanationView));
@@ -1290,47 +1271,43 @@ const eventCells = (event) => [
 function explanationView(item) {
   const factsAbout = (about) => item.facts.filter((fact) => fact.about === about).map((fact) => fact.said);
   const inSteps = new Set((item.steps ?? []).map((step) => step.name));
-  const arrow = () =>
-    svgEl(
-      "svg",
-      { viewBox: "0 0 28 20", "aria-hidden": "true" },
-      svgEl("path", { class: "bus", d: "M2 10H24M17 4L24 10L17 16" }),
-    );
-
-  const steps = (item.steps ?? []).flatMap((step, number) => [
-    number ? arrow() : null,
+  const steps = (item.steps ?? []).map((step) =>
     el(
       "div",
       { class: `step ${step.state}`, role: "listitem" },
       el("h3", {}, `${STEP_SYMBOLS[step.state]} ${STEP_TITLES[step.name] ?? step.name}`),
       factsAbout(step.name).length ? factsAbout(step.name).map((text) => el("p", {}, text)) : quietText("nothing yet"),
     ),
-  ]);
+  );
 
-  const isFailing = item.findings.some((finding) => finding.code === "PLB449");
+  const columns = ["port", "protocol", "node", "attempts", "answered", "refused", "ignored"];
+  const headings = columns.map((key) => el("th", {}, key.replace("ignored", "no reply")));
+  const traffic = item.traffic?.map((row) => columns.map((key) => el("td", {}, row[key])));
   const eventTable = table(null, item.events.map(eventCells));
   return el(
     "article",
     {},
-    el("p", { class: `headline ${item.well ? (isFailing ? "waits" : "good") : "wrong"}` }, item.headline),
-    steps.length ? el("div", { class: "steps", role: "list", "aria-label": "the way of the address" }, steps) : null,
+    el("p", { class: `headline ${HEALTH_CLASSES[item.health]}` }, item.headline),
+    el("p", { class: "said" }, item.nextStep),
+    steps.length ? el("div", { class: "steps", role: "list", "aria-label": "from request to traffic" }, steps) : null,
     item.findings.map((finding) =>
       div(
         "finding",
-        el("span", { class: `pill ${finding.severity}` }, `${SEVERITY_SYMBOLS[finding.severity]} ${finding.code}`),
+        findingPill(finding, item.health),
         div("said", finding.object === item.object ? "" : `${finding.object}: `, finding.message),
       ),
     ),
-    item.commands.length ? [el("h3", {}, "The way out"), item.commands.map(commandView)] : null,
+    item.commands.length ? [el("h3", {}, "Suggested fix"), item.commands.map(commandView)] : null,
     el(
       "dl",
       {},
       item.facts
         .filter((fact) => !inSteps.has(fact.about))
-        .map((fact) => [el("dt", {}, fact.about), el("dd", {}, fact.said)]),
+        .map((fact) => [el("dt", {}, fact.title), el("dd", {}, fact.said)]),
     ),
+    traffic && div("scroll", table(headings, traffic)),
     item.events.length ? [el("h3", {}, "Events, the latest first"), div("scroll", eventTable)] : null,
-    (item.notAsked ?? []).map((text) => el("p", { class: "waits said" }, `? not asked: ${text}`)),
+    (item.notAsked ?? []).map((text) => el("p", { class: "quiet said" }, `? not checked: ${text}`)),
   );
 }
 

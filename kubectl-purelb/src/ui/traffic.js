@@ -18,7 +18,7 @@ function recordTraffic() {
   if (time - (trafficSamples.at(-1)?.time ?? -Infinity) < MIN_SAMPLE_MS) return;
   const counted = Object.entries(page.traffic.services)
     .filter(([, service]) => service.rates)
-    .map(([name, service]) => [name, bandwidth(service.rates) > 0 ? service : IDLE_SERVICE]);
+    .map(([name, service]) => [name, bandwidth(service.rates) > 0 || service.isPartial ? service : IDLE_SERVICE]);
   trafficSamples = trafficSamples.filter((sample) => time - sample.time < GRAPH.maxMs);
   trafficSamples.push({ time, services: new Map(counted) });
 }
@@ -39,19 +39,21 @@ function trafficGraph(name, measure, spanMs) {
   const peak = Math.max(...trafficSamples.map((sample) => measure(sample.services.get(name)?.rates))) || 1;
 
   const paths = new Map();
+  const uncertainPaths = new Map();
   let counted = "";
   trafficSamples.forEach((sample, index) => {
     const service = sample.services.get(name);
     if (!service) return;
     const start = Math.max(trafficSamples[index - 1]?.time ?? sample.time - MIN_SAMPLE_MS, sample.time - MAX_SAMPLE_MS);
-    counted += `M${x(start)} 0H${x(sample.time)}V${GRAPH.height}H${x(start)}z`;
+    const bars = service.isPartial || service.isReused ? uncertainPaths : paths;
+    if (bars === paths) counted += `M${x(start)} 0H${x(sample.time)}V${GRAPH.height}H${x(start)}z`;
     if (service === IDLE_SERVICE) return;
 
     const nodes = Object.entries(service.nodes);
     let y = GRAPH.height;
     for (const [node, rates] of nodes.length ? nodes : [["all nodes", service.rates]]) {
       const height = (GRAPH.height * measure(rates)) / peak;
-      paths.set(node, `${paths.get(node) ?? ""}M${x(start)} ${y}v${-height}H${x(sample.time)}V${y}z`);
+      bars.set(node, `${bars.get(node) ?? ""}M${x(start)} ${y}v${-height}H${x(sample.time)}V${y}z`);
       y -= height;
     }
   });
@@ -59,8 +61,9 @@ function trafficGraph(name, measure, spanMs) {
   return svgEl(
     "svg",
     { class: "graph", viewBox: `0 0 ${GRAPH.width} ${GRAPH.height}`, preserveAspectRatio: "none", "aria-hidden": "true" },
-    svgEl("title", {}, "Hatched periods have no data"),
+    svgEl("title", {}, "Hatched periods have missing, partial or outdated data"),
     svgEl("path", { class: "counted", d: counted }),
+    [...uncertainPaths].map(([node, d]) => svgEl("path", { class: `${nodeColorClass(node)} uncertain`, d })),
     [...paths].map(([node, d]) => svgEl("path", { class: nodeColorClass(node), d }, svgEl("title", {}, node))),
   );
 }
@@ -83,14 +86,11 @@ function trafficCells(name, service, measure, spanMs) {
     const text = service.isPartial && !rate ? "not available" : `${service.isPartial ? "≥ " : ""}${formatRate(rate, unit)}`;
     return el("td", { class: rate ? "number" : "number quiet" }, text);
   };
+  const failed = service.failedPercent === null ? "–" : `${service.failedPercent}%`;
   return [
-    el(
-      "td",
-      { class: "said" },
-      button(`t-${name}`, name, () => explain(name)),
-      service.isFailing && el("span", { class: "pill error" }, "failed connections"),
-    ),
+    el("td", { class: "said" }, button(`t-${name}`, name, () => explain(name))),
     rateCell(service.rates?.connectionsPerSecond, ""),
+    el("td", { class: `number ${HEALTH_CLASSES[service.health]}` }, failed),
     rateCell(service.rates?.receivedBitsPerSecond, "bit/s"),
     rateCell(service.rates?.sentBitsPerSecond, "bit/s"),
     el("td", { class: "history" }, trafficGraph(name, measure, spanMs)),
@@ -118,7 +118,7 @@ function renderTraffic() {
   const heading = (text, kind) => el("th", { scope: "col", class: kind }, text);
   const headings = [
     heading("Service"),
-    ["connections/s", "in", "out"].map((text) => heading(text, "number")),
+    ["connections/s", "failed", "in", "out"].map((text) => heading(text, "number")),
     heading(`last ${period}`, "history"),
     heading("by node"),
   ];

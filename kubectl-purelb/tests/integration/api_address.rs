@@ -31,7 +31,7 @@ fn status_and_ip_show_holder() {
     );
     assert_eq!(
         render_table(&ip::list_addresses(&ClusterView::new(&cluster), Some("10.0.0.100")).unwrap()),
-        "NODE  INTERFACE  ADDRESS     WHOSE           SINCE
+        "NODE  INTERFACE  ADDRESS     USED BY         SINCE
 b     eth0       10.0.0.100  the API server  1m10s
 "
     );

@@ -27,11 +27,11 @@ nodes
   √ each agent receives gossip from all 3
   √ an LBNodeAgent applies to every node and names existing interfaces
 groups
-  √ 1 group gives out addresses that nodes can announce
+  √ 1 group has addresses that nodes can announce
 Services
-  √ 1 Service has the addresses that it asks for
-  √ 1 address is announced
-· traffic counters are not available on a, b, c: cannot read the agent's state: no running Pod was found
+  √ 1 Service has its requested VIPs
+  √ 1 VIP is announced
+· traffic counters are not available: cannot read the agent's state: no running Pod was found
 all is well
 "
     );
@@ -78,7 +78,7 @@ fn forbidden_reads_cause_no_findings() {
     let codes: Vec<&str> = codes_and_objects(&cluster).into_iter().map(|(code, _)| code).collect();
     assert_eq!(codes, Vec::<&str>::new());
     let output = render_table(&check::check_cluster(&ClusterView::new(&cluster)));
-    assert!(output.contains("? not asked: lbnodes: forbidden\n"), "{output}");
+    assert!(output.contains("? not checked: lbnodes: forbidden\n"), "{output}");
 
     // Without LBNodes, the Service's condition names the owner.
     let output = render_table(&vips::list_vips(

@@ -24,11 +24,12 @@ fn status_summarizes_cluster() {
     assert!(report.is_settled());
     assert_eq!(
         render_table(&report),
-        "purelb 0.1.0 in namespace purelb   all is well
+        "purelb 0.1.0 in namespace purelb   all is well, but traffic is unchecked
   allocator   allocator-a is active (Lease renewed 2 s ago)
   agents      3/3 running, each sees 3 members
-  addresses   1 in use, 1 announced
+  VIPs        1 in use, 1 announced
   groups      default 1/9 ▇▇░░░░░░░░
+  traffic     not available: cannot read the agent's state: no running Pod was found
   last move   10.0.0.1 c → a, 101 ms outage, 1m10s ago, silent
 "
     );
@@ -139,17 +140,17 @@ fn all_contexts_has_one_row_per_cluster() {
     assert_eq!(
         lines[..2],
         [
-            "CONTEXT  VERSION  AGENTS  ANNOUNCED  WAIT  STATE",
-            "prod     0.1.0    3/3     1/1        0     all is well",
+            "CONTEXT  VERSION  AGENTS  ANNOUNCED  PENDING  STATE",
+            "prod     0.1.0    3/3     1/1        0        all is well, but traffic is unchecked",
         ]
     );
     assert!(
-        lines[2].starts_with("edge     0.1.0    3/3     1/1        0     1 error, first PLB102 Lease"),
+        lines[2].starts_with("edge     0.1.0    3/3     1/1        0        1 error, first PLB102 Lease"),
         "{output}"
     );
     assert_eq!(
         lines[3],
-        "new      –        –       –          –     nothing is installed"
+        "new      –        –       –          –        nothing is installed"
     );
     assert_eq!(summary.all_healthy(), Some(false));
 
@@ -181,7 +182,7 @@ fn ip_lists_addresses_by_interface() {
 
     assert_eq!(
         output(Some("a")),
-        "NODE  INTERFACE  ADDRESS        WHOSE             SINCE
+        "NODE  INTERFACE  ADDRESS        USED BY           SINCE
 a     eth0       10.0.0.101/16  the node          –
 a     eth0       10.0.0.1       default/web       1m10s
 a     kube-lb0   1 address      Services, routed  –
@@ -238,9 +239,9 @@ fn pools_show_usage_and_serving_nodes() {
     let report = pools::list_pools(&view, &pools::PoolsArgs::default());
     assert_eq!(
         render_table(&report),
-        "GROUP    KIND   RANGE              USED  FREE  FULL            WAIT  SERVED BY  PROBLEM
-default  local  10.0.0.1-10.0.0.9  1     8     ▇▇░░░░░░░░ 11%  0     3 nodes
-nowhere  local  10.9.0.1-10.9.0.4  0     4     ░░░░░░░░░░ 0%   0     0 nodes    no node has 10.9.0.0/24
+        "GROUP    KIND   RANGE              USED  FREE  FULL            PENDING  SERVED BY  PROBLEM
+default  local  10.0.0.1-10.0.0.9  1     8     ▇▇░░░░░░░░ 11%  0        3 nodes
+nowhere  local  10.9.0.1-10.9.0.4  0     4     ░░░░░░░░░░ 0%   0        0 nodes    no node has 10.9.0.0/24
 "
     );
 
@@ -313,7 +314,7 @@ fn events_and_moves_are_sorted_by_time() {
     let output = render_table(&events::list_events(&view, None, "default", None));
     assert_eq!(
         output,
-        "TIME            KIND    REASON           OBJECT               WHAT
+        "TIME            KIND    REASON           OBJECT               MESSAGE
 01-01 11:50:00  Normal  AddressAssigned  Service default/web  Assigned
 01-01 11:58:50  Move    silent           Service default/web  10.0.0.1 c → a, 101 ms outage
 "
@@ -354,7 +355,7 @@ fn history_lists_holders_and_moves() {
 10.0.0.1  shop/old     2026-01-01 08:00:00 or earlier  2026-01-01 10:00:00
 10.0.0.1  default/web  2026-01-01 11:00:00             now
 
-TIME                 ADDRESS   WHAT   SERVICE      HOW
+TIME                 ADDRESS   EVENT  SERVICE      DETAILS
 2026-01-01 08:00:00  10.0.0.1  given  shop/old     from default, noticed when the allocator started
 2026-01-01 09:00:00  10.0.0.1  moved  shop/old     a → c, departed
 2026-01-01 10:00:00  10.0.0.1  taken  shop/old
@@ -438,7 +439,7 @@ fn missing_kubeconfig_names_its_cause_once() {
         &["status", "--all-contexts"],
         &["status", "--kubeconfig", path],
     ] {
-        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_kubectl-purelb"));
+        let mut command = std::process::Command::new(std::env::var("CARGO_BIN_EXE_kubectl-purelb").unwrap());
         let output = command.env_clear().env("KUBECONFIG", path).args(arguments).output();
         let message = String::from_utf8(output.unwrap().stderr).unwrap();
         assert_eq!(message.matches("No such file").count(), 1, "{message}");

@@ -51,7 +51,7 @@ fn second_host_with_announced_vip_is_an_error() {
     assert_eq!(codes(&cluster), ["PLB431"]);
     assert_contains(&finding_message(&cluster, "PLB431"), &[OTHER_MAC, "reboot it"]);
     let headline = "default/web has 10.0.0.1, but another host has 10.0.0.1 too.";
-    assert_contains(&explain_web(&cluster), &[headline, OTHER_MAC, "10.0.0.1 by a on eth0"]);
+    assert_contains(&explain_web(&cluster), &[headline, OTHER_MAC, "a, eth0"]);
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn nodes_with_the_same_ip_are_named() {
     assert_eq!(codes_and_objects(&cluster), [("PLB228", "Node a, b, c".to_owned())]);
     assert_contains(
         &explain_web(&cluster),
-        &["there is a problem", "10.0.2.15", "--node-ip"],
+        &["but several nodes have the same IP", "10.0.2.15", "--node-ip"],
     );
 
     (cluster.agent_daemonset, cluster.lbnodes) = (None, Vec::new());
@@ -213,7 +213,7 @@ fn unknown_target_port_is_named() {
         let explanation = explain_web(&cluster);
         assert_eq!(codes(&cluster) == ["PLB448"], is_reported, "{slice_ports}");
         assert_eq!(explanation.contains("targetPort \"http\" (port 80)"), is_reported);
-        assert_eq!(explanation.contains("ready endpoints on a"), !is_reported);
+        assert_eq!(explanation.contains("ready on a"), !is_reported);
     }
 }
 

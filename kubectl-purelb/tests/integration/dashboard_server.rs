@@ -227,7 +227,7 @@ async fn explain_and_simulate_routes_match_commands() {
     assert_eq!(body["kind"], "Explained");
     assert_eq!(
         body["items"][0]["headline"],
-        "default/web has 10.0.0.1, and it is announced."
+        "default/web is announced at 10.0.0.1, but its traffic is unknown."
     );
     let steps = body["items"][0]["steps"].as_array().unwrap();
     let states: Vec<_> = steps.iter().map(|step| (&step["name"], &step["state"])).collect();

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::fixtures::{
     SERVICE_WITH_TYPO, agent_status, cluster_from, cluster_with, codes_and_objects, finding_message, healthy_cluster,
-    objects_with, render_table,
+    objects_with, render_table, render_wide,
 };
 
 #[test]
@@ -64,17 +64,17 @@ fn program_state_adds_detail_to_reports() {
     let mut cluster = healthy_cluster();
     // c has lost its interface, and reports that in its LBNode.
     agent_status(&mut cluster, 2).interfaces.clear();
-    let without_state = render_table(&explain::explain_target(&ClusterView::new(&cluster), "web", "default").unwrap());
+    let without_state = render_wide(&explain::explain_target(&ClusterView::new(&cluster), "web", "default").unwrap());
     assert!(
-        without_state.contains("standby b\n") && without_state.contains("c (it does not have the subnet)"),
+        without_state.contains("Standby:    b\n") && without_state.contains("c (it does not have the subnet)"),
         "{without_state}"
     );
 
     add_program_states(&mut cluster);
     let view = ClusterView::new(&cluster);
-    let with_state = render_table(&explain::explain_target(&view, "web", "default").unwrap());
+    let with_state = render_wide(&explain::explain_target(&view, "web", "default").unwrap());
     for part in [
-        "standby b, which has watched a for 4m: its agent answers",
+        "the standby has monitored the owner for 4m: its agent answers",
         "c (eth1 has the subnet, and it is down)",
         "01-01 09:00:00 handed-over 10.0.0.1 b → a",
     ] {
@@ -107,7 +107,7 @@ fn program_state_adds_detail_to_reports() {
     let pods = ["a", "b", "c", "d"].map(|pod| format!("lbnodeagent-{pod}"));
     cluster.program_states.failures.insert(reason, pods.into());
     let output = render_table(&explain::explain_target(&ClusterView::new(&cluster), "web", "default").unwrap());
-    let expected = "? not asked: the state of lbnodeagent-a, lbnodeagent-b, lbnodeagent-c, 1 more: you may not get \
+    let expected = "? not checked: the state of lbnodeagent-a, lbnodeagent-b, lbnodeagent-c, 1 more: you may not get \
                     pods/proxy in namespace purelb\n";
     assert!(output.ends_with(expected), "{output}");
 }
@@ -138,22 +138,25 @@ fn explain_shows_request_allocation_and_owner() {
     assert!(report.is_healthy());
     assert_eq!(
         render_table(&report),
-        "default/web has 10.0.0.1, and it is announced.
-  asked      no group named → group default; one address
-  given      10.0.0.1 from 10.0.0.1-10.0.0.9 of group default (1 used, 8 free)
-  announced  10.0.0.1 by a on eth0 (10.0.0.101/16), for 1m10s
-  election   a < c < b → a; standby c
-  traffic    ready endpoints on a; policy Cluster: Pods see a node's address
-  counted    not available on a, b, c: cannot read the agent's state: no running Pod was found
-  moved      01-01 11:58:50 silent 10.0.0.1 c → a, 101 ms outage
-  events, the latest first:
-  01-01 11:58:50 silent 10.0.0.1 c → a, 101 ms outage
+        "default/web is announced at 10.0.0.1, but its traffic is unknown.
+Traffic counters are not available: cannot read the agent's state: no running Pod was found.
+
+Address:    10.0.0.1 from group default (10.0.0.1-10.0.0.9, 8 free)
+Node:       a, eth0, for 1m10s
+Standby:    c
+Ports:      80/TCP → targetPort –
+Endpoints:  1 ready on a
+Policy:     Cluster: Pods see a node IP as the source
+Traffic:    not available: cannot read the agent's state: no running Pod was found
+Events:
   01-01 11:50:00 AddressAssigned Assigned
+  01-01 11:58:50 silent 10.0.0.1 c → a, 101 ms outage
 "
     );
+    assert!(render_wide(&report).contains("Election:   a < c < b → a\n"));
 
     for (address, expected) in [
-        ("10.0.0.1", "default/web has 10.0.0.1"),
+        ("10.0.0.1", "default/web is announced at 10.0.0.1"),
         ("10.0.0.5", "10.0.0.5 is free"),
         ("10.99.0.5", "10.99.0.5 is not in any group"),
     ] {
@@ -262,30 +265,33 @@ fn explain_names_why_service_is_not_forwarded() {
     let proxy_label = "{labels: {service.kubernetes.io/service-proxy-name: other}}";
     let hinted = "[{nodeName: a, addresses: [10.244.0.2], hints: {forZones: [{name: z}]}}]";
     let rows = [
-        (ports("{port: 80}, {port: 443, protocol: UDP}"), vec!["a: on"]),
+        (ports("{port: 80}, {port: 443, protocol: UDP}"), vec!["DSR:        on"]),
         (
             ports("{port: 80}, {port: 53, protocol: UDP}"),
-            vec!["a: on", "off for port 53: UDP needs directServerReturn: true"],
+            vec!["DSR:        on", "not used for port 53 (the default for UDP)"],
         ),
         (
             ports("{port: 21}"),
-            vec!["a: off for all its ports", "off for port 21: it needs a helper"],
+            vec![
+                "DSR:        not used",
+                "not used for port 21 (it needs a conntrack helper",
+            ],
         ),
         (
             ports("{port: 21}, {port: 50000}"),
-            vec!["a: off: FTP needs all its ports", "off for port 21"],
+            vec!["DSR:        off: FTP needs all its ports", "not used for port 21"],
         ),
         (
             ports("{port: 80}, {port: 9, protocol: SCTP}"),
-            vec!["a: on", "off for port 9: DSR supports only TCP and UDP"],
+            vec!["DSR:        on", "not used for port 9 (DSR supports only TCP and UDP"],
         ),
         (
             ("Service", "metadata", proxy_label.to_owned()),
-            vec!["a: off: it has the label"],
+            vec!["DSR:        off: it has the label"],
         ),
         (
             ("EndpointSlice", "endpoints", hinted.to_owned()),
-            vec!["a: off: it has trafficDistribution"],
+            vec!["DSR:        off: it has trafficDistribution"],
         ),
     ];
 
@@ -302,7 +308,11 @@ fn explain_names_why_service_is_not_forwarded() {
         let report = explain::explain_target(&ClusterView::new(&cluster), "web", "default").unwrap();
         let text = render_table(&report);
         assert!(expected.iter().all(|part| text.contains(part)), "{change}: {text}");
-        assert_eq!(text.contains("off for port"), expected.len() == 2, "{change}: {text}");
+        assert_eq!(
+            text.contains("not used for port"),
+            expected.len() == 2,
+            "{change}: {text}"
+        );
     }
 }
 

@@ -277,6 +277,14 @@ pub(crate) fn render_table(report: &impl Report) -> String {
     render_as(report, OutputFormat::Table, TextStyle::default()).unwrap()
 }
 
+pub(crate) fn render_wide(report: &impl Report) -> String {
+    let style = TextStyle {
+        is_wide: true,
+        ..TextStyle::default()
+    };
+    render_as(report, OutputFormat::Wide, style).unwrap()
+}
+
 pub(crate) fn codes_and_objects(cluster: &ClusterSnapshot) -> Vec<(&'static str, String)> {
     collect_findings(&ClusterView::new(cluster))
         .into_iter()

@@ -5,7 +5,7 @@ use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
 use kubectl_purelb::cluster_view::ClusterView;
 use kubectl_purelb::commands::{drain, explain};
 
-use crate::fixtures::{agent_status, cluster_with, codes_and_objects, render_table};
+use crate::fixtures::{agent_status, cluster_with, codes_and_objects, render_wide};
 
 /// Each state, and whether nodes forward in it.
 fn forwarding_states() -> [(ForwardingStatus, bool); 6] {
@@ -50,7 +50,7 @@ fn is_reported(cluster: &ClusterSnapshot) -> bool {
 fn pod_node_is_elected_without_forwarding() {
     for (state, forwards) in forwarding_states() {
         let cluster = local_cluster(&state, "");
-        let output = render_table(&explain::explain_target(&ClusterView::new(&cluster), "web", "default").unwrap());
+        let output = render_wide(&explain::explain_target(&ClusterView::new(&cluster), "web", "default").unwrap());
         let expected = if forwards { "< b → a" } else { "< b → b" };
         assert!(output.contains(expected), "{state:?}: {output}");
     }
@@ -64,9 +64,9 @@ fn explain_agrees_with_old_and_new_agents() {
 
     for (affinity_of_a, group_fields, expected) in [
         (Some("Preferred"), "", "→ b (it has a Pod)"),
-        (None, "", "→ a;"),
-        (Some("Preferred"), ", directServerReturn: true", "→ a;"),
-        (Some("Preferred"), PIN, "→ a;"),
+        (None, "", "→ a\n"),
+        (Some("Preferred"), ", directServerReturn: true", "→ a\n"),
+        (Some("Preferred"), PIN, "→ a\n"),
         (Some("Required"), PIN, HELD_DOWN),
     ] {
         let mut cluster = local_cluster(&ForwardingStatus::active(), group_fields);
@@ -78,7 +78,7 @@ fn explain_agrees_with_old_and_new_agents() {
             agent_status(&mut cluster, index).pod_affinity = affinity.map(ToOwned::to_owned);
         }
 
-        let output = render_table(&explain::explain_target(&ClusterView::new(&cluster), "web", "default").unwrap());
+        let output = render_wide(&explain::explain_target(&ClusterView::new(&cluster), "web", "default").unwrap());
         assert!(output.contains(expected), "{affinity_of_a:?}{group_fields}: {output}");
     }
 }

@@ -12,6 +12,7 @@ mod explain;
 mod findings;
 mod fixtures;
 mod import;
+mod kubeconfig;
 mod local_policy;
 mod manifests;
 mod move_safety;

@@ -171,10 +171,10 @@ fn cilium_masquerade_is_reported_if_it_can_choose_a_local_address() {
 #[test]
 fn explain_follows_mode_of_cilium() {
     for (replacement, mode, expected) in [
-        ("true", "dsr", "Pods see clients' addresses, because"),
-        ("true", "hybrid", "Pods see clients' addresses with TCP"),
-        ("true", "snat", "Pods see a node's address"),
-        ("false", "dsr", "Pods see a node's address"),
+        ("true", "dsr", "Pods see the client source IP, because"),
+        ("true", "hybrid", "Pods see the client source IP with TCP"),
+        ("true", "snat", "Pods see a node IP as the source"),
+        ("false", "dsr", "Pods see a node IP as the source"),
     ] {
         let config = serde_json::json!({"data": {"kube-proxy-replacement": replacement, "bpf-lb-mode": mode}});
         let mut cluster = healthy_cluster();

@@ -4,7 +4,7 @@ use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
 use kubectl_purelb::cluster_view::ClusterView;
 use kubectl_purelb::commands::explain;
 
-use crate::fixtures::{agent_status, cluster_with, codes_and_objects, finding_message, render_table};
+use crate::fixtures::{agent_status, cluster_with, codes_and_objects, finding_message, render_wide};
 
 /// The VIP is on node b, although the hash prefers a.
 fn cluster_with_versions(versions: [&str; 3]) -> ClusterSnapshot {
@@ -18,14 +18,17 @@ fn cluster_with_versions(versions: [&str; 3]) -> ClusterSnapshot {
 }
 
 fn explain_web(cluster: &ClusterSnapshot) -> String {
-    render_table(&explain::explain_target(&ClusterView::new(cluster), "web", "default").unwrap())
+    render_wide(&explain::explain_target(&ClusterView::new(cluster), "web", "default").unwrap())
 }
 
 #[test]
 fn holder_is_the_predicted_owner() {
     let cluster = cluster_with_versions(["0.6.0", "0.10.1", "1.0.0"]);
     let text = explain_web(&cluster);
-    assert!(text.contains("→ b (preempt: false); standby a"), "{text}");
+    assert!(
+        text.contains("→ b (preempt: false)") && text.contains("Standby:    a"),
+        "{text}"
+    );
     assert!(codes_and_objects(&cluster).iter().all(|(code, _)| *code != "PLB313"));
 }
 
@@ -33,6 +36,6 @@ fn holder_is_the_predicted_owner() {
 fn older_agent_restores_the_hash_and_is_reported() {
     let cluster = cluster_with_versions(["0.6.0", "0.6.0", "0.5.0"]);
     let text = explain_web(&cluster);
-    assert!(text.contains("→ a; standby"), "{text}");
+    assert!(text.contains("→ a\n"), "{text}");
     assert!(finding_message(&cluster, "PLB313").contains("running on c."));
 }

@@ -127,12 +127,12 @@ fn popup_stays_until_key_closes_it() {
     top.show_popup(&title, text);
     let output = draw_screen(&mut top, 120, 24);
     assert!(
-        output.contains("explain 10.0.0.1") && output.contains("and it is announced"),
+        output.contains("explain 10.0.0.1") && output.contains("is announced at"),
         "{output}"
     );
 
     assert_eq!(press_key(&mut top, KeyCode::Down), None);
-    assert!(!draw_screen(&mut top, 120, 24).contains("and it is announced"));
+    assert!(!draw_screen(&mut top, 120, 24).contains("is announced at"));
     // The key closes the popup, not the program.
     assert_eq!(press_key(&mut top, KeyCode::Char('q')), None);
     assert!(!draw_screen(&mut top, 120, 24).contains("explain 10.0.0.1"));

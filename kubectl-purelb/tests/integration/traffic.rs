@@ -1,19 +1,27 @@
 //! The agents' traffic counters in `explain`, `check`, `status` and the dashboards.
 
+use std::collections::BTreeSet;
+
 use crds::state::AgentState;
 use crds::traffic::{PortTraffic, Traffic, TrafficCounts};
 use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
 use kubectl_purelb::cluster_view::ClusterView;
-use kubectl_purelb::commands::{check, explain, status};
+use kubectl_purelb::commands::{check, explain, status, vips};
 use kubectl_purelb::dashboard_data::build_dashboard;
 use kubectl_purelb::top::TopScreen;
 
-use crate::fixtures::{codes_and_objects, finding_message, healthy_cluster, is_sanitized, render_table};
+use crate::fixtures::{
+    agent_status, cluster_from, cluster_with, codes_and_objects, finding_message, healthy_cluster, is_sanitized,
+    objects_with, render_table,
+};
 use crate::top::draw_screen;
 
 /// All nodes count, and have seen nothing. Node a announces `web`.
 fn idle_cluster() -> ClusterSnapshot {
-    let mut cluster = healthy_cluster();
+    with_counters(healthy_cluster())
+}
+
+fn with_counters(mut cluster: ClusterSnapshot) -> ClusterSnapshot {
     for node in ["a", "b", "c"] {
         let traffic = Some(Traffic {
             last_minute_seconds: 60.0,
@@ -87,15 +95,15 @@ fn top_rates(cluster: &ClusterSnapshot) -> String {
 #[test]
 fn rates_are_shown_by_node_and_summed() {
     let mut cluster = idle_cluster();
-    assert!(explain_web(&cluster).contains("nothing arrived in the last 60 s"));
+    assert!(explain_web(&cluster).contains("no packets to 80/TCP in the last minute"));
     assert_eq!(top_rates(&cluster), "0 0");
 
     add_traffic(&mut cluster, "a", [600, 601, 0]);
     add_traffic(&mut cluster, "b", [120, 100, 15]);
     let text = explain_web(&cluster);
     for line in [
-        "80/TCP on a, last 60 s: 10 connections/s, 80 kbit/s in, 8.0 Mbit/s out; 601 answered, 0 refused, 0 ignored",
-        "80/TCP on b, last 60 s: 2.0 connections/s, 80 kbit/s in, 8.0 Mbit/s out; 100 answered, 15 refused, 5 ignored",
+        "80/TCP  a     600       601      0        0         80 kbit/s  8.0 Mbit/s",
+        "80/TCP  b     120       100      15       5         80 kbit/s  8.0 Mbit/s",
     ] {
         assert!(text.contains(line), "{text}");
     }
@@ -130,7 +138,7 @@ fn uncounted_owner_is_never_shown_as_idle() {
         assert!(check.is_healthy(true));
         for text in [explain_web(&cluster), render_table(&check)] {
             assert!(text.contains(&format!("not available on a: {reason}")), "{text}");
-            assert!(!text.contains("nothing arrived") && is_sanitized(&text), "{text}");
+            assert!(!text.contains("no packets") && is_sanitized(&text), "{text}");
         }
         assert_eq!(top_rates(&cluster), "n/a n/a");
 
@@ -148,7 +156,7 @@ fn failures_on_one_node_replace_all_is_well_but_keep_the_exit_code() {
         add_traffic(&mut cluster, "a", [20, 0, refused]).port = 443;
         let message = finding_message(&cluster, "PLB449");
         assert!(
-            message.contains("port 443 failed on a") && message.contains(cause),
+            message.contains("443/TCP") && message.contains("mostly on a") && message.contains(cause),
             "{message}"
         );
 
@@ -184,4 +192,190 @@ fn scanners_udp_and_blocked_pods_are_not_reported() {
     add_traffic(&mut cluster, "a", [600, 0, 0]).port = 82;
     cluster.services[0].spec.as_mut().unwrap().load_balancer_source_ranges = Some(vec!["10.0.0.0/8".to_owned()]);
     assert_eq!(codes_and_objects(&cluster), []);
+}
+
+/// `web` has a Pod on each node, with this traffic.
+fn spread_cluster(counts: [[u64; 3]; 3]) -> ClusterSnapshot {
+    let mut cluster = with_counters(cluster_with(&[
+        "{kind: EndpointSlice, metadata: {name: web-1, labels: {kubernetes.io/service-name: web}}, \
+         ports: [{port: 8080}], endpoints: [{nodeName: a, addresses: [10.244.0.2]}, \
+         {nodeName: b, addresses: [10.244.1.2]}, {nodeName: c, addresses: [10.244.2.2]}]}",
+    ]));
+    for (node, counts) in ["a", "b", "c"].into_iter().zip(counts).filter(|(_, it)| *it != [0; 3]) {
+        add_traffic(&mut cluster, node, counts);
+    }
+    cluster
+}
+
+#[test]
+fn all_commands_agree_on_the_verdict() {
+    const WELL: [u64; 3] = [120, 120, 0];
+    for (counts, headline, is_reported) in [
+        ([WELL; 3], "360 of 360 connections to 80/TCP were answered", false),
+        ([[120, 144, 0]; 3], "were answered", false),
+        ([[120, 119, 0]; 3], "were answered", false),
+        ([[1, 0, 1]; 3], "(100%) were refused in the last minute.", false),
+        ([[12, 0, 12]; 3], "36 of 36", true),
+        ([[120, 116, 4]; 3], "(3%) were refused", false),
+        (
+            [[120, 60, 60], WELL, WELL],
+            "refused in the last minute, mostly on a",
+            true,
+        ),
+        ([[600, 12, 0]; 3], "(98%) got no reply in the last minute.", false),
+        ([[600, 0, 0], [600, 2, 0], [600, 1, 0]], "got no reply", false),
+        (
+            [WELL, [120, 0, 0], WELL],
+            "no reply in the last minute, mostly on b",
+            true,
+        ),
+        ([[600, 0, 0], [2, 2, 0], [1, 1, 0]], "got no reply", false),
+        ([[1, 8, 0]; 3], "didn't acknowledge", false),
+        ([[28, 234, 0]; 3], "702 replies to 84 attempts", true),
+        ([WELL, WELL, [24, 200, 0]], "mostly on c", true),
+        ([[u64::MAX; 3]; 3], "refused", true),
+    ] {
+        let cluster = spread_cluster(counts);
+        let (view, text) = (ClusterView::new(&cluster), explain_web(&cluster));
+        assert!(text.lines().next().unwrap().contains(headline), "{text}");
+
+        let mut filter = vips::VipFilter::default();
+        let is_ok = render_table(&vips::list_vips(&view, &filter)).ends_with(" ok\n");
+        assert_eq!(is_ok, headline.ends_with("answered"), "{text}");
+        filter.problems = true;
+        let reports = [
+            text.contains("PLB449"),
+            render_table(&check::check_cluster(&view)).contains("PLB449"),
+            render_table(&status::summarize_cluster(&view)).contains("failed connections"),
+            render_table(&vips::list_vips(&view, &filter)).contains("default/web"),
+            build_dashboard(&view, "test").traffic.services["default/web"].is_failing,
+        ];
+        assert_eq!(reports, [is_reported; 5], "{text}");
+    }
+}
+
+#[test]
+fn recovered_service_and_burst_of_scans_are_not_reported() {
+    for (minute, answered) in [([600, 100, 500], 50), ([56, 6, 0], 0)] {
+        let mut cluster = idle_cluster();
+        add_traffic(&mut cluster, "a", minute).last_interval = TrafficCounts {
+            attempts: 50,
+            answered,
+            ..TrafficCounts::default()
+        };
+        assert_eq!(codes_and_objects(&cluster), []);
+    }
+}
+
+#[test]
+fn source_ranges_and_warnings_hide_no_refusal() {
+    let mut cluster = spread_cluster([[120, 0, 12]; 3]);
+    cluster.services[0].spec.as_mut().unwrap().load_balancer_source_ranges = Some(vec![String::new()]);
+    cluster.agent_configs.clear();
+    assert!(finding_message(&cluster, "PLB449").contains("listen on port 8080"));
+    let status = render_table(&status::summarize_cluster(&ClusterView::new(&cluster)));
+    assert!(
+        status.contains("1 Service with failed connections, 1 warning"),
+        "{status}"
+    );
+}
+
+#[test]
+fn dead_node_is_blamed_instead_of_its_survivors() {
+    let mut cluster = idle_cluster();
+    for survivor in [1, 2] {
+        let status = agent_status(&mut cluster, survivor);
+        (status.members, status.dead_nodes) = (2, vec!["a".to_owned()]);
+    }
+    assert_eq!(codes_and_objects(&cluster), [("PLB201", "Node a".to_owned())]);
+    assert!(
+        explain_web(&cluster)
+            .lines()
+            .nth(1)
+            .unwrap()
+            .starts_with("Check node a")
+    );
+}
+
+#[test]
+fn vip_with_an_error_is_not_ok() {
+    let mut cluster = idle_cluster();
+    agent_status(&mut cluster, 0).duplicates =
+        serde_saphyr::from_str("[{ip: 10.0.0.1, mac: '02:00:00:00:00:66'}]").unwrap();
+    let text = render_table(&vips::list_vips(
+        &ClusterView::new(&cluster),
+        &vips::VipFilter::default(),
+    ));
+    assert!(text.contains("another host"), "{text}");
+}
+
+#[test]
+fn manual_shows_the_real_output() {
+    let mut cluster = spread_cluster([[2, 0, 2], [1, 0, 1], [0; 3]]);
+    agent_status(&mut cluster, 0).forwarding = Some(crds::lbnode::ForwardingStatus::active());
+    for node in ["a", "b"] {
+        let counts = &mut report(&mut cluster, node).ports[0].last_minute;
+        (counts.received_bytes, counts.sent_bytes) = (60 * counts.attempts, 40 * counts.attempts);
+    }
+    let text = explain_web(&cluster);
+    let (sample, _) = text.split_once("Events:").unwrap();
+    assert!(include_str!("../../../docs/traffic.md").contains(sample), "{sample}");
+}
+
+#[test]
+fn narrow_top_tells_long_names_apart_and_lists_failures_first() {
+    let names = [
+        "ingress-nginx-controller",
+        "ingress-nginx-controller-internal",
+        "ingress-nginx-controller-external",
+    ];
+    let mut objects = objects_with(&[]);
+    let templates: Vec<_> = objects
+        .extract_if(.., |it| {
+            ["Service", "EndpointSlice", "LBNode", "Node"]
+                .iter()
+                .any(|kind| it["kind"] == *kind)
+        })
+        .collect();
+    let node = |index: usize| {
+        format!(
+            "production-frankfurt-{}-pool-{index}.k8s.example.org",
+            ["control", "worker"][index.min(1)]
+        )
+    };
+    for (index, name) in names.iter().enumerate() {
+        for template in templates
+            .iter()
+            .filter(|it| it["metadata"]["name"] != "b" && it["metadata"]["name"] != "c")
+        {
+            let text = template
+                .to_string()
+                .replace("web", name)
+                .replace("\"a\"", &format!("{:?}", node(index)))
+                .replace("10.0.0.1", &format!("10.0.0.{}", index + 1));
+            let mut object: serde_json::Value = serde_json::from_str(&text).unwrap();
+            if text.contains(name) {
+                object["metadata"]["namespace"] = "ingress-nginx".into();
+            }
+            objects.push(object);
+        }
+    }
+    let mut cluster = with_counters(cluster_from(objects));
+    add_traffic(&mut cluster, "a", [36, 0, 36]).service = format!("ingress-nginx/{}", names[2]);
+    let states = &mut cluster.program_states.agents;
+    states.insert(node(2), states["a"].clone());
+
+    let mut top = TopScreen::default();
+    top.set_data(build_dashboard(&ClusterView::new(&cluster), "test"));
+    let screen = draw_screen(&mut top, 80, 24);
+    let rows: Vec<_> = screen.lines().filter(|line| line.starts_with("\"10.0.0.")).collect();
+    assert!(screen.contains("1 Service with failed connections"), "{screen}");
+    assert!(
+        ["external", "refused", "100%"].iter().all(|it| rows[0].contains(it)),
+        "{screen}"
+    );
+    for column in [1, 2] {
+        let cells: BTreeSet<_> = rows.iter().map(|row| row.split_whitespace().nth(column)).collect();
+        assert_eq!(cells.len(), 3, "{screen}");
+    }
 }

@@ -104,13 +104,13 @@ pub fn address_on_agentless_node(ip: IpAddr, mac: &str) -> Notice {
 /// An address of a Service is in use in the cluster, so no node announces it.
 pub fn address_in_use(ip: IpAddr, user: ReservedBy) -> Notice {
     let user = match user {
-        ReservedBy::Node => "it is an address of a node",
-        ReservedBy::ApiServer => "it is the API server's",
-        ReservedBy::ClusterIp => "it is the cluster address of a Service",
+        ReservedBy::Node => "it is a node IP",
+        ReservedBy::ApiServer => "it is the API server's address",
+        ReservedBy::ClusterIp => "it is a Service's cluster IP",
         ReservedBy::Broadcast => "it is the broadcast address of a node's subnet",
     };
     let message = format!(
-        "{ip} is announced by no node: {user}. Remove it from the ServiceGroup's pool, or request another one with \
+        "{ip} is not announced: {user}. Remove it from the ServiceGroup's pool, or request another one with \
          the purelb.io/addresses annotation"
     );
     Notice::warning(Reason::AddressInUse, message)

@@ -6,11 +6,12 @@ use crds::ServiceKey;
 use crds::traffic::TrafficCounts;
 use serde::Serialize;
 
+use crate::cluster_view::ClusterView;
 use crate::cluster_view::traffic::TrafficRates;
-use crate::cluster_view::{ClusterView, ServiceView};
-use crate::render::{format_bit_rate, format_rate, text_if};
+use crate::render::{TextTable, format_bit_rate, or_dash, short_node_names};
+use crate::verdict::count_failures;
 
-const MAX_LINES: usize = 12;
+const MAX_ROWS: usize = 12;
 
 /// The last minute of one port on one node.
 #[derive(Debug, Serialize)]
@@ -31,16 +32,14 @@ pub(super) fn port_rows(view: &ClusterView<'_>, key: &ServiceKey) -> Vec<PortRow
     for traffic in view.traffic_by_node(key) {
         rows.extend(traffic.ports.iter().map(|port| {
             let counts = port.last_minute;
-            let tcp_attempts = if port.protocol == "TCP" { counts.attempts } else { 0 };
+            let [_, ignored, _] = count_failures(counts, false);
             PortRow {
                 node: traffic.node.to_owned(),
                 port: port.port,
                 protocol: port.protocol.clone(),
                 seconds: traffic.report.last_minute_seconds,
                 counts,
-                ignored: tcp_attempts
-                    .saturating_sub(counts.answered)
-                    .saturating_sub(counts.refused),
+                ignored: if port.protocol == "TCP" { ignored } else { 0 },
             }
         }));
     }
@@ -48,52 +47,30 @@ pub(super) fn port_rows(view: &ClusterView<'_>, key: &ServiceKey) -> Vec<PortRow
     rows
 }
 
-pub(super) fn describe(
-    view: &ClusterView<'_>,
-    key: &ServiceKey,
-    managed: &ServiceView<'_>,
-    rows: &[PortRow],
-) -> Vec<String> {
-    if managed.vips.is_empty() {
-        return Vec::new();
+pub(super) fn build_table(view: &ClusterView<'_>, key: &ServiceKey, rows: &[PortRow]) -> TextTable {
+    let names = short_node_names(view.agents.keys());
+    let mut table = TextTable::new("PORT, NODE, ATTEMPTS, ANSWERS, REFUSED, NO REPLY, IN, OUT");
+    for row in rows.iter().take(MAX_ROWS) {
+        let rates = TrafficRates::new(row.counts, row.seconds);
+        let [refused, ignored, _] = count_failures(row.counts, view.lacks_endpoints(key));
+        let node = names.get(&row.node).unwrap_or(&row.node).clone();
+        let port = format!("{}/{}", row.port, row.protocol);
+        let mut cells = vec![port, node, row.counts.attempts.to_string()];
+        let outcomes = [row.counts.answered, refused, ignored];
+        cells.extend(outcomes.map(|count| or_dash((row.protocol == "TCP").then_some(count))));
+        cells.extend([rates.received_bits_per_second, rates.sent_bits_per_second].map(format_bit_rate));
+        table.add_row(cells);
     }
-
-    let gaps = view.service_traffic_gaps(key, managed);
-    let mut lines: Vec<String> = rows.iter().take(MAX_LINES).map(describe_row).collect();
-    if rows.len() > MAX_LINES {
-        lines.push(format!("{} more; use -o json to see all", rows.len() - MAX_LINES));
-    }
-    if rows.is_empty() && gaps.is_empty() {
-        lines.push(view.counted_seconds().map_or_else(
-            || "not available: no agent reports its traffic".to_owned(),
-            |seconds| format!("nothing arrived in the last {seconds:.0} s (new traffic takes up to 6 s to show)"),
-        ));
-    }
-    lines.extend(gaps);
-    lines
+    table
 }
 
-fn describe_row(row: &PortRow) -> String {
-    let PortRow {
-        node,
-        port,
-        protocol,
-        seconds,
-        counts,
-        ignored,
-    } = row;
-    let rates = TrafficRates::new(*counts, *seconds);
-    let is_tcp = protocol == "TCP";
-    let outcomes = format!(
-        "; {} answered, {} refused, {ignored} ignored",
-        counts.answered, counts.refused
-    );
-    format!(
-        "{port}/{protocol} on {node}, last {seconds:.0} s: {} {}/s, {} in, {} out{}",
-        format_rate(rates.connections_per_second),
-        if is_tcp { "connections" } else { "flows" },
-        format_bit_rate(rates.received_bits_per_second),
-        format_bit_rate(rates.sent_bits_per_second),
-        text_if(is_tcp, outcomes),
-    )
+pub(super) fn describe(view: &ClusterView<'_>, rows: &[PortRow], mut gaps: Vec<String>) -> Vec<String> {
+    let period = view.counted_period(false);
+    match rows.len() {
+        0 if gaps.is_empty() => gaps.push(format!("none in the {period} (new traffic takes up to 6 s to show)")),
+        0 => {}
+        1..=MAX_ROWS => gaps.push(period),
+        count => gaps.push(format!("{period}, {MAX_ROWS} of {count} rows (-o json has all)")),
+    }
+    gaps
 }

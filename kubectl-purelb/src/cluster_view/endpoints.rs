@@ -1,0 +1,87 @@
+//! A Service's endpoints and target ports.
+
+use crds::ServiceKey;
+use decisions::placement::endpoint_slice::{NamedPort, protocol_number};
+use k8s_openapi::api::core::v1::{Service, ServicePort};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+
+use super::ClusterView;
+use crate::render::join_first;
+
+impl ClusterView<'_> {
+    pub(crate) fn lacks_endpoints(&self, key: &ServiceKey) -> bool {
+        self.cluster.was_read("endpointslices") && !self.api_cache.endpoints(key).any(|slice| slice.has_usable)
+    }
+
+    /// Why no Pod can answer, whatever the counters say, and the next step.
+    pub(crate) fn endpoint_fault(&self, key: &ServiceKey) -> Option<(&'static str, String)> {
+        if self.lacks_endpoints(key) {
+            let step = "Check that the Service's selector matches its Pods, and that they are ready";
+            return Some(("no ready endpoint", step.to_owned()));
+        }
+        let nodes = &self.announced_service(key)?.endpoint_nodes;
+        let are_dead = !nodes.is_empty() && nodes.iter().all(|node| self.dead_nodes.contains(node.as_str()));
+        let step = |nodes| format!("Check node {nodes}: the other nodes can't reach it");
+        are_dead.then(|| ("Pods only on unreachable nodes", step(join_first(nodes, 2, ", "))))
+    }
+
+    /// Each port's number and protocol.
+    pub(crate) fn service_ports(&self, key: &ServiceKey) -> impl Iterator<Item = (i32, &str)> {
+        let spec = self.cluster.find_service(key).and_then(|service| service.spec.as_ref());
+        let ports = spec.into_iter().flat_map(|spec| spec.ports.iter().flatten());
+        ports.map(|port| (port.port, port.protocol.as_deref().unwrap_or("TCP")))
+    }
+
+    /// The Pods' port as the EndpointSlices have it, or else as the Service does.
+    pub(crate) fn target_port(&self, key: &ServiceKey, port: i32, protocol: &str) -> Option<String> {
+        let slim = || self.services.get(key)?.service.spec.as_ref();
+        let mut ports = self.cluster.full_specs.get(key).or_else(slim)?.ports.iter().flatten();
+        let port = ports.find(|it| it.port == port && it.protocol.as_deref().unwrap_or("TCP") == protocol)?;
+        let (wanted, mut slices) = (to_named_port(port)?, self.api_cache.endpoints(key));
+        match (slices.find_map(|slice| slice.ports.find(&wanted)), &port.target_port) {
+            (Some(resolved), _) => Some(resolved.port.to_string()),
+            (None, Some(IntOrString::Int(number))) => Some(number.to_string()),
+            (None, Some(IntOrString::String(name))) => Some(name.clone()),
+            (None, None) => None,
+        }
+    }
+
+    /// The ports of a Service with ready Pods whose `targetPort` does not resolve, each with that name.
+    pub(crate) fn unresolved_target_ports<'s>(&self, service: &'s Service) -> Vec<(i32, &'s str)> {
+        let key = ServiceKey::of(service);
+        let slices: Vec<_> = self
+            .api_cache
+            .endpoints(&key)
+            .filter(|slice| slice.has_usable)
+            .collect();
+        // Endpoints without a node are no Pods, and kube-proxy may not be what serves them.
+        if slices.iter().all(|slice| slice.ready.is_empty()) {
+            return Vec::new();
+        }
+
+        let to_unresolved = |port: &'s ServicePort| {
+            let Some(IntOrString::String(target)) = &port.target_port else {
+                return None;
+            };
+            let wanted = to_named_port(port)?;
+            let is_missing = slices
+                .iter()
+                .all(|slice| slice.is_complete && slice.ports.find(&wanted).is_none());
+            is_missing.then_some((port.port, target.as_str()))
+        };
+        service
+            .spec
+            .iter()
+            .flat_map(|spec| spec.ports.iter().flatten())
+            .filter_map(to_unresolved)
+            .collect()
+    }
+}
+
+fn to_named_port(port: &ServicePort) -> Option<NamedPort> {
+    Some(NamedPort {
+        name: port.name.as_deref().unwrap_or_default().into(),
+        protocol: protocol_number(port.protocol.as_deref())?,
+        port: u16::try_from(port.port).ok()?,
+    })
+}

@@ -1,0 +1,213 @@
+//! Turns a Service port's counters into the verdict that all commands show.
+
+use crds::traffic::{PortTraffic, TrafficCounts};
+use serde::Serialize;
+use strum::Display;
+
+use crate::render::TextColor;
+
+/// The overviews ignore fewer attempts, which may be a scanner's.
+pub(crate) const MIN_ATTEMPTS: u64 = 20;
+/// A rollout can refuse a few connections.
+const MIN_REFUSED_PERCENT: u64 = 10;
+/// Handshakes that are in progress during a reading look unanswered.
+const MAX_NOISE_PERCENT: u64 = 2;
+/// With fewer answers per minute, an interval without any is normal.
+const MIN_STEADY_ANSWERS: u64 = 24;
+/// How often Linux repeats an unacknowledged SYN-ACK.
+const SYNACK_RETRIES: u64 = 5;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Display, Serialize)]
+#[serde(rename_all = "camelCase")]
+#[strum(serialize_all = "lowercase")]
+pub(crate) enum Verdict {
+    #[default]
+    Unknown,
+    NoNewConnections,
+    Answered,
+    #[strum(to_string = "no reply")]
+    NoReply,
+    #[strum(to_string = "replies lost")]
+    Unacknowledged,
+    Refused,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Health {
+    Healthy,
+    #[default]
+    Unknown,
+    Degraded,
+    Failing,
+}
+
+impl Health {
+    pub(crate) const fn color(self) -> Option<TextColor> {
+        match self {
+            Self::Healthy => Some(TextColor::Green),
+            Self::Unknown => None,
+            Self::Degraded => Some(TextColor::Yellow),
+            Self::Failing => Some(TextColor::Red),
+        }
+    }
+}
+
+/// A node, its counters, and whether clients outside the cluster reach the Service there.
+pub(crate) type NodeCounters<'a> = (&'a str, &'a PortTraffic, bool);
+
+#[derive(Debug)]
+pub(crate) struct ServiceSetup<'a> {
+    /// With DSR, they serve only the clients whose handshakes fail, such as dropped scanners.
+    pub(crate) owners_without_pod: Vec<&'a str>,
+    /// kube-proxy then refuses connections with ICMP, which isn't counted.
+    pub(crate) lacks_endpoints: bool,
+    pub(crate) has_source_ranges: bool,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct PortVerdict<'a> {
+    pub(crate) port: u16,
+    pub(crate) protocol: &'a str,
+    pub(crate) verdict: Verdict,
+    pub(crate) health: Health,
+    /// The sum over all nodes, for the last minute or, if `is_recent`, for the last interval.
+    pub(crate) counts: TrafficCounts,
+    pub(crate) is_recent: bool,
+    pub(crate) failed: u64,
+    /// The failing nodes, if others do better.
+    pub(crate) nodes: Vec<&'a str>,
+    /// Whether scanners or a rollout can't explain the failures, so that the overviews report them.
+    pub(crate) is_conclusive: bool,
+    /// The attempts that count towards [`MIN_ATTEMPTS`].
+    pub(crate) evidence: u64,
+}
+
+impl PortVerdict<'_> {
+    pub(crate) fn failed_percent(&self) -> u64 {
+        percent(self.failed, self.counts.attempts)
+    }
+
+    /// Greatest for the worst port or, if none fails, for the busiest.
+    pub(crate) fn rank(&self) -> impl Ord + use<> {
+        let health = self.health.max(Health::Unknown);
+        (self.is_conclusive, health, self.verdict, self.counts.attempts)
+    }
+
+    pub(crate) fn shown_percent(&self) -> Option<u64> {
+        (self.protocol == "TCP" && self.counts.attempts > 0).then(|| self.failed_percent())
+    }
+
+    pub(crate) fn reported_health(&self) -> Option<Health> {
+        self.is_conclusive.then_some(self.health)
+    }
+}
+
+fn percent(part: u64, total: u64) -> u64 {
+    u64::try_from((100 * u128::from(part) + u128::from(total / 2)) / u128::from(total.max(1))).unwrap_or(100)
+}
+
+/// The TCP attempts that were refused, that got no reply, and whose replies weren't acknowledged (an estimate).
+pub(crate) fn count_failures(counts: TrafficCounts, lacks_endpoints: bool) -> [u64; 3] {
+    let refused = counts.refused.min(counts.attempts);
+    let accepted = counts.attempts - refused;
+    let ignored = accepted.saturating_sub(counts.answered);
+    // 10% packet loss causes about 0.2 repeats per attempt.
+    let repeats = counts.answered.saturating_sub(accepted);
+    if repeats > accepted.max(2) {
+        [refused, 0, repeats.div_ceil(SYNACK_RETRIES).min(accepted)]
+    } else if lacks_endpoints {
+        [refused + ignored, 0, 0]
+    } else {
+        [refused, ignored, 0]
+    }
+}
+
+fn count_failed(counts: TrafficCounts) -> u64 {
+    count_failures(counts, false).iter().sum()
+}
+
+impl ServiceSetup<'_> {
+    fn fails_entirely(&self, counts: TrafficCounts) -> bool {
+        let may_be_blocked = self.has_source_ranges && !self.lacks_endpoints && counts.refused == 0;
+        let are_replies_lost = counts.answered > counts.attempts.saturating_mul(3);
+        count_failed(counts) > 0 && (counts.answered == 0 && !may_be_blocked || are_replies_lost)
+    }
+}
+
+/// Judges the last minute, unless the last interval shows that a busy port has just broken or recovered.
+pub(crate) fn judge_port<'a>(nodes: &[NodeCounters<'a>], setup: &ServiceSetup<'_>) -> PortVerdict<'a> {
+    let (minute, recent) = (judge_period(nodes, setup, false), judge_period(nodes, setup, true));
+    let ports = nodes.iter().map(|(_, port, _)| port);
+    let broken = ports.filter(|port| setup.fails_entirely(port.last_interval));
+    let before: TrafficCounts = broken.map(|port| port.last_minute).sum();
+
+    let has_broken = recent.is_conclusive && before.answered >= MIN_STEADY_ANSWERS
+        || recent.counts.sent_bytes == 0 && minute.protocol == "UDP";
+    let expected_failures = minute.failed_percent().saturating_mul(recent.counts.attempts) / 100;
+    let has_recovered = recent.failed == 0 && expected_failures >= 5;
+    let has_changed = has_broken && recent.counts.attempts >= MIN_ATTEMPTS || has_recovered;
+    if has_changed { recent } else { minute }
+}
+
+fn judge_period<'a>(nodes: &[NodeCounters<'a>], setup: &ServiceSetup<'_>, is_recent: bool) -> PortVerdict<'a> {
+    let (port, protocol) = nodes.first().map_or((0, ""), |(_, it, _)| (it.port, &it.protocol));
+    let period = |it: &PortTraffic| if is_recent { it.last_interval } else { it.last_minute };
+    let nodes = nodes.iter().map(|(node, port, serves)| (*node, period(port), *serves));
+    let counts: TrafficCounts = nodes.clone().map(|(_, counts, _)| counts).sum();
+    let mut result = PortVerdict {
+        port,
+        protocol,
+        counts,
+        is_recent,
+        ..PortVerdict::default()
+    };
+    if protocol != "TCP" || counts.attempts == 0 {
+        (result.verdict, result.health) = match counts.sent_bytes {
+            _ if protocol == "TCP" => (Verdict::NoNewConnections, Health::Unknown),
+            // Syslog never replies.
+            0 => (Verdict::NoReply, Health::Unknown),
+            _ => (Verdict::Answered, Health::Healthy),
+        };
+        return result;
+    }
+
+    // Each node is judged by itself, because one node's repeated answers would hide another's missing ones.
+    let mut failures = [Verdict::Refused, Verdict::NoReply, Verdict::Unacknowledged].map(|kind| (0_u64, kind));
+    for (_, counts, _) in nodes.clone() {
+        for ((sum, _), count) in failures.iter_mut().zip(count_failures(counts, setup.lacks_endpoints)) {
+            *sum = sum.saturating_add(count);
+            result.failed = result.failed.saturating_add(count);
+        }
+    }
+    let share = result.failed_percent();
+    let active = nodes.filter(|(_, counts, _)| counts.attempts > 0);
+    let is_affected = |counts: TrafficCounts| 2 * percent(count_failed(counts), counts.attempts) >= share.max(1);
+    let affected = active.clone().filter(|(_, counts, _)| is_affected(*counts));
+    if affected.clone().count() < active.clone().count() {
+        result.nodes = affected.map(|(node, ..)| node).collect();
+    }
+
+    // The other nodes see only their own Pods' attempts, which an egress policy may drop.
+    let serving = active.filter(|(.., serves)| *serves);
+    let total: TrafficCounts = serving.clone().map(|(_, counts, _)| counts).sum();
+    let is_refusing = !is_recent && total.refused >= 5 && percent(total.refused, total.attempts) >= MIN_REFUSED_PERCENT;
+    // With few real clients, a node may get only scanners.
+    let others_work = !result.nodes.is_empty() && total.answered >= 5 * serving.clone().count() as u64;
+    let mut broken = serving.filter(|(_, it, _)| it.attempts >= MIN_ATTEMPTS && setup.fails_entirely(*it));
+    let has_broken_node = broken.any(|(node, ..)| !setup.owners_without_pod.contains(&node));
+    result.is_conclusive = is_refusing || setup.fails_entirely(total) || has_broken_node && others_work;
+    result.evidence = if result.is_conclusive { total.attempts } else { 0 };
+
+    let worst = failures.iter().max().map_or(Verdict::Unknown, |(_, kind)| *kind);
+    // Scanners that source ranges drop must not hide the real clients' refusals.
+    let shows_refusals = is_refusing || setup.has_source_ranges && counts.refused > 0;
+    let worst = if shows_refusals { Verdict::Refused } else { worst };
+    (result.verdict, result.health) = match share {
+        ..=MAX_NOISE_PERCENT if counts.refused == 0 && !result.is_conclusive => (Verdict::Answered, Health::Healthy),
+        _ if worst == Verdict::NoReply && setup.has_source_ranges => (worst, Health::Unknown),
+        90.. => (worst, Health::Failing),
+        _ => (worst, Health::Degraded),
+    };
+    result
+}
