@@ -140,8 +140,8 @@ data:
         {
           "id": 1,
           "type": "stat",
-          "title": "Allocators that decide",
-          "description": "One, always.",
+          "title": "Active allocators",
+          "description": "Exactly one must be active.",
           "datasource": {
             "type": "prometheus",
             "uid": "${datasource}"
@@ -150,11 +150,12 @@ data:
             "x": 0,
             "y": 0,
             "w": 4,
-            "h": 5
+            "h": 4
           },
           "fieldConfig": {
             "defaults": {
               "unit": "short",
+              "min": 0,
               "thresholds": {
                 "mode": "absolute",
                 "steps": [
@@ -178,20 +179,22 @@ data:
           "targets": [
             {
               "refId": "A",
-              "expr": "sum(purelb_allocator_leading)",
+              "expr": "sum(purelb_allocator_leading) or vector(0)",
               "legendFormat": "",
               "datasource": {
                 "type": "prometheus",
                 "uid": "${datasource}"
-              }
+              },
+              "instant": true,
+              "range": false
             }
           ]
         },
         {
           "id": 2,
           "type": "stat",
-          "title": "Services that wait",
-          "description": "For an address, or for a part of what they ask for.",
+          "title": "Pending Services",
+          "description": "Services without a VIP. Unknown without an active allocator.",
           "datasource": {
             "type": "prometheus",
             "uid": "${datasource}"
@@ -200,17 +203,22 @@ data:
             "x": 4,
             "y": 0,
             "w": 4,
-            "h": 5
+            "h": 4
           },
           "fieldConfig": {
             "defaults": {
               "unit": "short",
+              "min": 0,
               "thresholds": {
                 "mode": "absolute",
                 "steps": [
                   {
-                    "color": "green",
+                    "color": "text",
                     "value": null
+                  },
+                  {
+                    "color": "green",
+                    "value": 0
                   },
                   {
                     "color": "orange",
@@ -228,20 +236,22 @@ data:
           "targets": [
             {
               "refId": "A",
-              "expr": "max(purelb_allocator_services_waiting)",
+              "expr": "max(purelb_allocator_services_waiting and purelb_allocator_leading == 1)",
               "legendFormat": "",
               "datasource": {
                 "type": "prometheus",
                 "uid": "${datasource}"
-              }
+              },
+              "instant": true,
+              "range": false
             }
           ]
         },
         {
           "id": 3,
           "type": "stat",
-          "title": "Addresses in use",
-          "description": "Of all ServiceGroups.",
+          "title": "VIPs in use",
+          "description": "In all ServiceGroups.",
           "datasource": {
             "type": "prometheus",
             "uid": "${datasource}"
@@ -250,11 +260,21 @@ data:
             "x": 8,
             "y": 0,
             "w": 4,
-            "h": 5
+            "h": 4
           },
           "fieldConfig": {
             "defaults": {
-              "unit": "short"
+              "unit": "short",
+              "min": 0,
+              "thresholds": {
+                "mode": "absolute",
+                "steps": [
+                  {
+                    "color": "text",
+                    "value": null
+                  }
+                ]
+              }
             },
             "overrides": []
           },
@@ -266,14 +286,16 @@ data:
               "datasource": {
                 "type": "prometheus",
                 "uid": "${datasource}"
-              }
+              },
+              "instant": true,
+              "range": false
             }
           ]
         },
         {
           "id": 4,
           "type": "stat",
-          "title": "Addresses announced",
+          "title": "VIPs announced",
           "description": "By any node.",
           "datasource": {
             "type": "prometheus",
@@ -283,23 +305,35 @@ data:
             "x": 12,
             "y": 0,
             "w": 4,
-            "h": 5
+            "h": 4
           },
           "fieldConfig": {
             "defaults": {
-              "unit": "short"
+              "unit": "short",
+              "min": 0,
+              "thresholds": {
+                "mode": "absolute",
+                "steps": [
+                  {
+                    "color": "text",
+                    "value": null
+                  }
+                ]
+              }
             },
             "overrides": []
           },
           "targets": [
             {
               "refId": "A",
-              "expr": "count(count by (ip) (purelb_lbnodeagent_announced))",
+              "expr": "count(count by (ip) (purelb_lbnodeagent_announced)) or vector(0)",
               "legendFormat": "",
               "datasource": {
                 "type": "prometheus",
                 "uid": "${datasource}"
-              }
+              },
+              "instant": true,
+              "range": false
             }
           ]
         },
@@ -307,7 +341,7 @@ data:
           "id": 5,
           "type": "stat",
           "title": "Node agents",
-          "description": "That Prometheus reaches.",
+          "description": "Agents that Prometheus reaches.",
           "datasource": {
             "type": "prometheus",
             "uid": "${datasource}"
@@ -316,31 +350,47 @@ data:
             "x": 16,
             "y": 0,
             "w": 4,
-            "h": 5
+            "h": 4
           },
           "fieldConfig": {
             "defaults": {
-              "unit": "short"
+              "unit": "short",
+              "min": 0,
+              "thresholds": {
+                "mode": "absolute",
+                "steps": [
+                  {
+                    "color": "red",
+                    "value": null
+                  },
+                  {
+                    "color": "text",
+                    "value": 1
+                  }
+                ]
+              }
             },
             "overrides": []
           },
           "targets": [
             {
               "refId": "A",
-              "expr": "count(purelb_election_member_count)",
+              "expr": "count(purelb_election_member_count) or vector(0)",
               "legendFormat": "",
               "datasource": {
                 "type": "prometheus",
                 "uid": "${datasource}"
-              }
+              },
+              "instant": true,
+              "range": false
             }
           ]
         },
         {
           "id": 6,
           "type": "stat",
-          "title": "Members that agents see",
-          "description": "The same number everywhere, or the agents do not all hear each other.",
+          "title": "Agents down or partitioned",
+          "description": "Unknown without an active allocator.",
           "datasource": {
             "type": "prometheus",
             "uid": "${datasource}"
@@ -349,7 +399,370 @@ data:
             "x": 20,
             "y": 0,
             "w": 4,
-            "h": 5
+            "h": 4
+          },
+          "fieldConfig": {
+            "defaults": {
+              "unit": "short",
+              "min": 0,
+              "thresholds": {
+                "mode": "absolute",
+                "steps": [
+                  {
+                    "color": "text",
+                    "value": null
+                  },
+                  {
+                    "color": "green",
+                    "value": 0
+                  },
+                  {
+                    "color": "red",
+                    "value": 1
+                  }
+                ]
+              }
+            },
+            "overrides": []
+          },
+          "targets": [
+            {
+              "refId": "A",
+              "expr": "max(purelb_allocator_agents_partitioned and purelb_allocator_leading == 1) + (sum(purelb_allocator_agent_down) or vector(0))",
+              "legendFormat": "",
+              "datasource": {
+                "type": "prometheus",
+                "uid": "${datasource}"
+              },
+              "instant": true,
+              "range": false
+            }
+          ]
+        },
+        {
+          "id": 31,
+          "type": "row",
+          "title": "Services",
+          "collapsed": false,
+          "gridPos": {
+            "x": 0,
+            "y": 4,
+            "w": 24,
+            "h": 1
+          },
+          "panels": []
+        },
+        {
+          "id": 21,
+          "type": "timeseries",
+          "title": "Failing Services",
+          "description": "The share of TCP attempts that were refused, got no reply, or whose replies clients didn't acknowledge. Dropped scanners count too.",
+          "datasource": {
+            "type": "prometheus",
+            "uid": "${datasource}"
+          },
+          "gridPos": {
+            "x": 0,
+            "y": 5,
+            "w": 8,
+            "h": 8
+          },
+          "fieldConfig": {
+            "defaults": {
+              "unit": "percentunit",
+              "min": 0
+            },
+            "overrides": []
+          },
+          "targets": [
+            {
+              "refId": "A",
+              "expr": "topk(10, sum by (service, port) (rate(purelb_service_connection_attempts_total{protocol=\"TCP\"}[$__rate_interval]) < rate(purelb_service_connections_answered_total{protocol=\"TCP\"}[$__rate_interval]) / 3 or clamp_min(rate(purelb_service_connection_attempts_total{protocol=\"TCP\"}[$__rate_interval]) - rate(purelb_service_connections_answered_total{protocol=\"TCP\"}[$__rate_interval]), 0)) / (sum by (service, port) (rate(purelb_service_connection_attempts_total{protocol=\"TCP\"}[$__rate_interval])) > 0) > 0.02)",
+              "legendFormat": "{{service}}:{{port}}",
+              "datasource": {
+                "type": "prometheus",
+                "uid": "${datasource}"
+              }
+            }
+          ]
+        },
+        {
+          "id": 16,
+          "type": "timeseries",
+          "title": "Busiest Services by connections",
+          "description": "New connections and UDP flows per second.",
+          "datasource": {
+            "type": "prometheus",
+            "uid": "${datasource}"
+          },
+          "gridPos": {
+            "x": 8,
+            "y": 5,
+            "w": 8,
+            "h": 8
+          },
+          "fieldConfig": {
+            "defaults": {
+              "unit": "cps",
+              "min": 0
+            },
+            "overrides": []
+          },
+          "targets": [
+            {
+              "refId": "A",
+              "expr": "topk(10, sum by (service) (rate(purelb_service_connection_attempts_total[$__rate_interval])))",
+              "legendFormat": "{{service}}",
+              "datasource": {
+                "type": "prometheus",
+                "uid": "${datasource}"
+              }
+            }
+          ]
+        },
+        {
+          "id": 17,
+          "type": "timeseries",
+          "title": "Busiest Services by bandwidth",
+          "description": "Both directions together.",
+          "datasource": {
+            "type": "prometheus",
+            "uid": "${datasource}"
+          },
+          "gridPos": {
+            "x": 16,
+            "y": 5,
+            "w": 8,
+            "h": 8
+          },
+          "fieldConfig": {
+            "defaults": {
+              "unit": "bps",
+              "min": 0
+            },
+            "overrides": []
+          },
+          "targets": [
+            {
+              "refId": "A",
+              "expr": "topk(10, 8 * sum by (service) (rate(purelb_service_received_bytes_total[$__rate_interval]) + rate(purelb_service_sent_bytes_total[$__rate_interval])))",
+              "legendFormat": "{{service}}",
+              "datasource": {
+                "type": "prometheus",
+                "uid": "${datasource}"
+              }
+            }
+          ]
+        },
+        {
+          "id": 20,
+          "type": "timeseries",
+          "title": "$service: failed connections",
+          "description": "The share of TCP attempts that were refused, got no reply, or whose replies clients didn't acknowledge. Dropped scanners count too.",
+          "datasource": {
+            "type": "prometheus",
+            "uid": "${datasource}"
+          },
+          "gridPos": {
+            "x": 0,
+            "y": 13,
+            "w": 8,
+            "h": 8
+          },
+          "fieldConfig": {
+            "defaults": {
+              "unit": "percentunit",
+              "min": 0
+            },
+            "overrides": []
+          },
+          "targets": [
+            {
+              "refId": "A",
+              "expr": "sum by (node) (rate(purelb_service_connection_attempts_total{service=\"$service\", protocol=\"TCP\"}[$__rate_interval]) < rate(purelb_service_connections_answered_total{service=\"$service\", protocol=\"TCP\"}[$__rate_interval]) / 3 or clamp_min(rate(purelb_service_connection_attempts_total{service=\"$service\", protocol=\"TCP\"}[$__rate_interval]) - rate(purelb_service_connections_answered_total{service=\"$service\", protocol=\"TCP\"}[$__rate_interval]), 0)) / (sum by (node) (rate(purelb_service_connection_attempts_total{service=\"$service\", protocol=\"TCP\"}[$__rate_interval])) > 0)",
+              "legendFormat": "{{node}}",
+              "datasource": {
+                "type": "prometheus",
+                "uid": "${datasource}"
+              }
+            }
+          ]
+        },
+        {
+          "id": 18,
+          "type": "timeseries",
+          "title": "$service: connections by node",
+          "description": "Counted on the node that serves the connection.",
+          "datasource": {
+            "type": "prometheus",
+            "uid": "${datasource}"
+          },
+          "gridPos": {
+            "x": 8,
+            "y": 13,
+            "w": 8,
+            "h": 8
+          },
+          "fieldConfig": {
+            "defaults": {
+              "unit": "cps",
+              "min": 0
+            },
+            "overrides": []
+          },
+          "targets": [
+            {
+              "refId": "A",
+              "expr": "sum by (node) (rate(purelb_service_connection_attempts_total{service=\"$service\"}[$__rate_interval]))",
+              "legendFormat": "{{node}}",
+              "datasource": {
+                "type": "prometheus",
+                "uid": "${datasource}"
+              }
+            }
+          ]
+        },
+        {
+          "id": 19,
+          "type": "timeseries",
+          "title": "$service: bandwidth by node",
+          "description": "From and to clients.",
+          "datasource": {
+            "type": "prometheus",
+            "uid": "${datasource}"
+          },
+          "gridPos": {
+            "x": 16,
+            "y": 13,
+            "w": 8,
+            "h": 8
+          },
+          "fieldConfig": {
+            "defaults": {
+              "unit": "bps",
+              "min": 0
+            },
+            "overrides": []
+          },
+          "targets": [
+            {
+              "refId": "A",
+              "expr": "8 * sum by (node) (rate(purelb_service_received_bytes_total{service=\"$service\"}[$__rate_interval]))",
+              "legendFormat": "{{node}} in",
+              "datasource": {
+                "type": "prometheus",
+                "uid": "${datasource}"
+              }
+            },
+            {
+              "refId": "B",
+              "expr": "8 * sum by (node) (rate(purelb_service_sent_bytes_total{service=\"$service\"}[$__rate_interval]))",
+              "legendFormat": "{{node}} out",
+              "datasource": {
+                "type": "prometheus",
+                "uid": "${datasource}"
+              }
+            }
+          ]
+        },
+        {
+          "id": 32,
+          "type": "row",
+          "title": "Failovers",
+          "collapsed": false,
+          "gridPos": {
+            "x": 0,
+            "y": 21,
+            "w": 24,
+            "h": 1
+          },
+          "panels": []
+        },
+        {
+          "id": 22,
+          "type": "timeseries",
+          "title": "Failovers",
+          "description": "VIPs that moved to another node. The causes silent and departed mean that the owner failed.",
+          "datasource": {
+            "type": "prometheus",
+            "uid": "${datasource}"
+          },
+          "gridPos": {
+            "x": 0,
+            "y": 22,
+            "w": 6,
+            "h": 8
+          },
+          "fieldConfig": {
+            "defaults": {
+              "unit": "short",
+              "min": 0
+            },
+            "overrides": []
+          },
+          "targets": [
+            {
+              "refId": "A",
+              "expr": "sum by (cause) (increase(purelb_lbnodeagent_takeovers_total[$__rate_interval]))",
+              "legendFormat": "{{cause}}",
+              "datasource": {
+                "type": "prometheus",
+                "uid": "${datasource}"
+              }
+            }
+          ]
+        },
+        {
+          "id": 23,
+          "type": "timeseries",
+          "title": "Failover time",
+          "description": "The mean time from the owner's last reply until another node had the VIP.",
+          "datasource": {
+            "type": "prometheus",
+            "uid": "${datasource}"
+          },
+          "gridPos": {
+            "x": 6,
+            "y": 22,
+            "w": 6,
+            "h": 8
+          },
+          "fieldConfig": {
+            "defaults": {
+              "unit": "s",
+              "min": 0,
+              "custom": {
+                "showPoints": "always"
+              }
+            },
+            "overrides": []
+          },
+          "targets": [
+            {
+              "refId": "A",
+              "expr": "sum by (cause) (rate(purelb_lbnodeagent_takeover_seconds_sum[$__rate_interval])) / (sum by (cause) (rate(purelb_lbnodeagent_takeover_seconds_count[$__rate_interval])) > 0)",
+              "legendFormat": "{{cause}}",
+              "datasource": {
+                "type": "prometheus",
+                "uid": "${datasource}"
+              }
+            }
+          ]
+        },
+        {
+          "id": 10,
+          "type": "timeseries",
+          "title": "VIPs by node",
+          "description": "A layer 2 VIP is on one node, and a routed VIP on several.",
+          "datasource": {
+            "type": "prometheus",
+            "uid": "${datasource}"
+          },
+          "gridPos": {
+            "x": 12,
+            "y": 22,
+            "w": 6,
+            "h": 8
           },
           "fieldConfig": {
             "defaults": {
@@ -360,17 +773,8 @@ data:
           "targets": [
             {
               "refId": "A",
-              "expr": "min(purelb_election_member_count)",
-              "legendFormat": "least",
-              "datasource": {
-                "type": "prometheus",
-                "uid": "${datasource}"
-              }
-            },
-            {
-              "refId": "B",
-              "expr": "max(purelb_election_member_count)",
-              "legendFormat": "most",
+              "expr": "count by (node) (purelb_lbnodeagent_announced)",
+              "legendFormat": "{{node}}",
               "datasource": {
                 "type": "prometheus",
                 "uid": "${datasource}"
@@ -379,9 +783,206 @@ data:
           ]
         },
         {
+          "id": 24,
+          "type": "timeseries",
+          "title": "Node problems and IP conflicts",
+          "description": "kubectl purelb check has the details.",
+          "datasource": {
+            "type": "prometheus",
+            "uid": "${datasource}"
+          },
+          "gridPos": {
+            "x": 18,
+            "y": 22,
+            "w": 6,
+            "h": 8
+          },
+          "fieldConfig": {
+            "defaults": {
+              "unit": "short",
+              "min": 0
+            },
+            "overrides": []
+          },
+          "targets": [
+            {
+              "refId": "A",
+              "expr": "sum by (reason) (purelb_lbnodeagent_node_problem) > 0",
+              "legendFormat": "{{reason}}",
+              "datasource": {
+                "type": "prometheus",
+                "uid": "${datasource}"
+              }
+            },
+            {
+              "refId": "B",
+              "expr": "sum(purelb_lbnodeagent_address_conflicts)",
+              "legendFormat": "IP conflicts",
+              "datasource": {
+                "type": "prometheus",
+                "uid": "${datasource}"
+              }
+            }
+          ]
+        },
+        {
+          "id": 33,
+          "type": "row",
+          "title": "BGP and DSR",
+          "collapsed": false,
+          "gridPos": {
+            "x": 0,
+            "y": 30,
+            "w": 24,
+            "h": 1
+          },
+          "panels": []
+        },
+        {
+          "id": 25,
+          "type": "timeseries",
+          "title": "BGP sessions",
+          "description": "Sessions of nodes that have routed VIPs.",
+          "datasource": {
+            "type": "prometheus",
+            "uid": "${datasource}"
+          },
+          "gridPos": {
+            "x": 0,
+            "y": 31,
+            "w": 8,
+            "h": 8
+          },
+          "fieldConfig": {
+            "defaults": {
+              "unit": "short",
+              "min": 0
+            },
+            "overrides": []
+          },
+          "targets": [
+            {
+              "refId": "A",
+              "expr": "sum by (neighbor) (purelb_lbnodeagent_bgp_session_up)",
+              "legendFormat": "{{neighbor}} up",
+              "datasource": {
+                "type": "prometheus",
+                "uid": "${datasource}"
+              }
+            },
+            {
+              "refId": "B",
+              "expr": "sum by (neighbor) (1 - purelb_lbnodeagent_bgp_session_up)",
+              "legendFormat": "{{neighbor}} down",
+              "datasource": {
+                "type": "prometheus",
+                "uid": "${datasource}"
+              }
+            }
+          ]
+        },
+        {
+          "id": 15,
+          "type": "timeseries",
+          "title": "Unadvertised routed VIPs",
+          "description": "VIPs that a node's routing daemon doesn't advertise, by cause.",
+          "datasource": {
+            "type": "prometheus",
+            "uid": "${datasource}"
+          },
+          "gridPos": {
+            "x": 8,
+            "y": 31,
+            "w": 8,
+            "h": 8
+          },
+          "fieldConfig": {
+            "defaults": {
+              "unit": "short"
+            },
+            "overrides": []
+          },
+          "targets": [
+            {
+              "refId": "A",
+              "expr": "sum by (instance, cause) (purelb_lbnodeagent_not_advertised)",
+              "legendFormat": "{{instance}} {{cause}}",
+              "datasource": {
+                "type": "prometheus",
+                "uid": "${datasource}"
+              }
+            }
+          ]
+        },
+        {
+          "id": 26,
+          "type": "timeseries",
+          "title": "DSR",
+          "description": "Nodes by their state of direct server return.",
+          "datasource": {
+            "type": "prometheus",
+            "uid": "${datasource}"
+          },
+          "gridPos": {
+            "x": 16,
+            "y": 31,
+            "w": 8,
+            "h": 8
+          },
+          "fieldConfig": {
+            "defaults": {
+              "unit": "short",
+              "min": 0
+            },
+            "overrides": []
+          },
+          "targets": [
+            {
+              "refId": "A",
+              "expr": "sum(purelb_lbnodeagent_forwarding)",
+              "legendFormat": "on",
+              "datasource": {
+                "type": "prometheus",
+                "uid": "${datasource}"
+              }
+            },
+            {
+              "refId": "B",
+              "expr": "sum(1 - purelb_lbnodeagent_forwarding)",
+              "legendFormat": "off",
+              "datasource": {
+                "type": "prometheus",
+                "uid": "${datasource}"
+              }
+            },
+            {
+              "refId": "C",
+              "expr": "sum(purelb_lbnodeagent_flow_table_full)",
+              "legendFormat": "flow table full",
+              "datasource": {
+                "type": "prometheus",
+                "uid": "${datasource}"
+              }
+            }
+          ]
+        },
+        {
+          "id": 34,
+          "type": "row",
+          "title": "Pools",
+          "collapsed": false,
+          "gridPos": {
+            "x": 0,
+            "y": 39,
+            "w": 24,
+            "h": 1
+          },
+          "panels": []
+        },
+        {
           "id": 7,
           "type": "bargauge",
-          "title": "How full each ServiceGroup is",
+          "title": "Pool usage",
           "description": "",
           "datasource": {
             "type": "prometheus",
@@ -389,7 +990,7 @@ data:
           },
           "gridPos": {
             "x": 0,
-            "y": 5,
+            "y": 40,
             "w": 8,
             "h": 8
           },
@@ -426,14 +1027,16 @@ data:
               "datasource": {
                 "type": "prometheus",
                 "uid": "${datasource}"
-              }
+              },
+              "instant": true,
+              "range": false
             }
           ]
         },
         {
           "id": 8,
           "type": "timeseries",
-          "title": "Addresses in use",
+          "title": "VIPs by pool",
           "description": "",
           "datasource": {
             "type": "prometheus",
@@ -441,7 +1044,7 @@ data:
           },
           "gridPos": {
             "x": 8,
-            "y": 5,
+            "y": 40,
             "w": 8,
             "h": 8
           },
@@ -466,7 +1069,7 @@ data:
         {
           "id": 9,
           "type": "timeseries",
-          "title": "Requests that were refused",
+          "title": "Rejected VIP requests",
           "description": "",
           "datasource": {
             "type": "prometheus",
@@ -474,7 +1077,7 @@ data:
           },
           "gridPos": {
             "x": 16,
-            "y": 5,
+            "y": 40,
             "w": 8,
             "h": 8
           },
@@ -497,424 +1100,236 @@ data:
           ]
         },
         {
-          "id": 10,
-          "type": "timeseries",
-          "title": "Addresses by node",
-          "description": "Local ones are on one node each, routed ones on all.",
-          "datasource": {
-            "type": "prometheus",
-            "uid": "${datasource}"
-          },
+          "id": 35,
+          "type": "row",
+          "title": "Internals",
+          "collapsed": true,
           "gridPos": {
             "x": 0,
-            "y": 13,
-            "w": 8,
-            "h": 8
+            "y": 48,
+            "w": 24,
+            "h": 1
           },
-          "fieldConfig": {
-            "defaults": {
-              "unit": "short"
-            },
-            "overrides": []
-          },
-          "targets": [
+          "panels": [
             {
-              "refId": "A",
-              "expr": "count by (node) (purelb_lbnodeagent_announced)",
-              "legendFormat": "{{node}}",
+              "id": 27,
+              "type": "timeseries",
+              "title": "Gossip members",
+              "description": "All agents should see the same number.",
               "datasource": {
                 "type": "prometheus",
                 "uid": "${datasource}"
-              }
-            }
-          ]
-        },
-        {
-          "id": 11,
-          "type": "timeseries",
-          "title": "Elections won and lost",
-          "description": "A node that dies loses nothing: the others win.",
-          "datasource": {
-            "type": "prometheus",
-            "uid": "${datasource}"
-          },
-          "gridPos": {
-            "x": 8,
-            "y": 13,
-            "w": 8,
-            "h": 8
-          },
-          "fieldConfig": {
-            "defaults": {
-              "unit": "ops"
+              },
+              "gridPos": {
+                "x": 0,
+                "y": 49,
+                "w": 12,
+                "h": 8
+              },
+              "fieldConfig": {
+                "defaults": {
+                  "unit": "short",
+                  "min": 0
+                },
+                "overrides": []
+              },
+              "targets": [
+                {
+                  "refId": "A",
+                  "expr": "min(purelb_election_member_count)",
+                  "legendFormat": "minimum",
+                  "datasource": {
+                    "type": "prometheus",
+                    "uid": "${datasource}"
+                  }
+                },
+                {
+                  "refId": "B",
+                  "expr": "max(purelb_election_member_count)",
+                  "legendFormat": "maximum",
+                  "datasource": {
+                    "type": "prometheus",
+                    "uid": "${datasource}"
+                  }
+                }
+              ]
             },
-            "overrides": []
-          },
-          "targets": [
             {
-              "refId": "A",
-              "expr": "sum by (instance) (rate(purelb_lbnodeagent_election_wins_total[5m]))",
-              "legendFormat": "{{instance}} won",
+              "id": 14,
+              "type": "timeseries",
+              "title": "Failed API requests",
+              "description": "",
               "datasource": {
                 "type": "prometheus",
                 "uid": "${datasource}"
-              }
+              },
+              "gridPos": {
+                "x": 12,
+                "y": 49,
+                "w": 12,
+                "h": 8
+              },
+              "fieldConfig": {
+                "defaults": {
+                  "unit": "ops"
+                },
+                "overrides": []
+              },
+              "targets": [
+                {
+                  "refId": "A",
+                  "expr": "sum by (instance) (rate(purelb_k8s_client_update_errors_total[5m]))",
+                  "legendFormat": "{{instance}}",
+                  "datasource": {
+                    "type": "prometheus",
+                    "uid": "${datasource}"
+                  }
+                }
+              ]
             },
             {
-              "refId": "B",
-              "expr": "sum by (instance) (rate(purelb_lbnodeagent_election_losses_total[5m]))",
-              "legendFormat": "{{instance}} lost",
+              "id": 11,
+              "type": "timeseries",
+              "title": "Elections won and lost",
+              "description": "A dead node can't count its losses.",
               "datasource": {
                 "type": "prometheus",
                 "uid": "${datasource}"
-              }
-            }
-          ]
-        },
-        {
-          "id": 12,
-          "type": "timeseries",
-          "title": "Addresses put on and taken off",
-          "description": "",
-          "datasource": {
-            "type": "prometheus",
-            "uid": "${datasource}"
-          },
-          "gridPos": {
-            "x": 16,
-            "y": 13,
-            "w": 8,
-            "h": 8
-          },
-          "fieldConfig": {
-            "defaults": {
-              "unit": "ops"
+              },
+              "gridPos": {
+                "x": 0,
+                "y": 57,
+                "w": 8,
+                "h": 8
+              },
+              "fieldConfig": {
+                "defaults": {
+                  "unit": "ops"
+                },
+                "overrides": []
+              },
+              "targets": [
+                {
+                  "refId": "A",
+                  "expr": "sum by (instance) (rate(purelb_lbnodeagent_election_wins_total[5m]))",
+                  "legendFormat": "{{instance}} won",
+                  "datasource": {
+                    "type": "prometheus",
+                    "uid": "${datasource}"
+                  }
+                },
+                {
+                  "refId": "B",
+                  "expr": "sum by (instance) (rate(purelb_lbnodeagent_election_losses_total[5m]))",
+                  "legendFormat": "{{instance}} lost",
+                  "datasource": {
+                    "type": "prometheus",
+                    "uid": "${datasource}"
+                  }
+                }
+              ]
             },
-            "overrides": []
-          },
-          "targets": [
             {
-              "refId": "A",
-              "expr": "sum by (instance) (rate(purelb_lbnodeagent_address_additions_total[5m]))",
-              "legendFormat": "{{instance}} on",
+              "id": 12,
+              "type": "timeseries",
+              "title": "VIPs added and removed",
+              "description": "",
               "datasource": {
                 "type": "prometheus",
                 "uid": "${datasource}"
-              }
+              },
+              "gridPos": {
+                "x": 8,
+                "y": 57,
+                "w": 8,
+                "h": 8
+              },
+              "fieldConfig": {
+                "defaults": {
+                  "unit": "ops"
+                },
+                "overrides": []
+              },
+              "targets": [
+                {
+                  "refId": "A",
+                  "expr": "sum by (instance) (rate(purelb_lbnodeagent_address_additions_total[5m]))",
+                  "legendFormat": "{{instance}} added",
+                  "datasource": {
+                    "type": "prometheus",
+                    "uid": "${datasource}"
+                  }
+                },
+                {
+                  "refId": "B",
+                  "expr": "sum by (instance) (rate(purelb_lbnodeagent_address_withdrawals_total[5m]))",
+                  "legendFormat": "{{instance}} removed",
+                  "datasource": {
+                    "type": "prometheus",
+                    "uid": "${datasource}"
+                  }
+                }
+              ]
             },
             {
-              "refId": "B",
-              "expr": "sum by (instance) (rate(purelb_lbnodeagent_address_withdrawals_total[5m]))",
-              "legendFormat": "{{instance}} off",
+              "id": 13,
+              "type": "timeseries",
+              "title": "ARP and NDP announcements",
+              "description": "Gratuitous ARP and unsolicited neighbour advertisements.",
               "datasource": {
                 "type": "prometheus",
                 "uid": "${datasource}"
-              }
-            }
-          ]
-        },
-        {
-          "id": 13,
-          "type": "timeseries",
-          "title": "Neighbours told",
-          "description": "Gratuitous ARP and unsolicited neighbour advertisements.",
-          "datasource": {
-            "type": "prometheus",
-            "uid": "${datasource}"
-          },
-          "gridPos": {
-            "x": 0,
-            "y": 21,
-            "w": 8,
-            "h": 8
-          },
-          "fieldConfig": {
-            "defaults": {
-              "unit": "ops"
-            },
-            "overrides": []
-          },
-          "targets": [
-            {
-              "refId": "A",
-              "expr": "sum(rate(purelb_lbnodeagent_garp_sent_total[5m]))",
-              "legendFormat": "ARP",
-              "datasource": {
-                "type": "prometheus",
-                "uid": "${datasource}"
-              }
-            },
-            {
-              "refId": "B",
-              "expr": "sum(rate(purelb_lbnodeagent_na_sent_total[5m]))",
-              "legendFormat": "NA",
-              "datasource": {
-                "type": "prometheus",
-                "uid": "${datasource}"
-              }
-            },
-            {
-              "refId": "C",
-              "expr": "sum(rate(purelb_lbnodeagent_garp_errors_total[5m]))",
-              "legendFormat": "ARP errors",
-              "datasource": {
-                "type": "prometheus",
-                "uid": "${datasource}"
-              }
-            },
-            {
-              "refId": "D",
-              "expr": "sum(rate(purelb_lbnodeagent_na_errors_total[5m]))",
-              "legendFormat": "NA errors",
-              "datasource": {
-                "type": "prometheus",
-                "uid": "${datasource}"
-              }
-            }
-          ]
-        },
-        {
-          "id": 14,
-          "type": "timeseries",
-          "title": "Requests that the API server refused",
-          "description": "",
-          "datasource": {
-            "type": "prometheus",
-            "uid": "${datasource}"
-          },
-          "gridPos": {
-            "x": 8,
-            "y": 21,
-            "w": 8,
-            "h": 8
-          },
-          "fieldConfig": {
-            "defaults": {
-              "unit": "ops"
-            },
-            "overrides": []
-          },
-          "targets": [
-            {
-              "refId": "A",
-              "expr": "sum by (instance) (rate(purelb_k8s_client_update_errors_total[5m]))",
-              "legendFormat": "{{instance}}",
-              "datasource": {
-                "type": "prometheus",
-                "uid": "${datasource}"
-              }
-            }
-          ]
-        },
-        {
-          "id": 15,
-          "type": "timeseries",
-          "title": "Routed addresses that are not advertised",
-          "description": "Held by nodes whose routing daemon tells no router of them, and why.",
-          "datasource": {
-            "type": "prometheus",
-            "uid": "${datasource}"
-          },
-          "gridPos": {
-            "x": 16,
-            "y": 21,
-            "w": 8,
-            "h": 8
-          },
-          "fieldConfig": {
-            "defaults": {
-              "unit": "short"
-            },
-            "overrides": []
-          },
-          "targets": [
-            {
-              "refId": "A",
-              "expr": "sum by (instance, cause) (purelb_lbnodeagent_not_advertised)",
-              "legendFormat": "{{instance}} {{cause}}",
-              "datasource": {
-                "type": "prometheus",
-                "uid": "${datasource}"
-              }
-            }
-          ]
-        },
-        {
-          "id": 16,
-          "type": "timeseries",
-          "title": "Busiest Services by connections",
-          "description": "New connections and UDP flows per second.",
-          "datasource": {
-            "type": "prometheus",
-            "uid": "${datasource}"
-          },
-          "gridPos": {
-            "x": 0,
-            "y": 29,
-            "w": 12,
-            "h": 8
-          },
-          "fieldConfig": {
-            "defaults": {
-              "unit": "cps",
-              "min": 0
-            },
-            "overrides": []
-          },
-          "targets": [
-            {
-              "refId": "A",
-              "expr": "topk(10, sum by (service) (rate(purelb_service_connection_attempts_total[$__rate_interval])))",
-              "legendFormat": "{{service}}",
-              "datasource": {
-                "type": "prometheus",
-                "uid": "${datasource}"
-              }
-            }
-          ]
-        },
-        {
-          "id": 17,
-          "type": "timeseries",
-          "title": "Busiest Services by bandwidth",
-          "description": "Both directions together.",
-          "datasource": {
-            "type": "prometheus",
-            "uid": "${datasource}"
-          },
-          "gridPos": {
-            "x": 12,
-            "y": 29,
-            "w": 12,
-            "h": 8
-          },
-          "fieldConfig": {
-            "defaults": {
-              "unit": "bps",
-              "min": 0
-            },
-            "overrides": []
-          },
-          "targets": [
-            {
-              "refId": "A",
-              "expr": "topk(10, 8 * sum by (service) (rate(purelb_service_received_bytes_total[$__rate_interval]) + rate(purelb_service_sent_bytes_total[$__rate_interval])))",
-              "legendFormat": "{{service}}",
-              "datasource": {
-                "type": "prometheus",
-                "uid": "${datasource}"
-              }
-            }
-          ]
-        },
-        {
-          "id": 18,
-          "type": "timeseries",
-          "title": "$service: connections by node",
-          "description": "Counted on the node that serves the connection.",
-          "datasource": {
-            "type": "prometheus",
-            "uid": "${datasource}"
-          },
-          "gridPos": {
-            "x": 0,
-            "y": 37,
-            "w": 8,
-            "h": 8
-          },
-          "fieldConfig": {
-            "defaults": {
-              "unit": "cps",
-              "min": 0
-            },
-            "overrides": []
-          },
-          "targets": [
-            {
-              "refId": "A",
-              "expr": "sum by (node) (rate(purelb_service_connection_attempts_total{service=\"$service\"}[$__rate_interval]))",
-              "legendFormat": "{{node}}",
-              "datasource": {
-                "type": "prometheus",
-                "uid": "${datasource}"
-              }
-            }
-          ]
-        },
-        {
-          "id": 19,
-          "type": "timeseries",
-          "title": "$service: bandwidth by node",
-          "description": "From and to clients.",
-          "datasource": {
-            "type": "prometheus",
-            "uid": "${datasource}"
-          },
-          "gridPos": {
-            "x": 8,
-            "y": 37,
-            "w": 8,
-            "h": 8
-          },
-          "fieldConfig": {
-            "defaults": {
-              "unit": "bps",
-              "min": 0
-            },
-            "overrides": []
-          },
-          "targets": [
-            {
-              "refId": "A",
-              "expr": "8 * sum by (node) (rate(purelb_service_received_bytes_total{service=\"$service\"}[$__rate_interval]))",
-              "legendFormat": "{{node}} in",
-              "datasource": {
-                "type": "prometheus",
-                "uid": "${datasource}"
-              }
-            },
-            {
-              "refId": "B",
-              "expr": "8 * sum by (node) (rate(purelb_service_sent_bytes_total{service=\"$service\"}[$__rate_interval]))",
-              "legendFormat": "{{node}} out",
-              "datasource": {
-                "type": "prometheus",
-                "uid": "${datasource}"
-              }
-            }
-          ]
-        },
-        {
-          "id": 20,
-          "type": "timeseries",
-          "title": "$service: unanswered connections",
-          "description": "The share of TCP attempts that were refused or got no reply.",
-          "datasource": {
-            "type": "prometheus",
-            "uid": "${datasource}"
-          },
-          "gridPos": {
-            "x": 16,
-            "y": 37,
-            "w": 8,
-            "h": 8
-          },
-          "fieldConfig": {
-            "defaults": {
-              "unit": "percentunit",
-              "min": 0
-            },
-            "overrides": []
-          },
-          "targets": [
-            {
-              "refId": "A",
-              "expr": "clamp_min(1 - sum by (node) (rate(purelb_service_connections_answered_total{service=\"$service\", protocol=\"TCP\"}[$__rate_interval])) / (sum by (node) (rate(purelb_service_connection_attempts_total{service=\"$service\", protocol=\"TCP\"}[$__rate_interval])) > 0), 0)",
-              "legendFormat": "{{node}}",
-              "datasource": {
-                "type": "prometheus",
-                "uid": "${datasource}"
-              }
+              },
+              "gridPos": {
+                "x": 16,
+                "y": 57,
+                "w": 8,
+                "h": 8
+              },
+              "fieldConfig": {
+                "defaults": {
+                  "unit": "ops"
+                },
+                "overrides": []
+              },
+              "targets": [
+                {
+                  "refId": "A",
+                  "expr": "sum(rate(purelb_lbnodeagent_garp_sent_total[5m]))",
+                  "legendFormat": "ARP",
+                  "datasource": {
+                    "type": "prometheus",
+                    "uid": "${datasource}"
+                  }
+                },
+                {
+                  "refId": "B",
+                  "expr": "sum(rate(purelb_lbnodeagent_na_sent_total[5m]))",
+                  "legendFormat": "NA",
+                  "datasource": {
+                    "type": "prometheus",
+                    "uid": "${datasource}"
+                  }
+                },
+                {
+                  "refId": "C",
+                  "expr": "sum(rate(purelb_lbnodeagent_garp_errors_total[5m]))",
+                  "legendFormat": "ARP errors",
+                  "datasource": {
+                    "type": "prometheus",
+                    "uid": "${datasource}"
+                  }
+                },
+                {
+                  "refId": "D",
+                  "expr": "sum(rate(purelb_lbnodeagent_na_errors_total[5m]))",
+                  "legendFormat": "NA errors",
+                  "datasource": {
+                    "type": "prometheus",
+                    "uid": "${datasource}"
+                  }
+                }
+              ]
             }
           ]
         }
