@@ -19,6 +19,7 @@ use kube::{Resource, ResourceExt};
 use smol_str::SmolStr;
 
 use self::node::{CachedNode, SlimNode};
+use crate::allocation::group_validation::{GroupValidity, validate_groups};
 use crate::lists::parse_valid;
 use crate::placement::config;
 use crate::placement::endpoint_slice::{
@@ -350,6 +351,7 @@ impl ApiCache {
             WatchEvent::Service(event) => self.apply_service_event(event),
             WatchEvent::Group(event) => {
                 if apply_and_compare_specs(&mut self.groups, event, |group| &group.spec) {
+                    self.valid_groups.rejected = self.find_rejected_groups();
                     self.rebuild_groups();
                     self.dirty_scope = ReconcileScope::All;
                 }
@@ -364,6 +366,14 @@ impl ApiCache {
         }
     }
 
+    fn find_rejected_groups(&self) -> BTreeSet<String> {
+        validate_groups(self.groups.objects(), &self.namespace, |_| None)
+            .into_iter()
+            .filter(|(_, validity)| matches!(validity, GroupValidity::Overlaps { .. }))
+            .map(|((_, name), _)| name.to_string())
+            .collect()
+    }
+
     /// Reads the groups, and which nodes each of them selects. Returns whether another node may be elected for a VIP.
     fn rebuild_groups(&mut self) -> bool {
         let groups = self
@@ -372,7 +382,8 @@ impl ApiCache {
             .values()
             .filter_map(|group| Some((group.name_any(), group.spec.parse().ok()?)));
         let labels = self.nodes().map(|(name, node)| (name.to_owned(), node.labels.clone()));
-        let groups = GroupIndex::new(groups.collect(), labels.collect());
+        let mut groups = GroupIndex::new(groups.collect(), labels.collect());
+        groups.rejected = std::mem::take(&mut self.valid_groups.rejected);
 
         let uses_labels = |service: &ManagedService| {
             !service.preferred_labels.is_empty()

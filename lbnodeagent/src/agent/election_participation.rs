@@ -267,6 +267,7 @@ impl ElectionParticipation {
             addresses: meta.subnets.clone(),
             unnumbered_subnets: meta.unnumbered_subnets.clone(),
             is_withdrawn: meta.is_drained || !can_serve,
+            has_no_daemon: meta.has_no_daemon,
             ..CandidateNode::default()
         };
         Some(LocalMember {

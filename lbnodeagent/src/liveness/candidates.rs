@@ -118,6 +118,7 @@ impl MemberHistory {
                 lacks_evidence: local_forwarding_failed || record.meta.has_forwarding_failed,
                 health: record.meta.health.clone(),
                 lacks_routes: record.meta.advertises_nothing || (record.meta.has_no_daemon && has_daemon),
+                has_no_daemon: record.meta.has_no_daemon,
                 advertises_all: record.meta.advertises_all,
                 is_restarting: record.departed_at.is_some() && live_members.contains_key(name),
                 state: record.departed_at.map_or(MemberState::Member, |at| {

@@ -182,6 +182,8 @@ pub struct KernelSnapshot {
     pub default_routes: Vec<DefaultRoute>,
     /// Links that count as those of default routes too, in the order they are tried.
     pub fallback_links: Vec<(Family, u32)>,
+    /// Links that have had a default route since the agent started.
+    pub known_uplinks: BTreeSet<(Family, u32)>,
     /// Subnets that are not offered for now, since their link has just come up or is flapping.
     pub damped_subnets: BTreeSet<(u32, IpNet)>,
     /// Subnets of working links to which the kernel sends by another link that has no carrier. Linux keeps the routes of

@@ -48,6 +48,8 @@ pub struct CandidateNode {
     pub health: BTreeMap<IpNet, SubnetHealth>,
     /// Routers would not learn routed addresses from this node.
     pub lacks_routes: bool,
+    /// Its agent finds no routing daemon to query.
+    pub has_no_daemon: bool,
     /// Its routing daemon is known to advertise all its routed addresses.
     pub advertises_all: bool,
     /// The node has departed, and a new agent there does not take part yet.

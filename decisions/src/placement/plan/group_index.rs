@@ -1,6 +1,6 @@
 //! ServiceGroups, with the nodes that announce the addresses of each.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::ops::Deref;
 
@@ -20,6 +20,8 @@ pub struct GroupIndex {
     /// Labels of all nodes.
     labels: BTreeMap<String, LabelDigests>,
     has_non_preempting_group: bool,
+    /// Groups that overlap an older one. Their settings still apply to the VIPs that they assigned earlier.
+    pub(crate) rejected: BTreeSet<String>,
 }
 
 /// The nodes that a group selects, in the order of its preferences.
@@ -67,6 +69,7 @@ impl GroupIndex {
         Self {
             rankings: rankings.collect(),
             has_non_preempting_group: by_name.values().any(|group| !group.preempts),
+            rejected: BTreeSet::new(),
             by_name,
             labels,
         }

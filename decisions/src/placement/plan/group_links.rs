@@ -65,8 +65,15 @@ impl GroupLinkSelector {
     }
 
     fn update_pools(&mut self, groups: &GroupIndex, services: &ServiceIndex) {
-        let local = groups.values().filter(|group| group.announce != Announce::Remote);
-        let current = local.flat_map(|group| group.pools().iter().map(|pool| (pool.clone(), group.interface.clone())));
+        let local = groups.iter().filter(|(_, group)| group.announce != Announce::Remote);
+        let current = local.flat_map(|(name, group)| {
+            let applies = |pool: &&Pool| !groups.rejected.contains(name) || is_in_use(services, name, pool);
+            group
+                .pools()
+                .iter()
+                .filter(applies)
+                .map(|pool| (pool.clone(), group.interface.clone()))
+        });
         let mut previous = std::mem::replace(&mut self.pools, current.collect());
 
         previous.retain(|entry @ (pool, interface)| {
@@ -79,6 +86,18 @@ impl GroupLinkSelector {
         });
         self.pools.extend(previous);
     }
+}
+
+/// Whether a rejected group's pool has VIPs that may need its interface. If an older local group was widened over the
+/// pool, their Services name that group.
+fn is_in_use(services: &ServiceIndex, group: &str, pool: &Pool) -> bool {
+    services
+        .vips_from(pool.range.first())
+        .take_while(|vip| pool.range.contains(*vip))
+        .flat_map(|vip| services.services_with_vip(vip))
+        .any(|(_, service)| {
+            service.pool_type == Some(Announce::Local) || service.groups.iter().any(|name| name == group)
+        })
 }
 
 /// The pools of host parts, in each IPv6 prefix of this node.

@@ -20,7 +20,6 @@ pub(super) struct LocalSubnets {
     named: Vec<InterfaceSubnets>,
     /// The subnets of the interfaces that the LBNodeAgent names, in the order they are tried.
     configured: Vec<InterfaceSubnets>,
-    /// Subnets of interfaces that are down, without carrier, damped or misrouted.
     down_subnets: BTreeSet<IpNet>,
     addresses: BTreeSet<LinkAddress>,
 }
@@ -63,18 +62,10 @@ impl LocalSubnets {
                 })
         });
 
-        let is_down = |link: &&Link| !link.is_usable() && link.name != config.dummy_interface;
-        let down = kernel
-            .links
-            .iter()
-            .filter(is_down)
-            .flat_map(|link| kernel.usable_subnets(link.index));
-        let withheld = kernel.damped_subnets.iter().chain(&kernel.misrouted_subnets);
-
         Self {
             named: named.collect(),
             configured: configured.collect(),
-            down_subnets: down.chain(withheld.map(|(_, net)| *net)).collect(),
+            down_subnets: down_subnets(kernel, config),
             addresses: kernel
                 .addresses
                 .iter()
@@ -148,22 +139,72 @@ impl InterfaceSubnets {
     }
 }
 
+/// The subnets that this node would announce in, if their interfaces weren't down, without carrier, damped or
+/// misrouted. Other interfaces, such as an idle `docker0`, don't make a VIP local when they are up either.
+fn down_subnets(kernel: &KernelSnapshot, config: &NodeConfig) -> BTreeSet<IpNet> {
+    let down = kernel
+        .links
+        .iter()
+        .filter(|link| !link.is_usable() && link.name != config.dummy_interface)
+        .flat_map(|link| {
+            kernel
+                .usable_subnets(link.index)
+                .into_iter()
+                .map(|net| (link.index, net))
+        });
+    let withheld = kernel.damped_subnets.iter().chain(&kernel.misrouted_subnets);
+
+    down.chain(withheld.copied())
+        .filter_map(|(link, subnet)| would_announce_on(kernel, config, link, subnet).then_some(subnet))
+        .collect()
+}
+
+fn would_announce_on(kernel: &KernelSnapshot, config: &NodeConfig, link: u32, subnet: IpNet) -> bool {
+    let family = Family::of(subnet.addr());
+    let is_configured = configured_interfaces(kernel, config, family)
+        .iter()
+        .any(|configured| configured.index == link);
+    let has_group_range = kernel.group_ranges.iter().any(|range| range.link == link);
+    let follows_default_route = matches!(config.local_interfaces, InterfaceSelector::Default);
+
+    is_configured || has_group_range || (follows_default_route && may_be_uplink(kernel, link, family))
+}
+
+/// A link that goes down loses its default route. An agent that has seen no such route can rule out only bridges
+/// without ports.
+fn may_be_uplink(kernel: &KernelSnapshot, link: u32, family: Family) -> bool {
+    if kernel.default_interface(family).is_some() || kernel.known_uplinks.iter().any(|(known, _)| *known == family) {
+        return kernel.known_uplinks.contains(&(family, link));
+    }
+
+    let is_bridge = kernel.link(link).is_some_and(|link| link.kind == "bridge");
+    !is_bridge || kernel.links.iter().any(|port| port.master == Some(link))
+}
+
 /// The last interface of each family's default route, so that VIPs stay when a router disappears.
 #[derive(Clone, Debug, Default)]
-pub struct LastDefaultInterfaces(BTreeMap<Family, u32>);
+pub struct LastDefaultInterfaces {
+    by_family: BTreeMap<Family, u32>,
+    known_uplinks: BTreeSet<(Family, u32)>,
+}
 
 impl LastDefaultInterfaces {
     /// Adds the fallback interfaces, which count like those of default routes. These are the interfaces with one of
     /// `node_ips`, which excludes bridges and tunnels of Pods, and the last interface of a default route that is gone.
     /// So a new default route, as of a VPN or a second network, moves no VIPs.
     pub fn add_fallback_interfaces(&mut self, kernel: &mut KernelSnapshot, node_ips: &[IpAddr]) {
+        self.known_uplinks
+            .extend(kernel.default_routes.iter().map(|route| (route.family, route.link)));
+        self.known_uplinks.retain(|(_, link)| kernel.link(*link).is_some());
+        kernel.known_uplinks.clone_from(&self.known_uplinks);
+
         for family in [Family::V4, Family::V6] {
             let route = kernel.default_interface(family).map(|link| link.index);
             if let Some(link) = route {
-                self.0.insert(family, link);
+                self.by_family.insert(family, link);
             }
 
-            let last = self.0.get(&family).copied().filter(|_| route.is_none());
+            let last = self.by_family.get(&family).copied().filter(|_| route.is_none());
             let unmanaged = kernel.addresses.iter().filter(|address| !address.is_managed);
             let node_addresses = unmanaged.filter(|address| node_ips.contains(&address.ip));
             let links = last.into_iter().chain(node_addresses.map(|address| address.link));

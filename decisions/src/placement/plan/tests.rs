@@ -1,5 +1,6 @@
 mod holders;
 mod pod_preference;
+mod routed;
 
 use std::sync::Arc;
 
@@ -12,6 +13,7 @@ use super::interfaces::usable_interfaces;
 use super::*;
 use crate::Uptime;
 use crate::fixtures::{parse_group, parse_groups};
+use crate::placement::api_cache::{ApiCache, WatchEvent};
 use crate::placement::endpoint_slice;
 use crate::placement::kernel::{DefaultRoute, IPVS_INTERFACE, KernelAddress, Link};
 use crate::placement::peer_state::PeerState::{Agent, Node, Silent, Unheard, Unknown};

@@ -1,0 +1,61 @@
+//! Whether connections to a routed VIP survive when routers rehash them among its next hops.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use crds::Family;
+use ipnet::IpNet;
+
+use super::{CandidateNode, DepartureAge, MemberState, PlanInput, routing_nodes};
+
+/// The nodes that advertise a VIP, among those that hold it. If none has a known routing daemon, static routes or
+/// another program may lead to any of them.
+///
+/// A daemon counts even without a session, because routers keep its routes during a graceful restart.
+pub fn select_next_hops(mut holders: Vec<&CandidateNode>) -> Vec<&CandidateNode> {
+    if holders.iter().any(|node| !node.has_no_daemon) {
+        holders.retain(|node| !node.has_no_daemon);
+    }
+    holders
+}
+
+/// Whether two of these nodes share no subnet in a family. Flow queries can't cross subnets.
+pub fn spans_subnets(nodes: &[&CandidateNode], family: Family) -> bool {
+    let subnets_of = |node: &&CandidateNode| -> BTreeSet<IpNet> {
+        let in_family = node.addresses.iter().filter(|net| Family::of(net.addr()) == family);
+        in_family.map(IpNet::trunc).collect()
+    };
+
+    // Most nodes have the same subnets, so few pairs remain.
+    let distinct: BTreeSet<_> = nodes.iter().map(subnets_of).collect();
+    nodes.len() > 1
+        && distinct
+            .iter()
+            .any(|one| distinct.iter().any(|other| one.is_disjoint(other)))
+}
+
+/// Whether the next hops of one of these routed VIPs span subnets.
+pub(super) fn rehash_breaks_connections(input: &PlanInput<'_>, vips: impl Iterator<Item = IpAddr>) -> bool {
+    // A node without subnets is usually starting, or has lost its link.
+    let may_route = |node: &CandidateNode| {
+        !node.is_withdrawn
+            && node.state != MemberState::Departed(DepartureAge::LongAgo)
+            && (node.has_subnets() || node.advertises_all)
+    };
+    let nodes = input
+        .candidates
+        .iter()
+        .filter(|(name, node)| *name == input.local_node || may_route(node));
+
+    let all_nodes: Vec<_> = nodes.clone().map(|(_, node)| node).collect();
+    let mut split_families = vec![Family::V4, Family::V6];
+    split_families.retain(|family| spans_subnets(&all_nodes, *family));
+
+    vips.filter(|ip| split_families.contains(&Family::of(*ip))).any(|ip| {
+        let is_routed_by = routing_nodes(input.services, input.groups, ip);
+        let holders = nodes
+            .clone()
+            .filter_map(|(name, node)| is_routed_by(name).then_some(node));
+        spans_subnets(&select_next_hops(holders.collect()), Family::of(ip))
+    })
+}

@@ -1,0 +1,160 @@
+//! When routed VIPs stay for the next agent, and which interfaces keep a VIP from being routed.
+
+use super::*;
+use crate::fixtures::{ip, watch_apply_event};
+
+const ROUTED_VIP: &str = "10.189.0.1";
+const OTHER_RACK: &str = "10.32.0.12/24";
+
+fn service_with_vip(vip: &str) -> ManagedService {
+    ManagedService {
+        vips: [ip(vip)].into(),
+        ..ManagedService::default()
+    }
+}
+
+fn index_of(service: ManagedService) -> ServiceIndex {
+    std::iter::once((ServiceKey::new("default", "web"), service)).collect()
+}
+
+fn third_node(cluster: &mut PlannedCluster) -> &mut CandidateNode {
+    cluster.candidates.get_mut(NODES[2]).unwrap()
+}
+
+fn cluster_with_third_node_at(addresses: &str) -> PlannedCluster {
+    let mut cluster = PlannedCluster::new();
+    third_node(&mut cluster).addresses = addresses.split_whitespace().map(|net| net.parse().unwrap()).collect();
+    cluster
+}
+
+fn keeps_vips(cluster: &PlannedCluster, service: ManagedService) -> bool {
+    let services = index_of(service);
+    let input = cluster.input(&services);
+    moves_break_connections(&input, &plan_all(&input))
+}
+
+#[test]
+fn vips_stay_if_next_hops_share_no_subnet_in_their_family() {
+    for (addresses, vip, expected) in [
+        ("10.31.188.12/16", ROUTED_VIP, false),
+        ("10.31.188.12/16 10.32.0.12/24", ROUTED_VIP, false),
+        ("", ROUTED_VIP, false),
+        ("10.31.188.12/24", ROUTED_VIP, true),
+        ("10.31.188.12/32", ROUTED_VIP, true),
+        ("10.32.0.12/24 fd00::12/64", ROUTED_VIP, true),
+        ("10.32.0.12/24 fd00::12/64", "fd00:9::1", false),
+        ("10.31.188.12/16 fd01::12/64", "fd00:9::1", true),
+        (OTHER_RACK, "10.31.188.64", false),
+    ] {
+        let cluster = cluster_with_third_node_at(addresses);
+        assert_eq!(
+            keeps_vips(&cluster, service_with_vip(vip)),
+            expected,
+            "{addresses}, {vip}"
+        );
+    }
+}
+
+#[test]
+fn only_nodes_that_advertise_are_next_hops() {
+    let keeps_after = |change: fn(&mut CandidateNode)| {
+        let mut cluster = cluster_with_third_node_at(OTHER_RACK);
+        change(third_node(&mut cluster));
+        keeps_vips(&cluster, service_with_vip(ROUTED_VIP))
+    };
+    assert!(!keeps_after(|node| node.is_withdrawn = true));
+    assert!(!keeps_after(|node| node.has_no_daemon = true));
+    assert!(!keeps_after(|node| node.state = MemberState::Departed(LongAgo)));
+    assert!(keeps_after(|node| node.state = MemberState::Departed(Recently)));
+    assert!(keeps_after(|node| node.lacks_routes = true), "its daemon restarts");
+
+    let mut cluster = cluster_with_third_node_at(OTHER_RACK);
+    for (pod_nodes, expected) in [([0, 1], false), ([1, 2], true), ([0, 2], false)] {
+        let service = ManagedService {
+            is_traffic_local: true,
+            endpoint_nodes: node_names(&pod_nodes),
+            ..service_with_vip(ROUTED_VIP)
+        };
+        assert_eq!(keeps_vips(&cluster, service), expected, "{pod_nodes:?}");
+    }
+
+    for node in cluster.candidates.values_mut() {
+        node.has_no_daemon = true;
+    }
+    assert!(keeps_vips(&cluster, service_with_vip(ROUTED_VIP)), "static routes");
+}
+
+fn routes_subnet_of_eth1(cluster: &PlannedCluster) -> bool {
+    matches!(cluster.place("", "172.16.0.200"), Placement::Routed(_))
+}
+
+#[test]
+fn down_interface_counts_only_if_selected() {
+    let faults: [fn(&mut KernelSnapshot); 3] = [
+        |kernel| kernel.links[1].has_carrier = false,
+        |kernel| kernel.links[1].is_up = false,
+        |kernel| kernel.damped_subnets = [(3, "172.16.0.0/24".parse().unwrap())].into(),
+    ];
+    for fault in faults {
+        for (selector, expected) in [("default", true), ("^eth0$", true), ("^eth", false)] {
+            let mut cluster = PlannedCluster::new();
+            cluster.config = node_config(json!({"localInterface": selector}));
+            fault(&mut cluster.kernel);
+            assert_eq!(routes_subnet_of_eth1(&cluster), expected, "{selector}");
+        }
+    }
+}
+
+#[test]
+fn down_uplink_counts_without_its_default_route() {
+    let mut before = kernel_snapshot();
+    before.default_routes[0].link = 3;
+    let mut history = LastDefaultInterfaces::default();
+    history.add_fallback_interfaces(&mut before, &[]);
+
+    let mut cluster = PlannedCluster::new();
+    cluster.kernel.links[1].is_up = false;
+    history.add_fallback_interfaces(&mut cluster.kernel, &[]);
+    assert!(!routes_subnet_of_eth1(&cluster), "another default route remains");
+
+    cluster.kernel.default_routes.clear();
+    LastDefaultInterfaces::default().add_fallback_interfaces(&mut cluster.kernel, &[]);
+    assert!(!routes_subnet_of_eth1(&cluster), "the agent has restarted");
+    cluster.kernel.links[1].kind = "bridge".into();
+    assert!(routes_subnet_of_eth1(&cluster), "a bridge without ports");
+}
+
+#[test]
+fn rejected_group_has_an_interface_only_for_local_vips() {
+    let pool = json!({"pool": "10.189.0.0/28", "subnet": "10.189.0.0/24"});
+    let mut cache = ApiCache::new(WORKER_11, "purelb");
+    for (name, year, spec) in [
+        (
+            "newer",
+            2026,
+            json!({"local": {"interface": "default", "v4pool": pool}}),
+        ),
+        ("older", 2025, json!({"remote": {"v4pool": pool}})),
+    ] {
+        let created = format!("{year}-01-01T00:00:00Z");
+        let metadata = json!({"name": name, "namespace": "purelb", "creationTimestamp": created});
+        cache.apply_event(WatchEvent::Group(watch_apply_event(
+            json!({"metadata": metadata, "spec": spec}),
+        )));
+    }
+
+    for (group, pool_type, expected) in [
+        ("older", Announce::Remote, 0),
+        ("older", Announce::Local, 1),
+        ("newer", Announce::Auto, 1),
+    ] {
+        let services = index_of(ManagedService {
+            groups: [group.into()].into(),
+            pool_type: Some(pool_type),
+            ..service_with_vip(ROUTED_VIP)
+        });
+        let mut kernel = kernel_snapshot();
+        GroupLinkSelector::default().select_links(cache.groups(), &services, &node_config(json!({})), &mut kernel);
+        assert_eq!(kernel.group_ranges.len(), expected, "{group}, {pool_type:?}");
+    }
+}
