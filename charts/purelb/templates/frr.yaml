@@ -21,17 +21,18 @@ chown root /run/frr
 rm -f /run/frr/*.vty
 chown frr:frr /run/frr
 daemons=
+bfdd=
 {{ include "purelb.bgp.isUpgrade" . }}
 # Routers with graceful restart keep the routes of a daemon that ends. Except in an upgrade, they are withdrawn first.
 leave() {
   if is_upgrade; then
-    kill -KILL $daemons
+    kill -KILL $daemons $bfdd
   else
     withdraw=$(vtysh -d bgpd -c 'show running-config' |
       sed -nE '/^(router bgp| address-family| exit-address-family)/p; s/^  (network|redistribute) /no &/p')
     vtysh -d bgpd -c 'configure terminal' -c "$withdraw" || true
     sleep 0.5
-    kill $daemons
+    kill $daemons $bfdd
   fi
   wait
   exit 0
@@ -42,8 +43,32 @@ select_addresses() {
   [ ! -e /run/bgp/listen-ipv4 ] || listen='-l 0.0.0.0'
   [ ! -e /run/bgp/listen-ipv6 ] || listen="$listen -l ::"
 }
+start_daemon() {
+  /usr/lib/frr/$1 -u frr -g frr $2 -i /run/frr/$1.pid --log stdout --vty_port 0 &
+  if [ $1 = bfdd ]; then bfdd=$!; else daemons="$! $daemons"; fi
+  # The sockets belong to the group root, because vtysh and the node agent run as root without the capability to open any file.
+  until chown frr:root /run/frr/$1.vty && vtysh -d $1 -c 'show version'; do
+    kill -0 $!
+    sleep 0.05
+  done >/dev/null 2>&1
+}
+# bfdd occupies the host's BFD ports, so it runs only while the container "bgp" requests it.
+# An older image of that container writes no request, and always needs bfdd.
+seconds=0
+needs_bfdd() {
+  if [ -e /run/bgp/bfd ]; then [ -s /run/bgp/bfd ]; else [ -e /run/bgp/frr.json ] || [ $seconds -ge 10 ]; fi
+}
+update_bfdd() {
+  if needs_bfdd; then
+    [ -n "$bfdd" ] || start_daemon bfdd '-f /dev/null'
+  elif [ -n "$bfdd" ]; then
+    stopping=$bfdd bfdd=
+    kill $stopping
+    wait $stopping || true
+  fi
+}
 trap leave TERM INT
-for daemon in mgmtd zebra bfdd bgpd; do
+for daemon in mgmtd zebra bgpd; do
   options='-f /dev/null'
   if [ $daemon = mgmtd ]; then
     # zebra needs mgmtd since FRR 10. FRR 8 does not have it. It has no configuration file.
@@ -54,23 +79,21 @@ for daemon in mgmtd zebra bfdd bgpd; do
     listening=$listen
     options="$options ${listen:--p 0}"
   fi
-  /usr/lib/frr/$daemon -u frr -g frr $options -i /run/frr/$daemon.pid --log stdout --vty_port 0 &
-  daemons="$! $daemons"
-  # The sockets belong to the group root, because vtysh and the node agent run as root without the capability to open any file.
-  until chown frr:root /run/frr/$daemon.vty && vtysh -d $daemon -c 'show version'; do
-    kill -0 $!
-    sleep 0.05
-  done >/dev/null 2>&1
+  start_daemon $daemon "$options"
 done
+bgpd=$!
+update_bfdd
 # If a daemon ends, the script ends, too, and the container restarts.
 while sleep 1; do
   # bgpd ends if the port is taken. The container "bgp" then checks the port again.
-  kill -0 $! || rm -f /run/bgp/listen-*
-  for daemon in $daemons; do kill -0 "$daemon"; done
+  kill -0 $bgpd || rm -f /run/bgp/listen-*
+  for daemon in $daemons $bfdd; do kill -0 "$daemon"; done
+  seconds=$((seconds + 1))
+  update_bfdd
   # bgpd reads these addresses only when it starts.
   select_addresses
   if [ "$listen" != "$listening" ]; then
-    kill -KILL $daemons
+    kill -KILL $daemons $bfdd
     wait
     exec /bin/sh "$0"
   fi

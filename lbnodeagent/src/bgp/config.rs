@@ -133,6 +133,13 @@ struct DaemonSettings {
     is_mesh: bool,
 }
 
+impl DaemonSettings {
+    /// Whether the daemon must open the BFD ports. It then takes the packets of any BFD daemon on the host.
+    fn uses_bfd(&self) -> bool {
+        self.sessions.iter().any(|session| session.bfd)
+    }
+}
+
 /// The other end of a session.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum SessionPeer {
@@ -732,8 +739,14 @@ mod tests {
     }
 
     #[test]
+    fn bird_runs_no_bfd_unless_a_session_uses_it() {
+        let bgp = json!({"as": 1, "bfd": {"interval": 100}, "neighbors": [{"address": "10.0.0.1", "as": 2}]});
+        assert!(!bird::render_config(&valid_config(&bgp)).contains("protocol bfd"));
+    }
+
+    #[test]
     fn global_settings_render_for_bird() {
-        let router = json!({"address": "10.0.0.1", "as": 2});
+        let router = json!({"address": "10.0.0.1", "as": 2, "bfd": true});
         let timers = json!({"interval": 100, "multiplier": 5});
         let bgp = json!({"as": 1, "communities": ["64515:100", "64515:1:2"], "bfd": timers, "neighbors": [router]});
         let text = bird::render_config(&valid_config(&bgp));

@@ -21,7 +21,6 @@ pub(super) fn render_config(config: &DaemonConfig) -> String {
     let settings = &config.settings;
     let router_id = settings.router_id;
     let interface = &settings.interface;
-    let (interval, multiplier) = settings.bfd;
     let mut text = format!(
         "# Written by `lbnodeagent bgp` from spec.bgp of the LBNodeAgents.\n\
          log stderr all;\n\
@@ -30,14 +29,12 @@ pub(super) fn render_config(config: &DaemonConfig) -> String {
          protocol device {{ scan time 10; }}\n\
          \n\
          # Only addresses that the node agent adds to this interface are announced.\n\
-         protocol direct {{ ipv4; ipv6; interface \"{interface}\"; }}\n\
-         \n\
-         protocol bfd {{\n  \
-           interface \"*\" {{ interval {interval} ms; multiplier {multiplier}; }};\n  \
-           multihop {{ interval {interval} ms; multiplier {multiplier}; }};\n\
-         }}\n"
+         protocol direct {{ ipv4; ipv6; interface \"{interface}\"; }}\n"
     );
 
+    if settings.uses_bfd() {
+        push_bfd_protocol(&mut text, settings.bfd);
+    }
     push_static_protocols(&mut text, &config.explicit_prefixes);
     push_radv_protocol(&mut text, &settings.sessions);
 
@@ -52,6 +49,14 @@ pub(super) fn render_config(config: &DaemonConfig) -> String {
         let _ = write!(text, "\nfilter {name} {{\n{lines}}}\n");
     }
     text + &protocols
+}
+
+fn push_bfd_protocol(text: &mut String, (interval, multiplier): (u16, u8)) {
+    let timers = format!("{{ interval {interval} ms; multiplier {multiplier}; }}");
+    let _ = write!(
+        text,
+        "\nprotocol bfd {{\n  interface \"*\" {timers};\n  multihop {timers};\n}}\n"
+    );
 }
 
 /// Adds a static route for each prefix. Its next hop is in the prefix, so BIRD itself withdraws it together with the

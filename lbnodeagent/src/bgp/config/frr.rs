@@ -81,7 +81,7 @@ impl FrrConfig {
         config.asn = router_as(&settings.sessions, &config.router_as_candidates(settings, running))?;
 
         let (interval, multiplier) = settings.bfd;
-        config.bfd = vec![
+        let profile = vec![
             "bfd".to_owned(),
             "profile node".to_owned(),
             format!("transmit-interval {interval}"),
@@ -90,6 +90,9 @@ impl FrrConfig {
             // Packets from a neighbor several hops away have a lower TTL than 254, FRR's default.
             "minimum-ttl 1".to_owned(),
         ];
+        if settings.uses_bfd() {
+            config.bfd = profile;
+        }
 
         config.options = vec![
             format!("bgp router-id {}", settings.router_id),
@@ -122,6 +125,11 @@ impl FrrConfig {
             config.neighbors.insert(neighbor_name(&session.peer), neighbor);
         }
         Ok(config)
+    }
+
+    /// Records that bfdd has stopped or is new, while bgpd has kept running.
+    pub(super) fn forget_bfd_profile(&mut self) {
+        self.bfd.clear();
     }
 
     /// The AS numbers that `router bgp` can have, the preferred ones first. A change of that number reopens all

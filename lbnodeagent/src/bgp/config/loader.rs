@@ -37,6 +37,8 @@ const BFD_RESTART_INTERVAL: Duration = Duration::from_secs(7);
 const MAX_QUOTED_REJECTIONS: usize = 3;
 /// The file of [`SavedFrrState`] in the Pod's directory.
 const FRR_STATE_FILE: &str = "frr.json";
+/// FRR's start script runs bfdd unless this file in the Pod's directory is empty.
+const BFD_REQUEST_FILE: &str = "bfd";
 
 /// The objects that the BGP configuration of a node depends on.
 #[derive(Debug)]
@@ -70,7 +72,7 @@ pub struct ConfigLoader {
 /// Configuration of FRR's daemons, kept for the next start of this program.
 #[derive(Serialize, Deserialize)]
 struct SavedFrrState {
-    /// The sockets of bgpd and bfdd, which are new when the daemons are.
+    /// The sockets of bgpd and bfdd, which are new when the daemons are. bfdd's is zero while BFD is unused.
     sockets: [(u64, i64); 2],
     config: frr::FrrConfig,
 }
@@ -85,6 +87,11 @@ enum ConfigLoadOutcome {
 impl ConfigLoader {
     /// The loader writes into `directory`, and reads the Secrets that are mounted below `passwords`.
     pub fn new(daemon: DaemonSocket, directory: PathBuf, passwords: PathBuf) -> Self {
+        // The script must not take this program for an older one while the API server is unreachable.
+        if daemon.kind == DaemonKind::Frr && !directory.join(BFD_REQUEST_FILE).exists() {
+            request_bfdd(&directory, false);
+        }
+
         let node_file = |name| problem_file(&daemon.socket).with_file_name(name);
         Self {
             last_valid: PersistedValue::from_file(directory.join("valid.json")),
@@ -289,19 +296,26 @@ impl ConfigLoader {
     }
 
     async fn load_frr(&self, config: &DaemonConfig, is_new: bool) -> Result<ConfigLoadOutcome, String> {
-        let bfdd = self.daemon.socket.with_file_name("bfdd.vty");
-        let (Ok(bgpd_id), Ok(bfdd_id)) = (socket_identity(&self.daemon.socket), socket_identity(&bfdd)) else {
+        let uses_bfd = config.settings.uses_bfd();
+        let mut bfdd_id = Ok((0, 0));
+        if uses_bfd {
+            request_bfdd(&self.directory, true);
+            bfdd_id = socket_identity(&self.daemon.socket.with_file_name("bfdd.vty"));
+        }
+        let (Ok(bgpd_id), Ok(bfdd_id)) = (socket_identity(&self.daemon.socket), bfdd_id) else {
             return Ok(ConfigLoadOutcome::DaemonAbsent);
         };
         let sockets = [bgpd_id, bfdd_id];
 
         let state_file = self.directory.join(FRR_STATE_FILE);
-        let saved = read_json::<SavedFrrState>(&state_file).filter(|saved| saved.sockets == sockets);
-        let running = saved.as_ref().map(|saved| &saved.config);
-        if !is_new && running.is_some() {
-            return Ok(ConfigLoadOutcome::Loaded);
+        let mut saved = read_json::<SavedFrrState>(&state_file).filter(|saved| saved.sockets[0] == bgpd_id);
+        match &mut saved {
+            Some(saved) if saved.sockets != sockets => saved.config.forget_bfd_profile(),
+            Some(_) if !is_new => return Ok(ConfigLoadOutcome::Loaded),
+            _ => {}
         }
 
+        let running = saved.as_ref().map(|saved| &saved.config);
         let config = frr::FrrConfig::new(config, running)?;
         let mut rejected = match send_to_frr_daemons(&self.daemon.socket, &config.commands_since(running)).await {
             Ok(rejected) => rejected,
@@ -312,6 +326,9 @@ impl ConfigLoader {
             }
         };
 
+        // bfdd may stop only after bgpd has removed its sessions.
+        request_bfdd(&self.directory, uses_bfd);
+
         let written = write_json(&state_file, &SavedFrrState { sockets, config });
         rejected.truncate(MAX_QUOTED_REJECTIONS);
         let result = if rejected.is_empty() {
@@ -321,6 +338,16 @@ impl ConfigLoader {
         };
         tracing::info!(?result, "FRR has another configuration");
         result.map(|()| ConfigLoadOutcome::Loaded)
+    }
+}
+
+fn request_bfdd(directory: &Path, is_needed: bool) {
+    let path = directory.join(BFD_REQUEST_FILE);
+    let request: &[u8] = if is_needed { b"on" } else { b"" };
+    if std::fs::read(&path).ok().as_deref() != Some(request)
+        && let Err(error) = write_private_file(&path, request)
+    {
+        tracing::warn!("{}", describe_write_error(&path, &error));
     }
 }
 
