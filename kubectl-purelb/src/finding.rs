@@ -9,6 +9,8 @@ mod model;
 mod network_plugins;
 mod node_subnets;
 mod nodes;
+mod routed_pools;
+mod routing_daemons;
 mod services;
 mod traffic;
 
@@ -37,6 +39,7 @@ pub fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
     if has_agents && view.cluster.has_crds {
         findings.extend(nodes::collect_findings(view));
         findings.extend(node_subnets::collect_findings(view));
+        findings.extend(routed_pools::collect_findings(view));
     }
     if view.cluster.has_crds {
         findings.extend(groups::collect_findings(view));

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use crds::Family;
 use crds::lbnode::{ESTABLISHED, ForwardingStatus, POD_AFFINITY_REQUIRED};
 use crds::lbnodeagent::LocalConfig;
 use decisions::placement::config::NodeConfig;
@@ -145,6 +146,21 @@ impl ClusterView<'_> {
         placements.into_iter().map(to_result).collect()
     }
 
+    /// Returns a test for whether `node` advertises a routed VIP whose next hops span subnets.
+    pub(crate) fn advertises_across_subnets(&self, node: &str) -> impl Fn(IpAddr) -> bool {
+        let candidates: BTreeMap<&str, CandidateNode> = self
+            .routing_agents()
+            .map(|(name, agent)| (name, to_candidate(agent, false)))
+            .collect();
+
+        move |ip| {
+            let holders = self.agents_routing(ip).filter_map(|(name, _)| candidates.get(name));
+            let next_hops = plan::select_next_hops(holders.collect());
+            candidates.get(node).is_some_and(|own| next_hops.contains(&own))
+                && plan::spans_subnets(&next_hops, Family::of(ip))
+        }
+    }
+
     /// For each address, the node that takes over if its owner fails.
     pub(crate) fn standby_nodes(&self) -> BTreeMap<IpAddr, String> {
         let mut vips_by_owner: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
@@ -216,6 +232,7 @@ pub(super) fn to_candidate(agent: &AgentView<'_>, needs_daemon: bool) -> Candida
         health: healthy.chain(demoted).collect(),
         advertises_all: has_bgp_session(agent) && agent.status.is_some_and(|status| status.unadvertised.is_empty()),
         lacks_routes: needs_daemon && (!has_bgp_session(agent) || exports_nothing),
+        has_no_daemon: agent.routing_daemon().is_none(),
         addresses: agent.numbered_subnets().iter().map(|(_, net)| *net).collect(),
         unnumbered_subnets: agent.unnumbered_subnets().iter().map(|(_, net)| *net).collect(),
         lacks_forwarding: agent.forwarding().is_some_and(cannot_forward),

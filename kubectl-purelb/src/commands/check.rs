@@ -173,7 +173,7 @@ fn passed_area_summaries(view: &ClusterView<'_>, findings: &[Finding]) -> Vec<(F
         1 => "1 group has addresses that nodes can announce".to_owned(),
         several => format!("{several} groups have addresses that nodes can announce"),
     };
-    let codes = ["PLB301", "PLB302", "PLB305", "PLB306", "PLB308"];
+    let codes = ["PLB301", "PLB302", "PLB305", "PLB306", "PLB308", "PLB315"];
     add(Groups, &["servicegroups", "lbnodes"], &codes, &text);
 
     if view.services.values().all(|managed| managed.pending.is_none()) {

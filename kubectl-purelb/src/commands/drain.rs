@@ -25,6 +25,7 @@ pub const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-b
 
 const MAX_LISTED_ADDRESSES: usize = 4;
 const MAX_LISTED_SERVICES: usize = 10;
+const REHASH_CAUSE: &str = "Routers may rehash them to nodes in another subnet, which cannot forward them back";
 
 /// A node that was drained, or is in use again.
 #[derive(Debug, Serialize)]
@@ -82,11 +83,16 @@ pub fn predict_outage(view: &ClusterView<'_>, node: &str) -> Result<Option<Strin
 pub fn broken_connections_warning(view: &ClusterView<'_>, node: &str) -> Option<String> {
     let is_routing = view.agents.get(node)?.status?.routed > 0;
     let successors = view.run_elections(Some(node), None);
+    let spans_subnets = view.advertises_across_subnets(node);
 
     let mut causes = Vec::new();
     for (ip, owner) in view.run_elections(None, None) {
         let involved: Vec<&str> = match (&owner, successors.get(&ip)) {
             (ElectionResult::Node(owner), Some(ElectionResult::Node(next))) if owner == node => vec![node, next],
+            (ElectionResult::Routed, Some(ElectionResult::Routed)) if spans_subnets(ip) => {
+                causes.push((ip, REHASH_CAUSE.to_owned()));
+                continue;
+            }
             (ElectionResult::Routed, Some(ElectionResult::Routed)) if is_routing => {
                 view.active_agents().map(|(name, _)| name).collect()
             }

@@ -51,7 +51,7 @@ pub(super) fn check_aggregation(
 }
 
 /// The route that routers learn for an address; `None` for a local address or a host route.
-fn aggregated_route(view: &ClusterView<'_>, group: &Group, ip: IpAddr) -> Option<IpNet> {
+pub(super) fn aggregated_route(view: &ClusterView<'_>, group: &Group, ip: IpAddr) -> Option<IpNet> {
     let family = Family::of(ip);
     let pool = group.pools().iter().find(|pool| pool.range.contains(ip));
     let length = pool.map_or_else(|| group.routed_prefix(family), crds::Pool::routed_prefix);

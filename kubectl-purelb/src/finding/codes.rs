@@ -46,7 +46,8 @@ codes! {
          `allocator.tolerations`.";
     PLB104 Error "a node has no working agent"
         "Each agent updates the LBNode of its node once a minute. This one never did, has stopped, or has missed an \
-         update. If it is down, other nodes take over its addresses."
+         update. If it is down, other nodes take over its local VIPs. After a crash, the node keeps advertising its \
+         routed VIPs until you stop its routing daemon."
         "`kubectl get lbnodes -n purelb` and `kubectl get pods -n purelb -l component=lbnodeagent -o wide`"
         "Check whether the node is up and reaches the API server, then look at the agent's Pod there. If there is no \
          Pod, `kubectl describe daemonset lbnodeagent -n purelb` says why. If Pod Security rejects it, give the \
@@ -313,6 +314,14 @@ codes! {
         "An agent is too old for the field, so all agents still move VIPs back to a node that returns."
         "`kubectl purelb version`"
         "Finish the upgrade of the agents.";
+    PLB314 Note "a routed pool hides the rest of its subnet"
+        "Without `aggregation`, nodes route the whole subnet to `kube-lb0`."
+        "`ip route get ADDRESS` on a node"
+        "If other hosts use the subnet, set `aggregation` to `/32` or `/128`.";
+    PLB315 Warning "a node's subnet overlaps a `remote` pool"
+        "One such node makes the VIPs local, so all nodes withdraw their routes."
+        "`kubectl purelb nodes`"
+        "Correct that node's netmask.";
     PLB401 Error "an annotation is misspelt"
         "The annotation is ignored, so the Service may get an unexpected address."
         "`kubectl purelb explain SERVICE` suggests the right name."
@@ -423,7 +432,7 @@ codes! {
     PLB432 Error "no router learns a routed address"
         "No node's routing daemon advertises a route to it."
         "`kubectl purelb bgp routes`"
-        "Check the daemon's sessions and export filters. See [routing](routing.md).";
+        "Check the daemon's tolerations, sessions and export filters. See [routing](routing.md).";
     PLB433 Warning "some nodes do not advertise a routed address"
         "Clients reach the address through the other nodes."
         "`kubectl purelb bgp routes`"

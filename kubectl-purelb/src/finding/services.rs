@@ -18,6 +18,7 @@ use super::codes::{
     PLB439, PLB447, PLB448,
 };
 use super::model::{Finding, FindingCode};
+use super::routing_daemons::check_pod_nodes;
 use super::traffic::check_traffic;
 use crate::cluster_view::{AgentView, AnnouncementState, AssignedVip, ClusterView, ServiceView};
 use crate::render::{format_age, join_all, join_first};
@@ -137,6 +138,7 @@ pub(crate) fn check_service(view: &ClusterView<'_>, key: &ServiceKey, managed: &
             .iter()
             .filter_map(|vip| check_pods_reachable(view, key, vip)),
     );
+    findings.extend(managed.vips.iter().filter_map(|vip| check_pod_nodes(view, key, vip)));
     let aggregation = check_aggregation(view, key, managed);
     findings.extend(aggregation.map(|(code, message)| code.finding(service_title(key), message)));
     findings.extend(managed.vips.iter().filter_map(|vip| check_group_exists(view, key, vip)));

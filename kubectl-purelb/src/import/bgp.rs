@@ -73,6 +73,17 @@ pub(super) fn add_session(draft: &mut ImportDraft, origin: &str, session: BgpSes
         return;
     }
 
+    let router = session.address.as_deref().and_then(|text| text.parse::<IpAddr>().ok());
+    if let Some(ip) = router.filter(|ip| ip.to_canonical().is_loopback()) {
+        let message = format!(
+            "its peer {ip} is the node's own routing daemon, so the session is left out. Have that daemon advertise \
+             the addresses on kube-lb0: see \"Use your own routing daemon\" \
+             (docs/routing-reference.md#use-your-own-routing-daemon)"
+        );
+        draft.add_warning(origin, message);
+        return;
+    }
+
     draft.add_note(
         origin,
         "it becomes a neighbor of the LBNodeAgent bgp, which configures the chart's BIRD or FRR (bird.enabled: true)",
@@ -97,6 +108,12 @@ pub(super) fn add_session(draft: &mut ImportDraft, origin: &str, session: BgpSes
              set sourceAddress to a CIDR that contains an address of each node"
         );
         draft.add_warning(origin, message);
+    }
+    if session.multihop.is_some() && session.source_address.is_none() {
+        let message = "if this multihop peer is outside the node's subnets, the session's source IP is the node's \
+                       InternalIP, whichever NIC leads there. If the router expects another IP, set the neighbor's \
+                       sourceAddress (docs/routing-reference.md#source-ip)";
+        draft.add_note(origin, message);
     }
 
     if !draft.sessions.contains(&session) {

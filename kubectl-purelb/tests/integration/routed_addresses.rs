@@ -3,11 +3,13 @@
 use crds::lbnode::{ForwardingReason, ForwardingStatus};
 use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
 use kubectl_purelb::cluster_view::ClusterView;
-use kubectl_purelb::commands::{check, explain, status};
+use kubectl_purelb::commands::{check, drain, explain, status};
 use kubectl_purelb::manifest_check::CheckedManifests;
 use serde_json::json;
 
-use crate::fixtures::{agent_status, cluster_with, codes_and_objects, empty_cluster, parse_input, render_table};
+use crate::fixtures::{
+    agent_status, cluster_with, codes_and_objects, empty_cluster, finding_message, parse_input, render_table,
+};
 
 const LOCAL_SERVICE: &str = "{apiVersion: v1, kind: Service, metadata: {name: new},
     spec: {type: LoadBalancer, externalTrafficPolicy: Local, ports: [{port: 80}]}}";
@@ -15,7 +17,7 @@ const LOCAL_SERVICE: &str = "{apiVersion: v1, kind: Service, metadata: {name: ne
 fn routed_group(pool_fields: &str, spec_fields: &str) -> String {
     format!(
         "{{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {{name: default, namespace: purelb}},
-          spec: {{remote: {{v4pool: {{pool: 10.9.0.0/28, subnet: 10.9.0.0/24{pool_fields}}}}}{spec_fields}}}}}"
+          spec: {{remote: {{v4pool: {{pool: 10.9.0.0/24, subnet: 10.9.0.0/24{pool_fields}}}}}{spec_fields}}}}}"
     )
 }
 
@@ -126,5 +128,124 @@ fn installation_without_agents_has_no_error() {
                 "{output}"
             );
         }
+    }
+}
+
+/// Only the nodes with these indices have a routing daemon, whose session is established.
+fn run_daemons_on(cluster: &mut ClusterSnapshot, nodes: &[usize]) {
+    let daemon = json!({"name": "bird", "established": "1/1",
+        "sessions": [{"neighbor": "10.0.0.254", "state": "Established"}]});
+    for index in 0..3 {
+        agent_status(cluster, index).routing_daemon = nodes
+            .contains(&index)
+            .then(|| serde_json::from_value(daemon.clone()).unwrap());
+    }
+}
+
+#[test]
+fn pod_on_node_without_daemon_is_an_error() {
+    for aggregation in [", aggregation: /32", ""] {
+        let mut cluster = cluster_with_group(&routed_group(aggregation, ""));
+        run_daemons_on(&mut cluster, &[1]);
+        let message = finding_message(&cluster, "PLB432");
+        assert!(
+            message.contains("only on a,") && message.contains("bird.tolerations"),
+            "{message}"
+        );
+        assert!(explain_web(&cluster).contains("bird.tolerations"));
+
+        // If there is no other Service, the daemon is not queried.
+        let status = agent_status(&mut cluster, 1);
+        (status.routed, status.routing_daemon) = (0, Some(crds::lbnode::RoutingDaemon::default()));
+        assert!(codes(&cluster).contains(&"PLB432"));
+    }
+}
+
+#[test]
+fn vip_with_another_route_needs_no_daemon() {
+    let only_a = ", nodeSelector: {matchLabels: {edge: a}}";
+    for (daemons, selector) in [(&[][..], ""), (&[0], ""), (&[1, 2], only_a)] {
+        let mut cluster = cluster_with_group(&routed_group(", aggregation: /32", selector));
+        cluster.nodes[0]
+            .metadata
+            .labels
+            .get_or_insert_default()
+            .insert("edge".into(), "a".into());
+        run_daemons_on(&mut cluster, daemons);
+        assert!(!codes(&cluster).contains(&"PLB432"), "{daemons:?}");
+    }
+
+    let mut cluster = cluster_with_group(&routed_group("", ""));
+    run_daemons_on(&mut cluster, &[1]);
+    let neighbor = json!(cluster.services[0])
+        .to_string()
+        .replace(".0.1", ".0.2")
+        .replace("web", "other");
+    cluster
+        .services
+        .push(serde_json::from_str(&neighbor.replace("Local", "Cluster")).unwrap());
+    assert!(!codes(&cluster).contains(&"PLB432"), "another VIP's route covers it");
+}
+
+#[test]
+fn pool_in_part_of_its_subnet_gets_a_note() {
+    let halves = "v4pools: [{pool: 10.9.0.0/25, subnet: 10.9.0.0/24}, {pool: 10.9.0.128/25, subnet: 10.9.0.0/24}]";
+    for (pools, expected) in [
+        ("v4pool: {pool: 10.9.0.0/25, subnet: 10.9.0.0/24}", true),
+        (
+            "v4pool: {pool: 10.9.0.128/25, subnet: 10.9.0.0/24, aggregation: default}",
+            true,
+        ),
+        ("v6pool: {pool: 'fd00:9::/112', subnet: 'fd00:9::/64'}", true),
+        (
+            "v4pool: {pool: 10.9.0.0/25, subnet: 10.9.0.0/24, aggregation: /32}",
+            false,
+        ),
+        ("v4pool: {pool: 10.9.0.1-10.9.0.254, subnet: 10.9.0.0/24}", false),
+        (halves, false),
+    ] {
+        let group = format!(
+            "{{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {{name: routed, namespace: purelb}},
+              spec: {{remote: {{{pools}}}}}}}"
+        );
+        assert_eq!(codes(&cluster_with(&[&group])).contains(&"PLB314"), expected, "{pools}");
+
+        let manifests = CheckedManifests::from_documents(&parse_input(&group).unwrap());
+        let report = check::check_manifests(&ClusterView::new(&empty_cluster()), &manifests, "default");
+        assert_eq!(render_table(&report).contains("PLB314"), expected, "{pools}");
+    }
+}
+
+#[test]
+fn node_whose_netmask_covers_a_remote_pool_is_named() {
+    let mut cluster = cluster_with_group(&routed_group(", aggregation: /32", ""));
+    agent_status(&mut cluster, 2).interfaces[0]
+        .subnets
+        .push("10.0.0.103/8".into());
+    assert!(finding_message(&cluster, "PLB315").contains("of c (10.0.0.103/8 on eth0)."));
+    assert!(explain_web(&cluster).contains("PLB315"));
+
+    for index in 0..2 {
+        agent_status(&mut cluster, index).interfaces[0].subnets = vec![format!("10.0.0.10{}/8", index + 1)];
+    }
+    assert!(!codes(&cluster).contains(&"PLB315"), "the pool is in the node subnet");
+}
+
+#[test]
+fn drain_warns_if_next_hops_span_subnets() {
+    for (address_of_c, daemons, expected) in [
+        ("10.0.0.103/16", &[0, 1, 2][..], false),
+        ("10.1.0.103/16", &[0, 1, 2], true),
+        ("10.1.0.103/16", &[], true),
+        ("10.1.0.103/16", &[0, 1], false),
+        ("10.1.0.103/16", &[1, 2], false),
+    ] {
+        let mut cluster = cluster_with_group(&routed_group(", aggregation: /32", ""));
+        cluster.services[0].spec.as_mut().unwrap().external_traffic_policy = None;
+        agent_status(&mut cluster, 2).interfaces[0].subnets = vec![address_of_c.into()];
+        run_daemons_on(&mut cluster, daemons);
+
+        let warning = drain::broken_connections_warning(&ClusterView::new(&cluster), "a");
+        assert_eq!(warning.is_some(), expected, "{address_of_c}, {daemons:?}: {warning:?}");
     }
 }

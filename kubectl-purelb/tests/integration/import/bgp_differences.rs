@@ -221,3 +221,25 @@ fn as_path_prepend_becomes_a_route_attribute() {
         assert_eq!(has_remark(&import, "", "asPathPrepend"), is_warned, "{first}");
     }
 }
+
+#[test]
+fn loopback_peer_points_to_the_own_routing_daemon() {
+    for address in ["127.0.0.1", "127.0.1.1", "::1", "::ffff:127.0.0.1"] {
+        let host = peer("host", &format!("peerASN: 1, peerAddress: '{address}'"));
+        let import = import_as_files(&(routed_pool("10.9.0.0/24", "{}") + &host));
+        assert!(has_warning(&import, "Use your own routing daemon"), "{address}");
+        assert!(!has_remark(&import, "", "bird.enabled"), "{:#?}", import.remarks);
+    }
+}
+
+#[test]
+fn multihop_peer_gets_remark_about_its_source_ip() {
+    for (fields, expected) in [
+        ("ebgpMultiHop: true", true),
+        ("ebgpMultiHop: true, sourceAddress: 10.0.0.9", false),
+        ("", false),
+    ] {
+        let import = import_as_files(&(routed_pool("10.9.0.0/24", "{}") + &metallb_peer(fields)));
+        assert_eq!(has_remark(&import, "BGPPeer", "InternalIP"), expected, "{fields}");
+    }
+}

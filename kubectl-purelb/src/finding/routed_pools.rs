@@ -1,0 +1,107 @@
+//! Findings about routed pools that share their addresses with another network.
+
+use std::collections::BTreeMap;
+
+use crds::pool::{Aggregation, number};
+use crds::servicegroup::Group;
+use crds::{Announce, Pool};
+use decisions::placement::config::NodeConfig;
+use ipnet::IpNet;
+
+use super::codes::{PLB314, PLB315};
+use super::model::Finding;
+use crate::cluster_view::{AgentView, ClusterView};
+use crate::render::join_first;
+
+const MAX_LISTED_NODES: usize = 4;
+
+pub(super) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (name, group) in view
+        .valid_groups()
+        .filter(|(_, group)| group.announce != Announce::Local)
+    {
+        let object = format!("ServiceGroup {}/{name}", view.cluster.namespace);
+        for pool in group.pools() {
+            findings.extend(check_unfilled_subnet(view, group, pool, &object));
+            findings.extend(check_covering_nodes(view, group, pool, &object));
+        }
+    }
+    findings
+}
+
+/// Finds a pool whose default aggregation gives the nodes a connected route to addresses outside all pools.
+fn check_unfilled_subnet(view: &ClusterView<'_>, group: &Group, pool: &Pool, object: &str) -> Option<Finding> {
+    let subnet = pool.subnet.trunc();
+    let has_agents = view.active_agents().next().is_some();
+    let is_routed = (has_agents || group.announce == Announce::Remote) && !view.is_pool_on_link(pool);
+    if !is_routed || pool.aggregation != Aggregation::Subnet || pool.is_subnet_detected {
+        return None;
+    }
+    let lacks_route = has_agents && view.active_agents().all(|(_, agent)| omits_prefix_route(agent));
+    if lacks_route || pools_fill_subnet(view, pool) {
+        return None;
+    }
+
+    let message = format!(
+        "its pool fills only part of {subnet} and has no aggregation, so nodes and Pods can't reach the rest of that \
+         subnet once a Service has an address. If other hosts use it, set aggregation: /{}",
+        subnet.max_prefix_len()
+    );
+    Some(PLB314.finding(object, message))
+}
+
+fn omits_prefix_route(agent: &AgentView<'_>) -> bool {
+    let config = agent
+        .config
+        .and_then(|config| NodeConfig::from_spec(config.spec.local.as_ref()?).ok());
+    config.is_some_and(|config| config.routed_addresses.no_prefix_route == Some(true))
+}
+
+/// Whether the pools of all groups together cover a pool's subnet, apart from its first and last address.
+fn pools_fill_subnet(view: &ClusterView<'_>, pool: &Pool) -> bool {
+    let ranges: BTreeMap<u128, u128> = view
+        .ledger
+        .pools(pool.range.family())
+        .map(|(_, other)| (number(other.range.first()), number(other.range.last())))
+        .collect();
+
+    let mut first_gap = number(pool.subnet.network()).saturating_add(1);
+    for (first, last) in ranges {
+        if (first..=last).contains(&first_gap) {
+            first_gap = last.saturating_add(1);
+        }
+    }
+    first_gap >= number(pool.subnet.broadcast())
+}
+
+/// Finds nodes whose subnet makes a pool local for the whole cluster, while the other nodes would route it.
+fn check_covering_nodes(view: &ClusterView<'_>, group: &Group, pool: &Pool, object: &str) -> Option<Finding> {
+    let covers_pool = |(_, net): &(&str, IpNet)| pool.range.overlaps(&net.trunc().into());
+    let covering: Vec<_> = view
+        .active_agents()
+        .filter_map(|(name, agent)| Some((name, agent.subnets().into_iter().find(covers_pool)?)))
+        .collect();
+    if covering.is_empty() || covering.len() == view.active_agents().count() {
+        return None;
+    }
+
+    // A pool in one rack's subnet may be meant for layer 2, especially without BGP.
+    let is_remote = group.announce == Announce::Remote;
+    let has_daemon = view.active_agents().any(|(_, agent)| agent.routing_daemon().is_some());
+    let is_other_subnet = covering.iter().all(|(_, (_, net))| net.trunc() != pool.subnet.trunc());
+    if !is_remote || !(has_daemon || is_other_subnet) {
+        return None;
+    }
+
+    let nodes = covering
+        .iter()
+        .map(|(name, (interface, net))| format!("{name} ({net} on {interface})"));
+    let message = format!(
+        "its pool {} overlaps the subnet of {}. The VIPs in that subnet are announced on layer 2, and no node \
+         advertises them to routers. Correct the netmask, or make the group local if you want layer 2",
+        pool.text,
+        join_first(nodes, MAX_LISTED_NODES, ", ")
+    );
+    Some(PLB315.finding(object, message))
+}

@@ -1,0 +1,72 @@
+//! Finds routed VIPs whose Pods run only on nodes without a routing daemon.
+
+use std::net::IpAddr;
+
+use crds::ServiceKey;
+use crds::lbnode::ESTABLISHED;
+use decisions::placement::plan::{fallback_selector, selecting_group};
+
+use super::aggregation::aggregated_route;
+use super::codes::PLB432;
+use super::model::Finding;
+use crate::cluster_view::{AgentView, AnnouncementState, AssignedVip, ClusterView};
+use crate::render::join_first;
+
+const MAX_LISTED_NODES: usize = 4;
+
+pub(super) fn check_pod_nodes(view: &ClusterView<'_>, key: &ServiceKey, vip: &AssignedVip) -> Option<Finding> {
+    let ip = vip.ip;
+    let service = view.announced_service(key)?;
+    let is_routed = matches!(vip.announcement, AnnouncementState::Routed { .. });
+    if !is_routed || !service.is_traffic_local || has_holder_with_daemon(view, ip) {
+        return None;
+    }
+
+    // If none of the group's nodes uses BGP, static routes or a daemon that agents can't query may lead to them.
+    let groups = view.api_cache.groups();
+    let group = selecting_group(groups, service, ip)?;
+    let is_selected = |node| groups.admits(groups.ranking(group), fallback_selector(groups, service, ip), node);
+    let relies_on_bgp = view
+        .reporting_agents()
+        .any(|(name, agent)| uses_bgp(agent) && is_selected(name));
+    let nodes = join_first(view.agents_routing(ip).map(|(name, _)| name), MAX_LISTED_NODES, ", ");
+    if !relies_on_bgp || nodes.is_empty() || is_in_advertised_prefix(view, group, ip) {
+        return None;
+    }
+
+    let message = format!(
+        "no node advertises {ip}: the Service has externalTrafficPolicy: Local, and its Pods are only on {nodes}, \
+         where no routing daemon runs. Run the daemon there (bird.tolerations or frr.tolerations and nodeSelector in \
+         the chart, or the node label purelb.io/bgp=true with install.yaml), or move a Pod to a node that has one"
+    );
+    Some(PLB432.finding(format!("Service {key}"), message))
+}
+
+fn has_holder_with_daemon(view: &ClusterView<'_>, ip: IpAddr) -> bool {
+    view.agents_routing(ip)
+        .any(|(_, agent)| agent.routing_daemon().is_some())
+}
+
+/// An agent reports its daemon's sessions only while it has routed VIPs.
+fn uses_bgp(agent: &AgentView<'_>) -> bool {
+    let is_idle = agent.status.is_some_and(|status| status.routed == 0);
+    agent
+        .routing_daemon()
+        .is_some_and(|daemon| is_idle || daemon.sessions.iter().any(|session| session.state == ESTABLISHED))
+}
+
+/// Whether another VIP's aggregated route covers this one. PLB437 and PLB438 report that case.
+fn is_in_advertised_prefix(view: &ClusterView<'_>, group: &str, ip: IpAddr) -> bool {
+    let Some(route) = view
+        .ledger
+        .group(group)
+        .and_then(|group| aggregated_route(view, group, ip))
+    else {
+        return false;
+    };
+    view.api_cache
+        .managed_services()
+        .vips_from(route.network())
+        .take_while(|other| route.contains(other))
+        .any(|other| has_holder_with_daemon(view, other))
+}
