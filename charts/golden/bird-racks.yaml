@@ -462,24 +462,28 @@ spec:
     neighbors:
       - address: 10.31.188.254
         as: 64601
+        gracefulRestart: true
         localAS: 64601
         nodeSelector:
           matchLabels:
             rack: "1"
       - address: fd00:10:31::188:254
         as: 64601
+        gracefulRestart: true
         localAS: 64601
         nodeSelector:
           matchLabels:
             rack: "1"
       - address: 10.31.189.254
         as: 64602
+        gracefulRestart: true
         localAS: 64602
         nodeSelector:
           matchLabels:
             rack: "2"
       - address: fd00:10:31:1::189:254
         as: 64602
+        gracefulRestart: true
         localAS: 64602
         nodeSelector:
           matchLabels:

@@ -51,6 +51,10 @@ impl SpeakerConfig {
         Ok(Self(text))
     }
 
+    pub const fn from_text(text: String) -> Self {
+        Self(text)
+    }
+
     /// Replaces `$NAME` by a value.
     #[must_use]
     pub fn with_value(self, name: &str, value: &str) -> Self {

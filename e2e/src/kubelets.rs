@@ -24,6 +24,10 @@ use crate::wait::wait_until;
 /// fail to start.
 const KUBELET_DIR: &str = "/var/lib/kubelet";
 
+/// The target of the link `/run/purelb`, where each node mounts its own directory for the routing daemons' sockets. A
+/// mount below `/run` would propagate to all nodes.
+const HOST_PATH_DIR: &str = "/var/lib/purelb";
+
 /// Machine-wide kernel settings that a kubelet would change to these values.
 const KUBELET_SYSCTLS: [(&str, &str); 6] = [
     ("vm/overcommit_memory", "1"),
@@ -38,19 +42,21 @@ const KUBELET_SYSCTLS: [(&str, &str); 6] = [
 pub(crate) async fn start(lab: &Lab) -> Result<()> {
     let images = image_archives()?;
     isolate_host(lab).await.context("a private view of the machine")?;
+    lab.exec(ROOT, ["ln", "-sT", HOST_PATH_DIR, "/run/purelb"]).await?;
 
     let mut tasks = tokio::task::JoinSet::new();
     for node in lab.nodes().to_vec() {
         let (lab, images) = (lab.clone(), images.clone());
         tasks.spawn(async move {
-            start_containerd(&lab, &node)?;
+            let containerd = with_own_host_paths(containerd_program(&lab, &node)?, &node);
+            lab.start_required(&node.ns, &format!("containerd-{}", node.ns), &containerd)?;
             for image in &images {
                 import_on_node(&lab, &node, image).await?;
             }
             lab.start_required(
                 &node.ns,
                 &format!("kubelet-{}", node.ns),
-                &kubelet_program(&lab, &node)?,
+                &with_own_host_paths(kubelet_program(&lab, &node)?, &node),
             )
         });
     }
@@ -70,6 +76,20 @@ pub(crate) async fn start(lab: &Lab) -> Result<()> {
     }
     lab.record_phase("kubelets");
     Ok(())
+}
+
+fn with_own_host_paths(program: CommandSpec, node: &LabNode) -> CommandSpec {
+    let paths = format!("{}/host-paths {HOST_PATH_DIR}", node_dir(node));
+    let script = format!("mkdir -p {paths} && mount --make-private --bind {paths} && exec \"$@\"");
+    program.wrapped_in(&[
+        "unshare",
+        "--mount",
+        "--propagation=unchanged",
+        "sh",
+        "-c",
+        &script,
+        "sh",
+    ])
 }
 
 /// Whether the node is ready, and the node lifecycle controller has removed its taints.

@@ -38,6 +38,12 @@ impl CommandSpec {
         }
     }
 
+    /// Runs the command through a wrapper, which gets it as its last arguments.
+    pub(crate) fn wrapped_in(mut self, wrapper: &[&str]) -> Self {
+        self.argv.splice(..0, wrapper.iter().map(|word| (*word).into()));
+        self
+    }
+
     pub(crate) fn env(mut self, name: &str, value: impl Into<OsString>) -> Self {
         self.environment.insert(name.to_owned(), value.into());
         self

@@ -3,6 +3,8 @@
 //! BFD or the hold timer detects a dead node. When a next hop comes or goes, a router also rehashes other flows, unless
 //! it uses a resilient group. The fate of those flows is measured with and without forwarding.
 
+mod rack_upgrade;
+
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -18,6 +20,7 @@ use super::cluster::{RoutedCluster, VIP, VIP6, adjacent_router, apply_services};
 use super::daemon_site::start_restart_helper;
 use super::daemon_upgrade::MAX_WITHDRAWAL_TIME;
 use super::flows::{FlowCounts, MULTIPATH_HASH_SCRIPT, OpenFlows, count_peers, flush_conntrack};
+use super::router_guide::{GuideRouter, measure_guide};
 use super::with_listed_workers;
 use crate::fixtures::{PROBE_INTERVAL, VERY_LONG_TIMEOUT, WAIT_TIMEOUT, options_with_nodes, wait_for_http};
 use crate::install::cluster::{manifest_path, wait_for_web_vip};
@@ -90,6 +93,29 @@ fn bfd_detects_death_faster_than_hold_timer() -> Result<()> {
     let (bfd_ms, hold_ms) = (bfd.as_millis(), hold.as_millis());
     println!("requests were lost for {bfd_ms} ms with BFD at 3 × 100 ms, for {hold_ms} ms with a hold time of 9 s");
     ensure!(bfd < hold, "BFD is no faster");
+    Ok(())
+}
+
+#[test]
+#[ignore = "a measurement: make bench-routing"]
+fn guide_with_frr_router() -> Result<()> {
+    let median = measure_guide(GuideRouter::Frr, 5)?.outage;
+    ensure!(median <= Duration::from_millis(1200), "{median:?}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "a measurement: make bench-routing"]
+fn guide_with_bird_router() -> Result<()> {
+    let median = measure_guide(GuideRouter::Bird, 3)?.outage;
+    ensure!(median <= Duration::from_millis(1200), "{median:?}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "a measurement: make bench-routing"]
+fn guide_with_graceful_bird_router() -> Result<()> {
+    ensure!(measure_guide(GuideRouter::GracefulBird, 1)?.upgrade_keeps_routes);
     Ok(())
 }
 
@@ -306,7 +332,6 @@ fn next_hop_changes_break_only_unforwarded_flows() -> Result<()> {
 /// Installs or upgrades the chart with one daemon, and waits until all Pods are new.
 async fn roll_out(lab: &Lab, daemon: &str, values: &str) -> Result<()> {
     let router = "bgp.localAS=64515,bgp.neighbors[0].address=10.31.254.251,bgp.neighbors[0].as=64512";
-    // The lab's nodes share their host paths, so only one can run a daemon.
     let node = format!(
         r"{daemon}.nodeSelector.kubernetes\.io/hostname={}",
         lab.node("w11")?.name
@@ -316,7 +341,11 @@ async fn roll_out(lab: &Lab, daemon: &str, values: &str) -> Result<()> {
     lab.helm(upgrade.into_iter().chain(["--namespace", NAMESPACE, "--set", &values]))
         .await?;
 
-    for set in ["lbnodeagent", daemon] {
+    wait_for_rollouts(lab, &["lbnodeagent", daemon]).await
+}
+
+async fn wait_for_rollouts(lab: &Lab, sets: &[&str]) -> Result<()> {
+    for set in sets {
         wait_until(&format!("{set} is updated"), 2 * VERY_LONG_TIMEOUT, async || {
             lab.kubectl(["rollout", "status", "daemonset", set, "-n", NAMESPACE, "--timeout=10s"])
                 .await

@@ -37,6 +37,11 @@ impl DaemonSite {
         let neighbor = |ip: &str| json!({"address": ip, "as": 64512, "gracefulRestart": graceful_restart});
         let neighbors: [Value; 2] = ["10.31.254.251", "fd00:10:31::254:251"].map(neighbor);
         set_bgp_config(lab, &json!({"as": 64515, "neighbors": neighbors})).await?;
+        Self::with_router(lab, router).await
+    }
+
+    /// Starts the daemons in a cluster that is configured already.
+    pub(super) async fn with_router(lab: &Lab, router: BgpSpeaker) -> Result<Self> {
         Ok(Self {
             lab: lab.clone(),
             router,

@@ -62,7 +62,7 @@ fn node_that_shuts_down_withdraws_routes_of_outdated_pod() -> Result<()> {
 }
 
 /// Makes the Pods outdated, and leaves it to the test to replace them.
-async fn begin_upgrade(lab: &Lab) -> Result<()> {
+pub(super) async fn begin_upgrade(lab: &Lab) -> Result<()> {
     // The Role of `install.yaml` names BIRD only.
     let patch = r#"[{"op": "add", "path": "/rules/1/resourceNames/-", "value": "frr"}]"#;
     let role = "role/purelb:lbnodeagent";

@@ -4,6 +4,14 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 
+/// The first code block below a heading of a page in `docs`.
+pub(super) fn code_block(page: &str, heading: &str) -> Result<String> {
+    let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("docs").join(page))?;
+    let (_, section) = text.split_once(&format!("# {heading}\n")).context("no such heading")?;
+    let block = section.split("```").nth(1).and_then(|block| block.split_once('\n'));
+    Ok(block.context("no code block")?.1.to_owned())
+}
+
 /// In the document, a comment with a file's path precedes each block. `UPDATE_DOCS=1` rewrites the blocks.
 #[test]
 fn docs_show_the_tested_configurations() -> Result<()> {

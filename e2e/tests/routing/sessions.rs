@@ -23,7 +23,7 @@ pub(super) const DAEMONS: [(&str, &str, &str); 2] = [
 ];
 
 /// Each node has its own directory for the sockets.
-fn node_socket(lab: &Lab, node: &str, daemon: &str) -> Result<String> {
+pub(super) fn node_socket(lab: &Lab, node: &str, daemon: &str) -> Result<String> {
     let (kind, path) = daemon.split_once('=').context("no socket")?;
     Ok(format!("{kind}={}", node_path(lab.node(node)?, path)))
 }

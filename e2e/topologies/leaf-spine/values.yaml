@@ -6,8 +6,12 @@ bgp:
     - name: rack1
       nodeSelector: {rack: "1"}
       localAS: 64601
-      neighbors: [{address: 10.31.188.254, as: 64601}, {address: "fd00:10:31::188:254", as: 64601}]
+      neighbors:
+        - {address: 10.31.188.254, as: 64601, gracefulRestart: true}
+        - {address: "fd00:10:31::188:254", as: 64601, gracefulRestart: true}
     - name: rack2
       nodeSelector: {rack: "2"}
       localAS: 64602
-      neighbors: [{address: 10.31.189.254, as: 64602}, {address: "fd00:10:31:1::189:254", as: 64602}]
+      neighbors:
+        - {address: 10.31.189.254, as: 64602, gracefulRestart: true}
+        - {address: "fd00:10:31:1::189:254", as: 64602, gracefulRestart: true}

@@ -1,0 +1,180 @@
+//! Agents are replaced in two racks, between which flow queries don't work.
+//!
+//! Only w11 runs a routing daemon in the first rack, so the spine rehashes if it withdraws a route.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use e2e::product_launcher::NAMESPACE;
+use e2e::routing_daemon_pods::render_chart_templates;
+use e2e::{
+    DeploymentManifest, Lab, LabOptions, Process, ServiceManifest, Topology, assert_stays, join_manifests, wait_until,
+};
+use serde_json::json;
+
+use super::flows::{OpenFlows, check_all_alive};
+use super::sessions::node_socket;
+use super::start_switches;
+use crate::fixtures::{
+    LONG_TIMEOUT, get_ok, http_url, routed_dual_stack_group, wait_for_http, wait_for_ready_agent, web_pod_on_node,
+};
+
+pub(super) const VALUES_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/topologies/leaf-spine/values.yaml");
+pub(super) const VIPS: [&str; 4] = ["10.200.0.1", "fd00:200::1", LOCAL_POLICY_VIP, "fd00:200::2"];
+const LOCAL_POLICY_VIP: &str = "10.200.0.2";
+
+pub(super) fn rack_options() -> LabOptions {
+    LabOptions {
+        topology: Topology::Racks,
+        ..LabOptions::default()
+    }
+}
+
+pub(super) async fn prepare_racks(lab: &Lab) -> Result<()> {
+    for (node, label) in [("w11", "rack=1"), ("w21", "rack=2"), ("w22", "rack=2")] {
+        lab.kubectl(["label", "node", &lab.node(node)?.name, label]).await?;
+    }
+    start_switches(lab).await
+}
+
+/// Creates a dual-stack Service with each traffic policy.
+pub(super) async fn create_services(lab: &Lab, target_port: u16) -> Result<()> {
+    let service = |name, number: u8| {
+        ServiceManifest::web(name)
+            .group("routed")
+            .dual_stack()
+            .addresses(&format!("10.200.0.{number},fd00:200::{number}"))
+            .ports(json!([{"port": 80, "targetPort": target_port}]))
+    };
+    let (cluster, local) = (service("cluster", 1), service("local", 2).policy_local());
+    lab.apply(&join_manifests(&[&routed_dual_stack_group(), &cluster, &local]))
+        .await
+        .map(drop)
+}
+
+async fn wait_for_hop_count(lab: &Lab, router: &str, vip: &str, count: usize) -> Result<()> {
+    wait_until(
+        &format!("{router} has {count} next hops for {vip}"),
+        LONG_TIMEOUT,
+        async || {
+            let hops = lab.next_hops(router, vip).await?;
+            ensure!(hops.len() == count, "{hops:?}");
+            Ok(())
+        },
+    )
+    .await
+}
+
+pub(super) async fn wait_for_all_routes(lab: &Lab) -> Result<()> {
+    for vip in VIPS {
+        wait_for_hop_count(lab, "router", vip, 2).await?;
+        wait_for_hop_count(lab, "tor2", vip, 2).await?;
+        wait_for_http(lab, "outside", vip, LONG_TIMEOUT).await?;
+    }
+    Ok(())
+}
+
+async fn start_agent(lab: &Lab, node: &str) -> Result<Process> {
+    let socket = node_socket(lab, node, "bird=/run/purelb/bird/bird.ctl")?;
+    let agent = lab
+        .start_agent_with_env(node, &[("PURELB_ROUTING_DAEMON", &socket)])
+        .await?;
+    wait_for_ready_agent(lab, node).await?;
+    Ok(agent)
+}
+
+/// Returns the agents of w11 and w21.
+async fn start_cluster(lab: &Lab) -> Result<[Process; 2]> {
+    lab.install().await?;
+    prepare_racks(lab).await?;
+    lab.apply(&render_chart_templates(
+        &["bird.yaml", "lbnodeagent-default.yaml"],
+        &[VALUES_FILE.as_ref()],
+    )?)
+    .await?;
+    for set in ["bird-rack1", "bird-rack2"] {
+        lab.run_daemon_set(set).await?;
+    }
+
+    lab.start_allocator().await?;
+    let start = |node| start_agent(lab, node);
+    let (_, w11, w21, _) = tokio::try_join!(start("m"), start("w11"), start("w21"), start("w22"))?;
+    lab.apply(&DeploymentManifest::web("default", 4)).await?;
+    create_services(lab, 80).await?;
+    wait_for_all_routes(lab).await?;
+    Ok([w11, w21])
+}
+
+async fn check_vips_stay(lab: &Lab, seconds: u64) -> Result<()> {
+    assert_stays("all nodes have the VIPs", Duration::from_secs(seconds), async || {
+        for vip in VIPS {
+            lab.check_holders(vip, Some("kube-lb0"), &["m", "w11", "w21", "w22"])
+                .await?;
+        }
+        Ok(())
+    })
+    .await
+}
+
+#[test]
+fn agent_restart_keeps_connections_and_drain_warns() -> Result<()> {
+    Lab::run(rack_options(), async |lab| {
+        let agents = start_cluster(&lab).await?;
+        let mut flows = Vec::new();
+        for vip in VIPS {
+            flows.push((vip, OpenFlows::open(&lab, vip, 30, 0)?));
+        }
+
+        // The first image pull outlasts the time after which a dead node's connections are reset.
+        for ((node, pull_seconds), agent) in [("w11", 35), ("w21", 2)].into_iter().zip(agents) {
+            agent.stop().await?;
+            check_all_alive(&mut flows, &format!("{node} has no agent"))?;
+            check_vips_stay(&lab, pull_seconds).await?;
+            check_all_alive(&mut flows, &format!("{node} still has no agent"))?;
+
+            tokio::try_join!(start_agent(&lab, node), check_vips_stay(&lab, 5))?;
+            check_all_alive(&mut flows, &format!("{node} has a new agent"))?;
+        }
+
+        let drain = lab.run_plugin(["drain", &lab.node("w11")?.name]).await?;
+        ensure!(drain.stderr.contains("another subnet"), "{}", drain.stderr);
+        wait_for_hop_count(&lab, "router", LOCAL_POLICY_VIP, 1).await
+    })
+}
+
+#[test]
+fn routes_without_an_agent_ignore_pods_until_they_expire() -> Result<()> {
+    Lab::run(rack_options(), async |lab| {
+        let [w11, w21] = start_cluster(&lab).await?;
+        w11.stop().await?;
+        lab.set_pod_ready("default", &web_pod_on_node(&lab, "w11").await?, false)
+            .await?;
+
+        // The client is in w11's rack.
+        wait_until("w11 drops the Local Service's connections", LONG_TIMEOUT, async || {
+            ensure!(get_ok(&lab, "client", &http_url(LOCAL_POLICY_VIP)).await.is_err());
+            Ok(())
+        })
+        .await?;
+        wait_for_hop_count(&lab, "router", LOCAL_POLICY_VIP, 2).await?;
+        wait_for_http(&lab, "client", VIPS[0], LONG_TIMEOUT).await?;
+
+        let addresses = lab
+            .exec("w11", "ip address show dev kube-lb0 scope global".split(' '))
+            .await?;
+        ensure!(
+            addresses.contains(LOCAL_POLICY_VIP) && !addresses.contains("valid_lft forever"),
+            "{addresses}"
+        );
+        let expire = format!("ip address change {LOCAL_POLICY_VIP}/32 dev kube-lb0 valid_lft 1 preferred_lft 1");
+        lab.exec("w11", expire.split(' ')).await?;
+        wait_for_hop_count(&lab, "router", LOCAL_POLICY_VIP, 1).await?;
+        wait_for_http(&lab, "outside", LOCAL_POLICY_VIP, LONG_TIMEOUT).await?;
+
+        // An agent that is uninstalled leaves nothing behind.
+        lab.kubectl(["delete", "daemonset/lbnodeagent", "-n", NAMESPACE])
+            .await?;
+        w21.stop().await?;
+        wait_for_hop_count(&lab, "tor2", VIPS[0], 1).await
+    })
+}
