@@ -457,7 +457,8 @@ impl CalicoFixture {
         anyhow::bail!("answers from {serving_nodes:?} alone, from another node than the entry: {has_crossed_nodes}")
     }
 
-    /// An address moves when its owner's agent stops, and open connections continue.
+    /// An address moves when its owner's agent stops, and open connections continue. With racks, it would stay for the
+    /// next agent, so the node is excluded instead.
     async fn check_planned_move(&mut self) -> Result<()> {
         let lab = &self.lab().clone();
         let owner = self.wait_for_owner(MOVING_VIP).await?;
@@ -465,7 +466,12 @@ impl CalicoFixture {
         let sessions = TrafficProbe::start(lab, "client", ProbeMode::Sessions, MOVING_VIP.parse()?, 80, interval)?;
         tokio::time::sleep(PROBE_MARGIN).await;
 
-        self.product.agents.remove(&owner).context("no agent")?.stop().await?;
+        let has_racks = lab.node("w21").is_ok();
+        if has_racks {
+            exclude_node(lab, &lab.node(&owner)?.name).await?;
+        } else {
+            self.product.agents.remove(&owner).context("no agent")?.stop().await?;
+        }
         wait_until("another has it", WAIT_TIMEOUT, async || {
             let current = self.wait_for_owner(MOVING_VIP).await?;
             ensure!(current != owner, "{owner} still has it");
@@ -478,8 +484,12 @@ impl CalicoFixture {
         println!("planned: {report}");
         ensure!(report.sent > 0 && report.lost == 0, "{report}");
 
-        let agent = lab.start_agent(&owner).await?;
-        self.product.agents.insert(owner.clone(), agent);
+        if has_racks {
+            include_node(lab, &lab.node(&owner)?.name).await?;
+        } else {
+            let agent = lab.start_agent(&owner).await?;
+            self.product.agents.insert(owner.clone(), agent);
+        }
         lab.wait_for_holders(MOVING_VIP, Some("eth0"), &[owner.as_str()], WAIT_TIMEOUT)
             .await
     }
