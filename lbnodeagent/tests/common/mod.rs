@@ -115,6 +115,14 @@ impl FrameCapture {
 
     /// The frames that arrived on a link so far and that the filter accepts.
     pub(crate) fn frames(&self, link: u32, accepts: impl Fn(&[u8]) -> bool) -> Vec<Vec<u8>> {
+        let frames = self.frames_with_links().into_iter();
+        frames
+            .filter_map(|(index, frame)| (index == link && accepts(&frame)).then_some(frame))
+            .collect()
+    }
+
+    /// All frames that arrived so far, each with the index of its link.
+    pub(crate) fn frames_with_links(&self) -> Vec<(u32, Vec<u8>)> {
         const PACKET_OUTGOING: u8 = 4;
         let mut frames = Vec::new();
         loop {
@@ -122,9 +130,8 @@ impl FrameCapture {
             match recvfrom::<LinkAddr>(self.0.as_raw_fd(), &mut buffer) {
                 Ok((length, from)) => {
                     let from = from.unwrap();
-                    let frame = &buffer[..length];
-                    if from.ifindex() == link as usize && from.pkttype() != PACKET_OUTGOING && accepts(frame) {
-                        frames.push(frame.to_vec());
+                    if from.pkttype() != PACKET_OUTGOING {
+                        frames.push((from.ifindex().try_into().unwrap(), buffer[..length].to_vec()));
                     }
                 }
                 Err(Errno::EAGAIN) => return frames,

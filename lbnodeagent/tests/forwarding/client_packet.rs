@@ -25,6 +25,7 @@ pub(super) struct ClientPacket {
     /// Flags of TCP, the first byte of a datagram.
     pub(super) kind: u8,
     pub(super) dscp: u8,
+    pub(super) ttl: u8,
     /// The last two bytes of the client's address.
     pub(super) client: u16,
     /// The numbers of TCP.
@@ -41,6 +42,7 @@ pub(super) fn tcp_ack(family: Family, port: u16) -> ClientPacket {
         protocol: 6,
         kind: ACK,
         dscp: 0,
+        ttl: 64,
         inner_protocol: 0,
         length: 0,
         client: 0x201,
@@ -162,7 +164,7 @@ impl ClientPacket {
                 let mut header = [
                     &[0x45, self.dscp << 2][..],
                     &counter_total,
-                    &[0, 0, 0x40, 0, 64, self.protocol, 0, 0],
+                    &[0, 0, 0x40, 0, self.ttl, self.protocol, 0, 0],
                     &client,
                     &vip,
                 ]
@@ -173,7 +175,7 @@ impl ClientPacket {
             }
             Family::V6 => {
                 let class = [0x60 | self.dscp >> 2, (self.dscp & 3) << 6, 0, 0];
-                let header = [&class[..], &length, &[self.protocol, 64], &client, &vip].concat();
+                let header = [&class[..], &length, &[self.protocol, self.ttl], &client, &vip].concat();
                 ([0x86, 0xdd], header)
             }
         };

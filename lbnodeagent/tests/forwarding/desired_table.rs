@@ -159,6 +159,17 @@ pub(super) fn table_with_peers(count: u8, pods: &[u8]) -> DesiredTable {
     }
 }
 
+/// The table of a node in a [`TestNetwork`].
+pub(super) fn table_of_node(node: u8, search_order: &[u8], pods: &[u8]) -> DesiredTable {
+    table_with_peers(4, pods).with(|table| {
+        let peers = search_order.iter().filter(|peer| **peer != node);
+        table.nodes.peers = peers
+            .map(|peer| table.nodes.peers[usize::from(peer - 1)].clone())
+            .collect();
+        table.nodes.local = backend_node(node);
+    })
+}
+
 pub(super) fn table_with_pods(pods: &[u8]) -> DesiredTable {
     table_with_peers(2, pods)
 }

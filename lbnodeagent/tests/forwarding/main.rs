@@ -1,5 +1,6 @@
 //! The table that forwards packets to the nodes that serve their connections, against the real kernel, in a network
-//! namespace of its own. At the other end of the wire, the test is the router and all peers.
+//! namespace of its own. At the other end of the wire, the test is the router and all peers, unless it uses
+//! `test_network`.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)] // Tests may, their helpers too.
 
@@ -13,12 +14,15 @@ mod desired_table;
 mod from_peers;
 mod icmp_errors;
 mod load;
+mod loops;
 mod new_flows;
 mod probes;
+mod random_networks;
 mod repeated_syns;
 mod search;
 mod slow_pods;
 mod table_updates;
+mod test_network;
 mod test_node;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +35,7 @@ use client_packet::{ClientPacket, checksum, dns_query, icmp_too_big, quic_datagr
 use common::{FrameCapture, create_veth_pair, in_namespace, ip};
 use crds::Family;
 use decisions::placement::plan::ForwardingMode;
-use desired_table::{DesiredTable, apply_table, table_with_peers, table_with_pods, write_table};
+use desired_table::{DesiredTable, apply_table, table_of_node, table_with_peers, table_with_pods, write_table};
 use lbnodeagent::dataplane::forwarding::backend_ids::BackendsId;
 use lbnodeagent::dataplane::forwarding::counters::FlowCounter;
 use lbnodeagent::dataplane::forwarding::health::{HopProbe, PeerHop, ProbeFault};
@@ -45,6 +49,7 @@ use lbnodeagent::dataplane::forwarding::{
 use lbnodeagent::dataplane::owned_table::OwnedTable;
 use lbnodeagent::vips::neighbor::NeighborAnnouncer;
 use lbnodeagent::vips::neighbor::frame::Mac;
+use test_network::{DscpRewrite, MAX_FRAMES, NODES, TestNetwork, mac_of, neighbor_commands, run_ip_batch};
 use test_node::{TestNode, is_reset, summarize_frame};
 
 const MINUTE: Duration = Duration::from_mins(1);

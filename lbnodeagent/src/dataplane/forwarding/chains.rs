@@ -131,6 +131,8 @@ pub(super) enum Chain {
     QueryPeer,
     /// Queries the next peer although it seems dead.
     QueryDeadPeer,
+    /// Peer. Sends the query.
+    SendQuery,
     /// Peer. Remembers that it tracks the flow.
     RememberFoundPeer,
     /// Begins a new flow, unless the packet belongs to an open one.
@@ -151,14 +153,26 @@ pub(super) enum Chain {
     ClaimFlow,
     /// Sends an ICMP error to the peer of its flow, or a copy to the first peer.
     ForwardIcmpError,
+    /// Peer. Sends that copy, and serves the error if this node has the VIP.
+    BeginIcmpRelay,
     /// Serves or returns an ICMP error, or sends a returned one to the next peer.
     RelayIcmpError,
+    /// Peer. Sends the returned error there.
+    ContinueIcmpRelay,
     /// Separates the agent's probes from those of peers.
     SendProbe,
     /// Sends the agent's probe to its peer.
     CopyProbe,
     /// Returns a peer's probe, or records one that has come back.
     AnswerProbe,
+
+    // Loop prevention
+    /// Adds 1 to the TTL, and returns.
+    RefundHop,
+    /// Removes a message that didn't come from a peer, and returns. Drops it if its TTL has run out.
+    ClearStrayMessage,
+    /// Drops or serves a packet whose TTL has run out. Returns if it may take one more hop.
+    ExpirePacket,
 
     // Ends of a packet's path
     /// Peer. Sends the packet there. Returns only if the peer is gone.

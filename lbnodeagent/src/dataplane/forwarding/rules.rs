@@ -21,8 +21,7 @@
 //! the packet.
 //!
 //! Rules keep a number in the packet's priority: first that of the port's backends, then that of a peer. `nft` cannot
-//! list a rule that looks up the result of another lookup. Each forwarding lowers the TTL, so no packet circles for
-//! ever.
+//! list a rule that looks up the result of another lookup. [`ttl`] explains why no packet circles for ever.
 
 #![allow(clippy::enum_glob_use, reason = "rules name chains as `nft list` does")]
 
@@ -41,6 +40,7 @@ mod probes;
 mod receipts;
 mod repeated_syns;
 mod search;
+mod ttl;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -88,6 +88,7 @@ impl<'a> ChainWriter<'a> {
         self.write_sticky_chains();
         self.write_open_flow_chains();
         self.write_search_chains();
+        self.write_ttl_chains();
         self.write_peer_reply_chains();
         self.write_icmp_error_chains();
         self.write_firewall_chains();

@@ -1,11 +1,9 @@
 //! The entry of the table, which sends each packet to the chain for its flow state.
 
 use super::ChainWriter;
-use super::messages::DscpSignal;
-use super::packet::{MIN_TTL, is_from_internal_link, is_from_peer};
+use super::packet::{is_from_internal_link, is_from_peer};
 use crate::dataplane::forwarding::chains::Chain::*;
 use crate::dataplane::forwarding::sets::{FLOWS_MAP, PENDING_FLOWS_MAP, REPEATED_FLOWS_MAP};
-use crate::dataplane::netfilter::expr::CmpOp::AtMost;
 use crate::dataplane::netfilter::expr::*;
 use crate::dataplane::netfilter::uapi::IPPROTO_UDP;
 
@@ -20,9 +18,11 @@ impl ChainWriter<'_> {
 
         rules! { self, Classify;
             is_from_peer(), go_to(ClassifyFromPeer);
-            self.has_any_signal(), self.set_signal(DscpSignal::None);
+            self.has_any_signal(), jump(ClearStrayMessage);
             has_ct_state(CT_ESTABLISHED | CT_RELATED | CT_UNTRACKED), go_to(AcceptTracked);
-            self.compare_ttl(AtMost, MIN_TTL), go_to(ServeLocally);
+        }
+        self.write_ttl_checks(Classify);
+        rules! { self, Classify;
             is_tcp_without_syn(), go_to(ContinueFlow);
             is_protocol(IPPROTO_UDP), go_to(ClassifyDatagram);
             // The rest are SYNs. Those of Pods come by other interfaces.

@@ -115,7 +115,11 @@ impl ChainWriter<'_> {
                 is_protocol(IPPROTO_UDP), self.invert_destination();
             }
         }
-        rules! { self, AfterIpvs; set_priority(0); }
+        rules! { self, AfterIpvs;
+            // No earlier chain sees the copy apart from the packet that is delivered.
+            self.has_signal(DscpSignal::Here), self.limit_to_one_hop();
+            set_priority(0);
+        }
     }
 
     /// Inverts the [`HIDING_BITS`]. A second call restores the address, so the checksum of TCP or UDP needs no change.

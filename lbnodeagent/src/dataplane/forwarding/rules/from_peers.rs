@@ -1,8 +1,9 @@
 //! Packets from peers: forwarded packets, queries, and the answers to queries.
 
 use super::messages::DscpSignal;
-use super::packet::{MIN_TTL, load_sender};
+use super::packet::load_sender;
 use super::priority::{RETURNABLE_PRIORITY, has_backends_flag, set_priority};
+use super::ttl::MIN_TTL;
 use super::{ChainWriter, increment};
 use crate::dataplane::forwarding::backend_ids::BackendsId;
 use crate::dataplane::forwarding::chains::Chain::*;

@@ -3,8 +3,9 @@
 use crds::Family;
 
 use super::messages::{DscpSignal, PEER_RATE_FACTOR};
-use super::packet::{MIN_TTL, SEARCH_TTL, is_from_peer, load_sender};
+use super::packet::{is_from_peer, load_sender};
 use super::priority::{load_priority, lookup_priority, set_priority};
+use super::ttl::MIN_TTL;
 use super::{ChainWriter, increment};
 use crate::dataplane::forwarding::chains::Chain::*;
 use crate::dataplane::forwarding::counters::FlowCounter;
@@ -34,23 +35,38 @@ impl ChainWriter<'_> {
         rules! { self, ForwardIcmpError;
             self.compare_ttl(AtMost, MIN_TTL), go_to(ClearAndServe);
             is_from_peer(), go_to(RelayIcmpError);
-            self.has_any_signal(), self.set_signal(DscpSignal::None);
+            self.has_any_signal(), jump(ClearStrayMessage);
+            self.skip_raisable_ttls();
             self.load_icmp_flow_key(), is_in_set(CONTESTED_FLOWS_SET),
                 lookup_priority(self.load_icmp_flow_key(), FLOWS_MAP), increment(FlowCounter::Forwarded),
                 jump(SendToPeer);
             has_ct_state(CT_RELATED | CT_UNTRACKED), go_to(ServeLocally);
             lookup_priority(self.load_icmp_flow_key(), FLOWS_MAP), increment(FlowCounter::Forwarded), jump(SendToPeer);
-            to_first_peer, self.set_ttl(SEARCH_TTL), increment(FlowCounter::Queried), jump(CopyToPeer);
+            to_first_peer, go_to(BeginIcmpRelay);
             go_to(ServeLocally);
+        }
+
+        // A node without the VIP would route the original, and its next receiver would copy it again.
+        rules! { self, BeginIcmpRelay;
+            self.raise_ttl_once();
+            increment(FlowCounter::Queried), jump(CopyToPeer);
+            is_local_destination(), go_to(ServeLocally);
+            drop_packet();
         }
 
         self.write_rate_limit(RelayIcmpError, PEER_RATE_FACTOR);
         rules! { self, RelayIcmpError;
             has_ct_state(CT_RELATED), go_to(ClearAndServe);
             self.has_signal(DscpSignal::Return), load_sender(), lookup_priority(load_priority(KEY_REG), NEXT_PEER_MAP),
-                self.set_signal(DscpSignal::None), go_to(SendToPeer);
+                go_to(ContinueIcmpRelay);
             self.has_any_signal(), drop_packet();
             go_to(ReturnToSender);
+        }
+
+        rules! { self, ContinueIcmpRelay;
+            self.skip_raisable_ttls();
+            jump(RefundHop);
+            self.set_signal(DscpSignal::None), go_to(SendToPeer);
         }
     }
 

@@ -1,7 +1,5 @@
 //! Expressions for a packet's origin and headers.
 
-use crds::Family;
-
 use super::ChainWriter;
 use super::priority::lookup_priority;
 use crate::dataplane::forwarding::sets::*;
@@ -10,31 +8,11 @@ use crate::dataplane::netfilter::expr::PacketHeader::{Link, Network, Transport};
 use crate::dataplane::netfilter::expr::*;
 use crate::dataplane::netfilter::uapi::{ARPHRD_ETHER, IPPROTO_UDP};
 
-/// Packets with a TTL up to this are not forwarded: 0 would wrap around to 255.
-pub(super) const MIN_TTL: u8 = 5;
-/// The TTL at the start of a search. Each peer takes two. It is below 254, which proves to some protocols that a packet
-/// was not routed.
-pub(super) const SEARCH_TTL: u8 = 250;
 /// Offsets in the TCP header (RFC 9293).
 pub(super) const TCP_SEQUENCE_OFFSET: u32 = 4;
 pub(super) const TCP_ACK_NUMBER_OFFSET: u32 = 8;
 
 impl ChainWriter<'_> {
-    pub(super) fn compare_ttl(&self, op: CmpOp, ttl: u8) -> NftExpr {
-        self.table.compare_ttl(SCRATCH_REG, op, ttl)
-    }
-
-    /// IPv4's checksum is corrected by words, so there this writes the byte after the TTL too.
-    pub(super) fn set_ttl(&self, ttl: u8) -> NftExpr {
-        match self.table.family {
-            Family::V4 => self.rewrite_header(8, [0, 0xff], [ttl, 0]),
-            Family::V6 => sequence([
-                load_constant(SCRATCH_REG, &[ttl]),
-                write_ip_header(SCRATCH_REG, Family::V6, 7, 1),
-            ]),
-        }
-    }
-
     /// Changes two bytes of the IP header: keeps the bits of `mask`, and then inverts `bits`.
     pub(super) fn rewrite_header(&self, offset: u32, mask: [u8; 2], bits: [u8; 2]) -> NftExpr {
         let read = load_payload(SCRATCH_REG, Network, offset, 2);

@@ -2,15 +2,15 @@
 
 use super::delivery::forward_to_peer;
 use super::flow_state::OPEN_FLOW_MAPS;
-use super::messages::DscpSignal;
-use super::packet::{MIN_TTL, TCP_ACK_NUMBER_OFFSET, TCP_SEQUENCE_OFFSET, is_from_internal_link, is_from_peer};
+use super::packet::{TCP_ACK_NUMBER_OFFSET, TCP_SEQUENCE_OFFSET, is_from_internal_link, is_from_peer};
 use super::priority::{has_backends_flag, has_priority_bits, is_live_peer, load_hop_key, lookup_priority};
+use super::ttl::MIN_TTL;
 use super::{ChainWriter, increment};
 use crate::dataplane::forwarding::backend_ids::BackendsId;
 use crate::dataplane::forwarding::chains::Chain::*;
 use crate::dataplane::forwarding::counters::FlowCounter;
 use crate::dataplane::forwarding::sets::*;
-use crate::dataplane::netfilter::expr::CmpOp::{AtMost, Equal};
+use crate::dataplane::netfilter::expr::CmpOp::Equal;
 use crate::dataplane::netfilter::expr::PacketHeader::Transport;
 use crate::dataplane::netfilter::expr::*;
 
@@ -95,11 +95,14 @@ impl ChainWriter<'_> {
         rules! { self, ResolveContest;
             self.load_ack_key(), is_in_set(EXPECTED_ACKS_SET), go_to(EndContestLocally);
             is_from_peer(), go_to(ServeLocally);
-            self.has_any_signal(), self.set_signal(DscpSignal::None);
-            self.compare_ttl(AtMost, MIN_TTL), go_to(ServeLocally);
+            self.has_any_signal(), jump(ClearStrayMessage);
+        }
+        self.write_ttl_checks(ResolveContest);
+        rules! { self, ResolveContest;
             // A reset may be for the half-open connection of this node, which keeps the client from reusing its port.
             is_tcp_reset(), self.lookup_flow(FLOWS_MAP), increment(FlowCounter::Forwarded), jump(CopyToPeer);
-            is_tcp_reset(), self.lookup_flow(FLOWS_MAP), go_to(ServeLocally);
+            // Only the copy may be forwarded, or a loop would double the reset on each lap.
+            is_tcp_reset(), self.lookup_flow(FLOWS_MAP), self.set_ttl(MIN_TTL), go_to(ServeLocally);
             go_to(ContinueFlow);
         }
 

@@ -2,7 +2,7 @@
 
 use super::flow_state::OPEN_FLOW_MAPS;
 use super::messages::{DscpSignal, PEER_RATE_FACTOR};
-use super::packet::{SEARCH_TTL, is_from_peer, load_sender};
+use super::packet::{is_from_peer, load_sender};
 use super::priority::{has_priority_bits, is_live_peer, load_hop_key, load_priority, lookup_priority, set_priority};
 use super::{ChainWriter, increment};
 use crate::dataplane::forwarding::backend_ids::BackendsId;
@@ -16,8 +16,8 @@ impl ChainWriter<'_> {
     /// Queries one peer after the other for a flow.
     pub(super) fn write_search_chains(&mut self) {
         rules! { self, BeginSearch;
-            self.load_flow_key(), update_set(SEARCHED_FLOWS_SET, None), self.set_ttl(SEARCH_TTL), set_priority(0),
-                go_to(QueryNextPeer);
+            self.raise_ttl_once();
+            self.load_flow_key(), update_set(SEARCHED_FLOWS_SET, None), set_priority(0), go_to(QueryNextPeer);
             increment(FlowCounter::RateLimited), drop_packet();
         }
 
@@ -25,6 +25,7 @@ impl ChainWriter<'_> {
         let is_moved = sequence([self.table.load_destination(KEY_REG), is_in_set(MOVED_LOCAL_VIPS_SET)]);
         let stays_on_link = sequence([is_protocol(IPPROTO_UDP), is_moved]);
         rules! { self, QueryNextPeer;
+            self.skip_raisable_ttls();
             stays_on_link.clone(), lookup_priority(load_hop_key(), NEXT_ON_LINK_MAP), go_to(QueryPeer);
             stays_on_link, go_to(EndSearch);
             lookup_priority(load_priority(KEY_REG), NEXT_PEER_MAP), go_to(QueryPeer);
@@ -35,10 +36,8 @@ impl ChainWriter<'_> {
         // Peers that seem dead are last, and may never answer. A new flow must not wait for them. A port that is not
         // forwarded waits only for those that may return.
         rules! { self, QueryPeer;
-            self.set_signal(DscpSignal::Query);
-            is_live_peer(), increment(FlowCounter::Queried), go_to(SendToPeer);
-            is_tcp_without_syn(), load_priority(KEY_REG), is_in_set(LATE_PEERS_SET), increment(FlowCounter::Queried),
-                go_to(SendToPeer);
+            is_live_peer(), go_to(SendQuery);
+            is_tcp_without_syn(), load_priority(KEY_REG), is_in_set(LATE_PEERS_SET), go_to(SendQuery);
             self.load_backends(), has_priority_bits(BackendsId::SLOT_COUNT_MASK, 0), go_to(EndSearch);
             is_tcp_without_syn(), go_to(QueryDeadPeer);
             self.is_quic_short_header(), go_to(QueryDeadPeer);
@@ -48,8 +47,14 @@ impl ChainWriter<'_> {
         rules! { self, QueryDeadPeer;
             set_priority(0);
             is_from_peer(), load_sender();
-            lookup_priority(load_priority(KEY_REG), NEXT_PEER_MAP), increment(FlowCounter::Queried), go_to(SendToPeer);
+            lookup_priority(load_priority(KEY_REG), NEXT_PEER_MAP), go_to(SendQuery);
             go_to(EndSearch);
+        }
+
+        // An answer's hop is free only if a query follows, so any cycle lowers the TTL.
+        rules! { self, SendQuery;
+            self.has_signal(DscpSignal::NotHere), jump(RefundHop);
+            self.set_signal(DscpSignal::Query), increment(FlowCounter::Queried), go_to(SendToPeer);
         }
 
         rules! { self, RememberFoundPeer;

@@ -1,0 +1,119 @@
+//! The TTL, which ends every packet's journey. Nothing else can: a router replaces the MAC address and may rewrite the
+//! DSCP, and flow state can't distinguish a circling packet from the client's next one.
+//!
+//! A search needs more hops than a client's TTL allows, so it raises the TTL. To do so only once, a packet passes
+//! through these ranges in order, and never returns to an earlier one:
+//!
+//! 1. [`RAISABLE_TTLS`], in which most clients' packets arrive.
+//! 2. From [`SEARCH_TTL`] down to [`GUARD_TTLS`].
+//! 3. From [`FINAL_TTL`] down to [`MIN_TTL`].
+
+use std::ops::RangeInclusive;
+
+use crds::Family;
+
+use super::ChainWriter;
+use super::messages::DscpSignal;
+use crate::dataplane::forwarding::chains::Chain::{self, *};
+use crate::dataplane::forwarding::sets::SEARCHED_FLOWS_SET;
+use crate::dataplane::netfilter::expr::CmpOp::{AtLeast, AtMost, Equal, Greater};
+use crate::dataplane::netfilter::expr::PacketHeader::Network;
+use crate::dataplane::netfilter::expr::*;
+
+/// Packets with a TTL up to this are not forwarded: 0 would wrap around to 255.
+pub(super) const MIN_TTL: u8 = 5;
+/// The lowest TTL with which a peer accepts a message.
+const LAST_HOP_TTL: u8 = MIN_TTL + 1;
+/// Enough for 28 queries.
+const FINAL_TTL: u8 = 35;
+const RAISABLE_TTLS: RangeInclusive<u8> = FINAL_TTL + 1..=128;
+/// These are lowered to [`FINAL_TTL`] before they become raisable again. A detour through 19 routers can't skip them.
+const GUARD_TTLS: RangeInclusive<u8> = 129..=148;
+/// Below 254, which proves to some protocols that a packet was not routed.
+const SEARCH_TTL: u8 = 250;
+
+impl ChainWriter<'_> {
+    pub(super) fn write_ttl_chains(&mut self) {
+        // Rules cannot add. Adding 1 inverts the bits up to the lowest 0.
+        for bit in 0..u8::BITS {
+            rules! { self, RefundHop;
+                load_payload(SCRATCH_REG, Network, self.ttl_offset(), 1), compare_masked([1 << bit], Equal, [0]),
+                    self.invert_ttl_bits(u8::MAX >> (u8::BITS - 1 - bit)), return_to_caller();
+            }
+        }
+
+        // A client may use the same DSCP values, so most of these packets go on.
+        rules! { self, ClearStrayMessage;
+            self.compare_ttl(AtMost, LAST_HOP_TTL), self.has_signal(DscpSignal::Here), drop_packet();
+            self.compare_ttl(AtMost, LAST_HOP_TTL), is_tcp_without_syn(), drop_packet();
+            self.compare_ttl(Greater, *RAISABLE_TTLS.end()), self.set_ttl(FINAL_TTL);
+            self.set_signal(DscpSignal::None);
+        }
+
+        // A peer that the search hasn't reached may track the connection, and any other node would reset it.
+        let is_searched = sequence([self.load_flow_key(), is_in_set(SEARCHED_FLOWS_SET)]);
+        rules! { self, ExpirePacket;
+            is_tcp_without_syn(), is_searched.clone(), drop_packet();
+            self.is_quic_short_header(), is_searched, drop_packet();
+            self.compare_ttl(AtMost, MIN_TTL), go_to(ServeLocally);
+        }
+    }
+
+    /// For a chain that may forward packets from senders other than peers. They may be circling.
+    pub(super) fn write_ttl_checks(&mut self, chain: Chain) {
+        rules! { self, chain;
+            self.skip_raisable_ttls();
+            self.compare_ttl(AtMost, LAST_HOP_TTL), jump(ExpirePacket);
+        }
+    }
+
+    pub(super) fn raise_ttl_once(&self) -> NftExpr {
+        sequence([self.has_ttl_in(&RAISABLE_TTLS), self.set_ttl(SEARCH_TTL)])
+    }
+
+    pub(super) fn skip_raisable_ttls(&self) -> NftExpr {
+        sequence([self.has_ttl_in(&GUARD_TTLS), self.set_ttl(FINAL_TTL)])
+    }
+
+    /// For an outgoing copy of a packet that is also delivered. If both could travel on, each lap would double them.
+    pub(super) fn limit_to_one_hop(&self) -> NftExpr {
+        sequence([self.compare_ttl(Greater, LAST_HOP_TTL), self.set_ttl(LAST_HOP_TTL)])
+    }
+
+    pub(super) fn compare_ttl(&self, op: CmpOp, ttl: u8) -> NftExpr {
+        self.table.compare_ttl(SCRATCH_REG, op, ttl)
+    }
+
+    fn has_ttl_in(&self, range: &RangeInclusive<u8>) -> NftExpr {
+        sequence([
+            self.compare_ttl(AtLeast, *range.start()),
+            self.compare_ttl(AtMost, *range.end()),
+        ])
+    }
+
+    /// IPv4's checksum is corrected by words, so there this writes the byte after the TTL too.
+    pub(super) fn set_ttl(&self, ttl: u8) -> NftExpr {
+        match self.table.family {
+            Family::V4 => self.rewrite_header(self.ttl_offset(), [0, 0xff], [ttl, 0]),
+            Family::V6 => sequence([
+                load_constant(SCRATCH_REG, &[ttl]),
+                write_ip_header(SCRATCH_REG, Family::V6, self.ttl_offset(), 1),
+            ]),
+        }
+    }
+
+    fn invert_ttl_bits(&self, bits: u8) -> NftExpr {
+        match self.table.family {
+            Family::V4 => self.rewrite_header(self.ttl_offset(), [0xff; 2], [bits, 0]),
+            Family::V6 => sequence([
+                load_payload(SCRATCH_REG, Network, self.ttl_offset(), 1),
+                bitwise(SCRATCH_REG, &[0xff], &[bits]),
+                write_ip_header(SCRATCH_REG, Family::V6, self.ttl_offset(), 1),
+            ]),
+        }
+    }
+
+    fn ttl_offset(&self) -> u32 {
+        if self.table.family == Family::V4 { 8 } else { 7 }
+    }
+}
