@@ -9,6 +9,7 @@ mod flow_table;
 mod load_benchmark;
 mod networks;
 mod quic;
+mod reboot;
 pub(crate) mod site;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -9,6 +9,7 @@
 //! The kernel alone handles packets; see `rules`. Open connections need no agent, but new ones need its [`lease`].
 //! [`ForwardingPlanner`] decides the content of the table, with time as a parameter, and [`nft`] writes it.
 
+mod agentless_probes;
 pub mod backend_ids;
 mod chains;
 mod client_retry;
@@ -35,6 +36,7 @@ use decisions::Uptime;
 use decisions::placement::plan::{ForwardingMode, Placement};
 use decisions::placement::reconcile_scope::ReconcileScope;
 
+use self::agentless_probes::AgentlessProbes;
 use self::backend_ids::BackendsId;
 use self::counters::{CounterValues, FlowCounter};
 use self::health::{ForwardingFailure, ForwardingHealth, HopProbe, PROBE_INTERVAL, PeerHop, ProbeFault};
@@ -139,6 +141,7 @@ pub struct ForwardingPlanner {
     pub peers: PeerList,
     vips: VipTable,
     health: ForwardingHealth,
+    agentless_probes: AgentlessProbes,
     /// The port of a VIP with which the peers of each link and family are probed, and when the next ones are chosen.
     probe_targets: BTreeMap<(u32, Family), SocketAddr>,
     rotate_targets_at: Uptime,
@@ -258,18 +261,30 @@ impl ForwardingPlanner {
         self.health
             .retain_hops(&self.peers.iter().flat_map(peer_hops).collect());
         let target_for = |hop: &PeerHop| self.probe_targets.get(&(hop.link, hop.family)).copied();
-        let candidates = self
+        let agentless = self.peers.agentless_peers();
+        let (agentless_hops, candidates): (BTreeSet<_>, BTreeSet<_>) = self
             .peers
             .probeable_peers()
-            .filter(|_| may_probe)
-            .flat_map(peer_hops)
+            .flat_map(|peer| {
+                // After a crash, hops stay dead until the agent is back, even if the kernel answers.
+                let hops = peer
+                    .addresses
+                    .keys()
+                    .map(|(link, family)| PeerHop::new(*link, peer, *family));
+                hops.filter(|hop| agentless.contains(&hop.peer) || peer.answers_on(hop.link, hop.family))
+            })
             .filter(|hop| target_for(hop).is_some())
-            .collect();
+            .partition(|hop| agentless.contains(&hop.peer));
+        self.agentless_probes.set_hops(&agentless_hops);
+        if !may_probe {
+            return Vec::new();
+        }
 
         let probes = self
             .health
             .due_probes(now, &candidates)
             .into_iter()
+            .chain(self.agentless_probes.due_hops(now).map(|hop| (hop, None)))
             .filter_map(|(hop, failed_target)| {
                 let failed_target = failed_target.filter(|target| self.vips.contains(target.ip()));
                 let target = failed_target.or(target_for(&hop))?;
@@ -282,7 +297,9 @@ impl ForwardingPlanner {
     pub(crate) fn finish_check(&mut self, now: Uptime, check: &ForwardingCheckResult) -> CounterValues {
         self.are_peers_stale |= !check.probes.is_empty();
         for (probe, result) in check.probes.iter().copied() {
-            self.health.record_probe(now, probe, result);
+            if !self.agentless_probes.record(now, probe.hop, result) {
+                self.health.record_probe(now, probe, result);
+            }
         }
 
         // After a boot, kube-proxy may write a family's rules after the agent has written its table.
@@ -410,19 +427,30 @@ impl ForwardingPlanner {
 
     fn compute_paths(&mut self, nodes: &ForwardingNodes) -> PeerReachability {
         let verified: BTreeSet<PeerHop> = self.health.verified_hops().collect();
-        let unresponsive = self.peers_with_fault(&[ProbeFault::Dropped, ProbeFault::DscpRewritten]);
-
-        let mut queried: Vec<&ForwardingPeer> = nodes.peers.iter().collect();
-        queried.retain(|peer| peer.has_table && !unresponsive.contains(&peer.number));
-        queried.sort_by_key(|peer| (peer.seems_dead, !peer_hops(peer).any(|hop| verified.contains(&hop))));
         PeerReachability {
-            search_order: queried.iter().map(|peer| peer.number).collect(),
+            search_order: self.search_order(nodes, &verified),
             unreachable: self.peers_with_fault(&[ProbeFault::Dropped]),
             returned: self.find_returned_hops(nodes),
             has_failed: self.failure().is_some(),
             client_retries: self.health.client_retries(),
             verified,
         }
+    }
+
+    fn search_order(&self, nodes: &ForwardingNodes, verified: &BTreeSet<PeerHop>) -> Vec<u32> {
+        let agentless = self.peers.agentless_peers();
+        let mut unresponsive = self.peers_with_fault(&[ProbeFault::Dropped, ProbeFault::DscpRewritten]);
+        unresponsive.extend(agentless.iter().filter(|peer| self.agentless_probes.is_silent(**peer)));
+
+        let mut queried: Vec<&ForwardingPeer> = nodes.peers.iter().collect();
+        queried.retain(|peer| peer.has_table && !unresponsive.contains(&peer.number));
+        queried.sort_by_cached_key(|peer| {
+            let is_agentless = agentless.contains(&peer.number);
+            let is_doubtful = !peer_hops(peer).any(|hop| verified.contains(&hop))
+                || (is_agentless && self.agentless_probes.misses(peer.number) > 0);
+            (peer.seems_dead, is_doubtful, is_agentless)
+        });
+        queried.iter().map(|peer| peer.number).collect()
     }
 
     fn find_returned_hops(&mut self, nodes: &ForwardingNodes) -> BTreeSet<PeerHop> {

@@ -19,7 +19,7 @@ use super::sets::COUNTED_CLIENT_TIMEOUT;
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 const PROBES_PER_ROUND: usize = 4;
 /// Failed probes in a row after which a hop has failed. A peer may need a moment to write its table.
-const MAX_MISSED_PROBES: u32 = 3;
+pub(super) const MAX_MISSED_PROBES: u32 = 3;
 /// The longest time between probes of a hop that has failed.
 const MAX_PROBE_BACKOFF: Duration = Duration::from_mins(1);
 /// How long addresses with the policy Local still follow their Pods after a probe has failed.

@@ -159,6 +159,11 @@ pub fn read_peers() -> Vec<ForwardingPeer> {
                 peer.macs.extend(mac.first_chunk::<6>());
             }
         });
+        let _ = table.read_elements(PROBEABLE_PEERS_SET, |number, _| {
+            if let Some(peer) = peers.get_mut(number) {
+                (peer.has_table, peer.answers_probes) = (true, true);
+            }
+        });
         let _ = table.read_elements(NEXT_PEER_MAP, |_, number| {
             if let Some(peer) = number.and_then(|number| peers.get_mut(number)) {
                 peer.has_table = true;
@@ -280,7 +285,7 @@ fn vip_elements(vips: &BTreeMap<IpAddr, ForwardedVip>, family: Family) -> [(&'st
 }
 
 /// The elements of peers, by set.
-fn peer_elements(update: &TableUpdate, family: Family) -> [(&'static str, Vec<SetElement>); 12] {
+fn peer_elements(update: &TableUpdate, family: Family) -> [(&'static str, Vec<SetElement>); 13] {
     let TableUpdate { nodes, paths, .. } = update;
     let [mut hops, mut addresses, mut live_peers, mut live_hops, mut verified] = [const { Vec::new() }; 5];
     // Two nodes may claim one Ethernet address.
@@ -314,6 +319,11 @@ fn peer_elements(update: &TableUpdate, family: Family) -> [(&'static str, Vec<Se
         .iter()
         .filter(|peer| peer.may_be_late)
         .map(|peer| peer.number);
+    let probeable_peers = nodes
+        .peers
+        .iter()
+        .filter(|peer| peer.has_table && peer.answers_probes)
+        .map(|peer| peer.number);
     let peers_by_mac = macs.iter().map(|(mac, number)| map_element(mac, number));
 
     [
@@ -328,6 +338,7 @@ fn peer_elements(update: &TableUpdate, family: Family) -> [(&'static str, Vec<Se
         (NEXT_PEER_MAP, next_peers.collect()),
         (NEXT_ON_LINK_MAP, next_on_link_elements(update, family)),
         (LATE_PEERS_SET, u32_elements(&late_peers.collect())),
+        (PROBEABLE_PEERS_SET, u32_elements(&probeable_peers.collect())),
         (EXTERNAL_LINKS_SET, u32_elements(&nodes.links)),
     ]
 }

@@ -92,6 +92,7 @@ impl BackendNode {
 
 /// A node that shares a subnet with this one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub struct ForwardingPeer {
     pub node: BackendNode,
     /// Its number in the kernel's table, never 0. It follows from the name, so remembered flows outlast a restart of
@@ -105,6 +106,8 @@ pub struct ForwardingPeer {
     pub macs: BTreeSet<Mac>,
     /// Whether its kernel returns packets of connections that it does not track.
     pub has_table: bool,
+    /// Whether its table is known to be from a release that answers probes.
+    pub answers_probes: bool,
     /// Whether it does not answer. It may be alive.
     pub seems_dead: bool,
     /// Whether a pause or a full queue can explain that it seems dead.
@@ -157,13 +160,25 @@ pub struct LocalNode {
     pub links: BTreeSet<u32>,
 }
 
+impl LocalNode {
+    /// Whether the link's subnets no longer contain the address. A link without any may only be down for a moment.
+    fn is_off_link(&self, link: u32, address: IpAddr) -> bool {
+        let mut subnets = self
+            .subnets
+            .iter()
+            .filter(|(subnet, index)| **index == link && subnet.addr().is_ipv4() == address.is_ipv4())
+            .peekable();
+        subnets.peek().is_some() && !subnets.any(|(subnet, _)| subnet.contains(&address))
+    }
+}
+
 #[derive(Debug)]
 struct PeerEntry {
     peer: ForwardingPeer,
     /// Since when it is no member, or a member without an address on a shared subnet.
     missing_since: Option<Uptime>,
-    /// Whether its agent runs, has written its table, and is of a release whose table answers probes.
-    answers_probes: bool,
+    /// Whether a running agent maintains its table.
+    has_agent: bool,
 }
 
 /// This node and its peers. Peers outlast their agents for a while, since their kernels still track connections.
@@ -194,8 +209,21 @@ impl PeerList {
         for (name, entry) in &mut self.entries {
             let is_missing = !present.contains(name.as_str());
             entry.missing_since = is_missing.then(|| entry.missing_since.unwrap_or(now));
+
+            let has_agent = members.get(name).is_some_and(|member| member.meta.has_forwarding_table);
+            self.has_changed |= std::mem::replace(&mut entry.has_agent, has_agent) != has_agent;
         }
+        self.forget_off_link_addresses();
         self.remove_where(|_, entry| entry.missing_since.is_some_and(|since| now >= since + ABSENCE_TIMEOUT));
+    }
+
+    /// A router would route packets for these addresses by their VIP, and so back to a node that announces it.
+    fn forget_off_link_addresses(&mut self) {
+        for PeerEntry { peer, .. } in self.entries.values_mut() {
+            peer.addresses
+                .retain(|(link, _), ip| !self.local.is_off_link(*link, *ip));
+        }
+        self.remove_where(|_, entry| entry.peer.addresses.is_empty());
     }
 
     /// Returns whether the member has an address on a shared subnet.
@@ -211,12 +239,19 @@ impl PeerList {
                 // If it still has its address, only a netmask has changed, and kube-proxy reaches its Pods.
                 let is_known = |subnet: &IpNet| entry.peer.addresses.values().any(|ip| *ip == subnet.addr());
                 if peer.subnets.iter().any(is_known) {
+                    // It can't answer queries if it reaches this node through a router.
+                    let is_on_its_link =
+                        |local: &IpNet| peer.subnets.iter().any(|subnet| subnet.contains(&local.addr()));
+                    if !self.local.subnets.is_empty() && !self.local.subnets.keys().any(is_on_its_link) {
+                        self.has_changed |= std::mem::take(&mut entry.peer.has_table);
+                    }
                     entry.peer.subnets = peer.subnets;
                 }
             }
             return false;
         }
 
+        let has_agent = self.entries.get(name).is_some_and(|entry| entry.has_agent);
         let previous = self.entries.remove(name).map(|entry| entry.peer);
         peer.node = BackendNode {
             is_leaving: meta.is_leaving,
@@ -229,13 +264,17 @@ impl PeerList {
         // While an agent starts, its kernel keeps the table of the previous process.
         peer.has_table =
             meta.has_forwarding_table || (meta.is_starting && previous.as_ref().is_some_and(|peer| peer.has_table));
+        peer.answers_probes = match &previous {
+            Some(previous) if !meta.has_forwarding_table => previous.answers_probes,
+            _ => meta.has_forwarding_table && meta.answers_probes,
+        };
 
         peer.dead_hops.extend(previous.iter().flat_map(|peer| &peer.dead_hops));
         self.has_changed |= previous.as_ref() != Some(&peer);
         let entry = PeerEntry {
             peer,
             missing_since: None,
-            answers_probes: meta.has_forwarding_table && meta.answers_probes,
+            has_agent,
         };
         self.entries.insert(name.clone(), entry);
         true
@@ -293,12 +332,14 @@ impl PeerList {
             let entry = PeerEntry {
                 peer: ForwardingPeer { node, ..peer.clone() },
                 missing_since: Some(now),
-                answers_probes: false,
+                has_agent: false,
             };
             self.entries.insert(name.clone(), entry);
             adopted.push(name.clone());
         }
         self.has_changed |= !previous.is_empty();
+        self.forget_off_link_addresses();
+        adopted.retain(|name| self.entries.contains_key(name));
         adopted
     }
 
@@ -359,14 +400,23 @@ impl PeerList {
         self.entries.values().map(|entry| &entry.peer)
     }
 
-    /// The peers that should answer a probe.
+    /// The peers that should answer a probe. One whose agent reports that its link is down can't.
     pub(super) fn probeable_peers(&self) -> impl Iterator<Item = &ForwardingPeer> {
-        let running = self
-            .entries
+        self.entries
             .values()
             .take(MAX_PEERS)
-            .filter(|entry| entry.answers_probes && entry.missing_since.is_none());
-        running.map(|entry| &entry.peer).filter(|peer| !peer.seems_dead)
+            .filter(|entry| !entry.has_agent || entry.missing_since.is_none())
+            .map(|entry| &entry.peer)
+            .filter(|peer| peer.has_table && peer.answers_probes && !peer.seems_dead)
+    }
+
+    /// The numbers of the live peers whose table no running agent maintains.
+    pub(super) fn agentless_peers(&self) -> BTreeSet<u32> {
+        let entries = self
+            .entries
+            .values()
+            .filter(|entry| !entry.has_agent && !entry.peer.seems_dead);
+        entries.map(|entry| entry.peer.number).collect()
     }
 
     /// The nodes for the kernel's table.

@@ -43,6 +43,8 @@ pub(super) const NEXT_PEER_MAP: &str = "next";
 pub(super) const NEXT_ON_LINK_MAP: &str = "next-on-link";
 /// Silent peers that may only pause, or whose packets may wait in a queue.
 pub(super) const LATE_PEERS_SET: &str = "late-peers";
+/// Peers whose table should answer probes. Only the next agent reads this.
+pub(super) const PROBEABLE_PEERS_SET: &str = "probeable-peers";
 /// The interfaces on which external clients arrive.
 pub(super) const EXTERNAL_LINKS_SET: &str = "links";
 
@@ -134,7 +136,7 @@ pub const LEASE_TIMEOUT: Duration = Duration::from_secs(8);
 const MAX_LEASE_ELEMENTS: u32 = 16;
 
 /// The elements of VIPs last for `vip_timeout`.
-pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 42] {
+pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 43] {
     use NftDataType as Type;
 
     // Numbers of peers and of backends have the type of the packet's priority, in which rules keep them.
@@ -168,6 +170,7 @@ pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 42]
         SetSpec::new(NEXT_PEER_MAP, number, Some(number)),
         SetSpec::new(NEXT_ON_LINK_MAP, hop, Some(number)),
         SetSpec::new(LATE_PEERS_SET, number, None),
+        SetSpec::new(PROBEABLE_PEERS_SET, number, None),
         SetSpec::new(EXTERNAL_LINKS_SET, Type::INTERFACE_INDEX, None),
         dynamic_set(FLOWS_MAP, flow, Some(number), FLOW_TIMEOUT).with_dynamic_size(MAX_FLOWS),
         dynamic_set(PENDING_FLOWS_MAP, flow, Some(number), HANDSHAKE_TIMEOUT),

@@ -710,3 +710,119 @@ fn new_mark_of_kube_proxy_rewrites_its_rules_once() {
         assert_eq!(rewritten, family.map(|family| [family].into()), "{marks:?}");
     }
 }
+
+impl PlannerFixture {
+    /// Both peers have passed their probes, and then the first one's agent has left.
+    fn with_agentless_peer(first: Member) -> Self {
+        let mut fixture = Self::new();
+        fixture.set_members([first, second_member()]);
+        fixture.run_check(Ok(()), &[]);
+        fixture.set_members([second_member()]);
+        fixture
+    }
+
+    /// Runs a check each second, in which only the first peer misses its probes.
+    fn drop_probes_of_first_peer(&mut self, seconds: u32) {
+        let first = self.forwarder.peers.get("beside").unwrap().number;
+        for _ in 0..seconds {
+            self.now += SECOND;
+            let mut check = ForwardingCheckResult::default();
+            for probe in self.forwarder.begin_check(self.now, true) {
+                let result = if probe.hop.peer == first {
+                    Err(ProbeFault::Dropped)
+                } else {
+                    Ok(())
+                };
+                check.probes.push((probe, result));
+            }
+            self.forwarder.finish_check(self.now, &check);
+        }
+    }
+
+    fn written_search_order(&mut self) -> Vec<&str> {
+        self.apply_next_update();
+        let order = &self.forwarder.last_applied.as_ref().unwrap().paths.search_order;
+        let peers = order
+            .iter()
+            .map(|number| self.forwarder.peer_by_number(*number).unwrap());
+        peers.map(|peer| peer.node.name.as_str()).collect()
+    }
+
+    fn set_first_peer_dead(&mut self, is_dead: bool) {
+        let peers = &mut self.forwarder.peers;
+        peers.mark_dead(self.now, timeouts(DEAD_TIMEOUT), |name| is_dead && name == "beside");
+    }
+}
+
+fn second_member() -> Member {
+    member("other", 3, &["10.0.0.3/24"])
+}
+
+#[test]
+fn agentless_peer_is_queried_only_while_its_table_answers() {
+    let mut fixture = PlannerFixture::with_agentless_peer(on_link_member());
+    fixture.drop_probes_of_first_peer(2);
+    assert_eq!(fixture.written_search_order(), ["other", "beside"]);
+    fixture.drop_probes_of_first_peer(1);
+    assert_eq!(fixture.written_search_order(), ["other"]);
+    fixture.run_check(Ok(()), &[]);
+    assert_eq!(fixture.written_search_order(), ["other", "beside"]);
+
+    fixture.drop_probes_of_first_peer(60);
+    assert_eq!(fixture.written_search_order(), ["other"]);
+    assert!(!fixture.forwarder.has_recent_failure());
+
+    fixture.set_members([on_link_member(), second_member()]);
+    assert_eq!(fixture.written_search_order(), ["beside", "other"]);
+    fixture.run_check(Ok(()), &[]);
+    assert!(!fixture.forwarder.has_recent_failure());
+}
+
+#[test]
+fn paused_or_old_agentless_peer_is_still_queried() {
+    let mut fixture = PlannerFixture::with_agentless_peer(on_link_member());
+    fixture.drop_probes_of_first_peer(3);
+    for is_paused in [true, false] {
+        fixture.set_first_peer_dead(is_paused);
+        assert_eq!(fixture.written_search_order(), ["other", "beside"]);
+        fixture.drop_probes_of_first_peer(5);
+    }
+
+    let old = with_meta(on_link_member(), |meta| meta.answers_probes = false);
+    let mut fixture = PlannerFixture::with_agentless_peer(old);
+    fixture.drop_probes_of_first_peer(60);
+    assert_eq!(fixture.written_search_order(), ["other", "beside"]);
+}
+
+#[test]
+fn member_off_the_subnet_is_queried_unless_it_would_answer_through_a_router() {
+    for (subnets, is_queried) in [(&[][..], true), (&["10.0.0.2/25"], true), (&["10.0.0.2/31"], false)] {
+        let mut fixture = PlannerFixture::new();
+        fixture.set_members([member("beside", 2, subnets)]);
+        fixture.drop_probes_of_first_peer(10);
+        assert_eq!(fixture.written_peers(), [("beside".into(), is_queried)], "{subnets:?}");
+    }
+}
+
+#[test]
+fn peer_behind_the_router_is_neither_kept_nor_adopted() {
+    let far = member("far", 200, &["10.0.0.200/24"]);
+    for (subnet, is_kept) in [(Some("10.0.0.1/25"), false), (Some("10.0.0.1/16"), true), (None, true)] {
+        let mut fixture = PlannerFixture::default();
+        fixture.set_members([far.clone()]);
+        let mut running = fixture.forwarder.peers;
+        let previous = running.nodes().peers;
+        let local = LocalNode {
+            subnets: subnet.iter().map(|net| (net.parse().unwrap(), 2)).collect(),
+            ..running.local().clone()
+        };
+
+        running.update(Uptime::ZERO, local.clone(), &[(far.name.clone(), far.clone())].into());
+        assert_eq!(running.get("far").is_some(), is_kept, "{subnet:?}");
+
+        let mut restarted = PeerList::default();
+        restarted.update(Uptime::ZERO, local, &[].into());
+        restarted.adopt(Uptime::ZERO, &previous, std::iter::once(&far.name));
+        assert_eq!(restarted.get("far").is_some(), is_kept, "{subnet:?}");
+    }
+}
