@@ -48,6 +48,20 @@ impl ApiError {
         matches!(self.code(), Some(404))
     }
 
+    /// Whether the client's credentials, permissions or CA bundle are at fault, so that other clients may still work.
+    pub fn is_access_denied(&self) -> bool {
+        match self {
+            // rustls's texts for a certificate that the client or the server refuses.
+            Self::Unreachable(cause) => {
+                let alert = cause
+                    .split_once("received fatal alert: ")
+                    .map_or("", |(_, alert)| alert);
+                cause.contains("invalid peer certificate") || alert.contains("Certificate") || alert == "UnknownCA"
+            }
+            Self::Rejected { code, .. } => matches!(code, 401 | 403),
+        }
+    }
+
     /// Whether writes of other objects would fail too: the server is unreachable or overloaded.
     ///
     /// 500 and 504 alone do not show that. A broken or slow webhook causes them for its own objects, and so does an

@@ -4,6 +4,7 @@ mod interruptions;
 
 use std::fmt::Debug;
 use std::task::{Poll, ready};
+use std::time::Duration;
 
 use crds::event::{Notice, Reason};
 use crds::parsed::{ParseFault, Parsed};
@@ -17,7 +18,7 @@ use tokio::time::Instant;
 
 use self::interruptions::{report_interruptions, signal_accepted_watches};
 use crate::api_request::ApiError;
-use crate::backoff::{Backoff, MAX_BACKOFF};
+use crate::backoff::{Backoff, MAX_BACKOFF, MIN_BACKOFF};
 use crate::error_chain::describe_causes;
 use crate::event_recorder::EventRecorder;
 use crate::paging::MIN_PAGE_LIMIT;
@@ -108,6 +109,12 @@ pub struct WatchStatus {
     pub resource: String,
     /// Why the watch is interrupted. `None` once it has resumed.
     pub error: Option<ApiError>,
+}
+
+impl WatchStatus {
+    /// A starting API server may deny access for this long. A denied watch is retried just after this time, whatever
+    /// its backoff, to show whether the denial lasts.
+    pub const DENIAL_GRACE: Duration = Duration::from_secs(5);
 }
 
 /// Like [`spawn_watch`] for all namespaces, and sends a [`WatchStatus`] whenever the watch fails or resumes. With a
@@ -215,6 +222,7 @@ async fn forward_events<K, Input>(
     let mut backoff = Backoff::default();
     let mut resumed_at = Instant::now();
     let mut was_stuck = false;
+    let mut recheck_at = None;
 
     while let Some(event) = events.next().await {
         match event {
@@ -245,6 +253,9 @@ async fn forward_events<K, Input>(
 
                 was_stuck = may_depend_on_version(&error);
                 let error = to_api_error(&error);
+                if !error.is_access_denied() || !backoff.is_failing() {
+                    recheck_at = None;
+                }
                 let retry = backoff.record_failure(&error);
                 if retry.is_new_cause {
                     tracing::warn!(resource, %error, "watch interrupted, will retry");
@@ -252,7 +263,12 @@ async fn forward_events<K, Input>(
                     tracing::debug!(resource, %error, "watch still interrupted");
                 }
 
-                tokio::time::sleep(retry.delay).await;
+                let now = Instant::now();
+                if error.is_access_denied() {
+                    recheck_at.get_or_insert(now + WatchStatus::DENIAL_GRACE + MIN_BACKOFF);
+                }
+                let retry_at = now + retry.delay;
+                tokio::time::sleep_until(recheck_at.filter(|at| now < *at && *at < retry_at).unwrap_or(retry_at)).await;
                 resumed_at = Instant::now();
             }
         }

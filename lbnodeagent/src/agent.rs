@@ -203,7 +203,7 @@ impl Agent {
             }
             AgentInput::OtherService(event) => self.port_filter.apply_non_lb_event(ctx, &event, effects),
             AgentInput::WatchStatus(status) => {
-                if ctx.interrupted_watches.update(status) {
+                if ctx.interrupted_watches.update(uptime, status) {
                     effects.requeue_all(uptime);
                 }
             }
@@ -296,6 +296,7 @@ impl Agent {
                     .peers
                     .derive_view(&mut self.ctx, host.peer_view(), &mut self.effects);
                 let dead_nodes = self.ctx.update_peer_view(view, &mut self.effects);
+                self.ctx.compare_watches_with_peers(&mut self.effects);
                 self.takeovers.check_links(&self.ctx, &self.health, host).await;
                 let may_fail_over = !dead_nodes.is_empty() && !self.takeovers.has_cut_off_link();
                 if let Some(last_sync) = last_sync.filter(|_| may_fail_over) {

@@ -7,17 +7,46 @@ use e2e::{Lab, LabOptions, NODES, wait_until};
 use tokio::time::{Instant, sleep};
 
 use super::site::{CLUSTER_VIP, CONNECTIONS_PER_SECOND, FallbackFixture, LOCAL_VIP, SOLO_TWIN_VIP, SOLO_VIP};
-use crate::fixtures::{Clients, Load, SHORT_TIMEOUT, expose_agent_state, get_field, wait_for_check_output};
+use crate::fixtures::{
+    Clients, Load, SHORT_TIMEOUT, exclude_node, expose_agent_state, get_field, open_sessions, wait_for_check_output,
+};
+use crate::forwarding::site::check_alive;
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+/// A denied watch backs off for up to a minute.
+const DENIED_RETRY_TIMEOUT: Duration = Duration::from_secs(90);
+
+async fn bind_agent_role(lab: &Lab, account: &str) -> Result<()> {
+    let patch = format!(r#"[{{"op": "replace", "path": "/subjects/0/name", "value": "{account}"}}]"#);
+    lab.kubectl([
+        "patch",
+        "clusterrolebinding/purelb:lbnodeagent",
+        "--type=json",
+        "--patch",
+        &patch,
+    ])
+    .await
+    .map(drop)
+}
+
+/// The API server authorises a watch only at its start, so this also ends the open ones.
+async fn revoke_agent_permissions(site: &FallbackFixture<'_>) -> Result<()> {
+    bind_agent_role(site.lab, "nobody").await?;
+    for node in NODES {
+        let agent = site.agent(node)?;
+        agent.proxy.cut();
+        sleep(Duration::from_secs(1)).await;
+        agent.proxy.arm(None);
+        agent.process.wait_for_log("403", SHORT_TIMEOUT).await?;
+    }
+    Ok(())
+}
 
 #[test]
 fn kube_proxy_chooses_pods_until_the_watches_resume() -> Result<()> {
     Lab::run(LabOptions::fresh_api_server(), async |lab| {
         let site = FallbackFixture::start(&lab).await?;
-        for node in NODES {
-            site.agent(node)?.proxy.cut();
-        }
+        revoke_agent_permissions(&site).await?;
 
         let new_pods = ["new-m", "new-w11", "new-w12"];
         for (pod, node) in new_pods.into_iter().zip(NODES) {
@@ -41,14 +70,16 @@ fn kube_proxy_chooses_pods_until_the_watches_resume() -> Result<()> {
         wait_for_both(&["new-w11"]).await?;
 
         expose_agent_state(&lab, "w11").await?;
-        let finding = format!("PLB122 Node {}", lab.node("w11")?.name);
-        wait_for_check_output(&lab, &[&finding], SHORT_TIMEOUT).await?;
+        wait_for_check_output(
+            &lab,
+            &["PLB122 Node", "kube-proxy chooses the Pods", "403"],
+            SHORT_TIMEOUT,
+        )
+        .await?;
 
-        for node in NODES {
-            site.agent(node)?.proxy.arm(None);
-        }
+        bind_agent_role(&lab, "lbnodeagent").await?;
         let pod_ip = get_field(&lab, "default", "pods/new-w11", "{.status.podIP}").await?;
-        wait_until("the agent chooses the Pod again", SHORT_TIMEOUT, async || {
+        wait_until("the agent chooses the Pod again", DENIED_RETRY_TIMEOUT, async || {
             let table = lab.exec("w11", ["nft", "list table ip purelb-flows"]).await?;
             ensure!(table.contains(&pod_ip), "{pod_ip} is not in the table");
             let findings = lab.run_plugin(["check"]).await?.stdout;
@@ -60,7 +91,7 @@ fn kube_proxy_chooses_pods_until_the_watches_resume() -> Result<()> {
 }
 
 #[test]
-fn current_owner_avoids_a_peer_with_outdated_kube_proxy() -> Result<()> {
+fn node_without_api_access_keeps_serving_its_own_pod() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         let site = FallbackFixture::start(&lab).await?;
         site.agent("w12")?.proxy.cut();
@@ -75,6 +106,42 @@ fn current_owner_avoids_a_peer_with_outdated_kube_proxy() -> Result<()> {
         // Neither the agent's state nor a new LBNode is available.
         let finding = format!("PLB122 Node {}", lab.node("w12")?.name);
         wait_for_check_output(&lab, &[&finding], SHORT_TIMEOUT).await
+    })
+}
+
+#[test]
+fn drained_node_gets_no_connections_during_an_api_outage() -> Result<()> {
+    Lab::run(LabOptions::fresh_api_server(), async |lab| {
+        let site = FallbackFixture::start(&lab).await?;
+        let name = &lab.node("m")?.name;
+        exclude_node(&lab, name).await?;
+        lab.kubectl(["cordon", name]).await?;
+        site.wait_for_shares(CLUSTER_VIP, &["w11", "w12"]).await?;
+
+        lab.stop_control_plane().await?;
+        sleep(CATCH_UP_TIMEOUT).await;
+        site.wait_for_shares(CLUSTER_VIP, &["w11", "w12"]).await
+    })
+}
+
+#[test]
+fn connections_opened_during_an_outage_survive_a_failover() -> Result<()> {
+    Lab::run(LabOptions::default(), async |lab| {
+        let site = FallbackFixture::start(&lab).await?;
+        let mut sessions = Vec::new();
+        for outdated in [&["w12"][..], &NODES] {
+            for node in outdated {
+                site.agent(node)?.proxy.cut();
+            }
+            sleep(CATCH_UP_TIMEOUT).await;
+            site.wait_for_shares(CLUSTER_VIP, &NODES).await?;
+            let server = format!("{CLUSTER_VIP}:80").parse()?;
+            sessions.extend(open_sessions(&lab, "client", server, 45, SHORT_TIMEOUT)?);
+        }
+
+        lab.unplug("w11").await?;
+        sessions.retain(|session| session.pod != "default/w11");
+        check_alive(&mut sessions, "the owner is dead")
     })
 }
 

@@ -108,8 +108,8 @@ codes! {
         "`kubectl purelb vips`"
         "Wait, or select the node again and [drain it](maintenance.md#drain-a-node) before you remove its agent.";
     PLB122 Warning "an agent's view of the cluster is outdated"
-        "The agent's watch of Services or EndpointSlices is interrupted. kube-proxy chooses the Pods on that node, and \
-         VIPs don't follow changes. This is normal for about ten seconds after an API server restart."
+        "The agent's watch of Services or EndpointSlices is interrupted, so its VIPs and Pod list don't follow \
+         changes. This is normal for about ten seconds after an API server restart."
         "`kubectl purelb logs`"
         "Fix the error in the message. If the agent's ServiceAccount was recreated, restart the agent.";
     PLB201 Error "agents do not receive gossip from each other"

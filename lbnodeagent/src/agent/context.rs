@@ -281,6 +281,16 @@ impl Context {
             .map(|member| member.name.as_str())
     }
 
+    pub(super) fn compare_watches_with_peers(&mut self, effects: &mut EffectQueue) {
+        let has_current_peer = self.other_members().any(|member| member.meta.has_current_view());
+        if let Some(deadline) = self
+            .interrupted_watches
+            .compare_with_peers(self.now.uptime, has_current_peer)
+        {
+            effects.requeue_all(deadline);
+        }
+    }
+
     pub(super) fn set_reaches_gateway(&mut self, reaches_gateway: bool, effects: &mut EffectQueue) {
         let was_connected = self.is_connected();
         self.reaches_gateway = reaches_gateway;

@@ -419,7 +419,6 @@ struct EligibilityKey<'a> {
     group: Option<&'a str>,
     /// The VIP itself, if it has outlasted its group with a selector.
     ungrouped_vip: Option<IpAddr>,
-    avoids_outdated_peers: bool,
 }
 
 impl<'a> PortBackendFinder<'a> {
@@ -451,7 +450,7 @@ impl<'a> PortBackendFinder<'a> {
         }
 
         // kube-proxy may know newer Pods. The slots stay, because a node without a Pod returns a connection.
-        if !self.ctx.interrupted_watches.is_empty() {
+        if self.ctx.interrupted_watches.is_behind_kube_proxy() {
             for port in &mut served {
                 port.local_pods.clear();
             }
@@ -478,14 +477,11 @@ impl<'a> PortBackendFinder<'a> {
         let vip_subnets: Vec<IpNet> = subnets.iter().filter(|subnet| subnet.contains(&vip)).copied().collect();
         let is_routed = vip_subnets.is_empty();
 
-        // An outdated peer's kube-proxy could choose deleted Pods. Local and sticky Services still need that peer.
-        let avoids_outdated_peers = !service.is_traffic_local && !service.is_sticky;
         let key = EligibilityKey {
             family: Family::of(vip),
             subnets: vip_subnets,
             group,
             ungrouped_vip: selector.map(|_| vip),
-            avoids_outdated_peers,
         };
         self.eligible.entry(key).or_insert_with(|| {
             let has_vip = |subnet: &IpNet| is_routed || subnet.contains(&vip);
@@ -509,11 +505,6 @@ impl<'a> PortBackendFinder<'a> {
                 .filter(|node| node.is_serving && !node.is_excluded);
             let least = serving.map(penalty).min();
             selected.retain(|node| least.is_none_or(|least| penalty(node) <= least));
-
-            if avoids_outdated_peers {
-                let outdated: BTreeSet<&str> = self.ctx.outdated_peers().collect();
-                selected.retain(|node| !outdated.contains(node.name.as_str()));
-            }
             selected.into_iter().filter_map(|node| node.id).collect()
         })
     }

@@ -217,6 +217,12 @@ impl NodeMeta {
         self.generation > 0 && !self.is_leaving
     }
 
+    /// Whether its watches are known to work. Agents that take no part in elections don't report interruptions, nor do
+    /// releases without `prefers_pod_nodes`.
+    pub(crate) const fn has_current_view(&self) -> bool {
+        self.takes_part() && self.has_forwarding_table && self.prefers_pod_nodes && !self.has_outdated_view
+    }
+
     /// Whether the two differ only in the checks that the node passes. These move no VIP.
     pub(crate) fn ranks_like(&self, other: &Self) -> bool {
         let rank = |meta: &Self| Self {
