@@ -8,7 +8,7 @@
 //! - Gossip reports a dead or paused agent after 0.5 to 1 s, a return somewhat later, and metadata within 0.2 s. Like
 //!   the real one, it is wrong for a while after a partition heals.
 //! - The API has one Service with local VIPs, which records the owners, and optionally one with a routed VIP. Watches
-//!   can lag or stop.
+//!   can lag, stop or fail.
 //! - Announcements reach the router and the other agents. The router never refreshes its ARP cache by itself.
 //!
 //! Every scenario checks three rules all the time (`harness/rules.rs`): no VIP serves less than without the ranking by
@@ -36,6 +36,7 @@
 
 mod simulation {
     mod api_election;
+    mod api_outages;
     mod detector_scale;
     mod failures;
     mod fault_pairs;

@@ -11,11 +11,14 @@
 //!    [`MAX_HOLD_DOWN`]. The next periodic announcement corrects an outdated router entry.
 //! 3. At most [`MAX_SLOW_PERCENT`] of all pairs are *slow*: their outage exceeds the sum of both limits.
 //! 4. Each of the [`EVERYDAY_PAIRS`] has a tight limit on its median outage.
+//!
+//! Single faults also interrupt the agents' watches, and also meet a `Local` Service.
 
 use std::fmt;
 use std::time::Duration;
 
 use super::harness::cases::{Fault, Network, case_filter, run_cases};
+use super::harness::event::SimEvent;
 use super::harness::rng::Rng;
 use super::harness::scenario::AGENT_RESTART_GRACE;
 use super::harness::topology::Topology;
@@ -32,6 +35,8 @@ const LATE_RECLAIM_TIME: Duration = Duration::from_secs(10);
 
 /// The longest time that a returning link waits for its peers, as in the agent's `liveness/timers.rs`.
 const MAX_HOLD_DOWN: Duration = Duration::from_secs(4);
+/// Watches deliver missed events within 3 s of a repair, and the VIP moves within another second.
+const CATCH_UP_TIME: Duration = Duration::from_secs(4);
 /// Several standard deviations above the measured share (docs/measurements.md).
 const MAX_SLOW_PERCENT: usize = 6;
 /// The same for the other networks, whose smaller sample varies more.
@@ -68,7 +73,13 @@ fn outage_limit(fault: Fault, length: Duration, network: Network) -> Duration {
     let ends_just_after_gossip_timeout = (SECOND..2 * SECOND).contains(&length);
     let detection = match fault {
         Fault::BlockedAgent if length > AGENT_RESTART_GRACE => LATE_RECLAIM_TIME,
-        Fault::Stop | Fault::Drain | Fault::LaggingWatches | Fault::NoApi | Fault::Kill | Fault::Pause => {
+        Fault::Stop
+        | Fault::Drain
+        | Fault::LaggingWatches
+        | Fault::NoApi
+        | Fault::DeniedWatches
+        | Fault::Kill
+        | Fault::Pause => {
             return Duration::ZERO;
         }
         // Only gossip carries a node's rank and handbacks in a subnet without node addresses. After a fault that outlasts
@@ -100,7 +111,7 @@ fn outage_limit(fault: Fault, length: Duration, network: Network) -> Duration {
 /// Whether the node keeps serving, and its peers have no reason to doubt that.
 fn is_harmless(fault: Fault, length: Duration) -> bool {
     match fault {
-        Fault::LaggingWatches | Fault::NoApi => true,
+        Fault::LaggingWatches | Fault::NoApi | Fault::DeniedWatches => true,
         Fault::Kill | Fault::Pause => length < AGENT_RESTART_GRACE,
         _ => false,
     }
@@ -157,7 +168,16 @@ impl Faults {
     }
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Workload {
+    Cluster,
+    Local,
+    /// The Pods move during the fault. Agents that see different Pods may disagree until the repair.
+    MovingLocal,
+}
+
 struct Case {
+    workload: Workload,
     network: Network,
     preempt: bool,
     faults: Faults,
@@ -166,6 +186,9 @@ struct Case {
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}/preempt={}/", self.network, self.preempt)?;
+        if self.workload != Workload::Cluster {
+            write!(f, "{:?}/", self.workload)?;
+        }
         match self.faults {
             Faults::Single(fault, length) => write!(f, "{fault:?}/{length:?}"),
             Faults::Pair {
@@ -202,6 +225,7 @@ impl Case {
     fn run(&self, seed: u64) -> CaseResult {
         let topology = Topology {
             preempt: self.preempt,
+            is_traffic_local: self.workload != Workload::Cluster,
             ..self.network.topology()
         };
         let mut sim = Simulation::warmed_up(seed, NODES, topology);
@@ -238,14 +262,20 @@ impl Case {
         match self.faults {
             Faults::Single(fault, length) => {
                 sim.inject(fault, node, Duration::ZERO, length);
+                sim.schedule(100 * MS, SimEvent::ReportWatches);
+                let mut usual_outage = outage_limit(fault, length, self.network);
+                let do_pods_move = self.workload == Workload::MovingLocal;
+                if do_pods_move {
+                    sim.schedule(length / 2, SimEvent::MovePods);
+                    usual_outage += length / 2 + CATCH_UP_TIME;
+                }
                 sim.run_for(length);
 
-                let usual_outage = outage_limit(fault, length, self.network);
                 CaseLimits {
                     usual_outage,
                     vacancy: usual_outage,
                     router_delay: Duration::ZERO,
-                    is_harmless: is_harmless(fault, length),
+                    is_harmless: is_harmless(fault, length) && !do_pods_move,
                 }
             }
             Faults::Pair {
@@ -287,8 +317,10 @@ impl Case {
 fn singles() -> Vec<Faults> {
     let lengths = [300 * MS, 1200 * MS, 6 * SECOND, 45 * SECOND];
     Fault::ALL
-        .map(|fault| lengths.map(|length| Faults::Single(fault, length)))
-        .concat()
+        .into_iter()
+        .chain([Fault::DeniedWatches])
+        .flat_map(|fault| lengths.map(|length| Faults::Single(fault, length)))
+        .collect()
 }
 
 fn pairs() -> Vec<Faults> {
@@ -310,6 +342,7 @@ fn cases(networks: &[Network], faults: &[Faults]) -> Vec<Case> {
     for &faults in faults {
         for &network in networks {
             cases.extend(PREEMPT_VALUES.map(|preempt| Case {
+                workload: Workload::Cluster,
                 network,
                 preempt,
                 faults,
@@ -321,6 +354,20 @@ fn cases(networks: &[Network], faults: &[Faults]) -> Vec<Case> {
 
 fn check(networks: &[Network], faults: &[Faults], stride: u64) -> Vec<CaseResult> {
     run_cases(cases(networks, faults), stride, Case::run)
+}
+
+fn check_singles(stride: u64) {
+    let with_workload = |workload| {
+        cases(&Network::ALL, &singles())
+            .into_iter()
+            .map(move |case| Case { workload, ..case })
+    };
+    let workloads = [Workload::Cluster, Workload::Local, Workload::MovingLocal];
+    run_cases(
+        workloads.into_iter().flat_map(with_workload).collect(),
+        stride,
+        Case::run,
+    );
 }
 
 fn describe_slow_cases(results: &[CaseResult]) -> Vec<String> {
@@ -357,7 +404,7 @@ fn harmless_faults_move_no_vip() {
 
 #[test]
 fn sample_of_single_faults_heals() {
-    check(&Network::ALL, &singles(), 200);
+    check_singles(200);
 }
 
 #[test]
@@ -398,7 +445,7 @@ fn sample_of_pairs_heals() {
 #[test]
 #[ignore = "too slow without optimisation: make simulation runs it"]
 fn every_single_fault_heals() {
-    check(&Network::ALL, &singles(), 1);
+    check_singles(1);
 }
 
 #[test]

@@ -246,6 +246,7 @@ impl Simulation {
                 | SimEvent::ReadClaims(_)
                 | SimEvent::HolderMessageArrives(..)
                 | SimEvent::CheckInbound(..)
+                | SimEvent::ReportWatches
         );
         if !is_detector_event && !matches!(event, SimEvent::Step(..) | SimEvent::DeadlineReached(_)) {
             self.trace(|| format!("{event:?}"));
@@ -316,6 +317,7 @@ impl Simulation {
             SimEvent::ReadClaims(node) => self.read_claims(node),
             SimEvent::CheckInbound(node, generation) => self.check_inbound(node, generation),
             SimEvent::FlushWatches(node) => self.flush_watches(node),
+            SimEvent::ReportWatches => self.report_watches(),
             SimEvent::RecreateService
             | SimEvent::AddVips
             | SimEvent::SetDrained(..)

@@ -30,7 +30,7 @@ use super::event::SimEvent;
 use super::inbound::InboundTraffic;
 use super::node::{AgentProcess, DUMMY_LINK, ShutdownStep, agent_time, mac, to_kernel_address};
 use super::scenario::{FAULT_WINDOW, Scenario};
-use super::topology::link_of;
+use super::topology::{ROUTED_VIP, link_of};
 use super::{MS, SECOND, Simulation};
 
 impl Simulation {
@@ -86,6 +86,8 @@ impl Simulation {
             reported: BTreeSet::new(),
             inbound: InboundTraffic::default(),
             watches: VecDeque::new(),
+            are_watches_interrupted: false,
+            chooses_pods: false,
         });
         if self.options.scenario == Scenario::LateAllocator && self.now > Uptime::ZERO {
             self.awaiting_adoption = Some(node);
@@ -544,6 +546,10 @@ impl HostOperations for SimHost<'_> {
         }
         if self.sim.nodes[self.node].cannot_forward {
             return WriteOutcome::Refused(std::io::ErrorKind::Unsupported.into());
+        }
+        if let Some(vip) = update.added.get(&ROUTED_VIP) {
+            let process = self.sim.nodes[self.node].process.as_mut().unwrap();
+            process.chooses_pods = vip.ports.iter().any(|port| !port.local_pods.is_empty());
         }
         let families = update.families.iter().map(|family| (*family, 1, 0, 1));
         WriteOutcome::Written(Some(TableFingerprint(families.collect())))

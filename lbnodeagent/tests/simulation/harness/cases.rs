@@ -80,6 +80,8 @@ pub(crate) enum Fault {
     Isolation,
     LaggingWatches,
     NoApi,
+    /// Only a single fault, because pairs send no watch errors.
+    DeniedWatches,
     Drain,
 }
 
@@ -162,6 +164,7 @@ impl Simulation {
             }
             Fault::LaggingWatches => api(ApiFault::LaggingWatches),
             Fault::NoApi => api(ApiFault::Unreachable),
+            Fault::DeniedWatches => api(ApiFault::DeniedWatches),
             Fault::Drain => toggle(&|is_on| SimEvent::SetDrained(node, is_on)),
         };
 

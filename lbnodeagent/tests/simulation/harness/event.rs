@@ -59,6 +59,8 @@ pub(crate) enum SimEvent {
     CheckInbound(usize, u64),
     /// The API server tries to send the watch events that an agent has not received yet.
     FlushWatches(usize),
+    /// The agents learn whether their watches work. It repeats until the end of the run.
+    ReportWatches,
     /// An agent's deadline, and the end of a pause during its shutdown.
     DeadlineReached(usize),
     ContinueShutdown(usize),

@@ -254,6 +254,11 @@ impl Simulation {
             panic!("seed {}: {divergence}", self.seed);
         }
         self.assert_reported_state();
+        assert!(
+            !self.nodes.iter().any(|node| node.meta.has_outdated_view),
+            "seed {}",
+            self.seed
+        );
         assert_eq!(self.misordered_effects, 0, "seed {}", self.seed);
     }
 

@@ -209,6 +209,7 @@ impl SimNode {
     }
 }
 
+#[allow(clippy::struct_excessive_bools)] // Independent states.
 pub(crate) struct AgentProcess {
     /// `None` during a step.
     pub(crate) agent: Option<Agent>,
@@ -226,6 +227,9 @@ pub(crate) struct AgentProcess {
     pub(crate) reported: BTreeSet<IpAddr>,
     pub(crate) inbound: InboundTraffic,
     pub(crate) watches: WatchBacklog,
+    pub(crate) are_watches_interrupted: bool,
+    /// Whether its DSR table has Pods of this node.
+    pub(crate) chooses_pods: bool,
 }
 
 impl AgentProcess {

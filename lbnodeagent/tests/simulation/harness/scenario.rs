@@ -105,6 +105,9 @@ impl Scenario {
 
     /// Whether the Service has `externalTrafficPolicy: Local`.
     pub(crate) fn is_traffic_local(self) -> bool {
-        [Self::SelectorUpgrade, Self::SelectorRollback, Self::MovingPods].contains(&self)
+        match self {
+            Self::Network(topology) => topology.is_traffic_local,
+            _ => [Self::SelectorUpgrade, Self::SelectorRollback, Self::MovingPods].contains(&self),
+        }
     }
 }

@@ -36,6 +36,8 @@ pub(crate) struct Topology {
     pub(crate) is_unnumbered: bool,
     /// Whether a second Service has [`ROUTED_VIP`].
     pub(crate) has_routed_pool: bool,
+    /// Whether the Service has `externalTrafficPolicy: Local`.
+    pub(crate) is_traffic_local: bool,
     /// The initial `spec.preempt` of the ServiceGroup.
     pub(crate) preempt: bool,
     pub(crate) takeover_delay: Duration,
@@ -56,6 +58,7 @@ impl Topology {
         has_all_routers: true,
         is_unnumbered: false,
         has_routed_pool: false,
+        is_traffic_local: false,
         preempt: true,
         takeover_delay: Duration::ZERO,
         arp_burst_rate: 0,

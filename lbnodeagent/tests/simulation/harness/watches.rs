@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crds::Family;
+use daemon::{ApiError, WatchStatus};
 use decisions::Uptime;
 use decisions::placement::api_cache::WatchEvent;
 use lbnodeagent::agent::AgentInput;
@@ -20,6 +21,8 @@ pub(crate) enum ApiFault {
     LaggingWatches,
     /// No watch events arrive, but requests succeed.
     StoppedWatches,
+    /// The same, but watches fail with 403.
+    DeniedWatches,
     Unreachable,
 }
 
@@ -33,6 +36,36 @@ impl Simulation {
         self.passes_ip(node, node, 0, Family::V4)
             && !self.nodes[node].api_faults.contains(&ApiFault::Unreachable)
             && hosts.any(|host| host != node && !self.is_cut(0, node, host))
+    }
+
+    fn watch_error(&self, node: usize) -> Option<ApiError> {
+        if !self.reaches_api(node) {
+            return Some(ApiError::Unreachable("timed out".into()));
+        }
+        self.nodes[node]
+            .api_faults
+            .contains(&ApiFault::DeniedWatches)
+            .then(|| ApiError::Rejected {
+                code: 403,
+                message: "forbidden".into(),
+                retry_after: None,
+            })
+    }
+
+    /// Reports each failed attempt to its agent, and a resumed watch once it has caught up.
+    pub(crate) fn report_watches(&mut self) {
+        for node in 0..self.nodes.len() {
+            let (error, is_paused) = (self.watch_error(node), self.is_paused(node));
+            let Some(process) = self.nodes[node].process.as_mut().filter(|_| !is_paused) else {
+                continue;
+            };
+            if error.is_some() || (process.are_watches_interrupted && process.watches.is_empty()) {
+                process.are_watches_interrupted = error.is_some();
+                let resource = "endpointslices".into();
+                self.deliver_input(node, AgentInput::WatchStatus(WatchStatus { resource, error }));
+            }
+        }
+        self.schedule(SECOND, SimEvent::ReportWatches);
     }
 
     pub(crate) fn deliver_watch_event(&mut self, node: usize, event: WatchEvent) {
@@ -50,7 +83,8 @@ impl Simulation {
 
     /// Retries back off as in TCP, so a node that returns works with a stale cache for up to three seconds.
     pub(crate) fn flush_watches(&mut self, node: usize) {
-        let is_open = self.reaches_api(node) && !self.nodes[node].api_faults.contains(&ApiFault::StoppedWatches);
+        let is_open =
+            self.watch_error(node).is_none() && !self.nodes[node].api_faults.contains(&ApiFault::StoppedWatches);
         let now = self.now;
         let Some(process) = &mut self.nodes[node].process else {
             return;
