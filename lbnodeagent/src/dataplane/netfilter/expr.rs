@@ -440,7 +440,8 @@ pub(crate) fn delete_from_set(set: &str, value: Option<Register>) -> NftExpr {
 /// Adds the key to a set, and counts the packet with that element's counter. Matches if there is room.
 pub(crate) fn count_in_set(set: &str) -> NftExpr {
     let counter = [string_attr(NFTA_EXPR_NAME, "counter"), nested_attr(NFTA_EXPR_DATA, &[])];
-    dynset(NFT_DYNSET_OP_UPDATE, set, Some(nested_attr(NFTA_DYNSET_EXPR, &counter)))
+    // Older kernels reject `update` for a set without timeouts.
+    dynset(NFT_DYNSET_OP_ADD, set, Some(nested_attr(NFTA_DYNSET_EXPR, &counter)))
 }
 
 fn dynset_value(value: Register) -> NetlinkAttr {

@@ -9,20 +9,20 @@
 //!     TO != @ports accept
 //!     iif lo accept
 //!     ip saddr 192.0.0.8 accept
-//!     update @received { TO counter } ct state new goto new-flow
+//!     add @received { TO counter } ct state new goto new-flow
 //! }
 //! chain new-flow {
 //!     ct status confirmed accept
 //!     tcp flags ! syn accept
-//!     update @attempts { TO counter }
+//!     add @attempts { TO counter }
 //! }
 //! chain postrouting {
 //!     type filter hook postrouting priority 120
 //!     FROM != @received accept
 //!     oif lo accept
 //!     ip daddr 192.0.0.8 accept
-//!     update @sent { FROM counter } tcp flags syn,ack / syn,ack update @answered { FROM counter }
-//!     tcp flags rst / rst tcp sequence 0 update @refused { FROM counter }
+//!     add @sent { FROM counter } tcp flags syn,ack / syn,ack add @answered { FROM counter }
+//!     tcp flags rst / rst tcp sequence 0 add @refused { FROM counter }
 //! }
 //! ```
 //!
