@@ -22,6 +22,7 @@ flannel := $(demo) containernetworking-plugins jq
 cilium := $(demo) clang-19 jq
 firewalls := $(cluster) dbus-daemon firewalld ufw
 arm64 := $(images) busybox-static kmod qemu-system-arm
+old-kernel = $(images) busybox-static kmod qemu-system-$(if $(IS_AMD64),x86,arm)
 # The packages of `make setup`.
 PACKAGES := $(test)
 
@@ -119,6 +120,8 @@ VERSIONS := 1.31
 
 # The last build of 0.2, which some labs run beside the last release. e2e/src/product_launcher.rs names it too.
 RELEASE_0_2 := 4a2ec1f
+# The last release whose `Local` VIPs ignore their Pods. e2e/tests/upgrade/local_vips.rs names it too.
+RELEASE_0_7 := d3e06645
 # The oldest build from which an upgrade works. e2e/tests/upgrade.rs names it too.
 RELEASE_0_1 := 7429643
 
@@ -333,6 +336,7 @@ lab-tools: needs-test kubernetes
 e2e: lab-tools ## Test on real clusters in network namespaces, as root (KUBERNETES=1.31: the oldest version; SHARD=2/3: a third)
 	$(if $(PURELB_BIN_DIR),,$(build_optimised))
 	rm -rf target/e2e-rights
+	@e2e/released/build $(RELEASE_0_7) >/dev/null
 	@last=$$(e2e/released/build | tail -n 1); older=$$(e2e/released/build $(RELEASE_0_2) | tail -n 1); skipped=; status=0; \
 	if [[ ! $$last || ! $$older ]]; then \
 	  skipped='$(RELEASE_TESTS:%=--skip %)'; \
@@ -367,10 +371,10 @@ deny: needs-compile ## Check licences and sources of the dependencies, and known
 ##@ Further tests
 
 # The targets of `make platforms`.
-PLATFORMS := cilium flannel kubeadm calico firewalls without-dup conformance arm64 slow-tests
+PLATFORMS := cilium flannel kubeadm calico firewalls without-dup conformance arm64 old-kernel slow-tests
 
 platforms: PARTS = $(PLATFORMS)
-platforms: ## Run what `make test-all` leaves out: the next nine targets
+platforms: ## Run what `make test-all` leaves out: the next ten targets
 	+@$(run_parts)
 
 cilium: needs-cilium kubernetes ## Test beside real Cilium: with kube-proxy, in its place, and with DSR (needs Go)
@@ -399,7 +403,10 @@ conformance: needs-conformance ## Run Kubernetes' own load-balancer tests on the
 	@e2e/conformance/run
 
 arm64: needs-arm64 ## Run the kernel tests for addresses and DSR on Debian's arm64 kernel, in QEMU
-	e2e/vm/arm64
+	e2e/vm/kernel-tests arm64
+
+old-kernel: needs-old-kernel needs-rust ## Run the kernel tests on Debian 11's Linux 5.10, in QEMU
+	e2e/vm/kernel-tests old
 
 slow-tests: needs-test kubernetes ## Test the upgrade from 0.1, and the log of `api-address` after minutes without an API server
 	@e2e/released/build $(RELEASE_0_1) >/dev/null
@@ -407,9 +414,11 @@ slow-tests: needs-test kubernetes ## Test the upgrade from 0.1, and the log of `
 	$(cargo_test) --quiet --test api_address -- --ignored minutes_without_ready_server
 
 new-seeds: first_seed := $(or $(SEED),$(shell date +%s))
-new-seeds: needs-compile needs-rust ## Run property tests with a new seed, and the simulations with five times as many new ones (SEED=1 repeats a run)
+new-seeds: $(if $(filter 0,$(shell id -u)),needs-unit,needs-compile) needs-rust ## Run property tests with a new seed, and the simulations with five times as many new ones (SEED=1 repeats a run)
 	export SIMULATION_FIRST_SEED=$(first_seed) PROPTEST_RNG_SEED=$(first_seed) SIMULATION_PERCENT=500; status=0; \
 	$(cargo_test) --quiet --no-fail-fast --lib || status=1; \
+	if unshare --net true 2>/dev/null; then DSR_NETWORKS=600 $(cargo_test) --quiet --test forwarding random_networks:: || status=1; \
+	else .ci/not-run 'it needs root' random_networks::; fi; \
 	cargo test $(optimised) --no-fail-fast --test controller || status=1; \
 	cargo test $(optimised) -- --ignored every_single_fault everyday_pairs || status=1; \
 	exit $$status
@@ -472,7 +481,7 @@ bench-watch: needs-test kubernetes ## Measure monitoring cost and failover time 
 	$(if $(PURELB_BIN_DIR),,cargo build --quiet --locked --release --workspace --bin allocator --bin lbnodeagent)
 	PURELB_BIN_DIR=$(abspath $(or $(PURELB_BIN_DIR),target/release)) NODES=$(or $(NODES),60) VIPS=$(or $(VIPS),100) e2e/labs --ignored --nocapture many_nodes::bench
 
-bench-api: api-build ## Measure how long clients of the API server's address see no change, beside keepalived (6 minutes)
+bench-api: api-build ## Measure the control-plane VIP's failover time, and compare it with keepalived (6 minutes)
 	PURELB_BIN_DIR=$${PURELB_BIN_DIR:-target/release} target/debug/bench-api
 
 api-build: needs-api
@@ -540,7 +549,7 @@ protocol: ## Generate ipam/src/generated.rs from ipam.proto
 setup: ## Install the system packages of `make test-all` that are missing (apt, as root). Other targets install their own
 	@.ci/packages $(PACKAGES)
 
-NEEDS := $(addprefix needs-,compile chart images cluster demo quick unit smoke test conformance failover load api vm cilium flannel firewalls arm64)
+NEEDS := $(addprefix needs-,compile chart images cluster demo quick unit smoke test conformance failover load api vm cilium flannel firewalls arm64 old-kernel)
 .PHONY: $(NEEDS)
 
 $(NEEDS): needs-%:
@@ -579,6 +588,7 @@ fetch-promtool:
 fetch-released:
 	@e2e/released/build >/dev/null
 	@e2e/released/build $(RELEASE_0_2) >/dev/null
+	@e2e/released/build $(RELEASE_0_7) >/dev/null
 
 fetch-vm:
 	@[[ ! "$(IS_AMD64)" ]] || e2e/vm/build >/dev/null

@@ -116,7 +116,9 @@ jobs:
   new-seeds:
     if: github.event_name == 'schedule'
     runs-on: ubuntu-24.04
-    container: {image: "rust:1.95-bookworm"}
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --volume /lib/modules:/lib/modules:ro
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1

@@ -65,12 +65,12 @@ fn tools_are_fetched_before_tests() {
         let before = commands[..first_test].join("\n");
 
         // Compilers for other processors are for releases, and mdBook is for the book. The specs of Kubernetes, the
-        // CNI plugins and the arm64 kernel belong to `make platforms`, and Wine to `make release-test`.
+        // CNI plugins and the other kernels belong to `make platforms`, and Wine to `make release-test`.
         let needed = scripts.iter().filter(|script| match target {
             "test-all" => ![
                 "e2e/conformance/build",
                 "e2e/cni/build",
-                "e2e/vm/arm64",
+                "e2e/vm/kernel-tests",
                 "e2e/wine",
                 "images/cross",
                 "docs/mdbook",

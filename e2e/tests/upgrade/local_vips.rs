@@ -18,12 +18,15 @@ use crate::fixtures::{
 };
 use crate::forwarding::site::check_alive;
 
+/// The last release whose `Local` VIPs ignore their Pods. The Makefile names it too.
+const RELEASE_0_7: &str = "d3e06645";
 const VIP_COUNT: usize = 200;
 /// Announcing all VIPs takes far longer than their previous owner keeps them.
 const PACED: [(&str, &str); 1] = [("PURELB_ARP_BURST_RATE", "50")];
 
 pub(super) fn upgrade_and_roll_back() -> Result<()> {
-    let (released, current) = (ProductVersion::last_release()?, ProductVersion::current()?);
+    let released = ProductVersion::released(Some(RELEASE_0_7))?.context("this clone lacks 0.7")?;
+    let current = ProductVersion::current()?;
     Lab::run(LabOptions::fresh_api_server(), async |lab| {
         lab.install().await?;
         lab.start_allocator().await?;
