@@ -16,6 +16,8 @@ use crate::vips::neighbor::frame::Mac;
 /// How long a node without an agent stays a peer: less than its kernel's elements last, since clients get resets from a
 /// node without them.
 pub(crate) const ABSENCE_TIMEOUT: Duration = Duration::from_mins(5);
+/// Outlasts a reload of the network and the hold-down of the returning address.
+pub(super) const OFF_LINK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Peers that packets are forwarded to. On larger segments the others serve only what they receive.
 pub const MAX_PEERS: usize = 128;
 /// How long a full queue can explain the silence of a peer whose agent has stopped. After that it has shut down.
@@ -179,6 +181,8 @@ struct PeerEntry {
     missing_since: Option<Uptime>,
     /// Whether a running agent maintains its table.
     has_agent: bool,
+    /// Since when one of its addresses is outside this node's subnets.
+    off_link_since: Option<Uptime>,
 }
 
 /// This node and its peers. Peers outlast their agents for a while, since their kernels still track connections.
@@ -213,15 +217,26 @@ impl PeerList {
             let has_agent = members.get(name).is_some_and(|member| member.meta.has_forwarding_table);
             self.has_changed |= std::mem::replace(&mut entry.has_agent, has_agent) != has_agent;
         }
-        self.forget_off_link_addresses();
+        self.forget_off_link_addresses(now);
         self.remove_where(|_, entry| entry.missing_since.is_some_and(|since| now >= since + ABSENCE_TIMEOUT));
     }
 
     /// A router would route packets for these addresses by their VIP, and so back to a node that announces it.
-    fn forget_off_link_addresses(&mut self) {
-        for PeerEntry { peer, .. } in self.entries.values_mut() {
-            peer.addresses
-                .retain(|(link, _), ip| !self.local.is_off_link(*link, *ip));
+    fn forget_off_link_addresses(&mut self, now: Uptime) {
+        for entry in self.entries.values_mut() {
+            let addresses = &mut entry.peer.addresses;
+            if entry
+                .off_link_since
+                .is_some_and(|since| now >= since + OFF_LINK_TIMEOUT)
+            {
+                addresses.retain(|(link, _), ip| !self.local.is_off_link(*link, *ip));
+                self.has_changed = true;
+            }
+
+            let is_off_link = addresses
+                .iter()
+                .any(|((link, _), ip)| self.local.is_off_link(*link, *ip));
+            entry.off_link_since = is_off_link.then(|| entry.off_link_since.unwrap_or(now));
         }
         self.remove_where(|_, entry| entry.peer.addresses.is_empty());
     }
@@ -242,7 +257,10 @@ impl PeerList {
                     // It can't answer queries if it reaches this node through a router.
                     let is_on_its_link =
                         |local: &IpNet| peer.subnets.iter().any(|subnet| subnet.contains(&local.addr()));
-                    if !self.local.subnets.is_empty() && !self.local.subnets.keys().any(is_on_its_link) {
+                    if entry.peer.subnets != peer.subnets
+                        && !self.local.subnets.is_empty()
+                        && !self.local.subnets.keys().any(is_on_its_link)
+                    {
                         self.has_changed |= std::mem::take(&mut entry.peer.has_table);
                     }
                     entry.peer.subnets = peer.subnets;
@@ -275,6 +293,7 @@ impl PeerList {
             peer,
             missing_since: None,
             has_agent,
+            off_link_since: None,
         };
         self.entries.insert(name.clone(), entry);
         true
@@ -322,6 +341,7 @@ impl PeerList {
                 // Its agent may be starting too, and not have reported its table yet.
                 let had_table = |peer: &ForwardingPeer| peer.number == entry.peer.number && peer.has_table;
                 entry.peer.has_table |= previous.iter().any(had_table);
+                entry.peer.answers_probes |= previous.iter().any(|peer| had_table(peer) && peer.answers_probes);
                 continue;
             }
 
@@ -329,17 +349,23 @@ impl PeerList {
             let Some(peer) = previous.iter().find(|peer| peer.number == number) else {
                 continue;
             };
+            let mut peer = ForwardingPeer { node, ..peer.clone() };
+            peer.addresses
+                .retain(|(link, _), ip| !self.local.is_off_link(*link, *ip));
+            if peer.addresses.is_empty() {
+                continue;
+            }
+
             let entry = PeerEntry {
-                peer: ForwardingPeer { node, ..peer.clone() },
+                peer,
                 missing_since: Some(now),
                 has_agent: false,
+                off_link_since: None,
             };
             self.entries.insert(name.clone(), entry);
             adopted.push(name.clone());
         }
         self.has_changed |= !previous.is_empty();
-        self.forget_off_link_addresses();
-        adopted.retain(|name| self.entries.contains_key(name));
         adopted
     }
 
@@ -441,9 +467,13 @@ impl PeerList {
         deadlines.flatten().filter(|at| now < *at).min()
     }
 
-    /// When the next peer without an agent is removed.
+    /// When the next peer without an agent, or off the link, is removed.
     pub(crate) fn next_removal(&self) -> Option<Uptime> {
         let missing = self.entries.values().filter_map(|entry| entry.missing_since);
-        missing.map(|since| since + ABSENCE_TIMEOUT).min()
+        let off_link = self.entries.values().filter_map(|entry| entry.off_link_since);
+        missing
+            .map(|since| since + ABSENCE_TIMEOUT)
+            .chain(off_link.map(|since| since + OFF_LINK_TIMEOUT))
+            .min()
     }
 }

@@ -4,7 +4,7 @@ use decisions::placement::endpoint_slice::{self, NodeNameHash, TCP, UDP};
 use decisions::placement::plan::{InterfaceVip, ReservedBy, UnannouncedReason};
 
 use super::backend_ids::{MAX_FULL_SLOT_TABLES, MAX_SLOTS};
-use super::peers::{ABSENCE_TIMEOUT, BackendNode, DeadPeerTimeouts, LocalNode};
+use super::peers::{ABSENCE_TIMEOUT, BackendNode, DeadPeerTimeouts, LocalNode, OFF_LINK_TIMEOUT};
 use super::port_backends::{MAX_LOCAL_PODS, MAX_PORTS_PER_VIP};
 use super::slots::FULL_TABLE_SLOTS;
 use super::vip_table::{MAX_LOCAL_TARGETS, MAX_LOCAL_TARGETS_PER_VIP, MAX_PORTS, MOVE_TIMEOUT, SHORT_MOVE_TIMEOUT};
@@ -817,7 +817,12 @@ fn peer_behind_the_router_is_neither_kept_nor_adopted() {
             ..running.local().clone()
         };
 
-        running.update(Uptime::ZERO, local.clone(), &[(far.name.clone(), far.clone())].into());
+        let members = [(far.name.clone(), far.clone())].into();
+        running.update(Uptime::ZERO, local.clone(), &members);
+        assert!(running.get("far").unwrap().has_table, "the address may return");
+        let deadline = Uptime::ZERO + OFF_LINK_TIMEOUT;
+        assert_eq!(running.next_removal() > Some(deadline), is_kept, "{subnet:?}");
+        running.update(deadline, local.clone(), &members);
         assert_eq!(running.get("far").is_some(), is_kept, "{subnet:?}");
 
         let mut restarted = PeerList::default();
