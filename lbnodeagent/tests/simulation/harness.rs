@@ -171,6 +171,7 @@ impl Simulation {
             address_changes: Vec::new(),
         };
 
+        sim.pods.extend(topology.needs_two_pods().then_some(0));
         sim.vips = sim.allocate_vips();
         for index in 0..count {
             sim.nodes[index].has_proxy_rules = !sim.options.scenario.lacks_kube_proxy();

@@ -51,6 +51,9 @@ impl Simulation {
                 let count = self.nodes.len();
                 let nodes = (0..2).map(|_| self.rng.index_below(count));
                 self.pods = nodes.collect();
+                while self.topology().needs_two_pods() && self.pods.len() < 2 {
+                    self.pods.insert(self.rng.index_below(count));
+                }
                 self.notify_agents(SimEvent::SyncPods);
             }
             SimEvent::SyncPods(node) => {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crds::Family;
 use decisions::Uptime;
+use decisions::placement::api_cache::WatchEvent;
 use decisions::placement::health::{HealthCheck, SubnetHealth};
 use lbnodeagent::liveness::members::NodeMeta;
 
@@ -249,7 +250,15 @@ impl Simulation {
     fn holders_that_hear_each_other(&self, vip: IpAddr) -> Vec<(IpAddr, usize, usize)> {
         let is_listening = |index: &usize| {
             let node = &self.nodes[*index];
+            let is_pod_change = |(_, event): &(Uptime, WatchEvent)| matches!(event, WatchEvent::Slice(_));
+            let has_outdated_pods = self.topology().is_traffic_local
+                && node
+                    .process
+                    .iter()
+                    .flat_map(|process| &process.watches)
+                    .any(is_pod_change);
             node.announces(vip)
+                && !has_outdated_pods
                 && !self.is_paused(*index)
                 && !node.is_firewalled
                 && !node.has_illness(Illness::PacketLoss)

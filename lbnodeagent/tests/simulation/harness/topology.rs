@@ -68,6 +68,11 @@ impl Topology {
         script: &[],
     };
 
+    /// Without DSR, a `Local` VIP can only fail over to a node with another Pod.
+    pub(crate) fn needs_two_pods(&self) -> bool {
+        self.is_traffic_local && self.is_unnumbered
+    }
+
     /// The number of links on which the nodes have addresses.
     pub(crate) fn numbered_links(&self) -> usize {
         self.links - usize::from(self.is_unnumbered)
