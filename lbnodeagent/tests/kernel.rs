@@ -68,7 +68,9 @@ fn local_ipv4_vip_is_secondary_in_its_subnet() {
         assert_eq!(info["valid_life_time"], u32::MAX);
 
         let address = find_address(&kernel.snapshot().await.unwrap(), "10.31.188.64");
-        assert_eq!(address.protocol, Some(ADDRESS_PROTOCOL));
+        // Kernels before 6.4 get a metric as the mark.
+        let has_metric = info.get("metric").is_some();
+        assert_eq!(address.protocol, (!has_metric).then_some(ADDRESS_PROTOCOL));
         assert!(address.is_managed && address.is_secondary);
     });
 }
