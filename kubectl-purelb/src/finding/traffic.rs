@@ -14,7 +14,7 @@ pub(super) fn check_traffic(view: &ClusterView<'_>, key: &ServiceKey) -> Option<
     Some(PLB449.finding(format!("Service {key}"), message))
 }
 
-/// What was observed on a port that had traffic.
+/// Describes the connection results of a port with traffic.
 pub(crate) fn describe_verdict(view: &ClusterView<'_>, port: &PortVerdict<'_>) -> String {
     let (attempts, answered, refused) = (port.counts.attempts, port.counts.answered, port.counts.refused);
     let (failed, percent) = (port.failed, port.failed_percent());

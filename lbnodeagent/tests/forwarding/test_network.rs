@@ -46,7 +46,7 @@ pub(super) enum DscpRewrite {
     Everywhere,
 }
 
-/// What one packet has caused.
+/// The frames and Pod deliveries caused by one client packet.
 #[derive(Debug, Default)]
 pub(super) struct Journey {
     /// Exceeds [`MAX_FRAMES`] if the switch had to end it.

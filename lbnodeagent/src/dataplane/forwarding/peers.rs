@@ -254,7 +254,7 @@ impl PeerList {
                 // If it still has its address, only a netmask has changed, and kube-proxy reaches its Pods.
                 let is_known = |subnet: &IpNet| entry.peer.addresses.values().any(|ip| *ip == subnet.addr());
                 if peer.subnets.iter().any(is_known) {
-                    // It can't answer queries if it reaches this node through a router.
+                    // A peer that reaches this node through a router can't answer queries.
                     let is_on_its_link =
                         |local: &IpNet| peer.subnets.iter().any(|subnet| subnet.contains(&local.addr()));
                     if entry.peer.subnets != peer.subnets
