@@ -44,7 +44,10 @@ async fn check_stage(site: &ForwardingFixture<'_>, stage: &str, mut sessions: Ve
         );
 
         let status = KubectlQuery::lbnode(site.lab, node, "{.status.forwarding.reason} {.status.podAffinity}")?;
-        status.wait_for_value("On Preferred", SHORT_TIMEOUT).await?;
+        status
+            .wait_for_value("On Preferred", SHORT_TIMEOUT)
+            .await
+            .context(stage.to_owned())?;
     }
     Ok(())
 }

@@ -194,6 +194,25 @@ fn receipt_ends_sample() {
     });
 }
 
+/// A peer returns connections while its kube-proxy doesn't know a new Pod yet.
+#[test]
+fn returned_sample_is_no_failure() {
+    in_namespace(async || {
+        let node = TestNode::new();
+        write_table(&table_with_pods(&[1]).in_auto_mode());
+        for port in 2_000..2_300 {
+            let syn = tcp_syn(Family::V4, port);
+            if node.next_hop(syn).await == PEER_MACS[0] {
+                node.exchange(syn.sent_by(PEER_MACS[0], DSCP_RETURN)).await;
+            }
+        }
+
+        let samples = counter_total(FlowCounter::Sampled);
+        assert!(samples > 1, "the client stays counted");
+        assert_eq!(counter_total(FlowCounter::SampledDelivered), samples);
+    });
+}
+
 /// Nothing listens on the VIP itself, so a reset shows that the table has left the choice to kube-proxy.
 #[test]
 fn clients_in_fallback_are_left_to_kube_proxy() {

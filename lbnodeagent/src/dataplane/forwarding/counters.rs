@@ -34,7 +34,7 @@ pub enum FlowCounter {
     Sampled,
     /// Samples whose handshake is complete.
     SampledCompleted,
-    /// Samples that prove nothing, because the peer's Pod does not answer.
+    /// Samples that prove nothing, because the peer has no Pod that answers.
     SampledDelivered,
     /// SYNs that a peer has delivered to a Pod that does not answer.
     Delivered,

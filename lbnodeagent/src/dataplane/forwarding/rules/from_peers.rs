@@ -58,7 +58,7 @@ impl ChainWriter<'_> {
             has_ct_state(CT_ESTABLISHED), go_to(ClearAndServe);
             is_tcp_without_syn(), go_to(BeginSearch);
             self.is_quic_short_header(), go_to(BeginSearch);
-            self.end_sample();
+            self.end_sample(), increment(FlowCounter::SampledDelivered);
             self.forget_flow(FLOWS_MAP), self.forget_flow(PENDING_FLOWS_MAP), self.forget_flow(REPEATED_FLOWS_MAP),
                 self.forget_client(), self.set_signal(DscpSignal::NotHere);
             has_backends_flag(BackendsId::REMOTE_ONLY_FLAG | BackendsId::STICKY_FLAG), go_to(BeginFlow);
