@@ -52,6 +52,22 @@ fn kube_proxy_chooses_pods_until_the_watches_resume() -> Result<()> {
         for (pod, node) in new_pods.into_iter().zip(NODES) {
             site.start_pod(pod, "web", node).await?;
         }
+
+        // Until every agent has fallen back, deleted Pods would fail connections, and the client would lose DSR.
+        wait_until("the new Pods get connections", DENIED_RETRY_TIMEOUT, async || {
+            let shares = site.connect_for("client", CLUSTER_VIP, 2).await?;
+            ensure!(
+                new_pods.iter().all(|pod| shares.answered.contains_key(*pod)),
+                "{shares:?}"
+            );
+            for node in NODES {
+                let pod_ip = get_field(&lab, "default", &format!("pods/{node}"), "{.status.podIP}").await?;
+                let table = lab.exec(node, ["nft", "list table ip purelb-flows"]).await?;
+                ensure!(!table.contains(&pod_ip), "{node} still chooses its Pod");
+            }
+            Ok(())
+        })
+        .await?;
         site.delete_pods(&NODES).await?;
         let wait_for_both = async |pods: &[&str]| {
             tokio::try_join!(
