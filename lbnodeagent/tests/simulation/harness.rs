@@ -289,7 +289,6 @@ impl Simulation {
                     && let Some(current) = self.nodes[at].live_members.get(&about)
                     && *current != meta
                 {
-                    self.record_return(at, about);
                     self.nodes[at].live_members.insert(about, meta);
                     self.deliver_members(at);
                 }
@@ -308,9 +307,7 @@ impl Simulation {
             } => self.send_announcement(by, vip, verify_ownership),
             SimEvent::AnnouncementArrives { by, vip } => self.update_router(by, vip),
             SimEvent::HolderMessageArrives(node, number) => self.receive_holder_message(node, number),
-            SimEvent::SendConflictProbe(node, family, has_moved) => {
-                self.count_frame(node, family, "conflict", has_moved);
-            }
+            SimEvent::SendConflictProbe(node, family) => self.count_frame(node, family, "conflict"),
             SimEvent::ConflictProbeEnds(node, number) => self.deliver_probe_result(node, number),
             SimEvent::ContinueShutdown(node) => self.continue_shutdown(node),
             SimEvent::ReportArrives(node) => self.apply_report(node),

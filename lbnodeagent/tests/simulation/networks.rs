@@ -394,6 +394,21 @@ fn killed_agent_on_a_trunk_stays_within_the_budget() {
     }
 }
 
+/// Tests the rule itself, while a fault lasts.
+#[test]
+#[should_panic(expected = "exceeds the budget")]
+fn endless_announcements_exceed_the_budget() {
+    const SCRIPT: &[(Uptime, SimEvent)] = &[at(8, SimEvent::Disconnect(0))];
+    let mut sim = Simulation::new(1, options(3, Topology { script: SCRIPT, ..IPV4 }, 40), true);
+    sim.run_for(10 * SECOND);
+    let vip = sim.vips()[0];
+    let by = (1..3).find(|node| sim.nodes[*node].holds(vip)).unwrap();
+    for _ in 0..300 {
+        sim.send_announcement(by, vip, false);
+        sim.run_for(100 * MS);
+    }
+}
+
 /// The kernel of a node without an agent takes a few milliseconds to answer, so a watcher sends an alert.
 #[test]
 fn late_kernel_reply_makes_each_peer_probe_once() {

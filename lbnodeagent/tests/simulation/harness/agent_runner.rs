@@ -46,15 +46,6 @@ impl Simulation {
         sim_node.published_revision = 0;
         sim_node.answers_probes = false;
 
-        // The agent announces a VIP that its predecessor took, but didn't live to report.
-        if self
-            .announcers
-            .iter()
-            .any(|(vip, name)| sim_node.holds(*vip) && *name != sim_node.name)
-        {
-            self.rules.moved_at = self.now;
-        }
-
         let settings = AgentSettings {
             node: sim_node.name.clone(),
             host: sim_node.addresses[0].addr(),
@@ -290,9 +281,6 @@ impl Simulation {
             Effect::AnswerProbes => self.nodes[node].answers_probes = true,
             Effect::RemoveDummy(_) => self.nodes[node].has_dummy = false,
             Effect::UpdateAnnouncedVips(delta) => {
-                if !delta.removed.is_empty() {
-                    self.rules.moved_at = self.now;
-                }
                 let announced = &mut self.nodes[node].process.as_mut().unwrap().announced;
                 delta.apply(announced);
             }
@@ -334,7 +322,6 @@ impl Simulation {
                 meta.reaches_pods &= !self.nodes[node].is_old_release;
                 self.trace(|| format!("node{node} says {meta:?}"));
                 self.has_forwarding_failed |= meta.has_forwarding_failed;
-                self.note_returning_link(node, &meta);
                 self.nodes[node].meta = meta.clone();
                 self.schedule(Duration::ZERO, SimEvent::MetaUpdate { at: node, about: node });
                 for at in (0..self.nodes.len()).filter(|at| *at != node) {
@@ -354,9 +341,9 @@ impl Simulation {
                 self.end_probe(node, AgentInput::ConflictProbeDone(addresses, Ok(holders)));
             }
             Effect::ProbeIsolatedVips(probe) => {
-                // An isolated node probes all VIPs only while they are contested.
+                // An isolated node doesn't settle while its VIPs are contested.
                 if probe.targets.len() > 1 {
-                    self.rules.moved_at = self.now;
+                    self.rules.disturbed_at = self.now;
                 }
                 let holders = self
                     .probe_conflicts(node, &probe)
@@ -463,10 +450,9 @@ impl Simulation {
         };
 
         if result == Some(AddAddressOutcome::New) || matches!(change, AddressChange::Remove { .. }) {
-            self.rules.moved_at = self.now;
+            self.rules.disturbed_at = self.now;
         }
         if result == Some(AddAddressOutcome::New) && change.key().0 != DUMMY_LINK {
-            self.rules.took_vip_at.insert(node, self.now);
             self.check_takeover(node, change.key().1);
         }
         AddressChangeResult {

@@ -18,6 +18,7 @@ use super::{MS, SECOND, Simulation};
 impl Simulation {
     /// Changes a Node, the ServiceGroup, the Service or its Pods, and delivers the watch events.
     pub(crate) fn change_objects(&mut self, event: SimEvent) {
+        self.rules.disturbed_at = self.now;
         match event {
             SimEvent::RecreateService => {
                 self.service_generation += 1;

@@ -70,8 +70,8 @@ pub(crate) enum SimEvent {
     /// The Service is deleted and recreated with the same addresses, while no watch runs.
     RecreateService,
     AddVips,
-    /// A frame of a conflict probe, and whether its address may have moved.
-    SendConflictProbe(usize, Family, bool),
+    /// A frame of a conflict probe.
+    SendConflictProbe(usize, Family),
     /// The result of the conflict probe with this number.
     ConflictProbeEnds(usize, u64),
     /// The list of held VIPs with this number reaches a node.

@@ -130,6 +130,7 @@ impl Simulation {
     }
 
     pub(crate) fn apply_fault(&mut self, event: SimEvent) {
+        self.rules.disturbed_at = self.now;
         match event {
             SimEvent::Disconnect(node) => {
                 self.nodes[node].is_disconnected = true;

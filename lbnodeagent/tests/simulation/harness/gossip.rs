@@ -77,9 +77,6 @@ impl Simulation {
 
         let is_alive = self.can_gossip(at, about);
         let meta = self.nodes[about].meta.clone();
-        if is_alive {
-            self.record_return(at, about);
-        }
         let live_members = &mut self.nodes[at].live_members;
         let is_changed = if is_alive {
             self.rules.unmet_peers.remove(&(at, about));

@@ -68,7 +68,7 @@ impl Simulation {
         let mut readings = HealthReadings::default();
         for request in &round.requests {
             let family = Family::of(request.ip);
-            self.count_frame(node, family, "health", false);
+            self.count_frame(node, family, "health");
             if request.ip == BEACON_ADDRESS {
                 for to in self.broadcast(node, usize::try_from(request.link - ETH_LINK).unwrap(), family) {
                     self.nodes[to].health_answers.answers.insert((request.link, request.ip));
@@ -79,9 +79,6 @@ impl Simulation {
                 && self.router_answers(family)
             {
                 readings.answers.insert((request.link, request.ip));
-                self.record_gateway_reply(node, request.ip);
-            } else {
-                self.rules.silent_gateways.insert((node, request.ip));
             }
         }
 

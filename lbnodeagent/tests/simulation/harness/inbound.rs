@@ -80,9 +80,6 @@ impl Simulation {
 
         for (vip, by) in claims {
             self.trace(|| format!("node{node} hears node{by} claim {vip}"));
-            if !self.nodes[node].live_members.contains_key(&by) {
-                self.rules.outside_claims.insert((node, self.now));
-            }
             self.deliver_input(
                 node,
                 AgentInput::AddressClaimed((link_index(link_of(vip)), vip), mac(by)),

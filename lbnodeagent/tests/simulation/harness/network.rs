@@ -91,8 +91,7 @@ impl Simulation {
                 let is_firewalled = target.is_firewalled && ip.is_ipv4();
                 if !is_firewalled && (target.node_addresses().any(|net| net.addr() == ip) || target.holds(ip)) {
                     self.nodes[at].health_answers.active_links.insert(link_index(link));
-                    let (_, is_burst) = self.rules.kernel_probes[&(by, at, family)];
-                    self.count_frame(at, family, "reply", is_burst || self.is_alerted(at));
+                    self.count_frame(at, family, "reply");
                     self.send_answer(at, by, link, family, SimAnswer::Kernel(ip));
                 }
             }
@@ -103,8 +102,6 @@ impl Simulation {
                 let process = self.nodes[at].process.as_mut().unwrap();
                 process.inbound.probed_at.insert(family, self.now);
                 if has_taken_over {
-                    // A peer has considered this node dead, so the node must assume that its VIPs have moved.
-                    self.rules.moved_at = self.now;
                     self.deliver_input(at, AgentInput::TakenOver);
                 }
                 self.nodes[at].detector.handle_probe(self.now, probe);
@@ -132,13 +129,6 @@ impl Simulation {
     }
 
     fn send_answer(&mut self, by: usize, to: usize, link: usize, family: Family, kind: SimAnswer) {
-        let is_lossy = [by, to]
-            .iter()
-            .any(|it| self.nodes[*it].has_illness(Illness::PacketLoss));
-        if matches!(kind, SimAnswer::Agent { .. }) && (is_lossy || !self.are_connected(by, to, link, family)) {
-            self.rules.heartbeat_lost_at.insert(to, self.now);
-        }
-
         let event = SimEvent::AnswerArrives {
             to,
             by,
@@ -211,7 +201,8 @@ impl Simulation {
                 }
                 OutgoingMessage::KernelProbe { neighbor_probe, .. } => {
                     let at = (0..self.nodes.len()).find(|index| mac(*index) == neighbor_probe.mac);
-                    self.count_kernel_probe(node, at.unwrap(), neighbor_probe.ip);
+                    self.trace(|| format!("node{node} probes the kernel at {}", neighbor_probe.ip));
+                    self.count_frame(node, Family::of(neighbor_probe.ip), "kernel");
                     (at.unwrap(), neighbor_probe.ip, SimProbe::Kernel(neighbor_probe.ip))
                 }
             };
@@ -241,45 +232,6 @@ impl Simulation {
         }
     }
 
-    /// Whether an alert about a node allows a burst now.
-    fn is_alerted(&self, node: usize) -> bool {
-        let alerted_at = self.rules.alerted_at.get(&node);
-        !self.options.scenario.is_paced() && alerted_at.is_some_and(|at| self.now < *at + SECOND)
-    }
-
-    /// Probes to several nodes that have failed together may exceed the budget. On a lossy link, so may those that
-    /// repeat an unanswered one or follow an alert. A short cut loses heartbeats too, and permits repeats.
-    fn count_kernel_probe(&mut self, by: usize, at: usize, ip: IpAddr) {
-        self.trace(|| format!("node{by} probes the kernel of node{at} for {ip}"));
-        let is_lost = |other: &usize| {
-            // Without gossip, peers can't tell a stopped agent from a failed node, even if its other family works.
-            let has_left_silently =
-                self.nodes[*other].process.is_none() && !self.are_connected(by, *other, 0, Family::V4);
-            has_left_silently
-                || (*other != by && self.nodes[*other].is_firewalled)
-                || (0..self.topology().links).any(|link| !self.are_connected(by, *other, link, Family::of(ip)))
-        };
-        let has_bad_cable = |node: usize| self.nodes[node].has_illness(Illness::PacketLoss);
-        let seems_lost = |peer: usize| is_lost(&peer) || has_bad_cable(by) || has_bad_cable(peer);
-        // The budget is per peer, so a failure adds to the probes that another silent peer got in the same second.
-        let follows_other_peer = (0..self.nodes.len()).filter(|other| *other != at).any(|other| {
-            let probe = self.rules.kernel_probes.get(&(by, other, Family::of(ip)));
-            probe.is_some_and(|(time, _)| self.now < *time + SECOND) && (seems_lost(at) || seems_lost(other))
-        });
-        let is_mass_failure = follows_other_peer || (is_lost(&at) && (0..self.nodes.len()).filter(is_lost).count() > 1);
-
-        let key = (by, at, Family::of(ip));
-        let previous = self.rules.kernel_probes.get(&key);
-        let is_repeat = previous.is_some_and(|(at, _)| self.now < *at + 100 * MS) && !self.options.scenario.is_paced();
-        let is_lossy = self.options.loss_percent > 0 || has_bad_cable(by) || has_bad_cable(at);
-        let lost_at = self.rules.heartbeat_lost_at.get(&by);
-        let is_after_loss = is_repeat && lost_at.is_some_and(|at| self.now < *at + 20 * SECOND);
-        let is_burst = is_mass_failure || is_after_loss || (is_lossy && (is_repeat || self.is_alerted(at)));
-
-        self.rules.kernel_probes.insert(key, (self.now, is_burst));
-        self.count_frame(by, Family::of(ip), "kernel", is_burst);
-    }
-
     fn schedule_poll(&mut self, node: usize, at: Uptime) {
         if self.nodes[node].poll_at.replace(at) != Some(at) {
             self.schedule(at.saturating_duration_since(self.now), SimEvent::PollDetector(node));
@@ -303,22 +255,8 @@ impl Simulation {
             return;
         }
 
-        if self.reaches_router(by, vip)
-            && self
-                .vips()
-                .iter()
-                .any(|vip| self.nodes[by].holds(*vip) && self.neighbor_cache.get(vip) != Some(&by))
-        {
-            // For the router, a VIP moves now.
-            self.rules.moved_at = self.now;
-        }
         for _ in 0..=u8::from(vip.is_ipv4()) {
-            self.count_frame(
-                by,
-                Family::of(vip),
-                "announcement",
-                self.has_vip_moved() || self.is_late_reclaim(by),
-            );
+            self.count_frame(by, Family::of(vip), "announcement");
         }
         self.broadcast_claim(by, vip);
         if self.reaches_router(by, vip) {
@@ -351,10 +289,6 @@ impl Simulation {
         if self.can_receive(node, Family::V4, SimEvent::HolderMessageArrives(node, number)) {
             let message = self.holder_messages.remove(&number).unwrap();
             if let Some(list) = &message.list {
-                // The router may have either holder's MAC.
-                if list.vips.iter().any(|vip| self.nodes[node].holds(*vip)) {
-                    self.rules.moved_at = self.now;
-                }
                 self.trace(|| format!("node{node} learns that {} has {list:?}", message.sender));
             }
             self.deliver_input(node, AgentInput::HolderMessage(message));
@@ -365,12 +299,8 @@ impl Simulation {
     pub(crate) fn probe_conflicts(&mut self, by: usize, probe: &ConflictProbeParams) -> BTreeMap<IpAddr, usize> {
         let mut holders = BTreeMap::new();
         for ip in probe.targets.iter().map(|target| target.ip) {
-            let has_moved = self.vips().contains(&ip) && (self.has_vip_moved() || !self.nodes[by].holds(ip));
             for frame in 0..3 {
-                self.schedule(
-                    250 * MS * frame,
-                    SimEvent::SendConflictProbe(by, Family::of(ip), has_moved),
-                );
+                self.schedule(250 * MS * frame, SimEvent::SendConflictProbe(by, Family::of(ip)));
             }
             holders.extend(self.find_holder(by, ip).map(|at| (ip, at)));
         }

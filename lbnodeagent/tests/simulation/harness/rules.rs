@@ -2,14 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
-use std::ops::Range;
 use std::time::Duration;
 
 use crds::Family;
 use decisions::Uptime;
 use decisions::placement::api_cache::WatchEvent;
-use decisions::placement::health::{HealthCheck, SubnetHealth};
-use lbnodeagent::liveness::members::NodeMeta;
 
 use super::scenario::{FAULT_WINDOW, Illness};
 use super::topology::{ROUTER, link_of};
@@ -23,10 +20,8 @@ const MAX_KERNEL_PROBES: usize = 3;
 const MAX_SHARED_TIME: Duration = Duration::from_secs(3);
 /// With `preempt: false`, nodes that exchange heartbeats but no gossip first wait this long for each other's lists.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
-/// An owner announces its VIPs again during this period after a claim by a node outside the gossip.
-const LATE_RECLAIM: Range<Duration> = Duration::from_secs(10)..Duration::from_secs(12);
-/// Announcements and conflict probes may follow a move for this long.
-const MOVE_TIME: Duration = Duration::from_secs(4);
+/// Bursts may follow a disturbance for this long. The last one comes 10 s after a claim from outside the gossip.
+const SETTLE_TIME: Duration = Duration::from_secs(15);
 /// Peers learn of a change in a node's metadata within this time.
 const GOSSIP_DELAY: Duration = Duration::from_millis(200);
 /// By so much the outages of two runs differ by chance.
@@ -43,21 +38,10 @@ pub(crate) struct RuleMonitor {
     all_frames: BTreeMap<(usize, Family), VecDeque<(Uptime, &'static str)>>,
     /// The most kernel probes of a node in a second and family, including bursts.
     pub(crate) peak_kernel_probes: usize,
-    /// The last time at which a VIP has moved, or may have.
-    pub(crate) moved_at: Uptime,
-    /// When each node last took a VIP.
-    pub(crate) took_vip_at: BTreeMap<usize, Uptime>,
-    /// Nodes, each with a gateway that missed its last request.
-    pub(crate) silent_gateways: BTreeSet<(usize, IpAddr)>,
-    gateway_replied_at: BTreeMap<(usize, IpAddr), Uptime>,
+    /// The last time at which a fault began or ended, a VIP moved or had two holders, or a link was lossy.
+    pub(crate) disturbed_at: Uptime,
     /// The last alert about each node. Every other node then probes its kernel.
     pub(crate) alerted_at: BTreeMap<usize, Uptime>,
-    /// The last kernel probe of each node to each other one, and whether it was a part of a burst.
-    pub(crate) kernel_probes: BTreeMap<(usize, usize, Family), (Uptime, bool)>,
-    /// When a cut has last dropped a heartbeat for each node.
-    pub(crate) heartbeat_lost_at: BTreeMap<usize, Uptime>,
-    /// When nodes have heard claims from outside their gossip.
-    pub(crate) outside_claims: BTreeSet<(usize, Uptime)>,
     /// Pairs of nodes of which one still considers the other drained.
     missed_undrains: BTreeSet<(usize, usize)>,
     /// Pairs of nodes that may have missed each other's announcements on a link without heartbeats.
@@ -75,8 +59,8 @@ pub(crate) struct RuleMonitor {
 }
 
 impl Simulation {
-    /// Counts a frame of ARP or neighbour discovery. Those of a `burst` may exceed the budget.
-    pub(crate) fn count_frame(&mut self, node: usize, family: Family, kind: &'static str, is_burst: bool) {
+    /// Counts a frame of ARP or neighbour discovery. Bursts may exceed the budget until the cluster has settled.
+    pub(crate) fn count_frame(&mut self, node: usize, family: Family, kind: &'static str) {
         let (now, seed) = (self.now, self.seed);
         let all = self.rules.all_frames.entry((node, family)).or_default();
         all.retain(|(at, _)| now < *at + SECOND);
@@ -88,6 +72,11 @@ impl Simulation {
             self.rules.frame_kinds.insert(kind);
         }
 
+        let is_burst = match kind {
+            "health" => false,
+            "kernel" | "reply" if self.options.scenario.is_paced() => false,
+            _ => !self.has_settled(),
+        };
         let frames = self.rules.frames.entry((node, family)).or_default();
         frames.retain(|(at, _)| now < *at + SECOND);
         frames.extend((!is_burst).then_some((now, kind)));
@@ -99,37 +88,13 @@ impl Simulation {
         );
     }
 
-    pub(crate) fn is_late_reclaim(&self, node: usize) -> bool {
-        self.rules
-            .outside_claims
-            .iter()
-            .any(|(by, at)| *by == node && LATE_RECLAIM.contains(&self.now.saturating_duration_since(*at)))
+    /// A cluster also settles while a fault lasts.
+    fn has_settled(&self) -> bool {
+        self.now >= self.rules.disturbed_at + SETTLE_TIME
     }
 
-    /// If a link recovers just after a move, the node repeats the announcements that the gateway may have missed.
-    pub(crate) fn note_returning_link(&mut self, node: usize, meta: &NodeMeta) {
-        let has_link = |health: &SubnetHealth| health.passes(HealthCheck::Link);
-        let has_returned = self.nodes[node]
-            .meta
-            .health
-            .iter()
-            .any(|(subnet, before)| !has_link(before) && meta.health.get(subnet).is_some_and(has_link));
-        if has_returned && self.has_vip_moved() {
-            self.rules.moved_at = self.now;
-        }
-    }
-
-    /// A node that took a VIP while a gateway was silent repeats its announcements when that gateway replies.
-    pub(crate) fn record_gateway_reply(&mut self, node: usize, gateway: IpAddr) {
-        let previous_reply = self.rules.gateway_replied_at.insert((node, gateway), self.now);
-        let was_silent = self.rules.silent_gateways.remove(&(node, gateway));
-        if was_silent && self.rules.took_vip_at.get(&node).copied() > previous_reply {
-            self.rules.moved_at = self.now;
-        }
-    }
-
-    pub(crate) fn has_vip_moved(&self) -> bool {
-        self.now < self.rules.moved_at + MOVE_TIME
+    fn has_packet_loss(&self) -> bool {
+        self.options.loss_percent > 0 || self.nodes.iter().any(|node| node.has_illness(Illness::PacketLoss))
     }
 
     /// Whether clients behind the router get answers from a VIP.
@@ -173,18 +138,6 @@ impl Simulation {
             && next_hop.is_some_and(|node| self.nodes[*node].is_disconnected)
     }
 
-    /// A peer that returns to the gossip, or has restarted unnoticed, may have announced this node's VIPs.
-    pub(crate) fn record_return(&mut self, at: usize, about: usize) {
-        let meta = &self.nodes[about].meta;
-        let was_away = self.nodes[at]
-            .live_members
-            .get(&about)
-            .is_none_or(|known| known.generation > 0 && known.generation != meta.generation);
-        if was_away && meta.generation > 0 && !meta.is_starting {
-            self.rules.moved_at = self.now;
-        }
-    }
-
     /// Heartbeats don't say that a drain has ended, so both nodes keep a VIP until they can gossip again.
     pub(crate) fn record_missed_undrain(&mut self, at: usize, about: usize) {
         let seems_drained = match self.nodes[at].live_members.get(&about) {
@@ -213,6 +166,12 @@ impl Simulation {
     }
 
     pub(crate) fn check_rules(&mut self) {
+        let connected = || self.nodes.iter().filter(|node| !node.is_disconnected);
+        let is_shared = |vip: &IpAddr| connected().filter(|node| node.holds(*vip)).count() > 1;
+        if self.vips.iter().any(is_shared) || self.has_packet_loss() {
+            self.rules.disturbed_at = self.now;
+        }
+
         self.track_missed_claims();
         let mut missed_undrains = std::mem::take(&mut self.rules.missed_undrains);
         missed_undrains.retain(|(first, second)| !self.can_gossip(*first, *second));

@@ -247,10 +247,6 @@ impl Simulation {
             self.cuts.remove(&cut);
         }
 
-        // Each side has to assume that the other one has announced its VIPs.
-        if !is_cut && cut.2 != ROUTER {
-            self.rules.moved_at = self.now;
-        }
         if let (0, _, ..ROUTER) = cut {
             self.update_gossip_sides();
         }
