@@ -1,7 +1,6 @@
 //! Connects to the API server, and lists objects.
 
 use std::fmt::Debug;
-use std::path::Path;
 
 use anyhow::{Context, Result, anyhow};
 use crds::parsed::Parsed;
@@ -12,6 +11,7 @@ use kube::client::Body;
 use kube::{Client, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 
+use crate::cli::GlobalOptions;
 use crate::kubeconfig::{load_config, read_kubeconfig};
 use crate::render::{describe_causes, text_if};
 
@@ -23,31 +23,16 @@ pub(crate) const FORBIDDEN_ADVICE: &str = ". The plugin reads all namespaces, ex
 pub(crate) trait ApiObject: Clone + DeserializeOwned + Debug {}
 impl<K: Clone + DeserializeOwned + Debug> ApiObject for K {}
 
-/// kubectl's impersonation options.
-#[derive(clap::Args, Clone, Debug)]
-pub struct Impersonation {
-    /// User or ServiceAccount to impersonate
-    #[arg(long = "as", global = true, value_name = "USER")]
-    as_user: Option<String>,
-    /// Group to impersonate. Can be repeated
-    #[arg(long, global = true, value_name = "GROUP")]
-    as_group: Vec<String>,
-}
-
 /// A connection to the API server of a context, and the context's namespace.
 ///
 /// # Errors
 /// If no kubeconfig can be read, or it lacks the context.
-pub(crate) fn connect(
-    kubeconfig: Option<&Path>,
-    context: Option<&str>,
-    user: &Impersonation,
-) -> Result<(Client, String)> {
-    let mut config = load_config(kubeconfig, context)?;
+pub(crate) fn connect(options: &GlobalOptions) -> Result<(Client, String)> {
+    let mut config = load_config(options.kubeconfig.as_deref(), options.context.as_deref())?;
     let auth = &mut config.auth_info;
-    auth.impersonate = user.as_user.clone().or(auth.impersonate.take());
-    if !user.as_group.is_empty() {
-        auth.impersonate_groups = Some(user.as_group.clone());
+    auth.impersonate = options.as_user.clone().or(auth.impersonate.take());
+    if !options.as_group.is_empty() {
+        auth.impersonate_groups = Some(options.as_group.clone());
     }
     let namespace = config.default_namespace.clone();
     let credential_plugin = config.auth_info.exec.as_ref().and_then(|exec| exec.command.clone());
@@ -60,9 +45,9 @@ pub(crate) fn connect(
 }
 
 /// Name of a cluster: its context, if it has one.
-pub(crate) fn context_name(kubeconfig: Option<&Path>, context: Option<&str>) -> String {
-    let current = read_kubeconfig(kubeconfig).ok().and_then(|file| file.current_context);
-    let chosen = context.map(ToOwned::to_owned).or(current);
+pub(crate) fn context_name(options: &GlobalOptions) -> String {
+    let current = || read_kubeconfig(options.kubeconfig.as_deref()).ok()?.current_context;
+    let chosen = options.context.clone().or_else(current);
     chosen.unwrap_or_else(|| "cluster".to_owned())
 }
 
@@ -128,12 +113,7 @@ pub(crate) async fn list_newest_version(
     kind: &str,
     selector: &str,
 ) -> kube::Result<(String, Vec<DynamicObject>)> {
-    let params = if selector.is_empty() {
-        ListParams::default()
-    } else {
-        ListParams::default().fields(selector)
-    };
-
+    let params = ListParams::default().fields(selector);
     for version in versions {
         let kind = GroupVersionKind::gvk(group, version, kind);
         let resource = match kind.kind.as_str() {

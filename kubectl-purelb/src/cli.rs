@@ -6,7 +6,6 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand};
 use ipnet::IpNet;
 
-use crate::api_client::Impersonation;
 use crate::commands::{pools, vips};
 use crate::import::SourceBalancer;
 use crate::render::OutputFormat;
@@ -35,8 +34,12 @@ pub struct GlobalOptions {
     /// List Services in all namespaces
     #[arg(short = 'A', long, global = true)]
     pub all_namespaces: bool,
-    #[command(flatten)]
-    pub user: Impersonation,
+    /// User or ServiceAccount to impersonate
+    #[arg(long = "as", global = true, value_name = "USER")]
+    pub as_user: Option<String>,
+    /// Group to impersonate. Can be repeated
+    #[arg(long, global = true, value_name = "GROUP")]
+    pub as_group: Vec<String>,
     /// The kubeconfig context to use
     #[arg(long, global = true, value_name = "CONTEXT")]
     pub context: Option<String>,

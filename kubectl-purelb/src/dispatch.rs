@@ -58,8 +58,7 @@ struct ClusterConnection<'a> {
 
 impl<'a> ClusterConnection<'a> {
     fn open(global: &'a GlobalOptions) -> Result<Self> {
-        let (client, namespace) =
-            api_client::connect(global.kubeconfig.as_deref(), global.context.as_deref(), &global.user)?;
+        let (client, namespace) = api_client::connect(global)?;
         Ok(Self {
             global,
             client,
@@ -74,11 +73,10 @@ impl<'a> ClusterConnection<'a> {
 
     /// Settings of the dashboards.
     fn dashboard_options(&self, port: u16, interval: Duration) -> ui::DashboardOptions {
-        let global = self.global;
         ui::DashboardOptions {
-            install_namespace: global.install_namespace.clone(),
+            install_namespace: self.global.install_namespace.clone(),
             namespace: self.namespace.clone(),
-            cluster_name: api_client::context_name(global.kubeconfig.as_deref(), global.context.as_deref()),
+            cluster_name: api_client::context_name(self.global),
             port,
             refresh_interval: interval,
         }
@@ -209,10 +207,7 @@ async fn print_and_wait(global: &GlobalOptions, text: &str) -> Result<bool> {
 
 async fn run_status_all_contexts(global: &GlobalOptions, timeout: Duration) -> Result<CommandOutcome> {
     loop {
-        let install_namespace = global.install_namespace.as_deref();
-        let snapshots =
-            snapshot_reader::read_all_contexts(global.kubeconfig.as_deref(), install_namespace, &global.user, timeout)
-                .await?;
+        let snapshots = snapshot_reader::read_all_contexts(global, timeout).await?;
         let clusters = all_contexts::summarize_clusters(&snapshots);
         if !print_and_wait(global, &render_report(global, &clusters)?).await? {
             let all_healthy = clusters.all_healthy();

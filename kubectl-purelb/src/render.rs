@@ -182,11 +182,8 @@ pub fn shell_command(words: &[&str]) -> String {
 }
 
 fn quote_word(word: &str) -> String {
-    if !word.is_empty()
-        && word
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "-_./:=,@+".contains(c))
-    {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@+".contains(c);
+    if !word.is_empty() && word.chars().all(is_plain) {
         return word.to_owned();
     }
     format!("'{}'", word.replace('\'', "'\\''"))
@@ -363,11 +360,8 @@ pub(crate) fn format_bit_rate(rate: f64) -> String {
 /// One line for each request that failed.
 pub(crate) fn failed_read_lines(failures: &[String], style: TextStyle) -> String {
     let symbol = style.paint(TextColor::Yellow, "?");
-    failures
-        .iter()
-        .map(|failure| format!("{symbol} not checked: {failure}"))
-        .map(|line| terminal_line(&line))
-        .collect()
+    let describe = |failure| terminal_line(&format!("{symbol} not checked: {failure}"));
+    failures.iter().map(describe).collect()
 }
 
 /// Stands for a missing value.

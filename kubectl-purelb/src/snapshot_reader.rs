@@ -1,7 +1,6 @@
 //! Reads a snapshot of a cluster from its API server.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -11,7 +10,7 @@ use decisions::allocation::cluster_addresses::{from_endpoint_slice, from_service
 use decisions::allocation::history::{self, HistoryEntry};
 use decisions::placement::api_cache::SLICE_LABEL_SELECTOR;
 use decisions::placement::endpoint_slice::SlimEndpointSlice;
-use futures::future::OptionFuture;
+use futures::future::{OptionFuture, try_join_all};
 use ipnet::IpNet;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment};
 use k8s_openapi::api::coordination::v1::Lease;
@@ -22,13 +21,14 @@ use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
 use kube::api::{Api, ListParams};
 use kube::config::Kubeconfig;
 use kube::{Client, Resource, ResourceExt};
-use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
 
 use crate::api_client::{
-    Impersonation, connect, get_object, list_by_field, list_newest_version, list_objects, list_parsed, listing_error,
-    object_key, server_time,
+    connect, get_object, list_by_field, list_newest_version, list_objects, list_parsed, listing_error, object_key,
+    server_time,
 };
+use crate::cli::GlobalOptions;
 use crate::cluster_snapshot::{ClusterSnapshot, filter_by_namespace};
 use crate::foreign_balancers::read_foreign_objects;
 use crate::install_namespace::{ALLOCATOR_BINDING, bound_namespace, guess_install_namespace};
@@ -36,9 +36,6 @@ use crate::kubeconfig::read_kubeconfig;
 use crate::network_plugins::read_network_plugins;
 use crate::purelb_additions::read_purelb_additions;
 use crate::state_fetcher;
-
-/// A cluster's read is abandoned this long after its timeout.
-const TIMEOUT_SLACK: Duration = Duration::from_secs(1);
 
 /// Optional data that a command needs.
 #[derive(Clone, Copy, Debug, Default)]
@@ -131,10 +128,8 @@ pub(crate) async fn read_snapshot(
         let additions = read_purelb_additions(client).await;
         cluster.purelb_additions = cluster.or_record_failure("PureLB's egress objects and fields", additions);
     }
-    if extras.program_states {
-        cluster.program_states = state_fetcher::fetch_states(client, &cluster.pods).await;
-    } else if extras.reachable_states {
-        cluster.program_states = state_fetcher::fetch_reachable_states(client, &cluster.pods).await;
+    if extras.program_states || extras.reachable_states {
+        cluster.program_states = state_fetcher::fetch_states(client, &cluster.pods, !extras.program_states).await;
     }
     Ok(cluster)
 }
@@ -222,20 +217,13 @@ async fn read_daemonset_failures(client: &Client, namespace: &str) -> kube::Resu
 }
 
 async fn read_history(client: &Client, namespace: &str) -> kube::Result<Vec<HistoryEntry>> {
-    let mut reads = tokio::task::JoinSet::new();
-    for name in history::config_map_names() {
-        let api = Api::namespaced(client.clone(), namespace);
-        reads.spawn(async move { get_object::<ConfigMap>(api, &name).await });
-    }
-
-    let mut entries = Vec::new();
-    for object in reads.join_all().await {
-        let data = object?.and_then(|object| object.data).unwrap_or_default();
-        if let Some(text) = data.get(history::ENTRIES_KEY) {
-            entries.extend(history::parse_entries(text));
-        }
-    }
-    Ok(entries)
+    let read =
+        |name: String| async move { get_object::<ConfigMap>(Api::namespaced(client.clone(), namespace), &name).await };
+    let objects = try_join_all(history::config_map_names().map(read)).await?;
+    let texts = objects
+        .iter()
+        .filter_map(|it| it.as_ref()?.data.as_ref()?.get(history::ENTRIES_KEY));
+    Ok(texts.flat_map(|text| history::parse_entries(text)).collect())
 }
 
 /// Reads all clusters of a kubeconfig concurrently, each within `time_limit`. Returns each with its context.
@@ -243,64 +231,44 @@ async fn read_history(client: &Client, namespace: &str) -> kube::Result<Vec<Hist
 /// # Errors
 /// If no kubeconfig can be read, or it has no context.
 pub(crate) async fn read_all_contexts(
-    kubeconfig: Option<&Path>,
-    install_namespace: Option<&str>,
-    user: &Impersonation,
+    options: &GlobalOptions,
     time_limit: Duration,
 ) -> Result<Vec<(String, Result<ClusterSnapshot>)>> {
-    let file = read_kubeconfig(kubeconfig).context("no cluster: set KUBECONFIG or --kubeconfig")?;
+    let file = read_kubeconfig(options.kubeconfig.as_deref()).context("no cluster: set KUBECONFIG or --kubeconfig")?;
     let contexts = one_context_per_cluster(&file);
     ensure!(!contexts.is_empty(), "the kubeconfig has no context");
 
-    // One thread for each, because a credential plugin of the kubeconfig blocks the thread that runs it.
-    let (tx, mut rx) = mpsc::unbounded_channel();
-    for (index, context) in contexts.iter().cloned().enumerate() {
-        let (tx, user) = (tx.clone(), user.clone());
-        let kubeconfig = kubeconfig.map(Path::to_path_buf);
-        let namespace = install_namespace.map(ToOwned::to_owned);
-        std::thread::Builder::new().spawn(move || {
-            let result =
-                read_context_blocking(kubeconfig.as_deref(), &context, namespace.as_deref(), &user, time_limit);
-            let _ = tx.send((index, result));
-        })?;
-    }
-    drop(tx);
+    let deadline = Instant::now() + time_limit;
+    let reads = contexts.into_iter().map(async |context| {
+        let mut options = options.clone();
+        options.context = Some(context.clone());
+        // One thread for each, because a credential plugin of the kubeconfig blocks the thread that runs it.
+        let (tx, rx) = oneshot::channel();
+        std::thread::Builder::new().spawn(move || drop(tx.send(read_context_blocking(&options, deadline))))?;
 
-    let mut results = BTreeMap::new();
-    let deadline = Instant::now() + time_limit + TIMEOUT_SLACK;
-    while let Ok(Some((index, result))) = timeout_at(deadline, rx.recv()).await {
-        results.insert(index, result);
-    }
-
-    let results = (0..).map(|index| results.remove(&index).unwrap_or_else(|| Err(timeout_error(time_limit))));
-    Ok(contexts.into_iter().zip(results).collect())
+        let result = timeout_at(deadline, rx)
+            .await
+            .ok()
+            .and_then(|sent| sent.ok()?.transpose());
+        let too_slow = || Err(anyhow!("it did not answer within {} s", time_limit.as_secs()));
+        Ok((context, result.unwrap_or_else(too_slow)))
+    });
+    try_join_all(reads).await
 }
 
-fn read_context_blocking(
-    kubeconfig: Option<&Path>,
-    context: &str,
-    install_namespace: Option<&str>,
-    user: &Impersonation,
-    time_limit: Duration,
-) -> Result<ClusterSnapshot> {
+/// `None` if the deadline passes.
+fn read_context_blocking(options: &GlobalOptions, deadline: Instant) -> Result<Option<ClusterSnapshot>> {
     let extras = SnapshotOptions {
         foreign_balancers: true,
         reachable_states: true,
         ..SnapshotOptions::default()
     };
-    let read = async {
-        let (client, _) = connect(kubeconfig, Some(context), user)?;
-        Box::pin(read_snapshot(&client, install_namespace, extras)).await
-    };
-
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let result = runtime.block_on(async { timeout(time_limit, read).await });
-
-    result.unwrap_or_else(|_| Err(timeout_error(time_limit)))
-}
-
-fn timeout_error(time_limit: Duration) -> anyhow::Error {
-    anyhow!("it did not answer within {} s", time_limit.as_secs())
+    runtime.block_on(async {
+        let (client, _) = connect(options)?;
+        let read = Box::pin(read_snapshot(&client, options.install_namespace.as_deref(), extras));
+        timeout_at(deadline, read).await.ok().transpose()
+    })
 }
 
 /// For each cluster of a kubeconfig, the current context if it names that cluster, otherwise the first that does.

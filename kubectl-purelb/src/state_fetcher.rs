@@ -44,33 +44,32 @@ fn env_value<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
         .as_deref()
 }
 
-/// Fetches the state of all running programs.
-pub(crate) async fn fetch_states(client: &Client, pods: &[Pod]) -> StateResponses {
-    fetch_states_within(client, pods, STATE_TIMEOUT).await
-}
-
-/// Fetches the state of the programs that respond quickly.
-pub(crate) async fn fetch_reachable_states(client: &Client, pods: &[Pod]) -> StateResponses {
-    let mut programs = fetch_states_within(client, pods, SHORT_STATE_TIMEOUT).await;
-    programs.is_optional = true;
-    programs
-}
-
-async fn fetch_states_within(client: &Client, pods: &[Pod], time_limit: Duration) -> StateResponses {
+/// Fetches the state of all running programs or, if it `is_optional`, of those that respond quickly.
+pub(crate) async fn fetch_states(client: &Client, pods: &[Pod], is_optional: bool) -> StateResponses {
+    let time_limit = if is_optional {
+        SHORT_STATE_TIMEOUT
+    } else {
+        STATE_TIMEOUT
+    };
     let deadline = Instant::now() + time_limit;
-    let requests: Vec<_> = pods
-        .iter()
-        .filter(|pod| is_running_program(pod))
-        .map(|pod| fetch_with_deadline(client.clone(), pod.clone(), deadline, time_limit))
-        .collect();
+    let mut requests = Vec::new();
+    for pod in pods.iter().filter(|pod| is_running_program(pod)) {
+        requests.push(async move {
+            let port = env_value(pod, "PURELB_PORT").unwrap_or(DEFAULT_METRICS_PORT);
+            let response = timeout_at(deadline, fetch_state(client, pod, port)).await;
+            let reason = format!("no answer within {time_limit:?}. The node is down, or blocks TCP port {port}");
+            (pod, response.unwrap_or(Err(reason)))
+        });
+    }
     let mut responses = stream::iter(requests).buffer_unordered(MAX_CONCURRENT_REQUESTS);
 
     let mut programs = StateResponses::default();
     while let Some((pod, response)) = responses.next().await {
-        if let Err(reason) = response.and_then(|body| store_state(&mut programs, &pod, &body)) {
+        if let Err(reason) = response.and_then(|body| store_state(&mut programs, pod, &body)) {
             programs.failures.entry(reason).or_default().push(pod.name_any());
         }
     }
+    programs.is_optional = is_optional;
     programs
 }
 
@@ -86,29 +85,16 @@ fn store_state(programs: &mut StateResponses, pod: &Pod, body: &[u8]) -> Result<
     Ok(())
 }
 
-async fn fetch_with_deadline(
-    client: Client,
-    pod: Pod,
-    deadline: Instant,
-    time_limit: Duration,
-) -> (Pod, Result<Vec<u8>, String>) {
-    let response = timeout_at(deadline, fetch_state(&client, &pod)).await;
-    let port = env_value(&pod, "PURELB_PORT").unwrap_or(DEFAULT_METRICS_PORT);
-    let reason = format!("no answer within {time_limit:?}. The node is down, or blocks TCP port {port}");
-    (pod, response.unwrap_or(Err(reason)))
-}
-
 fn parse_state<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
     serde_json::from_slice(body).map_err(|error| format!("its response cannot be parsed: {error}"))
 }
 
 /// State of one program, or the reason why it cannot be read.
-async fn fetch_state(client: &Client, pod: &Pod) -> Result<Vec<u8>, String> {
+async fn fetch_state(client: &Client, pod: &Pod, port: &str) -> Result<Vec<u8>, String> {
     if env_value(pod, "PURELB_METRICS_AUTH") == Some("true") {
         return Err("it requires a token, and the API server does not pass one on (Prometheus.auth)".to_owned());
     }
 
-    let port = env_value(pod, "PURELB_PORT").unwrap_or(DEFAULT_METRICS_PORT);
     let namespace = pod.namespace().unwrap_or_default();
     let name = pod.name_any();
     let path = format!("/api/v1/namespaces/{namespace}/pods/{name}:{port}/proxy{PATH}");

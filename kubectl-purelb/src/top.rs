@@ -200,42 +200,24 @@ impl TopScreen {
             return;
         };
 
-        let findings = finding_lines(data);
-        let groups = group_lines(data);
-        let moves = move_lines(data);
-        let height = |lines: &[Line<'_>]| u16::try_from(lines.len()).unwrap_or(u16::MAX);
-        let parts = [
-            Length(1),
-            Length(height(&findings)),
-            Min(3),
-            Length(height(&groups)),
-            Length(height(&moves)),
-            Length(1),
-        ];
-        let [
-            header_area,
-            findings_area,
-            vips_area,
-            groups_area,
-            moves_area,
-            footer_area,
-        ] = Layout::vertical(parts).areas(frame.area());
-
         let headline = match &self.error {
             Some(reason) => Line::styled(format!("as of {}: {reason}", format_time(data.time)), ERROR_STYLE),
             None => summary_line(data),
         };
-        frame.render_widget(Paragraph::new(headline), header_area);
-        frame.render_widget(Paragraph::new(findings), findings_area);
-        frame.render_widget(Paragraph::new(groups), groups_area);
-        frame.render_widget(Paragraph::new(moves), moves_area);
-
         let key_help = match self.filter.as_str() {
             filter if self.is_typing => format!("/{filter}▏"),
             "" => "/ filter  e explain  d simulate a drain  ↑↓ select  q quit".to_owned(),
             filter => format!("/{filter}   Esc clears the filter  e explain  d simulate a drain  q quit"),
         };
-        frame.render_widget(Paragraph::new(Line::styled(key_help, DIM_STYLE)), footer_area);
+        let above = [vec![headline], finding_lines(data)].concat();
+        let below = [group_lines(data), move_lines(data)].concat();
+
+        let height = |lines: &[Line<'_>]| Length(u16::try_from(lines.len()).unwrap_or(u16::MAX));
+        let layout = Layout::vertical([height(&above), Min(3), height(&below), Length(1)]);
+        let [above_area, vips_area, below_area, footer_area] = layout.areas(frame.area());
+        frame.render_widget(Paragraph::new(above), above_area);
+        frame.render_widget(Paragraph::new(below), below_area);
+        frame.render_widget(Line::styled(key_help, DIM_STYLE), footer_area);
 
         let rows = self.filtered_rows();
         let mut state = self.table;

@@ -61,17 +61,11 @@ impl TrafficPoller {
             ..StateResponses::default()
         };
         for pod in pods.iter().map(|pod| pod.name_any()) {
-            let response = self
-                .responses
-                .get(&pod)
-                .map(|latest| latest.borrow().clone())
-                .unwrap_or_default();
+            let latest = self.responses.get(&pod);
+            let response = latest.map(|latest| latest.borrow().clone()).unwrap_or_default();
             if response.agents.is_empty() {
-                let reason = response
-                    .failures
-                    .into_keys()
-                    .next()
-                    .unwrap_or_else(|| "no answer yet".to_owned());
+                let reason = response.failures.into_keys().next();
+                let reason = reason.unwrap_or_else(|| "no answer yet".to_owned());
                 states.failures.entry(reason).or_default().push(pod);
             }
             states.reused.extend(response.reused);
@@ -86,11 +80,7 @@ impl TrafficPoller {
 
     fn poll_interval(&self) -> Duration {
         let agents = self.agent_count();
-        let have_all_failed = agents > 0
-            && self
-                .responses
-                .values()
-                .all(|latest| !latest.borrow().failures.is_empty());
+        let have_all_failed = agents > 0 && self.responses.values().all(|it| !it.borrow().failures.is_empty());
         (INTERVAL_PER_AGENT * agents).max(if have_all_failed {
             RETRY_INTERVAL
         } else {
@@ -124,7 +114,7 @@ impl TrafficPoller {
 
 /// Drops the owners and standbys of the state, which could contradict a newer snapshot.
 async fn fetch_traffic(client: &Client, pod: Pod) -> StateResponses {
-    let mut response = fetch_states(client, &[pod]).await;
+    let mut response = fetch_states(client, &[pod], false).await;
     for state in response.agents.values_mut() {
         *state = AgentState {
             traffic: state.traffic.take(),

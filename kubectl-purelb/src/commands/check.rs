@@ -181,12 +181,8 @@ fn passed_area_summaries(view: &ClusterView<'_>, findings: &[Finding]) -> Vec<(F
             1 => "1 Service has its requested VIPs".to_owned(),
             several => format!("{several} Services have their requested VIPs"),
         };
-        add(
-            Services,
-            &["services"],
-            &["PLB420", "PLB421", "PLB419", "PLB424"],
-            &text,
-        );
+        let codes = ["PLB420", "PLB421", "PLB419", "PLB424"];
+        add(Services, &["services"], &codes, &text);
     }
     let text = match view.services_by_address().len() {
         1 => "1 VIP is announced".to_owned(),
@@ -219,12 +215,9 @@ impl Report for CheckReport {
         }
 
         text.push_str(&failed_read_lines(&self.failed_reads, style));
+        let note = Severity::Note.painted_symbol(style);
         for gap in &self.traffic_gaps {
-            add_line!(
-                text,
-                "{} traffic counters are {gap}",
-                Severity::Note.painted_symbol(style)
-            );
+            add_line!(text, "{note} traffic counters are {gap}");
         }
         if let Some(files) = self.files.as_ref().filter(|files| !files.other_kinds.is_empty()) {
             add_line!(text, "kinds that were not checked: {}", files.other_kinds.join(", "));

@@ -342,13 +342,8 @@ fn describe_origin(view: &ClusterView<'_>, vip: &AssignedVip) -> String {
         return "from a group that no longer exists".to_owned();
     };
 
-    let origin = match view
-        .ledger
-        .group(name)
-        .into_iter()
-        .flat_map(Group::pools)
-        .find(|pool| pool.range.contains(vip.ip))
-    {
+    let mut pools = view.ledger.group(name).into_iter().flat_map(Group::pools);
+    let origin = match pools.find(|pool| pool.range.contains(vip.ip)) {
         Some(pool) => {
             let usage = view.ledger.usage(name, Family::of(vip.ip));
             let free = format_count(usage.free);
@@ -501,12 +496,9 @@ fn describe_probe(view: &ClusterView<'_>, prober: &str, owner: &str, ip: IpAddr)
 fn explain_missing_subnet(view: &ClusterView<'_>, node: &str, ip: IpAddr) -> String {
     let agent = view.cluster.program_states.agents.get(node);
     for interface in agent.into_iter().flat_map(|agent| &agent.interfaces) {
+        let mut subnets = interface.subnets.iter().filter_map(|net| net.parse::<IpNet>().ok());
         if let Some(reason) = &interface.why_not
-            && interface
-                .subnets
-                .iter()
-                .filter_map(|net| net.parse::<IpNet>().ok())
-                .any(|net| net.contains(&ip))
+            && subnets.any(|net| net.contains(&ip))
         {
             return format!("{} has the subnet, and {reason}", interface.name);
         }
@@ -633,27 +625,16 @@ fn suggested_commands(view: &ClusterView<'_>, key: &ServiceKey, managed: &Servic
         }
     }
 
-    let mut group_names = view.valid_groups().map(|(name, _)| name);
+    let distance = |a: &str, b: &str| strsim::damerau_levenshtein(&a.to_lowercase(), &b.to_lowercase());
     if (managed.has_unapplied_request() || managed.pending.iter().any(|pending| pending.reason == "UnknownPool"))
         && let Some(requested) = managed.request().and_then(|request| request.groups.first())
         && view.ledger.group(requested).is_none()
-        && let Some(similar) = group_names.find(|name| is_similar_name(name, requested))
+        && let Some((similar, _)) = view.valid_groups().min_by_key(|(name, _)| distance(name, requested))
+        && distance(similar, requested) < requested.len().min(3)
     {
         commands.push(annotate(&[&format!("{}={similar}", annotations::SERVICE_GROUP)]));
     }
     commands
-}
-
-/// Whether two names differ in at most two letters, in any order.
-fn is_similar_name(a: &str, b: &str) -> bool {
-    let a = a.to_lowercase();
-    let mut unmatched: Vec<char> = b.to_lowercase().chars().collect();
-    let length = a.chars().count().max(unmatched.len());
-    let common = a.chars().filter(|letter| {
-        let index = unmatched.iter().position(|known| known == letter);
-        index.map(|index| unmatched.remove(index)).is_some()
-    });
-    length > 2 && common.count() + 2 >= length
 }
 
 fn explain_address(view: &ClusterView<'_>, ip: IpAddr) -> Result<Vec<Explanation>> {

@@ -306,14 +306,11 @@ fn summarize_group(group: pools::GroupRow) -> GroupSummary {
 }
 
 fn summarize_forwarding(view: &ClusterView<'_>) -> Vec<ForwardingSummary> {
-    let summaries = view
-        .nodes_by_forwarding()
-        .into_iter()
-        .map(|(status, nodes)| ForwardingSummary {
-            status: status.clone(),
-            nodes: nodes.len(),
-        });
-    summaries.collect()
+    let summarize = |(status, nodes): (&ForwardingStatus, Vec<_>)| ForwardingSummary {
+        status: status.clone(),
+        nodes: nodes.len(),
+    };
+    view.nodes_by_forwarding().into_iter().map(summarize).collect()
 }
 
 fn summarize_routing(view: &ClusterView<'_>) -> RoutingSummary {
@@ -383,27 +380,21 @@ impl Report for StatusReport {
 
     fn to_text(&self, style: TextStyle) -> String {
         let mut text = terminal_line(&self.headline(style));
-        add_line!(text, "  allocator   {}", self.allocator.describe(style));
+        let mut add = |label: &str, value: &str| add_line!(text, "  {label:<12}{value}");
+        add("allocator", &self.allocator.describe(style));
         if self.has_agents {
-            add_line!(text, "  agents      {}", self.agents.describe(style));
+            add("agents", &self.agents.describe(style));
         } else {
-            add_line!(
-                text,
-                "  agents      none installed: another program announces the addresses"
-            );
+            add("agents", "none installed: another program announces the addresses");
         }
         for api_address in &self.api_addresses {
-            add_line!(text, "  API server  {}", api_address.describe(style));
+            add("API server", &api_address.describe(style));
         }
-        add_line!(
-            text,
-            "  VIPs        {}",
-            self.addresses.describe(style, self.has_agents)
-        );
+        add("VIPs", &self.addresses.describe(style, self.has_agents));
         let groups = self.groups.iter().map(|group| group.describe(style));
-        add_line!(text, "  groups      {}", join_first(groups, 8, "   "));
+        add("groups", &join_first(groups, 8, "   "));
         if !self.routing.daemons.is_empty() || self.routing.addresses > 0 {
-            add_line!(text, "  routing     {}", self.routing.describe());
+            add("routing", &self.routing.describe());
         }
 
         for ForwardingSummary { status, nodes } in &self.forwarding {
@@ -411,14 +402,14 @@ impl Report for StatusReport {
             if status.is_fault() || status.is_flow_table_full() {
                 state = style.paint(TextColor::Yellow, &state);
             }
-            add_line!(text, "  DSR         {}: {state}", pluralize(*nodes, "node"));
+            add("DSR", &format!("{}: {state}", pluralize(*nodes, "node")));
         }
         for gap in &self.traffic_gaps {
-            add_line!(text, "  traffic     {gap}");
+            add("traffic", gap);
         }
 
         if let Some(events::EventRow { message, reason, .. }) = &self.last_move {
-            add_line!(text, "  last move   {message}, {} ago, {reason}", self.last_move_age);
+            add("last move", &format!("{message}, {} ago, {reason}", self.last_move_age));
         }
         text + &failed_read_lines(&self.failed_reads, style)
     }

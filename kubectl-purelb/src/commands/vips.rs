@@ -127,21 +127,14 @@ fn address_row(
     };
     row.set_announcement(view, vip, standby);
 
-    if holders
-        .iter()
-        .any(|(key, _)| view.unreachable_reason(key, vip.ip).is_some())
-    {
-        row.is_healthy = false;
-        "announced, but reaches no Pod".clone_into(&mut row.state);
+    let keys: Vec<&ServiceKey> = holders.iter().map(|(key, _)| *key).collect();
+    let pending = keys.iter().find_map(|key| view.services.get(*key)?.pending.as_ref());
+    if keys.iter().any(|key| view.unreachable_reason(key, vip.ip).is_some()) {
+        (row.is_healthy, row.state) = (false, "announced, but reaches no Pod".to_owned());
+    } else if let Some(pending) = pending.filter(|_| row.is_healthy) {
+        (row.is_healthy, row.state) = (pending.is_partial, pending.message.clone());
     }
-
-    let mut services = holders.iter().filter_map(|(key, _)| view.services.get(*key));
-    match services.find_map(|managed| managed.pending.as_ref()) {
-        _ if !row.is_healthy => {}
-        Some(pending) => (row.is_healthy, row.state) = (pending.is_partial, pending.message.clone()),
-        None => {}
-    }
-    row.set_verdict(view, &holders.iter().map(|(key, _)| *key).collect::<Vec<_>>());
+    row.set_verdict(view, &keys);
     Some(row)
 }
 
