@@ -151,6 +151,21 @@ impl CalicoStateSnapshot {
         Ok(Self(lines))
     }
 
+    /// When an IPv6 VIP leaves a node, BIRD withdraws the connected subnet, and reaches other nodes' Pods through the
+    /// gateway (docs/recipes.md).
+    fn without_ipv6_next_hops(&self) -> Self {
+        let strip = |line: &String| match line.split_once(" via ") {
+            Some((route, _)) if route.contains("fd00:10:244:") && line.contains("proto bird") => route.to_owned(),
+            _ => line.clone(),
+        };
+        Self(
+            self.0
+                .iter()
+                .map(|(node, lines)| (node.clone(), lines.iter().map(strip).collect()))
+                .collect(),
+        )
+    }
+
     /// Checks that no line is gone, and that all new lines are about VIPs.
     fn check_only_vips_added(&self, before: &Self) -> Result<()> {
         let vip_markers = ["kube-lb0", "10.200.", "fd00:200:", "10.31.188.22", "fd00:10:31::c8:"];
@@ -648,15 +663,22 @@ impl CalicoFixture {
         self.check_arp_unchanged(MOVING_VIP, &self.wait_for_owner(MOVING_VIP).await?)
             .await?;
         self.check_large_transfers().await?;
+        let [kernels, _] = &self.before;
+        CalicoStateSnapshot::from_kernels(&lab)
+            .await?
+            .check_only_vips_added(kernels)?;
         self.check_client_ip_preserved().await?;
 
         self.check_planned_move().await?;
         self.check_node_exclusion("w11").await?;
+        self.wait_for_owner(LOCAL_VIPS[1]).await?;
+        self.check_pods_reach_each_other().await?;
 
         let [kernels, sessions] = &self.before;
         CalicoStateSnapshot::from_kernels(&lab)
             .await?
-            .check_only_vips_added(kernels)?;
+            .without_ipv6_next_hops()
+            .check_only_vips_added(&kernels.without_ipv6_next_hops())?;
         CalicoStateSnapshot::from_sessions(&self.birds)
             .await?
             .check_only_vips_added(sessions)?;
