@@ -48,7 +48,7 @@ fn bird_and_frr_images_route_and_answer_agents() -> Result<()> {
                 let events = lab
                     .kubectl(["get", "events", "-n", "web", "-o", "custom-columns=:message"])
                     .await?;
-                let expected = format!("no BGP session of {name} for IPv4 is established (10.31.254.251");
+                let expected = format!("{name} has no established IPv4 BGP session (10.31.254.251");
                 ensure!(events.contains(&expected), "{events}");
                 ensure!(!events.contains("may not open it"), "{events}");
                 Ok(())

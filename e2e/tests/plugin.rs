@@ -221,7 +221,7 @@ async fn check_healthy_output(lab: &Lab) -> Result<()> {
         &[&vip, "default/web", "default/dns-tcp +1", "shared (key dns)", "ok"],
     )
     .await?;
-    ensure!(check_output(lab, &["vips", "--problems"], &[]).await? == "no matching address\n");
+    ensure!(check_output(lab, &["vips", "--problems"], &[]).await? == "No VIPs found\n");
     ensure!(
         check_output(lab, &["services", "-o", "name"], &[])
             .await?

@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, ensure};
 use crds::parsed::Parsed;
 use k8s_openapi::jiff::Timestamp;
 use k8s_openapi::jiff::fmt::rfc2822;
@@ -32,6 +32,7 @@ pub(crate) fn connect(options: &GlobalOptions) -> Result<(Client, String)> {
     let auth = &mut config.auth_info;
     auth.impersonate = options.as_user.clone().or(auth.impersonate.take());
     if !options.as_group.is_empty() {
+        ensure!(auth.impersonate.is_some(), "--as-group requires --as");
         auth.impersonate_groups = Some(options.as_group.clone());
     }
     let namespace = config.default_namespace.clone();

@@ -157,13 +157,13 @@ pub enum ShowCommand {
         /// Only this node or this address
         what: Option<String>,
     },
-    /// Say whether a Service works and what to check next. -o wide adds the election
+    /// Say whether a Service works and what to check next. Use -o wide to see how its node was chosen
     #[command(visible_alias = "inspect")]
     Explain {
         /// SERVICE, NAMESPACE/SERVICE or an address
         #[arg(value_name = "SERVICE")]
         what: String,
-        /// The name in kubectl's form, `svc NAME`
+        /// The Service's name, if the first argument is svc
         name: Option<String>,
     },
     /// Find problems and suggest fixes

@@ -18,6 +18,7 @@ use crate::cluster_view::ClusterView;
 
 pub use codes::*;
 pub use model::{Finding, FindingArea, FindingCode, Severity};
+pub(crate) use routed_pools::check_routed_pools;
 pub(crate) use services::check_service;
 pub(crate) use traffic::{
     count_failing_services, describe_failing_services, describe_verdict, suggest_step, summarize_problems,
@@ -39,7 +40,7 @@ pub fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
     if has_agents && view.cluster.has_crds {
         findings.extend(nodes::collect_findings(view));
         findings.extend(node_subnets::collect_findings(view));
-        findings.extend(routed_pools::collect_findings(view));
+        findings.extend(check_routed_pools(view));
     }
     if view.cluster.has_crds {
         findings.extend(groups::collect_findings(view));

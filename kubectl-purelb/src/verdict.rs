@@ -81,6 +81,8 @@ pub(crate) struct PortVerdict<'a> {
     pub(crate) is_conclusive: bool,
     /// The attempts that count towards [`MIN_ATTEMPTS`].
     pub(crate) evidence: u64,
+    /// One of the Service's ports that is answered.
+    pub(crate) working_port: Option<(u16, &'a str)>,
 }
 
 impl PortVerdict<'_> {
@@ -94,8 +96,10 @@ impl PortVerdict<'_> {
         (self.is_conclusive, health, self.verdict, self.counts.attempts)
     }
 
+    /// The overviews omit failures that may be a scanner's.
     pub(crate) fn shown_percent(&self) -> Option<u64> {
-        (self.protocol == "TCP" && self.counts.attempts > 0).then(|| self.failed_percent())
+        (self.protocol == "TCP" && (self.is_conclusive || self.verdict == Verdict::Answered))
+            .then(|| self.failed_percent())
     }
 
     pub(crate) fn reported_health(&self) -> Option<Health> {

@@ -56,7 +56,7 @@ fn unadvertised_vips_are_reported() -> Result<()> {
                 ("exact", VIP6, "IPv6"),
                 ("subnet", SUBNET_VIPS[0], "IPv4"),
             ] {
-                let cause = format!("no BGP session of {daemon} for {family} is established (");
+                let cause = format!("{daemon} has no established {family} BGP session (");
                 // The session's state follows the neighbor's address. It alternates between Connect and Active.
                 wait_for_service_event(&lab, service, "NotAdvertised", node, &[vip, &cause, "251: "]).await?;
             }
@@ -78,8 +78,7 @@ fn unadvertised_vips_are_reported() -> Result<()> {
 
         for (node, daemon) in [("w11", "BIRD"), ("w12", "FRR")] {
             wait_for_unadvertised_counts(&lab, node, [0, 0, 1]).await?;
-            let cause =
-                format!("{daemon} does not send it to 10.31.254.251: does it read this interface, and do its filters");
+            let cause = format!("{daemon} doesn't advertise it to 10.31.254.251: check its interface list");
             wait_for_service_event(&lab, "exact", "NotAdvertised", node, &[VIP, &cause]).await?;
             for (service, vip) in [("exact", VIP6), ("subnet", SUBNET_VIPS[0]), ("subnet", SUBNET_VIPS[1])] {
                 wait_for_service_event(&lab, service, "Advertised", node, &[vip]).await?;

@@ -115,7 +115,7 @@ fn one_session_from_chosen_source_carries_both_families() -> Result<()> {
 
         // This router has only IPv4 in its IPv4 sessions. Once it starts, the reported cause must change.
         set_neighbors(&lab, &json!([{"address": ROUTER, "as": 64512, "families": both}])).await?;
-        let session_down = format!("for IPv6 is established ({ROUTER}");
+        let session_down = format!("no established IPv6 BGP session ({ROUTER}");
         wait_for_status(&lab, "{.status}", &session_down).await?;
         start_restart_helper(&lab).await?;
         wait_for_status(&lab, "{.status}", "has not enabled this address family").await

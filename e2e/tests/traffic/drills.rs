@@ -204,7 +204,8 @@ async fn check_application_teams(lab: &Lab) -> Result<()> {
         wait_for_verdict(lab, &format!("no-pods --as {user}"), "no ready endpoint", "selector").await?;
         wait_for_verdict(lab, &format!("pending --as {user}"), "typo", "administrator").await?;
         for target in ["svc target-port", "services/target-port", "10.31.200.40"] {
-            let output = wait_for_verdict(lab, &format!("{target} --as {user}"), "may not read", "targetPort").await?;
+            let output =
+                wait_for_verdict(lab, &format!("{target} --as {user}"), "allowed to read", "targetPort").await?;
             let parts = [
                 "targetPort 8080",
                 "3 ready (selector app=web)",
@@ -214,7 +215,7 @@ async fn check_application_teams(lab: &Lab) -> Result<()> {
             ensure!(parts.iter().all(|part| output.contains(part)), "{output}");
         }
     }
-    let output = wait_for_verdict(lab, "web --as guest", "may not read", "administrator").await?;
+    let output = wait_for_verdict(lab, "web --as guest", "allowed to read", "administrator").await?;
     ensure!(output.contains("Endpoints:  unknown"), "{output}");
     let error = lab.run_plugin(["explain", "other/web", "--as", "tenant"]).await?.stderr;
     ensure!(error.contains("forbidden"), "{error}");

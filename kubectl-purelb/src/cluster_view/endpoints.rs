@@ -49,11 +49,7 @@ impl ClusterView<'_> {
     /// The ports of a Service with ready Pods whose `targetPort` does not resolve, each with that name.
     pub(crate) fn unresolved_target_ports<'s>(&self, service: &'s Service) -> Vec<(i32, &'s str)> {
         let key = ServiceKey::of(service);
-        let slices: Vec<_> = self
-            .api_cache
-            .endpoints(&key)
-            .filter(|slice| slice.has_usable)
-            .collect();
+        let slices: Vec<_> = self.api_cache.endpoints(&key).filter(|it| it.has_usable).collect();
         // Endpoints without a node are no Pods, and kube-proxy may not be what serves them.
         if slices.iter().all(|slice| slice.ready.is_empty()) {
             return Vec::new();
@@ -69,12 +65,8 @@ impl ClusterView<'_> {
                 .all(|slice| slice.is_complete && slice.ports.find(&wanted).is_none());
             is_missing.then_some((port.port, target.as_str()))
         };
-        service
-            .spec
-            .iter()
-            .flat_map(|spec| spec.ports.iter().flatten())
-            .filter_map(to_unresolved)
-            .collect()
+        let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+        ports.filter_map(to_unresolved).collect()
     }
 }
 

@@ -84,18 +84,14 @@ impl<'a> TrafficIndex<'a> {
             index.seconds = Some(report.last_minute_seconds.min(index.seconds.unwrap_or(f64::MAX)));
             for ports in report.ports.chunk_by(|a, b| a.service == b.service) {
                 let Some(first) = ports.first() else { continue };
-                index
-                    .by_service
-                    .entry(&first.service)
-                    .or_default()
-                    .push(NodeTraffic { node, report, ports });
+                let nodes = index.by_service.entry(&first.service).or_default();
+                nodes.push(NodeTraffic { node, report, ports });
             }
         }
 
         for (node, agent) in agents.iter().filter(|(_, agent)| agent.status.is_some()) {
-            index
-                .gaps
-                .extend(find_gap(cluster, node, agent).map(|reason| (node.clone(), reason)));
+            let gap = find_gap(cluster, node, agent);
+            index.gaps.extend(gap.map(|reason| (node.clone(), reason)));
         }
         index
     }
@@ -157,7 +153,10 @@ impl ClusterView<'_> {
 
         let ports: Vec<_> = by_port.values().map(|nodes| judge_port(nodes, &setup)).collect();
         let evidence = ports.iter().map(|port| port.evidence).fold(0, u64::saturating_add);
+        let working = ports.iter().find(|port| port.verdict == Verdict::Answered);
+        let working_port = working.map(|port| (port.port, port.protocol));
         let mut worst = ports.into_iter().max_by_key(PortVerdict::rank).unwrap_or_default();
+        worst.working_port = working_port;
         worst.is_conclusive &= evidence >= MIN_ATTEMPTS;
         if by_port.is_empty() && self.service_traffic_gaps(key, managed).is_empty() {
             worst.verdict = Verdict::NoNewConnections;

@@ -166,7 +166,9 @@ impl Report for DrainReport {
         } else if self.vips_left > 0 {
             let left = pluralize(self.vips_left as usize, "address");
             let before = self.vips_before;
-            format!("{node} still has {left} of {before} after {milliseconds} ms. Check its agent\n")
+            format!(
+                "{node} still has {left} of {before} after {milliseconds} ms. Start its agent, or stop its BGP daemon\n"
+            )
         } else {
             format!(
                 "{node} is drained: other nodes took over its {} within {milliseconds} ms. To use it again: kubectl \

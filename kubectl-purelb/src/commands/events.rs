@@ -194,7 +194,7 @@ impl Report for EventsReport {
         }
 
         let wide = text_if(style.is_wide, "SOURCE, ");
-        let mut table = TextTable::new(&format!("TIME, KIND, REASON, OBJECT, {wide}MESSAGE"));
+        let mut table = TextTable::new(&format!("TIME, TYPE, REASON, OBJECT, {wide}MESSAGE"));
 
         for row in &self.events {
             let time = row.time_text();

@@ -16,19 +16,19 @@ use crate::verdict::{Health, PortVerdict};
 /// Options of `vips`.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct VipFilter {
-    /// Only addresses of Services in this namespace.
+    /// Only VIPs of Services in this namespace.
     #[arg(skip)]
     pub namespace: Option<String>,
-    /// Only addresses that this node announces
+    /// Only VIPs that this node announces
     #[arg(long)]
     pub node: Option<String>,
-    /// Only addresses from this ServiceGroup
+    /// Only VIPs from this ServiceGroup
     #[arg(long, alias = "pool")]
     pub group: Option<String>,
     /// Only this address
     #[arg(long, value_name = "ADDRESS")]
     pub ip: Option<IpAddr>,
-    /// Only addresses with a problem
+    /// Only VIPs with a problem
     #[arg(long)]
     pub problems: bool,
 }
@@ -97,6 +97,19 @@ pub fn list_vips(view: &ClusterView<'_>, filter: &VipFilter) -> VipsReport {
         }
     }
 
+    for finding in finding::check_routed_pools(view)
+        .iter()
+        .filter(|it| it.code == "PLB315")
+    {
+        let group = finding.object.rsplit('/').next();
+        for row in vips
+            .iter_mut()
+            .filter(|row| row.state == "ok" && row.group.as_deref() == group)
+        {
+            (row.is_healthy, row.health, row.state) = (false, Health::Degraded, "not routed (PLB315)".to_owned());
+        }
+    }
+
     let pending = view.services_without_address();
     let pending = pending.filter(|(key, _)| filter.selects_service(key));
     vips.extend(pending.map(|(key, managed)| pending_row(view, key, managed)));
@@ -155,7 +168,7 @@ fn pending_row(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'
 }
 
 impl VipRow {
-    /// Failures that the overviews don't report replace "ok" too, but get no colour.
+    /// Failures that the overviews don't report only replace "ok" with a neutral state.
     fn set_verdict(&mut self, view: &ClusterView<'_>, keys: &[&ServiceKey]) {
         let ports = keys.iter().map(|key| view.service_verdict(key));
         let port = ports.max_by_key(PortVerdict::rank).unwrap_or_default();
@@ -171,11 +184,14 @@ impl VipRow {
             self.health = if has_route { Health::Degraded } else { Health::Failing };
         } else if let Some(code) = fatal.and_then(|it| finding::find_code(it.code)) {
             (self.is_healthy, self.health, self.state) = (false, Health::Failing, code.title.to_owned());
-        } else if let Some((fault, _)) = keys.iter().find_map(|key| view.endpoint_fault(key)) {
-            (self.health, self.state) = (port.reported_health().unwrap_or(Health::Degraded), fault.to_owned());
-        } else if port.health >= Health::Degraded {
+        } else if let Some((key, (fault, _))) = keys.iter().find_map(|key| Some(key).zip(view.endpoint_fault(key))) {
+            self.state = text_if(keys.len() > 1, format!("{key} has ")) + fault;
+            self.health = port.reported_health().unwrap_or(Health::Degraded);
+        } else if port.is_conclusive {
             self.state = format!("{} ({} of {})", port.verdict, port.failed, port.counts.attempts);
-            self.health = port.reported_health().unwrap_or_default();
+            self.health = port.health;
+        } else if port.health >= Health::Degraded {
+            "announced".clone_into(&mut self.state);
         }
         self.is_healthy &= !port.is_conclusive;
     }
@@ -256,7 +272,7 @@ impl Report for VipsReport {
         }
 
         if self.vips.is_empty() {
-            return "no matching address\n".to_owned() + &failed_read_lines(&self.failed_reads, style);
+            return "No VIPs found\n".to_owned() + &failed_read_lines(&self.failed_reads, style);
         }
         table.to_text(style) + &failed_read_lines(&self.failed_reads, style)
     }

@@ -46,7 +46,7 @@ codes! {
          `allocator.tolerations`.";
     PLB104 Error "a node has no working agent"
         "Each agent updates the LBNode of its node once a minute. This one never did, has stopped, or has missed an \
-         update. If it is down, other nodes take over its local VIPs. After a crash, the node keeps advertising its \
+         update. If it is down, other nodes take over its local VIPs. The node can keep advertising its \
          routed VIPs until you stop its routing daemon."
         "`kubectl get lbnodes -n purelb` and `kubectl get pods -n purelb -l component=lbnodeagent -o wide`"
         "Check whether the node is up and reaches the API server, then look at the agent's Pod there. If there is no \
@@ -429,7 +429,7 @@ codes! {
         "`kubectl purelb explain ADDRESS` shows the host's MAC address."
         "Give that host another address. If it used to be a node, \
          [clean it up](maintenance.md#clean-up-a-removed-node).";
-    PLB432 Error "no router learns a routed address"
+    PLB432 Error "no node advertises the VIP"
         "No node's routing daemon advertises a route to it."
         "`kubectl purelb bgp routes`"
         "Check the daemon's tolerations, sessions and export filters. See [routing](routing.md).";
@@ -461,7 +461,7 @@ codes! {
          Connections are lost if that changes."
         "`kubectl purelb explain SERVICE`"
         "Set the range's `aggregation` to `/32` or `/128`, if your routers accept such routes.";
-    PLB439 Error "the node that announces an address reaches no Pod"
+    PLB439 Error "the VIP's node can't reach any Pod"
         "The Service has `externalTrafficPolicy: Local`, and the announcing node has none of its Pods and can't \
          forward traffic to them. Usually the Pods' nodes are drained, or excluded by a label or `nodeSelector`."
         "`kubectl purelb explain SERVICE` and `kubectl get pods -o wide`"
@@ -472,7 +472,7 @@ codes! {
          as `routes` or `interface`, may stop applying."
         "`kubectl get servicegroups -n purelb`"
         "Create the group again, or [move the Service](allocation.md#move-services-to-another-pool) to another one.";
-    PLB448 Warning "no Pod has a Service's named `targetPort`"
+    PLB448 Warning "no Pod has the targetPort"
         "The Pods are ready, but none has a container port with this name and protocol, so connections to the Service \
          port are refused."
         "The `PORTS` column of `kubectl get endpointslices -n NAMESPACE -l kubernetes.io/service-name=NAME`"

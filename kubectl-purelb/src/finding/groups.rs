@@ -139,9 +139,8 @@ fn check_subnets(view: &ClusterView<'_>, name: &str, group: &Group, object: &str
     let family = off_link.first().map_or(Family::V4, |pool| pool.range.family());
     let cause = format!("no node has {subnets} ({}), so ", describe_node_subnets(view, family));
     let message = format!(
-        "\"{name}\": {}its addresses are routed, and no agent finds a routing daemon on its node. Unless a static \
-         route or a provider's floating IP leads to a node, clients cannot reach {}. Correct the subnet, add such a \
-         route, or run a routing daemon: docs/routing.md",
+        "\"{name}\": {}its VIPs need a routing daemon, but no agent finds one. Without a static route or floating \
+         IP, clients cannot reach {}: see docs/routing.md",
         text_if(group.announce == Announce::Auto, cause),
         pluralize(routed, "Service")
     );

@@ -15,12 +15,9 @@ use crate::render::join_first;
 
 const MAX_LISTED_NODES: usize = 4;
 
-pub(super) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
+pub(crate) fn check_routed_pools(view: &ClusterView<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (name, group) in view
-        .valid_groups()
-        .filter(|(_, group)| group.announce != Announce::Local)
-    {
+    for (name, group) in view.valid_groups().filter(|(_, it)| it.announce != Announce::Local) {
         let object = format!("ServiceGroup {}/{name}", view.cluster.namespace);
         for pool in group.pools() {
             findings.extend(check_unfilled_subnet(view, group, pool, &object));
@@ -90,7 +87,8 @@ fn check_covering_nodes(view: &ClusterView<'_>, group: &Group, pool: &Pool, obje
     let is_remote = group.announce == Announce::Remote;
     let has_daemon = view.active_agents().any(|(_, agent)| agent.routing_daemon().is_some());
     let is_other_subnet = covering.iter().all(|(_, (_, net))| net.trunc() != pool.subnet.trunc());
-    if !is_remote || !(has_daemon || is_other_subnet) {
+    let are_few = 2 * covering.len() < view.active_agents().count();
+    if !is_remote || !(has_daemon && are_few || is_other_subnet) {
         return None;
     }
 

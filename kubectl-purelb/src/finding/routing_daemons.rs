@@ -3,7 +3,6 @@
 use std::net::IpAddr;
 
 use crds::ServiceKey;
-use crds::lbnode::ESTABLISHED;
 use decisions::placement::plan::{fallback_selector, selecting_group};
 
 use super::aggregation::aggregated_route;
@@ -30,14 +29,17 @@ pub(super) fn check_pod_nodes(view: &ClusterView<'_>, key: &ServiceKey, vip: &As
         .reporting_agents()
         .any(|(name, agent)| uses_bgp(agent) && is_selected(name));
     let nodes = join_first(view.agents_routing(ip).map(|(name, _)| name), MAX_LISTED_NODES, ", ");
-    if !relies_on_bgp || nodes.is_empty() || is_in_advertised_prefix(view, group, ip) {
+    let mut traffic = view.traffic_by_node(key).iter();
+    let has_other_route = traffic.any(|it| service.has_pod_on(it.node));
+    if !relies_on_bgp || has_other_route || nodes.is_empty() || is_in_advertised_prefix(view, group, ip) {
         return None;
     }
 
     let message = format!(
         "no node advertises {ip}: the Service has externalTrafficPolicy: Local, and its Pods are only on {nodes}, \
-         where no routing daemon runs. Run the daemon there (bird.tolerations or frr.tolerations and nodeSelector in \
-         the chart, or the node label purelb.io/bgp=true with install.yaml), or move a Pod to a node that has one"
+         where no routing daemon runs. Unless a static route leads there, run the daemon (bird.tolerations or \
+         frr.tolerations and nodeSelector in the chart, or the node label purelb.io/bgp=true with install.yaml), or \
+         move a Pod to a node that has one"
     );
     Some(PLB432.finding(format!("Service {key}"), message))
 }
@@ -52,16 +54,13 @@ fn uses_bgp(agent: &AgentView<'_>) -> bool {
     let is_idle = agent.status.is_some_and(|status| status.routed == 0);
     agent
         .routing_daemon()
-        .is_some_and(|daemon| is_idle || daemon.sessions.iter().any(|session| session.state == ESTABLISHED))
+        .is_some_and(|daemon| is_idle || !daemon.sessions.is_empty())
 }
 
 /// Whether another VIP's aggregated route covers this one. PLB437 and PLB438 report that case.
 fn is_in_advertised_prefix(view: &ClusterView<'_>, group: &str, ip: IpAddr) -> bool {
-    let Some(route) = view
-        .ledger
-        .group(group)
-        .and_then(|group| aggregated_route(view, group, ip))
-    else {
+    let group = view.ledger.group(group);
+    let Some(route) = group.and_then(|group| aggregated_route(view, group, ip)) else {
         return false;
     };
     view.api_cache

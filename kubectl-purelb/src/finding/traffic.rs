@@ -71,7 +71,7 @@ pub(crate) fn suggest_step(view: &ClusterView<'_>, key: &ServiceKey, port: &Port
         Verdict::NoReply => {
             "Look for a NetworkPolicy, a firewall, a hung Pod, or a broken Pod network between the nodes"
         }
-        Verdict::Answered => "If clients still fail, check the port that they use, and the application's logs",
+        Verdict::Answered => "If clients fail, check the port that they use, and the application's logs",
         _ if port.counts.is_zero() => "If clients fail, check their port (other ports are dropped), DNS and routes",
         _ => "Long-lived connections look like this. If new clients fail, check their address and port",
     };

@@ -314,7 +314,7 @@ fn events_and_moves_are_sorted_by_time() {
     let output = render_table(&events::list_events(&view, None, "default", None));
     assert_eq!(
         output,
-        "TIME            KIND    REASON           OBJECT               MESSAGE
+        "TIME            TYPE    REASON           OBJECT               MESSAGE
 01-01 11:50:00  Normal  AddressAssigned  Service default/web  Assigned
 01-01 11:58:50  Move    silent           Service default/web  10.0.0.1 c → a, 101 ms outage
 "

@@ -528,7 +528,7 @@ fn group_problems_get_findings() {
             ],
             NO_EDIT,
             "PLB306",
-            "no agent finds a routing daemon on its node",
+            "a routing daemon, but no agent finds one",
         ),
         (
             "a group that was edited while Services had its addresses",

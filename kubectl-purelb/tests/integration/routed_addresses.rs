@@ -158,6 +158,15 @@ fn pod_on_node_without_daemon_is_an_error() {
         let status = agent_status(&mut cluster, 1);
         (status.routed, status.routing_daemon) = (0, Some(crds::lbnode::RoutingDaemon::default()));
         assert!(codes(&cluster).contains(&"PLB432"));
+
+        let mut cluster = crate::traffic::with_counters(cluster);
+        crate::traffic::add_traffic(&mut cluster, "b", [5, 5, 0]);
+        assert!(
+            codes(&cluster).contains(&"PLB432"),
+            "those are the cluster's own clients"
+        );
+        crate::traffic::add_traffic(&mut cluster, "a", [5, 5, 0]);
+        assert!(!codes(&cluster).contains(&"PLB432"), "a static route leads to the node");
     }
 }
 
@@ -229,6 +238,16 @@ fn node_whose_netmask_covers_a_remote_pool_is_named() {
         agent_status(&mut cluster, index).interfaces[0].subnets = vec![format!("10.0.0.10{}/8", index + 1)];
     }
     assert!(!codes(&cluster).contains(&"PLB315"), "the pool is in the node subnet");
+}
+
+#[test]
+fn remote_pool_in_the_subnet_of_most_nodes_is_no_mistake() {
+    let mut cluster = cluster_with_group(&routed_group(", aggregation: /32", ""));
+    run_daemons_on(&mut cluster, &[0, 1, 2]);
+    for (index, is_reported) in [(0, true), (1, false)] {
+        agent_status(&mut cluster, index).interfaces[0].subnets = vec![format!("10.9.0.20{index}/24")];
+        assert_eq!(codes(&cluster).contains(&"PLB315"), is_reported);
+    }
 }
 
 #[test]

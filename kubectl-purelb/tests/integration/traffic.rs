@@ -21,7 +21,7 @@ fn idle_cluster() -> ClusterSnapshot {
     with_counters(healthy_cluster())
 }
 
-fn with_counters(mut cluster: ClusterSnapshot) -> ClusterSnapshot {
+pub(crate) fn with_counters(mut cluster: ClusterSnapshot) -> ClusterSnapshot {
     for node in ["a", "b", "c"] {
         let traffic = Some(Traffic {
             last_minute_seconds: 60.0,
@@ -51,7 +51,7 @@ fn report<'a>(cluster: &'a mut ClusterSnapshot, node: &str) -> &'a mut Traffic {
 }
 
 /// Gives `web` a minute of steady traffic on a node.
-fn add_traffic<'a>(
+pub(crate) fn add_traffic<'a>(
     cluster: &'a mut ClusterSnapshot,
     node: &str,
     [attempts, answered, refused]: [u64; 3],
@@ -240,7 +240,9 @@ fn all_commands_agree_on_the_verdict() {
         assert!(text.lines().next().unwrap().contains(headline), "{text}");
 
         let mut filter = vips::VipFilter::default();
-        let is_ok = render_table(&vips::list_vips(&view, &filter)).ends_with(" ok\n");
+        let table = render_table(&vips::list_vips(&view, &filter));
+        let is_ok = table.ends_with(" ok\n");
+        assert_eq!(table.ends_with(" announced\n"), !is_ok && !is_reported, "{table}");
         assert_eq!(is_ok, headline.ends_with("answered"), "{text}");
         filter.problems = true;
         let reports = [
@@ -252,6 +254,16 @@ fn all_commands_agree_on_the_verdict() {
         ];
         assert_eq!(reports, [is_reported; 5], "{text}");
     }
+}
+
+#[test]
+fn one_way_port_hides_no_working_port() {
+    let mut cluster = idle_cluster();
+    add_traffic(&mut cluster, "a", [600, 600, 0]);
+    let syslog = add_traffic(&mut cluster, "a", [5, 0, 0]);
+    (syslog.protocol, syslog.last_minute.sent_bytes) = ("UDP".to_owned(), 0);
+    let text = explain_web(&cluster);
+    assert!(text.starts_with("default/web: 80/TCP works, but 80/UDP"), "{text}");
 }
 
 #[test]

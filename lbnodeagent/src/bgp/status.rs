@@ -269,11 +269,10 @@ impl UnadvertisedCause {
             Self::NoSession(sessions) => {
                 let states = sessions.iter().map(|(neighbor, state)| format!("{neighbor}: {state}"));
                 let states = join_truncated(states);
-                format!("no BGP session of {kind} for {family} is established ({states})")
+                format!("{kind} has no established {family} BGP session ({states})")
             }
             Self::NotExported(neighbors) => format!(
-                "{kind} does not send it to {}: does it read this interface, and do its filters let the address \
-                 through?",
+                "{kind} doesn't advertise it to {}: check its interface list and export filters",
                 join_truncated(neighbors.iter().cloned())
             ),
         }
@@ -548,19 +547,19 @@ mod tests {
                 "a neighbour of it, and a default route",
                 "10.0.0.1",
                 vec![session("r", v4, Ok("10.0.0.2/32 0.0.0.0/0"))],
-                "BIRD does not send it to r: does it read this interface, and do its filters let the address through?",
+                "BIRD doesn't advertise it to r: check its interface list and export filters",
             ),
             (
                 "a session that sends nothing, another that is down",
                 "10.0.0.1",
                 vec![session("r", v4, Ok("")), session("s", v4, Err("Idle"))],
-                "BIRD does not send it to r: does it read this interface, and do its filters let the address through?",
+                "BIRD doesn't advertise it to r: check its interface list and export filters",
             ),
             (
                 "sessions that are down",
                 "fd00::1",
                 vec![session("r", v6, Err("Active")), session("s", v6, Err("Idle"))],
-                "no BGP session of BIRD for IPv6 is established (r: Active, s: Idle)",
+                "BIRD has no established IPv6 BGP session (r: Active, s: Idle)",
             ),
             (
                 "sessions of the other family only",

@@ -30,7 +30,9 @@ pub(super) fn summarize(
         Some(refusal) if finding.message.ends_with(&refusal.message) => {
             finding::markdown_to_text(finding::find_code(finding.code).map_or("", |code| code.fix))
         }
-        _ if finding.object.starts_with("Node ") => format!("{}: {}", finding.object, finding.message),
+        _ if finding.object.starts_with("Node ") || finding.code == "PLB315" => {
+            format!("{}: {}", finding.object, finding.message)
+        }
         _ => format!("{}: {}", finding.code, finding.message),
     });
 
@@ -48,6 +50,7 @@ pub(super) fn summarize(
     }
 
     let step = finding::suggest_step(view, key, &port);
+    let observed = finding::describe_verdict(view, &port);
     let headline = match port.verdict {
         _ if managed.has_unapplied_request() && port.verdict <= Verdict::Answered => {
             format!("{key} keeps {ips}, but not all of its settings apply")
@@ -59,9 +62,12 @@ pub(super) fn summarize(
             let (ports, period) = (join_first(ports, 4, ", "), view.counted_period(false));
             format!("{key}: no new connections, and no packets to {ports} in the {period}")
         }
-        _ => format!("{key}: {}", finding::describe_verdict(view, &port)),
+        verdict if let Some((number, kind)) = port.working_port.filter(|_| verdict > Verdict::Answered) => {
+            format!("{key}: {number}/{kind} works, but {observed}")
+        }
+        _ => format!("{key}: {observed}"),
     };
-    if port.verdict > Verdict::Answered {
+    if port.verdict > Verdict::Answered && (port.health >= Health::Degraded || cause_step.is_none()) {
         return (port.health, headline, step);
     }
 
@@ -138,7 +144,11 @@ pub(super) fn summarize_conditions(view: &ClusterView<'_>, key: &ServiceKey, ser
         (None, Some((fault, step))) => (Health::Failing, format!(", but {fault}"), step),
         (None, None) => {
             let step = format!("If clients fail, check the targetPort and NetworkPolicies, or {ask}");
-            (Health::Unknown, ", but you may not read its traffic".to_owned(), step)
+            (
+                Health::Unknown,
+                ". You aren't allowed to read its traffic".to_owned(),
+                step,
+            )
         }
     };
     ((health, state + &detail, step), is_healthy)
