@@ -6,6 +6,7 @@
 #
 # The platform is that of the nodes: linux/amd64, linux/arm64 or both. The compiler runs on the processor of the build machine and
 # cross-compiles, so no emulation is needed. VERSION is the chart's appVersion.
+# --build-arg OPTIMISE=0 compiles much faster, but its programs are only fit for trying Bellwether.
 # To cross-compile, Buildah 1.28 (Debian 12) also needs the machine's platform, such as --build-arg BUILDPLATFORM=linux/amd64.
 
 FROM --platform=$BUILDPLATFORM docker.io/library/rust:1.95-slim-bookworm AS build
@@ -23,6 +24,7 @@ ENV CC_x86_64_unknown_linux_musl=x86_64-linux-gnu-gcc CARGO_TARGET_X86_64_UNKNOW
     CC_aarch64_unknown_linux_musl=aarch64-linux-gnu-gcc CARGO_TARGET_AARCH64_UNKNOWN_LINUX_MUSL_LINKER=aarch64-linux-gnu-gcc
 WORKDIR /src
 COPY . .
+ARG OPTIMISE=1
 # Each platform has its own cache, so that both can be built at the same time.
 RUN --mount=type=cache,id=bellwether-$TARGETARCH,target=/cache,sharing=locked \
     TARGET=$(echo "$TARGETARCH" | sed 's/amd64/x86_64/; s/arm64/aarch64/')-unknown-linux-musl \
