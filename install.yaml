@@ -3538,7 +3538,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -3557,7 +3557,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
     component: allocator
     app.kubernetes.io/component: allocator
 ---
@@ -3570,7 +3570,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 ---
@@ -3583,7 +3583,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
     component: purelb-bird
     app.kubernetes.io/component: purelb-bird
 data:
@@ -3631,7 +3631,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -3678,7 +3678,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -3703,7 +3703,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -3723,7 +3723,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -3744,7 +3744,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -3800,7 +3800,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -3818,7 +3818,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -3855,7 +3855,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -3876,7 +3876,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -3897,7 +3897,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -3918,7 +3918,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
     component: purelb-bird
     app.kubernetes.io/component: purelb-bird
 spec:
@@ -3938,7 +3938,7 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.8.0"
+        app.kubernetes.io/version: "0.9.0"
         component: purelb-bird
         app.kubernetes.io/component: purelb-bird
       annotations:
@@ -3958,7 +3958,7 @@ spec:
         - operator: Exists
       containers:
         - name: bird
-          image: "localhost/bellwether/bird:0.8.0"
+          image: "localhost/bellwether/bird:0.9.0"
           imagePullPolicy: IfNotPresent
           command: [/bin/sh, /etc/bgp/start]
           readinessProbe:
@@ -3989,7 +3989,7 @@ spec:
             - name: expected
               mountPath: /run/bird/expected
         - name: bgp
-          image: "localhost/bellwether/lbnodeagent:0.8.0"
+          image: "localhost/bellwether/lbnodeagent:0.9.0"
           imagePullPolicy: IfNotPresent
           command: [/lbnodeagent, bgp]
           env:
@@ -4078,7 +4078,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -4096,7 +4096,7 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.8.0"
+        app.kubernetes.io/version: "0.9.0"
         component: lbnodeagent
         app.kubernetes.io/component: lbnodeagent
       annotations:
@@ -4125,7 +4125,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: lbnodeagent
-          image: "localhost/bellwether/lbnodeagent:0.8.0"
+          image: "localhost/bellwether/lbnodeagent:0.9.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: PURELB_NODE_NAME
@@ -4232,7 +4232,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -4252,7 +4252,7 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.8.0"
+        app.kubernetes.io/version: "0.9.0"
         component: allocator
         app.kubernetes.io/component: allocator
       annotations:
@@ -4280,7 +4280,7 @@ spec:
               component: allocator
       containers:
         - name: allocator
-          image: "localhost/bellwether/allocator:0.8.0"
+          image: "localhost/bellwether/allocator:0.9.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: PURELB_NAMESPACE
@@ -4347,7 +4347,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -4377,7 +4377,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -4404,7 +4404,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4444,7 +4444,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4512,7 +4512,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4552,7 +4552,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4582,7 +4582,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4620,7 +4620,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
 spec:
   policyName: purelb-authors
   validationActions: [Deny]
@@ -4633,7 +4633,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
 spec:
   policyName: purelb-allocator
   validationActions: [Deny]
@@ -4646,7 +4646,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
 spec:
   policyName: purelb-history
   validationActions: [Deny]
@@ -4659,7 +4659,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
 spec:
   policyName: purelb-secrets
   validationActions: [Deny]
@@ -4672,7 +4672,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/version: "0.9.0"
 spec:
   policyName: purelb-lbnodeagent
   validationActions: [Deny]
