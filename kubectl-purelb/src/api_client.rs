@@ -11,7 +11,7 @@ use kube::client::Body;
 use kube::{Client, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 
-use crate::cli::GlobalOptions;
+use crate::global_options::GlobalOptions;
 use crate::kubeconfig::{load_config, read_kubeconfig};
 use crate::render::{describe_causes, text_if};
 

@@ -22,6 +22,7 @@ pub mod dashboard_traffic;
 pub mod dispatch;
 pub mod finding;
 pub mod foreign_balancers;
+mod global_options;
 pub mod import;
 pub mod input_files;
 mod install_namespace;

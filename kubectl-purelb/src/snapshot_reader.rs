@@ -28,9 +28,9 @@ use crate::api_client::{
     connect, get_object, list_by_field, list_newest_version, list_objects, list_parsed, listing_error, object_key,
     server_time,
 };
-use crate::cli::GlobalOptions;
 use crate::cluster_snapshot::{ClusterSnapshot, filter_by_namespace};
 use crate::foreign_balancers::read_foreign_objects;
+use crate::global_options::GlobalOptions;
 use crate::install_namespace::{ALLOCATOR_BINDING, bound_namespace, guess_install_namespace};
 use crate::kubeconfig::read_kubeconfig;
 use crate::network_plugins::read_network_plugins;
