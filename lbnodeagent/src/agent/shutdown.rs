@@ -64,6 +64,15 @@ impl Agent {
         }
         write_final_change(host, TableChange::RevokeLease).await;
         self.release_port_filter(host, false).await;
+
+        // Writes are batched, so the LBNode may still list a VIP that this node has just lost.
+        if let Some(last_sync) = self.last_sync.take() {
+            self.update_status(&last_sync.kernel, Some(&last_sync.config));
+        }
+        if let Some(status) = self.reporter.status.take() {
+            self.effects.push(Effect::StartJob(lbnode_write_job(&self.ctx, status)));
+        }
+        self.flush_effects(host).await;
     }
 
     /// Notifies the other nodes, gives them time to take over, and withdraws this node's addresses.

@@ -420,6 +420,12 @@ fn router_learns_the_owner_that_was_undrained_behind_a_cut() {
     assert!(slow_cases.is_empty(), "{slow_cases:?}");
 }
 
+#[test]
+fn stopping_agent_reports_a_vip_that_it_has_just_lost() {
+    let faults = Faults::pair(Fault::NoIpv4, Fault::Stop, SecondNode::Same, Timing::Detection);
+    check(&[Network::Flat], &[faults], 1);
+}
+
 /// When the second node reconnects, the gossip briefly drops the first. Most peers last probed it during its hold-down.
 #[test]
 fn old_heartbeats_do_not_demote_a_healthy_node() {
