@@ -233,7 +233,7 @@ impl NodeReporter {
             }
 
             let cause = ctx.job_results.unadvertised.get(ip);
-            let name = cause.map(UnadvertisedCause::name);
+            let name = cause.map(UnadvertisedCause::event_key);
             for (key, _) in ctx.cluster.managed_services().services_with_vip(*ip) {
                 let entry_key = (key.clone(), *ip);
                 let is_reported = reported.remove(&entry_key) == name;

@@ -235,6 +235,14 @@ impl UnadvertisedCause {
         self.into()
     }
 
+    /// A Service gets another event when this changes. A restarted daemon has no neighbors until it is configured.
+    pub(crate) fn event_key(&self) -> &'static str {
+        match self {
+            Self::NoSession(sessions) if sessions.is_empty() => "no-neighbor",
+            _ => self.name(),
+        }
+    }
+
     /// As a reason in the LBNode.
     pub(crate) const fn reason(&self) -> &'static str {
         match self {
