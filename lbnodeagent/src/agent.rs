@@ -319,6 +319,7 @@ impl Agent {
             // This node takes no part in elections: only jobs are due.
             (ReconcileScope::Vips(_), None) => None,
         };
+        self.ctx.cluster.forget_moved_pods(self.effects.batched_vips());
 
         self.update_dataplane(host, is_full_sync).await;
         self.sync_table(host, OwnedTable::Ports).await;

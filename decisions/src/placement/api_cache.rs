@@ -328,11 +328,17 @@ impl ApiCache {
     /// Returns and clears the Services whose ports or endpoints may have changed. Some may have lost their managed
     /// addresses.
     pub fn take_changed_services(&mut self) -> BTreeSet<ServiceKey> {
-        self.vips_with_moved_pods.clear();
         std::mem::take(&mut self.changed_services)
     }
 
-    /// Whether a VIP follows Pods whose nodes have changed since the last [`Self::take_changed_services`].
+    /// Resets [`Self::have_pods_moved`], except for the VIPs whose election is still pending.
+    pub fn forget_moved_pods(&mut self, pending: impl Iterator<Item = IpAddr>) {
+        if !self.vips_with_moved_pods.is_empty() {
+            self.vips_with_moved_pods = pending.filter(|vip| self.have_pods_moved(*vip)).collect();
+        }
+    }
+
+    /// Whether a VIP follows Pods whose nodes have changed since its last election.
     pub fn have_pods_moved(&self, vip: IpAddr) -> bool {
         self.vips_with_moved_pods.contains(&vip)
     }

@@ -78,6 +78,11 @@ impl EffectQueue {
         self.full_sync_at.into_iter().chain(next_vip).min()
     }
 
+    /// The VIPs that wait for the end of the current batch.
+    pub(super) fn batched_vips(&self) -> impl Iterator<Item = IpAddr> {
+        self.vip_timers.expired(self.batch_until).copied()
+    }
+
     /// Removes and returns the VIPs to reconcile now. `scope` has the VIPs of changed Services.
     pub(super) fn take_due_scope(
         &mut self,

@@ -82,7 +82,7 @@ pub(crate) struct Simulation {
     /// The tier that the Service prefers.
     affinity: Option<&'static str>,
     /// The nodes with the Service's Pods.
-    pods: BTreeSet<usize>,
+    pub(crate) pods: BTreeSet<usize>,
     /// `spec.preempt` of the ServiceGroup.
     preempt: bool,
     trace: Trace,

@@ -1,10 +1,12 @@
-//! A Service that is recreated or grows.
+//! A Service that is recreated, grows, or has its Pods moved.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
+use super::harness::event::SimEvent;
 use super::harness::scenario::{BURST_VIPS, FAULT_WINDOW, Scenario, SimOptions};
-use super::harness::simulate;
+use super::harness::topology::Topology;
+use super::harness::{MS, SECOND, Simulation, simulate};
 
 #[test]
 fn recreated_service_gets_one_event_per_vip() {
@@ -67,4 +69,24 @@ fn burst_of_new_vips_is_batched() {
         assert_eq!(added, 2 * (usize::from(BURST_VIPS) + 1), "{changed:?}");
         assert!(times <= 4, "a look each 100 ms is enough: {changed:?}");
     });
+}
+
+/// The alert for flapping VIPs ignores these moves. The second one arrives while the agents are batching changes.
+#[test]
+fn batched_moves_are_attributed_to_pods() {
+    let topology = Topology {
+        is_traffic_local: true,
+        ..Topology::PLAIN
+    };
+    let mut sim = Simulation::warmed_up(0, 3, topology);
+    for (pod_node, pause) in [(2, 20 * MS), (0, SECOND)] {
+        sim.pods = [pod_node].into();
+        for node in 0..3 {
+            sim.schedule(Duration::ZERO, SimEvent::SyncPods(node));
+        }
+        sim.run_for(pause);
+    }
+
+    let pod_moves = sim.nodes[2].process.as_ref().unwrap().metrics.pod_moves.get();
+    assert_eq!(usize::try_from(pod_moves), Ok(sim.vips().len()));
 }

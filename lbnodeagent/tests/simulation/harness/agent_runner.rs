@@ -46,6 +46,7 @@ impl Simulation {
         sim_node.published_revision = 0;
         sim_node.answers_probes = false;
 
+        let metrics = AgentMetrics::default();
         let settings = AgentSettings {
             node: sim_node.name.clone(),
             host: sim_node.addresses[0].addr(),
@@ -65,7 +66,7 @@ impl Simulation {
         };
 
         sim_node.process = Some(AgentProcess {
-            agent: Some(Agent::new(settings, AgentMetrics::default(), sim_node.generation)),
+            agent: Some(Agent::new(settings, metrics.clone(), sim_node.generation)),
             started: self.now,
             deadline: None,
             is_leaving: false,
@@ -79,6 +80,7 @@ impl Simulation {
             watches: VecDeque::new(),
             are_watches_interrupted: false,
             chooses_pods: false,
+            metrics,
         });
         if self.options.scenario == Scenario::LateAllocator && self.now > Uptime::ZERO {
             self.awaiting_adoption = Some(node);

@@ -11,6 +11,7 @@ use lbnodeagent::agent::{Agent, AgentInput, Effect, Now};
 use lbnodeagent::liveness::detector::FailureDetector;
 use lbnodeagent::liveness::health::round::HealthReadings;
 use lbnodeagent::liveness::members::{Member, NodeMeta};
+use lbnodeagent::report::metrics::AgentMetrics;
 use lbnodeagent::vips::kernel::{
     AddressChange, AddressLifetime, DefaultRoute, KernelAddress, KernelSnapshot, Link, VipAddress,
 };
@@ -230,6 +231,7 @@ pub(crate) struct AgentProcess {
     pub(crate) are_watches_interrupted: bool,
     /// Whether its DSR table has Pods of this node.
     pub(crate) chooses_pods: bool,
+    pub(crate) metrics: AgentMetrics,
 }
 
 impl AgentProcess {
