@@ -312,7 +312,7 @@ fn invalid_selector_or_order_is_rejected() -> Result<()> {
         lab.apply(&group("v2", "serviceSelector: {matchLabels: {'my app': web}}"))
             .await?;
         let problem = KubectlQuery::field(lab, "purelb", "sg/odd", "{.status.problem}");
-        let expected = "spec.serviceSelector: \"my app\" cannot be";
+        let expected = "spec.serviceSelector: \"my app\" is not a valid label name";
         problem.wait_for_text(expected, SHORT_TIMEOUT).await
     })
 }

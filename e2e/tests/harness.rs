@@ -1,7 +1,9 @@
 //! Tests of the lab itself.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io::{BufRead, BufReader};
+use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -459,9 +461,13 @@ fn aborted_test_leaves_nothing_behind() -> Result<()> {
             .find_map(|line| line.strip_prefix("anchor ").map(str::to_owned))
             .context("the lab did not come up")?;
 
-        let namespaces = ["net", "mnt", "pid"]
-            .map(|kind| std::fs::read_link(format!("/proc/{anchor}/ns/{kind}")).map(|link| link.display().to_string()));
-        let namespaces: BTreeSet<_> = namespaces.into_iter().filter_map(Result::ok).collect();
+        // While a namespace is open, the kernel doesn't reuse its number for another lab.
+        let files = ["net", "mnt", "pid"].map(|kind| File::open(format!("/proc/{anchor}/ns/{kind}")));
+        let mut namespaces = BTreeSet::new();
+        for file in files.iter().flatten() {
+            let link = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
+            namespaces.insert(link.display().to_string());
+        }
         // After a panic they may be gone already.
         ensure!(end == "panic" || namespaces.len() == 3);
 

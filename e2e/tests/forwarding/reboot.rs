@@ -10,7 +10,8 @@ use tokio::time::sleep;
 
 use super::site::{ForwardingFixture, check_alive};
 use crate::fixtures::{
-    KubectlQuery, LONG_TIMEOUT, SHORT_TIMEOUT, apply_with_retries, options_with_nodes, wait_for_ready_agent,
+    KubectlQuery, LONG_TIMEOUT, SHORT_TIMEOUT, apply_with_retries, options_with_nodes, wait_for_http,
+    wait_for_ready_agent,
 };
 
 const VIP: &str = "10.200.0.1";
@@ -83,6 +84,9 @@ fn check_reboot(signal: Signal) -> Result<()> {
         let server: SocketAddr = format!("{VIP}:80").parse()?;
         site.start_pod("w12", "web", "w12").await?;
         route_vip_to(&lab, "w12").await?;
+        // A SYN that precedes kube-proxy's rules leaves a conntrack entry without NAT, which blocks its source port.
+        wait_for_http(&lab, "outside", VIP, LONG_TIMEOUT).await?;
+        lab.try_exec("w12", ["conntrack", "--delete", "--dst", VIP]).await?;
         let first = site.wait_for_pods(server, &["w12"]).await?;
         let [second, third, fourth] = [(); 3].map(|()| site.open_burst(server));
         for node in ["w11", "w13"] {
