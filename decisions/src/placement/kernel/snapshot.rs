@@ -184,6 +184,8 @@ pub struct KernelSnapshot {
     pub fallback_links: Vec<(Family, u32)>,
     /// Links that have had a default route since the agent started.
     pub known_uplinks: BTreeSet<(Family, u32)>,
+    /// The subnets of a deleted link that had the node's IP, until another link has that IP.
+    pub deleted_subnets: BTreeSet<IpNet>,
     /// Subnets that are not offered for now, since their link has just come up or is flapping.
     pub damped_subnets: BTreeSet<(u32, IpNet)>,
     /// Subnets of working links to which the kernel sends by another link that has no carrier. Linux keeps the routes of

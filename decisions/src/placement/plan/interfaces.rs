@@ -139,8 +139,8 @@ impl InterfaceSubnets {
     }
 }
 
-/// The subnets that this node would announce in, if their interfaces weren't down, without carrier, damped or
-/// misrouted. Other interfaces, such as an idle `docker0`, don't make a VIP local when they are up either.
+/// The subnets that this node would announce in, if their interfaces weren't down, deleted, without carrier, damped
+/// or misrouted. Other interfaces, such as an idle `docker0`, don't make a VIP local when they are up either.
 fn down_subnets(kernel: &KernelSnapshot, config: &NodeConfig) -> BTreeSet<IpNet> {
     let down = kernel
         .links
@@ -156,6 +156,7 @@ fn down_subnets(kernel: &KernelSnapshot, config: &NodeConfig) -> BTreeSet<IpNet>
 
     down.chain(withheld.copied())
         .filter_map(|(link, subnet)| would_announce_on(kernel, config, link, subnet).then_some(subnet))
+        .chain(kernel.deleted_subnets.iter().copied())
         .collect()
 }
 
@@ -186,9 +187,32 @@ fn may_be_uplink(kernel: &KernelSnapshot, link: u32, family: Family) -> bool {
 pub struct LastDefaultInterfaces {
     by_family: BTreeMap<Family, u32>,
     known_uplinks: BTreeSet<(Family, u32)>,
+    /// The subnets of the last working links with a node IP.
+    node_subnets: BTreeSet<(u32, IpNet)>,
 }
 
 impl LastDefaultInterfaces {
+    /// A node that loses such a link also loses the peers that show its VIPs to be local. If it routed them, their
+    /// prefix on the dummy interface would conflict with the returning link.
+    fn add_deleted_subnets(&mut self, kernel: &mut KernelSnapshot, node_ips: &[IpAddr]) {
+        let current: BTreeSet<_> = kernel
+            .addresses
+            .iter()
+            .filter(|address| !address.is_managed && node_ips.contains(&address.ip))
+            .filter_map(|address| kernel.link(address.link).filter(|link| link.is_usable()))
+            .flat_map(|link| std::iter::repeat(link.index).zip(kernel.usable_subnets(link.index)))
+            .collect();
+        if !current.is_empty() {
+            self.node_subnets = current;
+        }
+
+        let deleted = self
+            .node_subnets
+            .iter()
+            .filter(|(link, _)| kernel.link(*link).is_none());
+        kernel.deleted_subnets = deleted.map(|(_, subnet)| *subnet).collect();
+    }
+
     /// Adds the fallback interfaces, which count like those of default routes. These are the interfaces with one of
     /// `node_ips`, which excludes bridges and tunnels of Pods, and the last interface of a default route that is gone.
     /// So a new default route, as of a VPN or a second network, moves no VIPs.
@@ -197,6 +221,7 @@ impl LastDefaultInterfaces {
             .extend(kernel.default_routes.iter().map(|route| (route.family, route.link)));
         self.known_uplinks.retain(|(_, link)| kernel.link(*link).is_some());
         kernel.known_uplinks.clone_from(&self.known_uplinks);
+        self.add_deleted_subnets(kernel, node_ips);
 
         for family in [Family::V4, Family::V6] {
             let route = kernel.default_interface(family).map(|link| link.index);

@@ -125,6 +125,26 @@ fn down_uplink_counts_without_its_default_route() {
 }
 
 #[test]
+fn deleted_interface_counts_until_the_node_ip_returns() {
+    let mut cluster = PlannedCluster::new();
+    let [other_ip, node_ip] = [2, 3].map(|link| {
+        let mut addresses = cluster.kernel.addresses.iter();
+        addresses.find(|address| address.link == link).unwrap().ip
+    });
+    let mut history = LastDefaultInterfaces::default();
+    history.add_fallback_interfaces(&mut kernel_snapshot(), &[node_ip]);
+
+    cluster.kernel.links.retain(|link| link.index != 3);
+    cluster.kernel.addresses.retain(|address| address.link != 3);
+    history.add_fallback_interfaces(&mut cluster.kernel, &[node_ip]);
+    assert!(!routes_subnet_of_eth1(&cluster));
+    assert!(matches!(cluster.place("", ROUTED_VIP), Placement::Routed(_)));
+
+    history.add_fallback_interfaces(&mut cluster.kernel, &[other_ip]);
+    assert!(routes_subnet_of_eth1(&cluster), "the node has moved to another subnet");
+}
+
+#[test]
 fn rejected_group_has_an_interface_only_for_local_vips() {
     let pool = json!({"pool": "10.189.0.0/28", "subnet": "10.189.0.0/24"});
     let mut cache = ApiCache::new(WORKER_11, "purelb");
