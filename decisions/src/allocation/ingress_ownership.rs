@@ -162,13 +162,16 @@ pub fn invalidate_record(service: &mut Service, stale_time: &Time) {
     }
 }
 
+/// Earlier releases stored exactly this text in Services, so it must not be reworded.
+const STORED_POOL_GONE_MESSAGE: &str = "addresses of a pool that is gone";
+
 /// Whether an address must come from this allocator: a group contains it, a provider reserves it, or an earlier release
 /// reported that its group is gone.
 fn is_from_allocator(service: &Service, ip: IpAddr, ledger: &Ledger) -> bool {
     ledger.pool_of(ip).is_some()
         || is_reserved_by_provider(service, ledger)
         || condition::allocated_condition(service)
-            .is_some_and(|allocated| allocated.message == "addresses from a deleted pool")
+            .is_some_and(|allocated| allocated.message == STORED_POOL_GONE_MESSAGE)
 }
 
 fn is_reserved_by_provider(service: &Service, ledger: &Ledger) -> bool {

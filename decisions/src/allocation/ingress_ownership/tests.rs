@@ -31,7 +31,7 @@ fn conditions_with(type_: &str, status: &str, message: &str) -> Value {
 fn unrecorded_addresses_are_adopted_by_rule() {
     let marked = json!({"purelb.io/allocated-by": "PureLB"});
     let from_group = |group: &str| json!({"purelb.io/allocated-by": "PureLB", "purelb.io/allocated-from": group});
-    let allocated = conditions_with("purelb.io/Allocated", "True", "addresses from a deleted pool");
+    let allocated = conditions_with("purelb.io/Allocated", "True", "addresses of a pool that is gone");
     let refused = conditions_with(
         "purelb.io/Allocated",
         "False",
