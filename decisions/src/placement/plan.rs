@@ -39,7 +39,7 @@ pub use interfaces::{
 use ipnet::IpNet;
 use kube::core::Selector;
 pub use label_digests::LabelDigests;
-pub use next_hops::{select_next_hops, spans_subnets};
+pub use next_hops::{rehash_breaks_connections, select_next_hops, spans_subnets};
 use owner::place_local;
 pub use pod_preference::prefers_pod_node;
 pub use pod_reachability::{UnreachableReason, unreachable_from_owner, unreachable_services};
@@ -439,19 +439,13 @@ pub fn moves_break_connections(input: &PlanInput<'_>, plan: &VipPlan) -> bool {
         .placements
         .iter()
         .filter(|(_, placement)| placement.announced().is_some());
-    let lacks_flow_queries = held.any(|(ip, _)| {
+    held.any(|(ip, _)| {
         let can_query = forwarding.for_vip(*ip).can_query_peers();
         input
             .services
             .services_with_vip(*ip)
             .any(|(_, service)| !can_query || !connections_can_follow(service))
-    });
-
-    let routed = plan
-        .placements
-        .iter()
-        .filter_map(|(ip, placement)| matches!(placement, Placement::Routed(_)).then_some(*ip));
-    lacks_flow_queries || next_hops::rehash_breaks_connections(input, routed)
+    })
 }
 
 /// Whether a running candidate that `accepts` passes may route a VIP.

@@ -8,7 +8,8 @@ use anyhow::{Result, ensure};
 use e2e::product_launcher::NAMESPACE;
 use e2e::routing_daemon_pods::render_chart_templates;
 use e2e::{
-    DeploymentManifest, Lab, LabOptions, Process, ServiceManifest, Topology, assert_stays, join_manifests, wait_until,
+    DeploymentManifest, GroupManifest, Lab, LabOptions, Process, ServiceManifest, Topology, assert_stays,
+    join_manifests, wait_until,
 };
 use serde_json::json;
 
@@ -16,12 +17,14 @@ use super::flows::{OpenFlows, check_all_alive};
 use super::sessions::node_socket;
 use super::start_switches;
 use crate::fixtures::{
-    LONG_TIMEOUT, get_ok, http_url, routed_dual_stack_group, wait_for_http, wait_for_ready_agent, web_pod_on_node,
+    KubectlQuery, LONG_TIMEOUT, get_ok, http_url, pod_namespace, routed_dual_stack_group, wait_for_http,
+    wait_for_ready_agent, web_pod_on_node,
 };
 
 pub(super) const VALUES_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/topologies/leaf-spine/values.yaml");
 pub(super) const VIPS: [&str; 4] = ["10.200.0.1", "fd00:200::1", LOCAL_POLICY_VIP, "fd00:200::2"];
 const LOCAL_POLICY_VIP: &str = "10.200.0.2";
+const LAYER_2_VIP: &str = "10.31.189.100";
 
 pub(super) fn rack_options() -> LabOptions {
     LabOptions {
@@ -139,6 +142,37 @@ fn agent_restart_keeps_connections_and_drain_warns() -> Result<()> {
         let drain = lab.run_plugin(["drain", &lab.node("w11")?.name]).await?;
         ensure!(drain.stderr.contains("another subnet"), "{}", drain.stderr);
         wait_for_hop_count(&lab, "router", LOCAL_POLICY_VIP, 1).await
+    })
+}
+
+/// By default, the kubelet doesn't report a shutdown, so the agent expects a replacement.
+#[test]
+fn unreported_reboot_moves_local_vips_and_new_connections() -> Result<()> {
+    Lab::run(rack_options(), async |lab| {
+        let [_w11, w21] = start_cluster(&lab).await?;
+        let node = json!({"matchLabels": {"kubernetes.io/hostname": lab.node("w21")?.name}});
+        let group = GroupManifest::local("rack2", "10.31.189.100-10.31.189.110", "10.31.189.0/24")
+            .field("preferredNodes", json!([{"weight": 1, "preference": node}]));
+        let service = ServiceManifest::web("layer2").group("rack2").addresses(LAYER_2_VIP);
+        lab.apply(&join_manifests(&[&group, &service.policy_local()])).await?;
+        lab.wait_for_holders(LAYER_2_VIP, None, &["w21"], LONG_TIMEOUT).await?;
+        lab.wait_for_proxies(LAYER_2_VIP.parse()?).await?;
+        let forwarding = KubectlQuery::lbnode(&lab, "w22", "{.status.forwarding.reason}")?;
+        forwarding.wait_for_text("On", LONG_TIMEOUT).await?;
+
+        w21.stop().await?;
+        lab.wait_for_holders(LAYER_2_VIP, None, &["w22"], LONG_TIMEOUT).await?;
+        check_vips_stay(&lab, 1).await?;
+
+        // Its Pod stops, but stays in the EndpointSlice.
+        let pod = pod_namespace(&lab, &web_pod_on_node(&lab, "w21").await?).await?;
+        let refuse = "add table ip stopped; add chain ip stopped input { type filter hook input priority 0; }
+            add rule ip stopped input tcp dport 80 reject with tcp reset";
+        lab.exec(&pod, ["nft", refuse]).await?;
+        for _ in 0..20 {
+            get_ok(&lab, "outside", &http_url(LAYER_2_VIP)).await?;
+        }
+        Ok(())
     })
 }
 

@@ -1,5 +1,5 @@
 //! Shutdown of an agent: it hands its VIPs over. Addresses that no other node takes over stay for the next agent, and
-//! all of them stay if a move would break connections.
+//! all of them stay if a move would break connections. If only a rehash among racks would, only the routed ones stay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use crds::lbnodeagent::LocalConfig;
 use decisions::placement::config::NodeConfig;
 use decisions::placement::conflict::RETAINED_ADDRESS_SECONDS;
-use decisions::placement::plan::{self, PlanInput};
+use decisions::placement::plan::{self, PlanInput, VipPlan};
 
 use super::Agent;
 use super::effect::Effect;
@@ -31,20 +31,20 @@ const MAX_ANNOUNCEMENT_WAIT: Duration = Duration::from_secs(20);
 impl Agent {
     /// Ends this agent's work. No step may follow.
     pub async fn shut_down(&mut self, host: &mut impl HostOperations, has_peers: bool) {
-        if has_peers && self.should_keep_addresses() && host.expects_restart().await {
+        if has_peers && self.should_keep_vips(plan::moves_break_connections) && host.expects_restart().await {
             self.keep_addresses(host).await;
         } else {
             self.hand_over(host, has_peers).await;
         }
     }
 
-    /// Whether connections are safer if this node keeps its VIPs without an agent.
-    fn should_keep_addresses(&self) -> bool {
+    /// Whether connections are safer if this node keeps VIPs without an agent.
+    fn should_keep_vips(&self, breaks_connections: fn(&PlanInput<'_>, &VipPlan) -> bool) -> bool {
         let node = self.ctx.cluster.node(self.ctx.node_name());
         let stays_up = node.is_some_and(|node| !node.is_shutting_down);
         let last_sync = self.last_sync.as_ref().filter(|_| stays_up);
         let input = last_sync.map(|last_sync| self.vips.plan_input(&self.ctx, last_sync));
-        input.is_some_and(|input| plan::moves_break_connections(&input, &self.vips.plan))
+        input.is_some_and(|input| breaks_connections(&input, &self.vips.plan))
     }
 
     /// Leaves all addresses on this node for the next agent. The LBNode goes on listing them, so that their Services
@@ -77,13 +77,17 @@ impl Agent {
 
     /// Notifies the other nodes, gives them time to take over, and withdraws this node's addresses.
     async fn hand_over(&mut self, host: &mut impl HostOperations, has_peers: bool) {
+        // The node may be about to reboot without saying so. Its local VIPs must move even if its routes stay.
+        let keeps_routes =
+            has_peers && self.should_keep_vips(plan::rehash_breaks_connections) && host.expects_restart().await;
+
         self.participation.announce_leaving(&mut self.effects);
         // Only the successor announces from now on. Announcements of this node would undo the move.
         self.vips.announcements.stop_local(&mut self.effects);
         self.flush_effects(host).await;
 
         match host.snapshot().await {
-            Ok(kernel) => self.hand_over_addresses(host, &kernel, has_peers).await,
+            Ok(kernel) => self.hand_over_addresses(host, &kernel, has_peers, keeps_routes).await,
             Err(error) => tracing::warn!(%error, "some addresses may still be on this node"),
         }
 
@@ -99,14 +103,25 @@ impl Agent {
     /// Routed addresses go first: the other nodes have them already. This node still forwards packets for withdrawn
     /// addresses. The last pause gives routers and neighbours the time to send these elsewhere: the node itself may be
     /// about to stop.
-    async fn hand_over_addresses(&mut self, host: &mut impl HostOperations, kernel: &KernelSnapshot, has_peers: bool) {
+    async fn hand_over_addresses(
+        &mut self,
+        host: &mut impl HostOperations,
+        kernel: &KernelSnapshot,
+        has_peers: bool,
+        keeps_routes: bool,
+    ) {
         let dummy = self.config_selector.dummy_link(kernel).map(|link| link.index);
         let (routed, local): (Vec<_>, Vec<_>) = kernel
             .managed_addresses()
             .partition(|address| dummy == Some(address.link));
         let mut router_delay = self.ctx.settings.route_withdrawal_delay;
 
-        let retained_routed = self.release_addresses(host, kernel, &routed, has_peers).await;
+        let retained_routed = if keeps_routes {
+            retain_addresses(host, &routed, "a rehash would break connections").await;
+            routed.len()
+        } else {
+            self.release_addresses(host, kernel, &routed, has_peers).await
+        };
         if has_peers && !local.is_empty() {
             self.effects.push(Effect::Sleep(HANDOVER_DELAY));
             router_delay = router_delay.saturating_sub(HANDOVER_DELAY);

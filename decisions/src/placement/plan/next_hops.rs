@@ -1,12 +1,11 @@
 //! Whether connections to a routed VIP survive when routers rehash them among its next hops.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 
 use crds::Family;
 use ipnet::IpNet;
 
-use super::{CandidateNode, DepartureAge, MemberState, PlanInput, routing_nodes};
+use super::{CandidateNode, DepartureAge, MemberState, Placement, PlanInput, VipPlan, routing_nodes};
 
 /// The nodes that advertise a VIP, among those that hold it. If none has a known routing daemon, static routes or
 /// another program may lead to any of them.
@@ -34,8 +33,8 @@ pub fn spans_subnets(nodes: &[&CandidateNode], family: Family) -> bool {
             .any(|one| distinct.iter().any(|other| one.is_disjoint(other)))
 }
 
-/// Whether the next hops of one of these routed VIPs span subnets.
-pub(super) fn rehash_breaks_connections(input: &PlanInput<'_>, vips: impl Iterator<Item = IpAddr>) -> bool {
+/// Whether this node routes a VIP whose next hops span subnets.
+pub fn rehash_breaks_connections(input: &PlanInput<'_>, plan: &VipPlan) -> bool {
     // A node without subnets is usually starting, or has lost its link.
     let may_route = |node: &CandidateNode| {
         !node.is_withdrawn
@@ -51,7 +50,11 @@ pub(super) fn rehash_breaks_connections(input: &PlanInput<'_>, vips: impl Iterat
     let mut split_families = vec![Family::V4, Family::V6];
     split_families.retain(|family| spans_subnets(&all_nodes, *family));
 
-    vips.filter(|ip| split_families.contains(&Family::of(*ip))).any(|ip| {
+    let routed = plan
+        .placements
+        .iter()
+        .filter_map(|(ip, placement)| matches!(placement, Placement::Routed(_)).then_some(*ip));
+    routed.filter(|ip| split_families.contains(&Family::of(*ip))).any(|ip| {
         let is_routed_by = routing_nodes(input.services, input.groups, ip);
         let holders = nodes
             .clone()

@@ -30,7 +30,9 @@ fn cluster_with_third_node_at(addresses: &str) -> PlannedCluster {
 fn keeps_vips(cluster: &PlannedCluster, service: ManagedService) -> bool {
     let services = index_of(service);
     let input = cluster.input(&services);
-    moves_break_connections(&input, &plan_all(&input))
+    let plan = plan_all(&input);
+    assert!(!moves_break_connections(&input, &plan), "local VIPs can still move");
+    rehash_breaks_connections(&input, &plan)
 }
 
 #[test]
