@@ -33,6 +33,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// Local addresses of both families, and routed ones. The Pods are on m.
 fn objects_yaml() -> String {
+    let with_key = |name| ServiceManifest::web(name).annotation("purelb.io/allow-shared-ip", "true");
     join_manifests(&[
         &v1_segment_group().name("default"),
         &dual_stack_group().name("both"),
@@ -42,6 +43,9 @@ fn objects_yaml() -> String {
         &quic_service("both").group("both").dual_stack(),
         &quic_service("routed").group("routed"),
         &quic_service("changing").addresses("10.31.188.100"),
+        // Up to 0.8, these two get the same address, although they name different groups.
+        &with_key("site").group("default"),
+        &with_key("database").group("both").ports(json!([{"port": 5432}])),
     ])
 }
 
@@ -117,7 +121,7 @@ impl<'a> RolloutFixture<'a> {
         };
         rollout.expected = wait_until("all have addresses", LONG_TIMEOUT, async || {
             let addresses = list_addresses(lab).await?;
-            ensure!(addresses.len() == usize::from(CONNECTED_SERVICES) + 3, "{addresses:?}");
+            ensure!(addresses.len() == usize::from(CONNECTED_SERVICES) + 5, "{addresses:?}");
             Ok(addresses)
         })
         .await?;

@@ -81,13 +81,22 @@ fn other_family_is_shared_only_along_with_the_static_ip() {
 #[test]
 fn named_group_shares_only_its_own_addresses() {
     let mut cluster = assert_assigned(&[
-        ("site", 80, "", "10.0.0.1"),
+        ("site", 80, "service-group=default", "10.0.0.1"),
         ("database", 5432, "service-group=routed", "10.9.0.1"),
         ("cache", 6379, "service-group=routed", "10.9.0.1"),
     ]);
 
     create(&mut cluster, "replica", manifest(5432, "service-group=routed"));
     assert_eq!(addresses_of(&cluster, "replica"), "");
+}
+
+#[test]
+fn service_without_request_learns_that_its_partner_named_another_group() {
+    let mut cluster = assert_assigned(&[("dns", 53, "", "10.0.0.1")]);
+    create(&mut cluster, "dns-tls", manifest(853, "service-group=routed"));
+    assert_eq!(addresses_of(&cluster, "dns-tls"), "10.9.0.1");
+    assert!(condition_of(&cluster, "dns-tls").starts_with("from pool"));
+    assert!(condition_of(&cluster, "dns").contains("has 10.9.0.1"));
 }
 
 #[test]

@@ -210,8 +210,8 @@ impl ComparedService<'_> {
         ))
     }
 
-    /// Finds a Service with the same sharing key on another address, unless static IPs or groups explain that, or this
-    /// Service shares its address already.
+    /// Finds a Service with the same sharing key on another address, unless this Service's static IP or named group
+    /// explains that, or it shares its address already.
     fn check_sharing_key(&self) -> Option<String> {
         let Self { ledger, request, .. } = self;
         let key = request.claim.sharing_key()?;
@@ -222,7 +222,7 @@ impl ComparedService<'_> {
         let could_replace = |own: IpAddr, other: IpAddr| {
             let groups = ledger.source_group(own).zip(ledger.source_group(other));
             Family::of(own) == Family::of(other)
-                && groups.is_none_or(|(own_group, other_group)| own_group == other_group)
+                && (request.groups.is_empty() || groups.is_none_or(|(own_group, other_group)| own_group == other_group))
                 && !ledger.has_sharing_partners(own, &request.service, &request.claim)
         };
         let (other, _) = ledger
@@ -230,7 +230,7 @@ impl ComparedService<'_> {
             .find(|(other, _)| self.grant.addresses.iter().any(|own| could_replace(*own, *other)))?;
         Some(format!(
             "Another Service with the sharing key \"{key}\" has {other}, and each keeps its address. To share one, \
-             request it in {} of all these Services",
+             request it in {} of all these Services. Otherwise, use different keys",
             annotations::ADDRESSES
         ))
     }
