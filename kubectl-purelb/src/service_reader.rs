@@ -28,7 +28,7 @@ pub(crate) async fn complete_snapshot(
 
     for service in &cluster.services {
         let key = ServiceKey::of(service);
-        if key == wanted || ip.is_some_and(|ip| ingress(service).contains(&ip)) {
+        if key == wanted || key.to_string() == target || ip.is_some_and(|ip| ingress(service).contains(&ip)) {
             let by_name = ListParams::default().fields(&format!("metadata.name={}", key.name));
             let full = list_objects::<Service>(Api::namespaced(client.clone(), &key.namespace), &by_name).await;
             let spec = full.ok().and_then(|mut services| services.pop()?.spec);

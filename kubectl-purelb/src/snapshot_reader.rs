@@ -22,7 +22,7 @@ use kube::api::{Api, ListParams};
 use kube::config::Kubeconfig;
 use kube::{Client, Resource, ResourceExt};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::api_client::{
     connect, get_object, list_by_field, list_newest_version, list_objects, list_parsed, listing_error, object_key,
@@ -260,14 +260,21 @@ pub(crate) async fn read_all_contexts(
 fn read_context_blocking(options: &GlobalOptions, deadline: Instant) -> Result<Option<ClusterSnapshot>> {
     let extras = SnapshotOptions {
         foreign_balancers: true,
-        reachable_states: true,
         ..SnapshotOptions::default()
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let (client, _) = connect(options)?;
         let read = Box::pin(read_snapshot(&client, options.install_namespace.as_deref(), extras));
-        timeout_at(deadline, read).await.ok().transpose()
+        let Some(mut cluster) = timeout_at(deadline, read).await.ok().transpose()? else {
+            return Ok(None);
+        };
+
+        // The counters are optional, so they get only half of the remaining time.
+        let states = state_fetcher::fetch_states(&client, &cluster.pods, true);
+        let states = timeout(deadline.duration_since(Instant::now()) / 2, states).await;
+        cluster.program_states = states.unwrap_or_default();
+        Ok(Some(cluster))
     })
 }
 

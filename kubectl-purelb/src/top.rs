@@ -86,8 +86,13 @@ fn matches_filter(vip: &VipRow, filter: &str) -> bool {
 
 impl TopScreen {
     pub fn set_data(&mut self, mut data: DashboardData) {
-        data.vips
-            .sort_by_key(|vip| Reverse((vip.health, !vip.is_healthy, vip.failed_percent.unwrap_or(0) / 10)));
+        data.vips.sort_by_key(|vip| {
+            Reverse((
+                vip.health.max(Health::Unknown),
+                !vip.is_healthy,
+                vip.failed_percent.unwrap_or(0) / 10,
+            ))
+        });
         self.data = Some(data);
         self.error = None;
     }

@@ -74,6 +74,8 @@ pub(crate) struct PortVerdict<'a> {
     /// The sum over all nodes, for the last minute or, if `is_recent`, for the last interval.
     pub(crate) counts: TrafficCounts,
     pub(crate) is_recent: bool,
+    /// Whether the last interval had no failures, but too few attempts to prove a recovery.
+    pub(crate) may_have_recovered: bool,
     pub(crate) failed: u64,
     /// The failing nodes, if others do better.
     pub(crate) nodes: Vec<&'a str>,
@@ -141,7 +143,7 @@ impl ServiceSetup<'_> {
 
 /// Judges the last minute, unless the last interval shows that a busy port has just broken or recovered.
 pub(crate) fn judge_port<'a>(nodes: &[NodeCounters<'a>], setup: &ServiceSetup<'_>) -> PortVerdict<'a> {
-    let (minute, recent) = (judge_period(nodes, setup, false), judge_period(nodes, setup, true));
+    let (mut minute, recent) = (judge_period(nodes, setup, false), judge_period(nodes, setup, true));
     let ports = nodes.iter().map(|(_, port, _)| port);
     let broken = ports.filter(|port| setup.fails_entirely(port.last_interval));
     let before: TrafficCounts = broken.map(|port| port.last_minute).sum();
@@ -151,6 +153,7 @@ pub(crate) fn judge_port<'a>(nodes: &[NodeCounters<'a>], setup: &ServiceSetup<'_
     let expected_failures = minute.failed_percent().saturating_mul(recent.counts.attempts) / 100;
     let has_recovered = recent.failed == 0 && expected_failures >= 5;
     let has_changed = has_broken && recent.counts.attempts >= MIN_ATTEMPTS || has_recovered;
+    minute.may_have_recovered = minute.health >= Health::Degraded && recent.failed == 0 && recent.counts.answered >= 5;
     if has_changed { recent } else { minute }
 }
 
@@ -199,7 +202,7 @@ fn judge_period<'a>(nodes: &[NodeCounters<'a>], setup: &ServiceSetup<'_>, is_rec
     // With few real clients, a node may get only scanners.
     let others_work = !result.nodes.is_empty() && total.answered >= 5 * serving.clone().count() as u64;
     let mut broken = serving.filter(|(_, it, _)| it.attempts >= MIN_ATTEMPTS && setup.fails_entirely(*it));
-    let has_broken_node = broken.any(|(node, ..)| !setup.owners_without_pod.contains(&node));
+    let has_broken_node = broken.any(|(node, it, _)| it.answered > 0 || !setup.owners_without_pod.contains(&node));
     result.is_conclusive = is_refusing || setup.fails_entirely(total) || has_broken_node && others_work;
     result.evidence = if result.is_conclusive { total.attempts } else { 0 };
 

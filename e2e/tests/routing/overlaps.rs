@@ -2,9 +2,10 @@
 
 use anyhow::{Result, ensure};
 use e2e::{DeploymentManifest, GroupManifest, Lab, LabOptions, ServiceManifest, assert_stays, join_manifests};
+use serde_json::json;
 
 use super::cluster::VIP;
-use super::sessions::{install_and_start, run_daemons};
+use super::sessions::{install_and_start, run_daemons, set_bgp_config};
 use crate::fixtures::{WAIT_TIMEOUT, routed_group, wait_for_check_output, wait_for_ready_agent};
 
 async fn create_service(lab: &Lab, service: ServiceManifest) -> Result<()> {
@@ -51,12 +52,14 @@ fn rejected_group_leaves_pool_routed() -> Result<()> {
 fn check_names_node_without_daemon_and_node_with_wide_netmask() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         install_and_start(&lab).await?;
+        let neighbors = json!([{"address": "gateway", "as": 64512}]);
+        set_bgp_config(&lab, &json!({"as": 64515, "neighbors": neighbors})).await?;
         run_daemons(&lab).await?;
         let node = &lab.node("m")?.name;
         lab.apply(&DeploymentManifest::web("default", 1).on_node(node)).await?;
         create_service(&lab, ServiceManifest::web("web").policy_local()).await?;
 
-        let without_daemon = wait_for_check_output(&lab, &["PLB432", node, "bird.tolerations"], 2 * WAIT_TIMEOUT).await;
+        let without_daemon = wait_for_check_output(&lab, &["PLB450", node, "bird.tolerations"], 2 * WAIT_TIMEOUT).await;
         lab.exec("m", "ip address add 10.31.188.1/8 dev eth0".split(' '))
             .await?;
         let wide_netmask = wait_for_check_output(&lab, &["PLB315", node, "10.31.188.1/8"], WAIT_TIMEOUT).await;

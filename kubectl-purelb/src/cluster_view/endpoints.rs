@@ -10,7 +10,9 @@ use crate::render::join_first;
 
 impl ClusterView<'_> {
     pub(crate) fn lacks_endpoints(&self, key: &ServiceKey) -> bool {
-        self.cluster.was_read("endpointslices") && !self.api_cache.endpoints(key).any(|slice| slice.has_usable)
+        let needs_endpoints = self.announced_service(key).is_none_or(|it| !it.has_other_proxy);
+        let has_endpoints = self.api_cache.endpoints(key).any(|slice| slice.has_usable);
+        needs_endpoints && !has_endpoints && self.cluster.was_read("endpointslices")
     }
 
     /// Why no Pod can answer, whatever the counters say, and the next step.

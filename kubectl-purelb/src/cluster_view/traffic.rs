@@ -157,15 +157,17 @@ impl ClusterView<'_> {
         let working_port = working.map(|port| (port.port, port.protocol));
         let mut worst = ports.into_iter().max_by_key(PortVerdict::rank).unwrap_or_default();
         worst.working_port = working_port;
-        worst.is_conclusive &= evidence >= MIN_ATTEMPTS;
+        // Beside a working port, a scanner's few attempts on each of the others must not add up.
+        worst.is_conclusive &= working_port.map_or(evidence, |_| worst.evidence) >= MIN_ATTEMPTS;
         if by_port.is_empty() && self.service_traffic_gaps(key, managed).is_empty() {
             worst.verdict = Verdict::NoNewConnections;
         }
         worst
     }
 
-    pub(crate) fn counted_period(&self, is_recent: bool) -> String {
-        match self.counted_seconds() {
+    pub(crate) fn counted_period(&self, key: &ServiceKey, is_recent: bool) -> String {
+        let periods = self.traffic_by_node(key).iter().map(|it| it.report.last_minute_seconds);
+        match periods.reduce(f64::max).or(self.counted_seconds()) {
             _ if is_recent => "last 5 s".to_owned(),
             Some(seconds @ ..55.0) => format!("last {seconds:.0} s"),
             _ => "last minute".to_owned(),

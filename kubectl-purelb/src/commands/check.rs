@@ -189,7 +189,9 @@ fn passed_area_summaries(view: &ClusterView<'_>, findings: &[Finding]) -> Vec<(F
         several => format!("{several} VIPs are announced"),
     };
     if cluster.has_agents() {
-        let codes = ["PLB430", "PLB431", "PLB432", "PLB433", "PLB434", "PLB437", "PLB439"];
+        let codes = [
+            "PLB430", "PLB431", "PLB432", "PLB433", "PLB434", "PLB437", "PLB439", "PLB450",
+        ];
         add(Services, &["services"], &codes, &text);
     }
     passed

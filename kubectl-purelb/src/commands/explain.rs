@@ -179,7 +179,8 @@ fn explain_service(view: &ClusterView<'_>, key: &ServiceKey) -> Explanation {
     add_dsr_facts(facts, view, key, managed);
     if !managed.vips.is_empty() {
         let rows = counted_traffic::port_rows(view, key);
-        for line in counted_traffic::describe(view, &rows, view.service_traffic_gaps(key, managed)) {
+        let period = view.counted_period(key, false);
+        for line in counted_traffic::describe(period, &rows, view.service_traffic_gaps(key, managed)) {
             facts.add("counted", line);
         }
         explanation.traffic_table = (!rows.is_empty()).then(|| counted_traffic::build_table(view, key, &rows));
@@ -197,7 +198,8 @@ fn explain_service(view: &ClusterView<'_>, key: &ServiceKey) -> Explanation {
 
 impl Explanation {
     fn with_summary(mut self, (health, headline, step): summary::Summary, is_healthy: bool) -> Self {
-        [self.headline, self.next_step] = [headline, step].map(|text| format!("{}.", line(text.trim_end_matches('.'))));
+        let to_sentence = |text: String| line(&text).into_owned() + &text_if(!text.ends_with(['.', '?']), ".");
+        [self.headline, self.next_step] = [headline, step].map(to_sentence);
         (self.health, self.is_healthy) = (health, is_healthy);
         self
     }

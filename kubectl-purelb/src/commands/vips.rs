@@ -8,8 +8,7 @@ use serde::Serialize;
 use serde_with::skip_serializing_none;
 
 use crate::cluster_view::{AnnouncementState, AssignedVip, ClusterView, ServiceView};
-use crate::finding::{self, Finding, Severity};
-use crate::logs::contains_term;
+use crate::finding::{self, Severity};
 use crate::render::{Report, TextStyle, TextTable, failed_read_lines, format_age, or_dash, pluralize, text_if};
 use crate::verdict::{Health, PortVerdict};
 
@@ -43,7 +42,7 @@ impl VipFilter {
         (self.ip.is_none() || self.ip == row.address)
             && (self.group.is_none() || self.group == row.group)
             && self.node.as_ref().is_none_or(is_owner)
-            && (!self.problems || !row.is_healthy)
+            && (!self.problems || !row.is_healthy || row.health >= Health::Degraded)
     }
 }
 
@@ -147,7 +146,7 @@ fn address_row(
     } else if let Some(pending) = pending.filter(|_| row.is_healthy) {
         (row.is_healthy, row.state) = (pending.is_partial, pending.message.clone());
     }
-    row.set_verdict(view, &keys);
+    row.set_verdict(view, &keys, vip.ip);
     Some(row)
 }
 
@@ -169,21 +168,25 @@ fn pending_row(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'
 
 impl VipRow {
     /// Failures that the overviews don't report only replace "ok" with a neutral state.
-    fn set_verdict(&mut self, view: &ClusterView<'_>, keys: &[&ServiceKey]) {
+    fn set_verdict(&mut self, view: &ClusterView<'_>, keys: &[&ServiceKey], ip: IpAddr) {
         let ports = keys.iter().map(|key| view.service_verdict(key));
         let port = ports.max_by_key(PortVerdict::rank).unwrap_or_default();
         self.failed_percent = port.shown_percent();
         let services = keys.iter().filter_map(|key| view.services.get_key_value(*key));
-        let mut findings = services.flat_map(|(key, managed)| finding::check_service(view, key, managed));
-        let name = self.name();
-        let is_fatal = |it: &Finding| it.severity == Severity::Error && contains_term(&it.message, &name);
-        let fatal = findings.find(|it| is_fatal(it) || it.code == finding::PLB448.name);
+        let findings = services.flat_map(|(key, managed)| finding::check_service(view, key, managed));
+        let causes = findings.filter(|it| it.is_error_about(ip) || matches!(it.code, "PLB448" | "PLB450"));
+        let cause = causes.min_by_key(|it| it.severity);
 
         if !self.is_healthy {
             let has_route = self.routed_by.is_some() && port.health < Health::Failing;
             self.health = if has_route { Health::Degraded } else { Health::Failing };
-        } else if let Some(code) = fatal.and_then(|it| finding::find_code(it.code)) {
-            (self.is_healthy, self.health, self.state) = (false, Health::Failing, code.title.to_owned());
+        } else if let Some(code) = cause.and_then(|it| finding::find_code(it.code)) {
+            (self.is_healthy, self.state) = (code.severity != Severity::Error, code.title.to_owned());
+            self.health = if self.is_healthy {
+                port.health.max(Health::Degraded)
+            } else {
+                Health::Failing
+            };
         } else if let Some((key, (fault, _))) = keys.iter().find_map(|key| Some(key).zip(view.endpoint_fault(key))) {
             self.state = text_if(keys.len() > 1, format!("{key} has ")) + fault;
             self.health = port.reported_health().unwrap_or(Health::Degraded);
@@ -192,6 +195,8 @@ impl VipRow {
             self.health = port.health;
         } else if port.health >= Health::Degraded {
             "announced".clone_into(&mut self.state);
+        } else {
+            self.health = port.health;
         }
         self.is_healthy &= !port.is_conclusive;
     }
@@ -268,7 +273,7 @@ impl Report for VipsReport {
 
             let shared = row.sharing_key.as_ref().map(|key| format!(", shared (key {key})"));
             cells.push(format!("{}{}", row.state, shared.unwrap_or_default()));
-            table.add_colored_row(cells, row.health.color());
+            table.add_colored_row(cells, row.health.max(Health::Unknown).color());
         }
 
         if self.vips.is_empty() {

@@ -432,7 +432,7 @@ codes! {
     PLB432 Error "no node advertises the VIP"
         "No node's routing daemon advertises a route to it."
         "`kubectl purelb bgp routes`"
-        "Check the daemon's tolerations, sessions and export filters. See [routing](routing.md).";
+        "Check the daemon's sessions and export filters. See [routing](routing.md).";
     PLB433 Warning "some nodes do not advertise a routed address"
         "Clients reach the address through the other nodes."
         "`kubectl purelb bgp routes`"
@@ -483,6 +483,11 @@ codes! {
         "`kubectl purelb explain SERVICE`"
         "For refusals, correct `targetPort` or the Pods' listen address. For missing replies, check NetworkPolicies \
          and firewalls. For unacknowledged replies, check the return route.";
+    PLB450 Warning "no Pod's node has a routing daemon"
+        "With `externalTrafficPolicy: Local`, only those nodes can advertise the VIP."
+        "`kubectl purelb bgp sessions`"
+        "Set the daemon's tolerations. If static routes lead to these nodes, select only them in the group's \
+         `nodeSelector`.";
     PLB501 Error "the API server would reject an object"
         "An object in the files of `check -f` has an unknown field, a wrong type or an invalid value, or breaks a CRD \
          validation rule. The other checks skip it."

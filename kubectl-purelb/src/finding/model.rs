@@ -1,11 +1,13 @@
 //! A finding, with its code, severity and area.
 
 use std::fmt;
+use std::net::IpAddr;
 
 use crds::event::line;
 use serde::Serialize;
 use strum::{Display, EnumIter};
 
+use crate::logs::contains_term;
 use crate::render::{TextColor, TextStyle};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display, Serialize)]
@@ -114,6 +116,10 @@ impl Finding {
     /// A sort key. Failed connections come before warnings, although they never change the exit code.
     pub(crate) fn urgency(&self) -> (bool, bool, Severity) {
         (self.severity != Severity::Error, self.code != "PLB449", self.severity)
+    }
+
+    pub(crate) fn is_error_about(&self, vip: IpAddr) -> bool {
+        self.severity == Severity::Error && contains_term(&self.message, &vip.to_string())
     }
 }
 

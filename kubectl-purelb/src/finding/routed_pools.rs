@@ -83,12 +83,14 @@ fn check_covering_nodes(view: &ClusterView<'_>, group: &Group, pool: &Pool, obje
         return None;
     }
 
-    // A pool in one rack's subnet may be meant for layer 2, especially without BGP.
+    // A pool in one rack's subnet may be meant for layer 2, especially without BGP. So one sign of a mistake isn't
+    // enough.
     let is_remote = group.announce == Announce::Remote;
     let has_daemon = view.active_agents().any(|(_, agent)| agent.routing_daemon().is_some());
     let is_other_subnet = covering.iter().all(|(_, (_, net))| net.trunc() != pool.subnet.trunc());
     let are_few = 2 * covering.len() < view.active_agents().count();
-    if !is_remote || !(has_daemon && are_few || is_other_subnet) {
+    let signs = u8::from(has_daemon) + u8::from(is_other_subnet) + u8::from(are_few);
+    if !is_remote || signs < 2 {
         return None;
     }
 

@@ -6,7 +6,7 @@ use crds::ServiceKey;
 use decisions::placement::plan::{fallback_selector, selecting_group};
 
 use super::aggregation::aggregated_route;
-use super::codes::PLB432;
+use super::codes::PLB450;
 use super::model::Finding;
 use crate::cluster_view::{AgentView, AnnouncementState, AssignedVip, ClusterView};
 use crate::render::join_first;
@@ -27,11 +27,9 @@ pub(super) fn check_pod_nodes(view: &ClusterView<'_>, key: &ServiceKey, vip: &As
     let is_selected = |node| groups.admits(groups.ranking(group), fallback_selector(groups, service, ip), node);
     let relies_on_bgp = view
         .reporting_agents()
-        .any(|(name, agent)| uses_bgp(agent) && is_selected(name));
+        .any(|(name, agent)| uses_bgp(view, agent) && is_selected(name));
     let nodes = join_first(view.agents_routing(ip).map(|(name, _)| name), MAX_LISTED_NODES, ", ");
-    let mut traffic = view.traffic_by_node(key).iter();
-    let has_other_route = traffic.any(|it| service.has_pod_on(it.node));
-    if !relies_on_bgp || has_other_route || nodes.is_empty() || is_in_advertised_prefix(view, group, ip) {
+    if !relies_on_bgp || nodes.is_empty() || is_in_advertised_prefix(view, group, ip) {
         return None;
     }
 
@@ -41,7 +39,7 @@ pub(super) fn check_pod_nodes(view: &ClusterView<'_>, key: &ServiceKey, vip: &As
          frr.tolerations and nodeSelector in the chart, or the node label purelb.io/bgp=true with install.yaml), or \
          move a Pod to a node that has one"
     );
-    Some(PLB432.finding(format!("Service {key}"), message))
+    Some(PLB450.finding(format!("Service {key}"), message))
 }
 
 fn has_holder_with_daemon(view: &ClusterView<'_>, ip: IpAddr) -> bool {
@@ -49,12 +47,13 @@ fn has_holder_with_daemon(view: &ClusterView<'_>, ip: IpAddr) -> bool {
         .any(|(_, agent)| agent.routing_daemon().is_some())
 }
 
-/// An agent reports its daemon's sessions only while it has routed VIPs.
-fn uses_bgp(agent: &AgentView<'_>) -> bool {
+/// An agent reports its daemon's sessions only while it has routed VIPs. Otherwise, the configuration decides.
+fn uses_bgp(view: &ClusterView<'_>, agent: &AgentView<'_>) -> bool {
     let is_idle = agent.status.is_some_and(|status| status.routed == 0);
+    let has_bgp_config = view.cluster.agent_configs.iter().any(|it| it.spec.bgp.is_some());
     agent
         .routing_daemon()
-        .is_some_and(|daemon| is_idle || !daemon.sessions.is_empty())
+        .is_some_and(|daemon| is_idle && has_bgp_config || !daemon.sessions.is_empty())
 }
 
 /// Whether another VIP's aggregated route covers this one. PLB437 and PLB438 report that case.

@@ -10,12 +10,12 @@ use crate::verdict::{PortVerdict, Verdict};
 
 pub(super) fn check_traffic(view: &ClusterView<'_>, key: &ServiceKey) -> Option<Finding> {
     let port = Some(view.service_verdict(key)).filter(|port| port.is_conclusive)?;
-    let message = format!("{}. {}", describe_verdict(view, &port), suggest_step(view, key, &port));
+    let message = [describe_verdict(view, key, &port), suggest_step(view, key, &port)].join(". ");
     Some(PLB449.finding(format!("Service {key}"), message))
 }
 
 /// Describes the connection results of a port with traffic.
-pub(crate) fn describe_verdict(view: &ClusterView<'_>, port: &PortVerdict<'_>) -> String {
+pub(crate) fn describe_verdict(view: &ClusterView<'_>, key: &ServiceKey, port: &PortVerdict<'_>) -> String {
     let (attempts, answered, refused) = (port.counts.attempts, port.counts.answered, port.counts.refused);
     let (failed, percent) = (port.failed, port.failed_percent());
     let name = format!("{}/{}", port.port, port.protocol);
@@ -36,7 +36,7 @@ pub(crate) fn describe_verdict(view: &ClusterView<'_>, port: &PortVerdict<'_>) -
 
     let nodes = format!(", mostly on {}", join_first(&port.nodes, 1, " and "));
     let nodes = text_if(!port.nodes.is_empty() && port.verdict > Verdict::Answered, nodes);
-    format!("{observed} in the {}{nodes}", view.counted_period(port.is_recent))
+    format!("{observed} in the {}{nodes}", view.counted_period(key, port.is_recent))
 }
 
 /// The next step towards the cause.
@@ -75,7 +75,10 @@ pub(crate) fn suggest_step(view: &ClusterView<'_>, key: &ServiceKey, port: &Port
         _ if port.counts.is_zero() => "If clients fail, check their port (other ports are dropped), DNS and routes",
         _ => "Long-lived connections look like this. If new clients fail, check their address and port",
     };
-    step.to_owned()
+    text_if(
+        port.may_have_recovered,
+        "None failed in the last 5 s, so a Pod may have restarted. ",
+    ) + step
 }
 
 pub(crate) fn count_failing_services(findings: &[Finding]) -> usize {

@@ -10,6 +10,7 @@ use serde_json::json;
 use crate::fixtures::{
     agent_status, cluster_with, codes_and_objects, empty_cluster, finding_message, parse_input, render_table,
 };
+use crate::traffic::{add_traffic, list_problems, second_line, with_counters};
 
 const LOCAL_SERVICE: &str = "{apiVersion: v1, kind: Service, metadata: {name: new},
     spec: {type: LoadBalancer, externalTrafficPolicy: Local, ports: [{port: 80}]}}";
@@ -143,30 +144,42 @@ fn run_daemons_on(cluster: &mut ClusterSnapshot, nodes: &[usize]) {
 }
 
 #[test]
-fn pod_on_node_without_daemon_is_an_error() {
+fn pod_on_node_without_daemon_gets_a_warning() {
     for aggregation in [", aggregation: /32", ""] {
-        let mut cluster = cluster_with_group(&routed_group(aggregation, ""));
+        let mut cluster = with_counters(cluster_with_group(&routed_group(aggregation, "")));
         run_daemons_on(&mut cluster, &[1]);
-        let message = finding_message(&cluster, "PLB432");
+        // The node also counts its own Pods' requests, which need no route.
+        add_traffic(&mut cluster, "a", [5, 5, 0]);
+        let message = finding_message(&cluster, "PLB450");
         assert!(
             message.contains("only on a,") && message.contains("bird.tolerations"),
             "{message}"
         );
-        assert!(explain_web(&cluster).contains("bird.tolerations"));
+        assert!(second_line(&explain_web(&cluster)).contains("bird.tolerations"));
+        assert!(list_problems(&cluster).contains("routing daemon"));
+        assert!(check::check_cluster(&ClusterView::new(&cluster)).is_healthy(false));
 
         // If there is no other Service, the daemon is not queried.
         let status = agent_status(&mut cluster, 1);
         (status.routed, status.routing_daemon) = (0, Some(crds::lbnode::RoutingDaemon::default()));
-        assert!(codes(&cluster).contains(&"PLB432"));
+        assert!(!codes(&cluster).contains(&"PLB450"), "BGP is not configured");
+        let bgp = json!({"as": 64515, "neighbors": [{"address": "10.0.0.254", "as": 64512}]});
+        cluster.agent_configs[0].spec.bgp = serde_json::from_value(bgp).unwrap();
+        assert!(codes(&cluster).contains(&"PLB450"));
+    }
+}
 
-        let mut cluster = crate::traffic::with_counters(cluster);
-        crate::traffic::add_traffic(&mut cluster, "b", [5, 5, 0]);
-        assert!(
-            codes(&cluster).contains(&"PLB432"),
-            "those are the cluster's own clients"
-        );
-        crate::traffic::add_traffic(&mut cluster, "a", [5, 5, 0]);
-        assert!(!codes(&cluster).contains(&"PLB432"), "a static route leads to the node");
+#[test]
+fn dead_node_is_blamed_only_if_it_may_have_advertised_the_vip() {
+    for (daemons, step) in [(&[][..], "PLB306"), (&[0, 1, 2], "Check node c")] {
+        let mut cluster = with_counters(cluster_with_group(&routed_group(", aggregation: /32", "")));
+        run_daemons_on(&mut cluster, daemons);
+        for survivor in [0, 1] {
+            let status = agent_status(&mut cluster, survivor);
+            (status.members, status.dead_nodes) = (2, vec!["c".to_owned()]);
+        }
+        let text = explain_web(&cluster);
+        assert!(second_line(&text).starts_with(step), "{text}");
     }
 }
 
@@ -181,7 +194,7 @@ fn vip_with_another_route_needs_no_daemon() {
             .get_or_insert_default()
             .insert("edge".into(), "a".into());
         run_daemons_on(&mut cluster, daemons);
-        assert!(!codes(&cluster).contains(&"PLB432"), "{daemons:?}");
+        assert!(!codes(&cluster).contains(&"PLB450"), "{daemons:?}");
     }
 
     let mut cluster = cluster_with_group(&routed_group("", ""));
@@ -193,7 +206,7 @@ fn vip_with_another_route_needs_no_daemon() {
     cluster
         .services
         .push(serde_json::from_str(&neighbor.replace("Local", "Cluster")).unwrap());
-    assert!(!codes(&cluster).contains(&"PLB432"), "another VIP's route covers it");
+    assert!(!codes(&cluster).contains(&"PLB450"), "another VIP's route covers it");
 }
 
 #[test]
@@ -248,6 +261,12 @@ fn remote_pool_in_the_subnet_of_most_nodes_is_no_mistake() {
         agent_status(&mut cluster, index).interfaces[0].subnets = vec![format!("10.9.0.20{index}/24")];
         assert_eq!(codes(&cluster).contains(&"PLB315"), is_reported);
     }
+
+    run_daemons_on(&mut cluster, &[]);
+    for index in 0..2 {
+        agent_status(&mut cluster, index).interfaces[0].subnets = vec![format!("10.9.1.20{index}/16")];
+    }
+    assert!(!codes(&cluster).contains(&"PLB315"), "the pool is for layer 2");
 }
 
 #[test]

@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 
 use crds::state::AgentState;
 use crds::traffic::{PortTraffic, Traffic, TrafficCounts};
+use kube::ResourceExt;
 use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
 use kubectl_purelb::cluster_view::ClusterView;
 use kubectl_purelb::commands::{check, explain, status, vips};
 use kubectl_purelb::dashboard_data::build_dashboard;
 use kubectl_purelb::top::TopScreen;
+use serde_json::{Value, json};
 
 use crate::fixtures::{
     agent_status, cluster_from, cluster_with, codes_and_objects, finding_message, healthy_cluster, is_sanitized,
@@ -76,6 +78,26 @@ pub(crate) fn add_traffic<'a>(
 
 fn explain_web(cluster: &ClusterSnapshot) -> String {
     render_table(&explain::explain_target(&ClusterView::new(cluster), "web", "default").unwrap())
+}
+
+pub(crate) fn second_line(text: &str) -> &str {
+    text.lines().nth(1).unwrap()
+}
+
+pub(crate) fn list_problems(cluster: &ClusterSnapshot) -> String {
+    let filter = vips::VipFilter {
+        problems: true,
+        ..vips::VipFilter::default()
+    };
+    render_table(&vips::list_vips(&ClusterView::new(cluster), &filter))
+}
+
+/// The Service's health in `explain` and in `vips`.
+fn health_of_web(cluster: &ClusterSnapshot) -> [Value; 2] {
+    let view = ClusterView::new(cluster);
+    let explanation = json!(explain::explain_target(&view, "web", "default").unwrap());
+    let list = json!(vips::list_vips(&view, &vips::VipFilter::default()));
+    [&explanation["items"][0], &list["vips"][0]].map(|item| item["health"].clone())
 }
 
 /// The last two cells of the Service's row.
@@ -300,13 +322,96 @@ fn dead_node_is_blamed_instead_of_its_survivors() {
         (status.members, status.dead_nodes) = (2, vec!["a".to_owned()]);
     }
     assert_eq!(codes_and_objects(&cluster), [("PLB201", "Node a".to_owned())]);
+    assert!(second_line(&explain_web(&cluster)).starts_with("Check node a"));
+}
+
+#[test]
+fn silent_node_is_not_blamed_for_a_misspelt_group() {
+    let service = "{kind: Service, metadata: {name: web, annotations: {purelb.io/service-group: defualt}},
+        spec: {type: LoadBalancer, clusterIP: 10.96.0.1, ports: [{port: 80}]}}";
+    let mut cluster = cluster_with(&[service]);
+    cluster.lbnodes.pop();
+    let text = explain_web(&cluster);
     assert!(
-        explain_web(&cluster)
-            .lines()
-            .nth(1)
-            .unwrap()
-            .starts_with("Check node a")
+        text.contains("PLB104") && second_line(&text).contains("group"),
+        "{text}"
     );
+}
+
+#[test]
+fn scans_of_several_ports_add_up_only_without_a_working_port() {
+    let mut cluster = idle_cluster();
+    for port in [8443, 9000] {
+        add_traffic(&mut cluster, "a", [10, 0, 0]).port = port;
+    }
+    assert!(finding_message(&cluster, "PLB449").contains("no reply"));
+
+    add_traffic(&mut cluster, "a", [180, 180, 0]);
+    assert_eq!(codes_and_objects(&cluster), []);
+    add_traffic(&mut cluster, "a", [20, 0, 0]).port = 443;
+    assert!(finding_message(&cluster, "PLB449").contains("443/TCP"));
+}
+
+#[test]
+fn owner_without_a_pod_is_reported_only_for_lost_replies() {
+    for (answered, is_reported) in [(0, false), (511, true)] {
+        let mut cluster = with_counters(cluster_with(&[
+            "{kind: EndpointSlice, metadata: {name: web-1, labels: {kubernetes.io/service-name: web}}, \
+             endpoints: [{nodeName: b, addresses: [10.244.1.2]}]}",
+        ]));
+        add_traffic(&mut cluster, "a", [61, answered, 0]);
+        add_traffic(&mut cluster, "b", [600, 600, 0]);
+        assert_eq!(list_problems(&cluster).contains("replies lost"), is_reported);
+        assert_eq!(codes_and_objects(&cluster).is_empty(), !is_reported);
+    }
+}
+
+#[test]
+fn failures_that_have_stopped_suggest_a_pod_restart() {
+    for (refused, has_stopped) in [(0, true), (1, false)] {
+        let mut cluster = idle_cluster();
+        let interval = &mut add_traffic(&mut cluster, "a", [120, 104, 16]).last_interval;
+        (interval.answered, interval.refused) = (10 - refused, refused);
+        let text = explain_web(&cluster);
+        assert_eq!(second_line(&text).contains("restarted"), has_stopped, "{text}");
+    }
+}
+
+#[test]
+fn restarted_agent_does_not_shorten_the_period_of_other_nodes() {
+    let mut cluster = idle_cluster();
+    report(&mut cluster, "b").last_minute_seconds = 10.0;
+    assert!(explain_web(&cluster).contains("no packets to 80/TCP in the last 10 s"));
+    add_traffic(&mut cluster, "a", [120, 120, 0]);
+    assert!(explain_web(&cluster).contains("were answered in the last minute"));
+}
+
+#[test]
+fn answered_service_with_a_mistake_is_not_failing() {
+    let mut cluster = spread_cluster([[120, 120, 0]; 3]);
+    assert_eq!(health_of_web(&cluster), ["healthy"; 2]);
+
+    let mut misspelt = cluster.clone();
+    let annotations = misspelt.services[0].annotations_mut();
+    annotations.insert("purelb.io/allow-shared-ips".into(), "x".into());
+    assert_eq!(health_of_web(&misspelt), ["degraded", "healthy"]);
+    assert!(second_line(&explain_web(&misspelt)).ends_with('?'));
+
+    let ports = json!([{"port": 80}, {"name": "metrics", "port": 9090, "targetPort": "metrics"}]);
+    cluster.services[0].spec.as_mut().unwrap().ports = serde_json::from_value(ports).unwrap();
+    assert_eq!(health_of_web(&cluster), ["degraded"; 2]);
+}
+
+#[test]
+fn missing_endpoints_are_a_problem_unless_another_proxy_serves() {
+    let mut cluster = idle_cluster();
+    cluster.slices.clear();
+    assert!(list_problems(&cluster).contains("no ready endpoint"));
+
+    let labels = cluster.services[0].labels_mut();
+    labels.insert("service.kubernetes.io/service-proxy-name".into(), "other".into());
+    assert!(!list_problems(&cluster).contains("default/web"));
+    assert!(!explain_web(&cluster).contains("connections fail"));
 }
 
 #[test]

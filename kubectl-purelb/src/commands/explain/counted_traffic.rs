@@ -64,8 +64,7 @@ pub(super) fn build_table(view: &ClusterView<'_>, key: &ServiceKey, rows: &[Port
     table
 }
 
-pub(super) fn describe(view: &ClusterView<'_>, rows: &[PortRow], mut gaps: Vec<String>) -> Vec<String> {
-    let period = view.counted_period(false);
+pub(super) fn describe(period: String, rows: &[PortRow], mut gaps: Vec<String>) -> Vec<String> {
     match rows.len() {
         0 if gaps.is_empty() => gaps.push(format!("none in the {period} (new traffic takes up to 6 s to show)")),
         0 => {}

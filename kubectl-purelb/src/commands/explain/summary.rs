@@ -25,7 +25,9 @@ pub(super) fn summarize(
             || matches!(it.code, "PLB306" | "PLB315")
             || it.severity == Severity::Warning && !it.object.starts_with("ServiceGroup")
     };
-    let cause = findings.iter().filter(is_cause).min_by_key(|finding| finding.severity);
+    let is_relevant = |it: &&Finding| !managed.vips.is_empty() || !it.object.starts_with("Node ");
+    let causes = findings.iter().filter(is_cause).filter(is_relevant);
+    let cause = causes.min_by_key(|finding| finding.severity);
     let cause_step = cause.map(|finding| match managed.refusal() {
         Some(refusal) if finding.message.ends_with(&refusal.message) => {
             finding::markdown_to_text(finding::find_code(finding.code).map_or("", |code| code.fix))
@@ -40,8 +42,13 @@ pub(super) fn summarize(
     let error = cause.filter(|finding| finding.severity == Severity::Error);
     let ips = join_first(managed.vips.iter().map(|vip| vip.ip), 4, ", ");
     let name_error = || finding::find_code(error?.code).map(|code| format!("{key} has {ips}, but {}", code.title));
-    if let Some(headline) = describe_obstacle(view, key, managed).or_else(name_error) {
-        let health = error.map_or(port.health.max(Health::Degraded), |_| Health::Failing);
+    let obstacle = describe_obstacle(view, key, managed);
+    // An error such as a misspelt annotation leaves the VIP working.
+    let is_fatal = |it: &&Finding| obstacle.is_some() || managed.vips.iter().any(|vip| it.is_error_about(vip.ip));
+    let health = error
+        .filter(is_fatal)
+        .map_or(port.health.max(Health::Degraded), |_| Health::Failing);
+    if let Some(headline) = obstacle.or_else(name_error) {
         let step = cause_step.unwrap_or("If this lasts, run kubectl purelb check".to_owned());
         return (health, headline, step);
     }
@@ -50,7 +57,7 @@ pub(super) fn summarize(
     }
 
     let step = finding::suggest_step(view, key, &port);
-    let observed = finding::describe_verdict(view, &port);
+    let observed = finding::describe_verdict(view, key, &port);
     let headline = match port.verdict {
         _ if managed.has_unapplied_request() && port.verdict <= Verdict::Answered => {
             format!("{key} keeps {ips}, but not all of its settings apply")
@@ -59,7 +66,7 @@ pub(super) fn summarize(
         Verdict::Unknown => format!("{key} is announced at {ips}, but its traffic is unknown"),
         _ if port.counts.is_zero() => {
             let ports = view.service_ports(key).map(|(port, kind)| format!("{port}/{kind}"));
-            let (ports, period) = (join_first(ports, 4, ", "), view.counted_period(false));
+            let (ports, period) = (join_first(ports, 4, ", "), view.counted_period(key, false));
             format!("{key}: no new connections, and no packets to {ports} in the {period}")
         }
         verdict if let Some((number, kind)) = port.working_port.filter(|_| verdict > Verdict::Answered) => {
@@ -85,13 +92,16 @@ pub(super) fn summarize(
     }
 }
 
-/// Whether a node has one of the Service's Pods or VIPs, or has lost a VIP to its owner.
+/// Whether a node has one of the Service's Pods or VIPs, may have advertised a VIP, or has lost one to its owner.
 fn has_served(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_>, node: &str) -> bool {
     let had_vip = managed.vips.iter().any(|vip| {
         let owner = vip.announcement.owner();
         let status = owner.and_then(|owner| view.agents.get(owner)?.status);
         let last_move = status.and_then(|status| status.moves.iter().find(|moved| moved.ip.parse() == Ok(vip.ip)));
-        owner.is_none_or(|owner| owner == node) || last_move.is_some_and(|moved| moved.from.as_deref() == Some(node))
+        let is_routed = matches!(vip.announcement, AnnouncementState::Routed { .. });
+        let may_hold = !is_routed || view.agents.get(node).is_some_and(|it| it.routing_daemon().is_some());
+        owner.map_or(may_hold, |owner| owner == node)
+            || last_move.is_some_and(|moved| moved.from.as_deref() == Some(node))
     });
     had_vip || view.announced_service(key).is_some_and(|it| it.has_pod_on(node))
 }
