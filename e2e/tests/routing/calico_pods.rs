@@ -472,8 +472,7 @@ impl CalicoFixture {
         anyhow::bail!("answers from {serving_nodes:?} alone, from another node than the entry: {has_crossed_nodes}")
     }
 
-    /// An address moves when its owner's agent stops, and open connections continue. With racks, it would stay for the
-    /// next agent, so the node is excluded instead.
+    /// An address moves when its owner's agent stops, and open connections continue.
     async fn check_planned_move(&mut self) -> Result<()> {
         let lab = &self.lab().clone();
         let owner = self.wait_for_owner(MOVING_VIP).await?;
@@ -481,12 +480,7 @@ impl CalicoFixture {
         let sessions = TrafficProbe::start(lab, "client", ProbeMode::Sessions, MOVING_VIP.parse()?, 80, interval)?;
         tokio::time::sleep(PROBE_MARGIN).await;
 
-        let has_racks = lab.node("w21").is_ok();
-        if has_racks {
-            exclude_node(lab, &lab.node(&owner)?.name).await?;
-        } else {
-            self.product.agents.remove(&owner).context("no agent")?.stop().await?;
-        }
+        self.product.agents.remove(&owner).context("no agent")?.stop().await?;
         wait_until("another has it", WAIT_TIMEOUT, async || {
             let current = self.wait_for_owner(MOVING_VIP).await?;
             ensure!(current != owner, "{owner} still has it");
@@ -499,12 +493,8 @@ impl CalicoFixture {
         println!("planned: {report}");
         ensure!(report.sent > 0 && report.lost == 0, "{report}");
 
-        if has_racks {
-            include_node(lab, &lab.node(&owner)?.name).await?;
-        } else {
-            let agent = lab.start_agent(&owner).await?;
-            self.product.agents.insert(owner.clone(), agent);
-        }
+        let agent = lab.start_agent(&owner).await?;
+        self.product.agents.insert(owner.clone(), agent);
         lab.wait_for_holders(MOVING_VIP, Some("eth0"), &[owner.as_str()], WAIT_TIMEOUT)
             .await
     }

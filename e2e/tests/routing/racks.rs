@@ -17,8 +17,8 @@ use super::flows::{OpenFlows, check_all_alive};
 use super::sessions::node_socket;
 use super::start_switches;
 use crate::fixtures::{
-    KubectlQuery, LONG_TIMEOUT, get_ok, http_url, pod_namespace, routed_dual_stack_group, wait_for_http,
-    wait_for_ready_agent, web_pod_on_node,
+    KubectlQuery, LONG_TIMEOUT, get_ok, http_url, pod_namespace, routed_dual_stack_group, wait_for_check_output,
+    wait_for_http, wait_for_ready_agent, web_pod_on_node,
 };
 
 pub(super) const VALUES_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/topologies/leaf-spine/values.yaml");
@@ -172,7 +172,12 @@ fn unreported_reboot_moves_local_vips_and_new_connections() -> Result<()> {
         for _ in 0..20 {
             get_ok(&lab, "outside", &http_url(LAYER_2_VIP)).await?;
         }
-        Ok(())
+
+        // Only an agent can withdraw the routes.
+        let name = &lab.node("w21")?.name;
+        let drain = lab.run_plugin(["drain", name, "--timeout=2s"]).await?.stdout;
+        ensure!(drain.contains("Start its agent"), "{drain}");
+        wait_for_check_output(&lab, &["PLB104", "left its routed VIPs"], LONG_TIMEOUT).await
     })
 }
 

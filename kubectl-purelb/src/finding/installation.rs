@@ -280,6 +280,9 @@ fn check_agent(view: &ClusterView<'_>, name: &str, agent: &AgentView<'_>) -> Opt
         AgentLiveness::Missing => format!("no agent has reported for this node yet: {pod}"),
         // The LBNode of a deleted node is deleted a little later.
         AgentLiveness::Stale(_) | AgentLiveness::Stopped if agent.node.is_none() => return None,
+        AgentLiveness::Stopped if agent.status.is_some_and(|status| status.routed > 0) => {
+            format!("the agent has stopped, and left its routed VIPs for the next one: {pod}")
+        }
         AgentLiveness::Stopped => format!("the agent has stopped, so this node announces nothing: {pod}"),
         AgentLiveness::Stale(seconds) => format!(
             "the agent has not reported for {}. The node or the agent is down, or cannot reach the API server; {pod}",

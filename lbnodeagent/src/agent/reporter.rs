@@ -89,10 +89,14 @@ impl NodeReporter {
     }
 
     /// The status of a node that stops: it announces nothing. The API address stays, because another program holds it.
-    pub(super) fn take_final_status(&mut self) -> Option<Arc<LBNodeStatus>> {
+    pub(super) fn take_final_status(&mut self, keeps_routes: bool) -> Option<Arc<LBNodeStatus>> {
         let mut status = Arc::unwrap_or_clone(self.status.take()?);
         status.withdrawn = true;
-        (status.local, status.routed) = (0, 0);
+        status.local = 0;
+        // `drain` must not succeed while routers still send traffic to the node.
+        if !keeps_routes {
+            status.routed = 0;
+        }
         status.announcing.clear();
         status.conflicts.clear();
         status.duplicates.clear();

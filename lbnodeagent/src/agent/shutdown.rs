@@ -92,7 +92,7 @@ impl Agent {
         }
 
         self.release_tables(host).await;
-        if let Some(status) = self.reporter.take_final_status() {
+        if let Some(status) = self.reporter.take_final_status(keeps_routes) {
             self.effects.push(Effect::StartJob(lbnode_write_job(&self.ctx, status)));
         }
         self.flush_effects(host).await;
