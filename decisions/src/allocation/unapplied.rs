@@ -229,8 +229,8 @@ impl ComparedService<'_> {
             .partners_elsewhere(&request.service, &request.claim, &self.grant.addresses)
             .find(|(other, _)| self.grant.addresses.iter().any(|own| could_replace(*own, *other)))?;
         Some(format!(
-            "Another Service with the sharing key \"{key}\" has {other}, and each keeps its address. To share one, \
-             request it in {} of all these Services. Otherwise, use different keys",
+            "Another Service with the sharing key \"{key}\" has {other}, and each keeps its address. If that is \
+             intended, use different keys. To share one, request it in {} of all these Services",
             annotations::ADDRESSES
         ))
     }
