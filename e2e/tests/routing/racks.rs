@@ -174,10 +174,11 @@ fn unreported_reboot_moves_local_vips_and_new_connections() -> Result<()> {
         }
 
         // Only an agent can withdraw the routes.
+        wait_for_check_output(&lab, &["PLB104", "left its routed VIPs"], LONG_TIMEOUT).await?;
         let name = &lab.node("w21")?.name;
         let drain = lab.run_plugin(["drain", name, "--timeout=2s"]).await?.stdout;
         ensure!(drain.contains("Start its agent"), "{drain}");
-        wait_for_check_output(&lab, &["PLB104", "left its routed VIPs"], LONG_TIMEOUT).await
+        Ok(())
     })
 }
 
