@@ -454,7 +454,8 @@ bench-scale: kubernetes ## Measure processor time and memory with many Services 
 	programs=$(image_programs); PURELB_BIN_DIR=$$programs target/debug/bench-scale $(if $(LOCAL),--local) \
 	  --services $(or $(SERVICES),10000) --nodes $(or $(NODES),3) --aggregation $(or $(AGGREGATION),/32)
 
-bench-load: needs-load kubernetes ## Measure short connections from wrk to nginx, with the default and with plain layer 2, and the cost of counting them
+bench-load: needs-load kubernetes ## Measure short connections from wrk to nginx, and compare them with plain layer 2, the last release and no counters
+	@e2e/released/build >/dev/null
 	e2e/labs --ignored --nocapture --test-threads 1 forwarding::load_benchmark
 	$(cargo_test) --quiet --test traffic -- --ignored --nocapture measure_reading
 

@@ -4,14 +4,14 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::{GroupManifest, Lab, LabOptions, ServiceManifest, wait_until};
+use e2e::{GroupManifest, Lab, LabOptions, ProductVersion, ServiceManifest, wait_until};
 use serde_json::json;
 use tokio::time::sleep;
 
 use super::balance::BalancedSite;
 use super::flow_table::count_entries;
 use super::networks::PODS;
-use crate::fixtures::{LONG_TIMEOUT, PodShares, pod_namespace, wait_for_ready_agent};
+use crate::fixtures::{KubectlQuery, LONG_TIMEOUT, PodShares, pod_namespace, wait_for_ready_agent};
 
 const ROUNDS: usize = 3;
 /// Longer than a closed connection stays in the table.
@@ -39,6 +39,11 @@ const MAX_ENTRIES_PER_RATE: f64 = 15.0;
 const COUNTING_PAIRS: usize = 61;
 /// The least share of the rate that must remain with traffic counters.
 const MIN_COUNTING_RATIO: f64 = 0.95;
+/// How often each version's agents are started, and the pairs of measurements after each start.
+const RELEASE_TURNS: usize = 3;
+const PAIRS_PER_TURN: usize = 10;
+/// The least share of the last release's rate that must remain.
+const MIN_RELEASE_RATIO: f64 = 0.95;
 
 #[derive(Debug, Default)]
 struct RoundResult {
@@ -113,6 +118,32 @@ async fn run_wrk(lab: &Lab, server: SocketAddr) -> Result<RoundResult> {
     Ok(result)
 }
 
+/// Returns the connections in one second.
+async fn measure_rate(lab: &Lab, server: SocketAddr) -> Result<f64> {
+    let command = format!("wrk -t 1 -c 32 -d 1 -s {WRK_SCRIPT_PATH} http://{server}/");
+    let output = lab.exec("client", command.split(' ')).await?;
+    let rate = output
+        .lines()
+        .find_map(|line| line.strip_prefix("result\t")?.split('\t').next());
+    Ok(rate.context("no rate")?.parse()?)
+}
+
+/// Sockets in `TIME_WAIT` would slow down later measurements.
+async fn disable_time_wait(lab: &Lab) -> Result<()> {
+    let command = ["sysctl", "-qw", "net.ipv4.tcp_max_tw_buckets=0"];
+    lab.exec("client", command).await?;
+    for pod in PODS {
+        lab.exec(&pod_namespace(lab, pod).await?, command).await?;
+    }
+    Ok(())
+}
+
+/// Also sorts the values.
+fn find_median(values: &mut [f64]) -> Result<f64> {
+    values.sort_by(f64::total_cmp);
+    values.get(values.len() / 2).copied().context("no measurement")
+}
+
 /// Prints and returns the round with the median rate.
 fn report_median(name: &str, mut rounds: Vec<RoundResult>) -> Result<RoundResult> {
     rounds.sort_by(|left, right| left.per_second.total_cmp(&right.per_second));
@@ -182,12 +213,9 @@ fn counting_keeps_the_connection_rate() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         let BalancedSite { site, product, .. } = start_site(&lab).await?;
         let server = create_service(&lab, "default", "Cluster", "10.31.200.31").await?;
-        // Sockets in TIME_WAIT would slow down later rounds.
-        let no_time_wait = ["sysctl", "-qw", "net.ipv4.tcp_max_tw_buckets=0"];
-        lab.exec("client", no_time_wait).await?;
+        disable_time_wait(&lab).await?;
         sleep(Duration::from_secs(2)).await;
         for node in PODS {
-            lab.exec(&pod_namespace(&lab, node).await?, no_time_wait).await?;
             let table = lab.exec(node, ["nft", "list table ip purelb-traffic"]).await?;
             ensure!(table.contains(&server.ip().to_string()), "{table}");
             lab.exec(node, ["nft", &table.replace("purelb-traffic", "counting")])
@@ -208,13 +236,9 @@ fn counting_keeps_the_connection_rate() -> Result<()> {
             }
             let read_counters = || lab.exec("w12", ["nft", "list set ip counting attempts"]);
             let before = read_counters().await?;
-            let command = format!("wrk -t 1 -c 32 -d 1 -s {WRK_SCRIPT_PATH} http://{server}/");
-            let output = lab.exec("client", command.split(' ')).await?;
+            let rate = measure_rate(&lab, server).await?;
             ensure!((read_counters().await? != before) == is_counting, "{before}");
-            let rate = output
-                .lines()
-                .find_map(|line| line.strip_prefix("result\t")?.split('\t').next());
-            Ok(rate.context("no rate")?.parse()?)
+            Ok(rate)
         };
 
         let mut ratios = Vec::new();
@@ -223,10 +247,48 @@ fn counting_keeps_the_connection_rate() -> Result<()> {
             let (on, off) = if is_on_first { (first, second) } else { (second, first) };
             ratios.push(on / off);
         }
-        ratios.sort_by(f64::total_cmp);
-        let median = *ratios.get(COUNTING_PAIRS / 2).context("no pair")?;
+        let median = find_median(&mut ratios)?;
         println!("with counters: {median:.2} times the rate, the median of {ratios:.2?}");
         ensure!(median >= MIN_COUNTING_RATIO, "counting is too expensive");
+        Ok(())
+    })
+}
+
+/// The machine's speed drifts between agent restarts. So each rate is divided by the rate of the Service's node port,
+/// which doesn't use DSR.
+#[test]
+#[ignore = "a measurement: make bench-load"]
+fn connection_rate_matches_the_last_release() -> Result<()> {
+    let versions = [ProductVersion::last_release()?, ProductVersion::current()?];
+    Lab::run(LabOptions::default(), async |lab| {
+        let BalancedSite { site, mut product, .. } = start_site(&lab).await?;
+        disable_time_wait(&lab).await?;
+        let vip = create_service(&lab, "default", "Cluster", "10.31.200.31").await?;
+        let port = KubectlQuery::field(&lab, "default", "service/default-cluster", "{.spec.ports[0].nodePort}");
+        let node_port = SocketAddr::from((lab.node("w11")?.ipv4, port.read().await?.parse()?));
+
+        let mut ratios = [Vec::new(), Vec::new()];
+        for _ in 0..RELEASE_TURNS {
+            for (version, ratios) in versions.iter().zip(&mut ratios) {
+                for (node, agent) in &mut product.agents {
+                    agent.stop().await?;
+                    *agent = lab.start_agent_version(version, node).await?;
+                    wait_for_ready_agent(&lab, node).await?;
+                }
+                sleep(ROUND_TIME).await;
+                site.wait_for_state("On").await?;
+
+                for _ in 0..PAIRS_PER_TURN {
+                    ratios.push(measure_rate(&lab, vip).await? / measure_rate(&lab, node_port).await?);
+                }
+            }
+        }
+
+        let [released, current] = &mut ratios;
+        let (released, current) = (find_median(released)?, find_median(current)?);
+        let ratio = current / released;
+        println!("{ratio:.2} times the last release's rate: {current:.2} and {released:.2} times the NodePort's");
+        ensure!(ratio >= MIN_RELEASE_RATIO, "slower than the last release");
         Ok(())
     })
 }
