@@ -88,7 +88,7 @@ impl NodeReporter {
         self.status_deadline
     }
 
-    /// The status of a node that stops: it announces nothing. The API address stays, because another program holds it.
+    /// The status of a node whose agent stops. The API address stays, because another program holds it.
     pub(super) fn take_final_status(&mut self, keeps_routes: bool) -> Option<Arc<LBNodeStatus>> {
         let mut status = Arc::unwrap_or_clone(self.status.take()?);
         status.withdrawn = true;
