@@ -34,8 +34,10 @@ const svgEl = (name, attributes = {}, ...children) =>
   populate(document.createElementNS(SVG_NAMESPACE, name), attributes, children);
 const button = (key, text, action, attributes = {}) =>
   el("button", { type: "button", "data-key": key, onclick: action, ...attributes }, text);
+const explainButton = (key, text, target, attributes) => button(key, text, () => explain(target), attributes);
 
 const div = (classes, ...children) => el("div", { class: classes }, children);
+const cell = (classes, ...children) => el("td", { class: classes }, children);
 const quietText = (text) => el("p", { class: "quiet" }, text);
 
 /** `headings` and each of `rows` are lists of cells. */
@@ -48,9 +50,7 @@ function table(headings, rows) {
 function replaceContent(parent, ...children) {
   const key = parent.contains(document.activeElement) ? document.activeElement.dataset.key : undefined;
   const scrolled = parent.scrollTop;
-  parent.replaceChildren(
-    ...children.flat(9).filter((child) => child !== null && child !== undefined && child !== false),
-  );
+  parent.replaceChildren(populate(document.createDocumentFragment(), {}, children));
   parent.scrollTop = scrolled;
   if (key) parent.querySelector(`[data-key="${CSS.escape(key)}"]`)?.focus({ preventScroll: true });
 }
@@ -68,31 +68,18 @@ function isUpToDate(part, ...shown) {
 // ---- Formatting
 
 const pluralize = (number, noun) => `${number} ${noun}${number === 1 ? "" : noun.endsWith("s") ? "es" : "s"}`;
-const twoDigits = (number) => String(number).padStart(2, "0");
-
-function formatTime(time) {
-  const date = new Date(time);
-  return `${twoDigits(date.getUTCHours())}:${twoDigits(date.getUTCMinutes())}:${twoDigits(date.getUTCSeconds())}`;
-}
-
-function formatDate(time) {
-  const date = new Date(time);
-  return `${date.getUTCFullYear()}-${twoDigits(date.getUTCMonth() + 1)}-${twoDigits(date.getUTCDate())}`;
-}
+const formatTime = (time) => new Date(time).toJSON()?.slice(11, 19) ?? "–";
+const formatDate = (time) => new Date(time).toJSON()?.slice(0, 10) ?? "–";
 
 function formatMoment(time) {
-  return page && formatDate(time) === formatDate(page.time)
-    ? formatTime(time)
-    : `${formatDate(time)} ${formatTime(time)}`;
+  const isToday = page && formatDate(time) === formatDate(page.time);
+  return isToday ? formatTime(time) : `${formatDate(time)} ${formatTime(time)}`;
 }
 
-const serviceLabel = (vip) =>
-  vip.services.length === 0
-    ? ""
-    : vip.services[0] +
-      (vip.services.length + (vip.moreServices ?? 0) > 1
-        ? ` +${vip.services.length - 1 + (vip.moreServices ?? 0)}`
-        : "");
+function serviceLabel(vip) {
+  const more = vip.services.length - 1 + (vip.moreServices ?? 0);
+  return (vip.services[0] ?? "") + (more > 0 ? ` +${more}` : "");
+}
 
 const shortNodeName = (name) => (Object.hasOwn(page.shortNodeNames, name) ? page.shortNodeNames[name] : name);
 
@@ -215,13 +202,8 @@ function viewedVips() {
 
 function vipDuringSpan(vip, span) {
   const owner = span.node;
-  const segment =
-    owner === undefined
-      ? undefined
-      : page.segments[vip.segment]?.nodes.includes(owner)
-        ? vip.segment
-        : page.segments.findIndex((candidate) => candidate.nodes.includes(owner));
-
+  const hasOwner = (candidate) => candidate?.nodes.includes(owner);
+  const segment = hasOwner(page.segments[vip.segment]) ? vip.segment : page.segments.findIndex(hasOwner);
   return {
     ...vip,
     services: span.service ? [span.service] : vip.services,
@@ -293,9 +275,7 @@ function renderFindings() {
       el(
         "span",
         { class: "act" },
-        finding.explain
-          ? button(`f-${finding.code}-${finding.object}`, "explain", () => explain(finding.explain))
-          : null,
+        finding.explain ? explainButton(`f-${finding.code}-${finding.object}`, "explain", finding.explain) : null,
         finding.node && findNode(finding.node)
           ? button(`f-${finding.code}-${finding.object}`, "show", () => openNodeDialog(finding.node))
           : null,
@@ -334,7 +314,7 @@ function vipChip(vip, kind, extra) {
   const label = vip.address ?? "no address";
   const text = [el("b", {}, label), " ", el("span", { class: "who" }, serviceLabel(vip), extra ? ` ${extra}` : "")];
   const doubt = at === null && !vip.state.startsWith("ok") ? "unsure" : "";
-  return button(`c-${kind}-${label}-${vip.services[0]}`, text, () => explain(explainTarget(vip)), {
+  return explainButton(`c-${kind}-${label}-${vip.services[0]}`, text, explainTarget(vip), {
     class: `chip ${kind} ${vip.health === "degraded" ? "degraded" : vip.well ? doubt : "bad"}`,
     title: `${label} ${vip.services.join(", ")}: ${vip.state}`,
   });
@@ -442,42 +422,23 @@ function nodeCard(name, segmentIndex, maxChips, owned, standbyOf, routed) {
   );
 }
 
-function routerBadge(router) {
-  const isBad = router.established < router.sessions;
-  const down = router.down
-    .slice(0, 6)
-    .map((session) => `${session.node}: ${session.state}`)
-    .join(", ");
-
+function routerBadge({ neighbor, established, sessions, down }) {
+  const isBad = established < sessions;
+  const states = down.slice(0, 6).map((session) => `${session.node}: ${session.state}`);
+  const nodes = down.slice(0, 3).map((session) => session.node);
   return el(
     "span",
-    { class: `router said${isBad ? " bad" : ""}`, title: down },
-    `router ${router.neighbor} · ${router.established}/${router.sessions} sessions`,
-    isBad
-      ? ` · down: ${router.down
-          .slice(0, 3)
-          .map((session) => session.node)
-          .join(", ")}${router.down.length > 3 ? ` +${router.down.length - 3}` : ""}`
-      : "",
+    { class: `router said${isBad ? " bad" : ""}`, title: states.join(", ") },
+    `router ${neighbor} · ${established}/${sessions} sessions`,
+    isBad && ` · down: ${nodes.join(", ")}${down.length > 3 ? ` +${down.length - 3}` : ""}`,
   );
 }
 
 const MAX_CHIPS_PER_LIST = 40;
 
 function renderAddresses() {
-  if (
-    isUpToDate(
-      "who",
-      page.vips,
-      page.segments,
-      page.nodes,
-      page.routers,
-      at === null ? 0 : [at, page.tracks],
-      filter,
-      simulation,
-    )
-  )
-    return;
+  const history = at === null ? null : [at, page.tracks];
+  if (isUpToDate("who", page.vips, page.segments, page.nodes, page.routers, history, filter, simulation)) return;
 
   const vips = viewedVips();
   const owned = new Map(),
@@ -540,31 +501,15 @@ function renderAddresses() {
   const placed = new Set(page.segments.flatMap((segment) => segment.nodes));
   const others = page.nodes.map((node) => node.name).filter((name) => !placed.has(name) || owned.has(`-/${name}`));
   if (others.length) wires.push(wire("-", others, el("b", {}, "No known subnet"), []));
-  if (page.routers.length)
-    wires.push(
-      el(
-        "p",
-        {},
-        page.routers.map((router) => [routerBadge(router), " "]),
-      ),
-    );
+  const badges = page.routers.map((router) => [routerBadge(router), " "]);
+  if (badges.length) wires.push(el("p", {}, badges));
 
   const chipList = (title, vips, kind, describe) => {
     const shown = vips.filter(matchesFilter);
-    return vips.length
-      ? el(
-          "div",
-          {},
-          el("h3", {}, title),
-          div(
-            "chips across",
-            shown.slice(0, MAX_CHIPS_PER_LIST).map((vip) => vipChip(vip, kind, describe(vip))),
-            shown.length > MAX_CHIPS_PER_LIST
-              ? el("span", { class: "quiet" }, `${shown.length - MAX_CHIPS_PER_LIST} more: filter, or look at the list`)
-              : null,
-          ),
-        )
-      : null;
+    const chips = shown.slice(0, MAX_CHIPS_PER_LIST).map((vip) => vipChip(vip, kind, describe(vip)));
+    const more = shown.length - chips.length;
+    const hint = more > 0 && el("span", { class: "quiet" }, `${more} more: filter, or look at the list`);
+    return vips.length > 0 && div(null, el("h3", {}, title), div("chips across", chips, hint));
   };
 
   replaceContent(
@@ -747,17 +692,13 @@ function renderVipTable(all) {
   const titles = ["address", "Service", "group", "owner", "standby", "since", "state"];
   const headings = titles.map((text) => el("th", { scope: "col" }, text));
   const cells = (vip) => [
-    el(
-      "td",
-      {},
-      button(`l-${explainTarget(vip)}`, vip.address ?? "none", () => explain(explainTarget(vip))),
-    ),
-    el("td", { class: "said" }, serviceLabel(vip)),
-    el("td", { class: "said" }, vip.group ?? "–"),
+    cell(null, explainButton(`l-${explainTarget(vip)}`, vip.address ?? "none", explainTarget(vip))),
+    cell("said", serviceLabel(vip)),
+    cell("said", vip.group ?? "–"),
     el("td", { class: "said", title: vip.owner }, vip.owner ? shortNodeName(vip.owner) : routedLabel(vip)),
     el("td", { class: "said", title: vip.standby }, vip.standby ? shortNodeName(vip.standby) : "–"),
-    el("td", {}, vip.since ? formatMoment(vip.since) : "–"),
-    el("td", { class: `said ${HEALTH_CLASSES[vip.health]}` }, vip.state),
+    cell(null, vip.since ? formatMoment(vip.since) : "–"),
+    cell(`said ${HEALTH_CLASSES[vip.health]}`, vip.state),
   ];
 
   replaceContent(
@@ -1194,15 +1135,11 @@ function renderEventTable() {
   const titles = ["time", "address", "Service", "what", "gap"];
   const headings = titles.map((text) => el("th", { scope: "col", class: text === "gap" ? "number" : "" }, text));
   const cells = (event) => [
-    el("td", {}, formatMoment(event.time)),
-    el(
-      "td",
-      {},
-      button(`h-${event.time}-${event.address}`, event.address, () => explain(event.address)),
-    ),
-    el("td", { class: "said" }, event.services.join(", ")),
-    el("td", { class: "said" }, describe(event)),
-    el("td", { class: "number" }, event.milliseconds === undefined ? "" : `${event.milliseconds} ms`),
+    cell(null, formatMoment(event.time)),
+    cell(null, explainButton(`h-${event.time}-${event.address}`, event.address, event.address)),
+    cell("said", event.services.join(", ")),
+    cell("said", describe(event)),
+    cell("number", event.milliseconds === undefined ? "" : `${event.milliseconds} ms`),
   ];
   replaceContent(details.querySelector(".scroll"), table(headings, rows.map(cells)));
 }
@@ -1263,9 +1200,9 @@ function commandView(command) {
 }
 
 const eventCells = (event) => [
-  el("td", {}, event.time ? formatMoment(event.time) : "–"),
-  el("td", { class: event.kind === "Warning" ? "waits" : "" }, event.reason),
-  el("td", { class: "said" }, event.message, event.count > 1 ? ` (${event.count} times)` : ""),
+  cell(null, event.time ? formatMoment(event.time) : "–"),
+  cell(event.kind === "Warning" ? "waits" : "", event.reason),
+  cell("said", event.message, event.count > 1 ? ` (${event.count} times)` : ""),
 ];
 
 function explanationView(item) {
@@ -1282,7 +1219,7 @@ function explanationView(item) {
 
   const columns = ["port", "protocol", "node", "attempts", "answered", "refused", "ignored"];
   const headings = columns.map((key) => el("th", {}, key.replace("ignored", "no reply")));
-  const traffic = item.traffic?.map((row) => columns.map((key) => el("td", {}, row[key])));
+  const traffic = item.traffic?.map((row) => columns.map((key) => cell(null, row[key])));
   const eventTable = table(null, item.events.map(eventCells));
   return el(
     "article",
@@ -1313,10 +1250,13 @@ function explanationView(item) {
 
 // ---- Main
 
+/** In the order of their keyboard shortcuts. */
+const SECTION_IDS = ["needs", "who", "full", "moves", "traffic"];
+
 function show(next) {
   page = next;
   byId("first").hidden = true;
-  for (const id of ["needs", "who", "full", "moves", "traffic"]) byId(id).hidden = false;
+  for (const id of SECTION_IDS) byId(id).hidden = false;
   if (!hasChosenWindow) {
     // Choose the shortest window that contains a move.
     hasChosenWindow = true;
@@ -1389,24 +1329,18 @@ document.addEventListener("keydown", (event) => {
     return;
   }
   if (isText || event.ctrlKey || event.metaKey || event.altKey || document.querySelector("dialog[open]")) return;
-  const sections = ["needs", "who", "full", "moves", "traffic"];
   const action = {
     "/": () => byId("filter").focus(),
     "?": () => byId("help").showModal(),
     e: () => explain(),
     t: () => byId("when").focus(),
     n: viewNow,
-    1: 0,
-    2: 1,
-    3: 2,
-    4: 3,
-    5: 4,
   }[event.key];
-  if (action === undefined || !page) return;
+  const section = byId(SECTION_IDS[Number(event.key) - 1]);
+  if (!(action || section) || !page) return;
   event.preventDefault();
-  if (typeof action === "function") action();
+  if (action) action();
   else {
-    const section = byId(sections[action]);
     section.scrollIntoView();
     section.focus({ preventScroll: true });
   }
