@@ -22,7 +22,7 @@ use kube::api::{Api, ListParams};
 use kube::config::Kubeconfig;
 use kube::{Client, Resource, ResourceExt};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use crate::api_client::{
     connect, get_object, list_by_field, list_newest_version, list_objects, list_parsed, listing_error, object_key,
@@ -35,7 +35,7 @@ use crate::install_namespace::{ALLOCATOR_BINDING, bound_namespace, guess_install
 use crate::kubeconfig::read_kubeconfig;
 use crate::network_plugins::read_network_plugins;
 use crate::purelb_additions::read_purelb_additions;
-use crate::state_fetcher;
+use crate::state_fetcher::{SHORT_STATE_TIMEOUT, STATE_TIMEOUT, fetch_states};
 
 /// Optional data that a command needs.
 #[derive(Clone, Copy, Debug, Default)]
@@ -128,8 +128,10 @@ pub(crate) async fn read_snapshot(
         let additions = read_purelb_additions(client).await;
         cluster.purelb_additions = cluster.or_record_failure("PureLB's egress objects and fields", additions);
     }
-    if extras.program_states || extras.reachable_states {
-        cluster.program_states = state_fetcher::fetch_states(client, &cluster.pods, !extras.program_states).await;
+    if extras.program_states {
+        cluster.program_states = fetch_states(client, &cluster.pods, STATE_TIMEOUT).await;
+    } else if extras.reachable_states {
+        cluster.program_states = fetch_states(client, &cluster.pods, SHORT_STATE_TIMEOUT).await;
     }
     Ok(cluster)
 }
@@ -270,10 +272,9 @@ fn read_context_blocking(options: &GlobalOptions, deadline: Instant) -> Result<O
             return Ok(None);
         };
 
-        // The counters are optional, so they get only half of the remaining time.
-        let states = state_fetcher::fetch_states(&client, &cluster.pods, true);
-        let states = timeout(deadline.duration_since(Instant::now()) / 2, states).await;
-        cluster.program_states = states.unwrap_or_default();
+        // The counters are optional, so they get at most half of the remaining time.
+        let time_limit = SHORT_STATE_TIMEOUT.min(deadline.duration_since(Instant::now()) / 2);
+        cluster.program_states = fetch_states(&client, &cluster.pods, time_limit).await;
         Ok(Some(cluster))
     })
 }

@@ -20,9 +20,9 @@ use crate::render::describe_causes;
 
 const MAX_CONCURRENT_REQUESTS: usize = 32;
 /// For all requests together.
-const STATE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const STATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A firewall that drops the requests delays a command by this time.
-const SHORT_STATE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const SHORT_STATE_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_STATE_BYTES: usize = 16 * 1024 * 1024;
 /// Used if the Pod's environment sets no port.
 const DEFAULT_METRICS_PORT: &str = "7472";
@@ -44,20 +44,15 @@ fn env_value<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
         .as_deref()
 }
 
-/// Fetches the state of all running programs or, if it `is_optional`, of those that respond quickly.
-pub(crate) async fn fetch_states(client: &Client, pods: &[Pod], is_optional: bool) -> StateResponses {
-    let time_limit = if is_optional {
-        SHORT_STATE_TIMEOUT
-    } else {
-        STATE_TIMEOUT
-    };
+/// Fetches the state of the running programs. With less than [`STATE_TIMEOUT`], a failure is no failed read.
+pub(crate) async fn fetch_states(client: &Client, pods: &[Pod], time_limit: Duration) -> StateResponses {
     let deadline = Instant::now() + time_limit;
     let mut requests = Vec::new();
     for pod in pods.iter().filter(|pod| is_running_program(pod)) {
         requests.push(async move {
             let port = env_value(pod, "PURELB_PORT").unwrap_or(DEFAULT_METRICS_PORT);
             let response = timeout_at(deadline, fetch_state(client, pod, port)).await;
-            let reason = format!("no answer within {time_limit:?}. The node is down, or blocks TCP port {port}");
+            let reason = format!("no answer within {time_limit:.0?}. The node is down, or blocks TCP port {port}");
             (pod, response.unwrap_or(Err(reason)))
         });
     }
@@ -69,7 +64,7 @@ pub(crate) async fn fetch_states(client: &Client, pods: &[Pod], is_optional: boo
             programs.failures.entry(reason).or_default().push(pod.name_any());
         }
     }
-    programs.is_optional = is_optional;
+    programs.is_optional = time_limit < STATE_TIMEOUT;
     programs
 }
 

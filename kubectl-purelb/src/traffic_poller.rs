@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster_snapshot::{ClusterSnapshot, StateResponses};
-use crate::state_fetcher::{fetch_states, is_running_program};
+use crate::state_fetcher::{STATE_TIMEOUT, fetch_states, is_running_program};
 
 /// A little less than the agents' own interval.
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(4);
@@ -114,7 +114,7 @@ impl TrafficPoller {
 
 /// Drops the owners and standbys of the state, which could contradict a newer snapshot.
 async fn fetch_traffic(client: &Client, pod: Pod) -> StateResponses {
-    let mut response = fetch_states(client, &[pod], false).await;
+    let mut response = fetch_states(client, &[pod], STATE_TIMEOUT).await;
     for state in response.agents.values_mut() {
         *state = AgentState {
             traffic: state.traffic.take(),
