@@ -28,6 +28,16 @@ fn explain_reports_dead_kube_proxy_on_owner() {
     }
 }
 
+#[test]
+fn namespace_called_services_wins_over_kubectls_prefix() {
+    let cluster = cluster_with(&["{apiVersion: v1, kind: Service, metadata: {name: api, namespace: services}}"]);
+    let view = ClusterView::new(&cluster);
+    for (target, expected) in [("services/api", "services/api"), ("services/web", "default/web")] {
+        let report = explain::explain_target(&view, target, "default").unwrap();
+        assert_eq!(report.object_names(), [format!("Service {expected}")]);
+    }
+}
+
 /// Adds the programs' state, from YAML.
 fn add_program_states(cluster: &mut ClusterSnapshot) {
     let agent = |text: &str| -> AgentState { serde_saphyr::from_str(text).unwrap() };
