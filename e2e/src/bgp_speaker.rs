@@ -153,10 +153,29 @@ impl SpeakerConfig {
 impl Lab {
     /// Starts a routing daemon in a namespace and returns when it answers.
     pub async fn start_speaker(&self, daemon: SpeakerKind, ns: &str, config: &SpeakerConfig) -> Result<BgpSpeaker> {
-        let is_node = self.node(ns).is_ok();
+        self.start_speaker_from(self.node(ns).is_ok(), daemon, ns, config).await
+    }
+
+    /// Starts the version of the chart's image, also on a host that is no node.
+    pub async fn start_image_speaker(
+        &self,
+        daemon: SpeakerKind,
+        ns: &str,
+        config: &SpeakerConfig,
+    ) -> Result<BgpSpeaker> {
+        self.start_speaker_from(true, daemon, ns, config).await
+    }
+
+    async fn start_speaker_from(
+        &self,
+        uses_image: bool,
+        daemon: SpeakerKind,
+        ns: &str,
+        config: &SpeakerConfig,
+    ) -> Result<BgpSpeaker> {
         let mut command_prefix = match daemon {
-            SpeakerKind::Bird if is_node => image_command("bird")?,
-            SpeakerKind::Frr if is_node => image_command("frr")?,
+            SpeakerKind::Bird if uses_image => image_command("bird")?,
+            SpeakerKind::Frr if uses_image => image_command("frr")?,
             _ => Vec::new(),
         };
         if !command_prefix.is_empty() {

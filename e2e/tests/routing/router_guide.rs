@@ -6,6 +6,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::{
     DeploymentManifest, Lab, LabOptions, ProbeMode, SpeakerConfig, SpeakerKind, TrafficProbe, assert_stays, wait_until,
 };
+use serde_json::Value;
 
 use super::cluster::VIP;
 use super::daemon_site::DaemonSite;
@@ -25,6 +26,8 @@ const RECOVERY_TIME: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum GuideRouter {
     Frr,
+    /// The version of the chart's image, which accepts no session while BFD is down.
+    NewFrr,
     FrrWithoutBfd,
     Bird,
     BirdWithoutBfd,
@@ -32,11 +35,15 @@ pub(super) enum GuideRouter {
 }
 
 impl GuideRouter {
+    const fn has_bfdd(self) -> bool {
+        matches!(self, Self::Frr | Self::NewFrr)
+    }
+
     fn config(self, lab: &Lab) -> Result<(SpeakerKind, SpeakerConfig)> {
         let frr = code_block("routers.md", "FRR")?;
         let bird = code_block("routers.md", "BIRD")?;
         let (kind, text) = match self {
-            Self::Frr => (SpeakerKind::Frr, frr),
+            Self::Frr | Self::NewFrr => (SpeakerKind::Frr, frr),
             Self::FrrWithoutBfd => (SpeakerKind::Frr, frr.replace(" neighbor NODES bfd\n", "")),
             Self::Bird => (SpeakerKind::Bird, bird),
             Self::BirdWithoutBfd => (SpeakerKind::Bird, bird.replace("bfd on;", "")),
@@ -61,7 +68,10 @@ async fn follow_guide(lab: &Lab, router: GuideRouter) -> Result<DaemonSite> {
     install_and_start(lab).await?;
     lab.exec("router", ["sh", "-c", MULTIPATH_HASH_SCRIPT]).await?;
     let (kind, config) = router.config(lab)?;
-    let router = lab.start_speaker(kind, "router", &config).await?;
+    let router = match router {
+        GuideRouter::NewFrr => lab.start_image_speaker(kind, "router", &config).await?,
+        _ => lab.start_speaker(kind, "router", &config).await?,
+    };
 
     apply_with_retries(
         lab,
@@ -78,7 +88,7 @@ async fn follow_guide(lab: &Lab, router: GuideRouter) -> Result<DaemonSite> {
 }
 
 async fn wait_for_bfd(site: &DaemonSite, router: GuideRouter) -> Result<()> {
-    let command = if router == GuideRouter::Frr {
+    let command = if router.has_bfdd() {
         "show bfd peers brief"
     } else {
         "show bfd sessions"
@@ -111,7 +121,18 @@ async fn measure_cut(lab: &Lab, node: &str, survivor: &str) -> Result<Duration> 
     report.lost_at.into_iter().max().context("the node carried no traffic")
 }
 
+/// How often the BFD sessions of an FRR router have gone down.
+async fn count_bfd_failures(site: &DaemonSite, router: GuideRouter) -> Result<u64> {
+    if !router.has_bfdd() {
+        return Ok(0);
+    }
+    let peers: Vec<Value> = serde_json::from_str(&site.router.run_cli("show bfd peers counters json").await?)?;
+    let counts = peers.iter().map(|peer| peer["session-down"].as_u64());
+    counts.sum::<Option<u64>>().context("a counter is missing")
+}
+
 async fn upgrade_keeps_routes(site: &mut DaemonSite, router: GuideRouter) -> Result<bool> {
+    let failures_before = count_bfd_failures(site, router).await?;
     begin_upgrade(&site.lab).await?;
     let monitor = site
         .lab
@@ -124,6 +145,10 @@ async fn upgrade_keeps_routes(site: &mut DaemonSite, router: GuideRouter) -> Res
 
     let changes = monitor.log();
     println!("{router:?} router, route changes in a daemon upgrade: {changes:?}");
+
+    // Whether a second failure drops the routes depends on a race.
+    let failures = count_bfd_failures(site, router).await?.saturating_sub(failures_before);
+    ensure!(failures <= 2, "BFD went down {failures} times for two restarts");
     Ok(!changes.contains(VIP))
 }
 
@@ -155,6 +180,13 @@ pub(super) fn measure_guide(router: GuideRouter, rounds: usize) -> Result<GuideR
 #[test]
 fn frr_router_drops_dead_node_and_keeps_upgraded_one() -> Result<()> {
     let result = measure_guide(GuideRouter::Frr, 1)?;
+    ensure!(result.outage < MAX_BFD_OUTAGE && result.upgrade_keeps_routes);
+    Ok(())
+}
+
+#[test]
+fn new_frr_router_drops_dead_node_and_keeps_upgraded_one() -> Result<()> {
+    let result = measure_guide(GuideRouter::NewFrr, 1)?;
     ensure!(result.outage < MAX_BFD_OUTAGE && result.upgrade_keeps_routes);
     Ok(())
 }

@@ -620,7 +620,13 @@ mod tests {
         let text = bird::render_config(&config);
         assert!(text.contains(bird), "{neighbor}: no {bird:?} in\n{text}");
 
-        let commands = initial_bgpd_commands(&config);
+        let mut commands = initial_bgpd_commands(&config);
+        let established = json!({"10.0.0.1": {"bgpState": "Established"}});
+        commands.extend(
+            frr::FrrConfig::new(&config, None)
+                .unwrap()
+                .restart_commands(&established, false),
+        );
         assert!(
             commands.iter().any(|line| line == frr),
             "{neighbor}: no {frr:?} in {commands:#?}"
@@ -1111,6 +1117,22 @@ mod tests {
                 running = Some(config);
             }
         }
+    }
+
+    #[test]
+    fn new_frr_neighbor_connects_before_it_gets_bfd() {
+        let frr_config = |fields: Value| {
+            let config = valid_config(&json!({"as": 64515, "neighbors": [neighbor_with(&fields)]}));
+            frr::FrrConfig::new(&config, None).unwrap()
+        };
+        let (plain, with_bfd) = (frr_config(json!({})), frr_config(json!({"bfd": true})));
+
+        for previous in [None, Some(&plain)] {
+            let commands = with_bfd.commands_since(previous).bgpd;
+            assert!(!commands.concat().contains("bfd"), "{commands:?}");
+            assert!(with_bfd.defers_bfd(previous));
+        }
+        assert!(!with_bfd.defers_bfd(Some(&with_bfd)) && !plain.defers_bfd(None));
     }
 
     #[test]

@@ -218,7 +218,7 @@ impl FrrConfig {
 
         let empty = Self::default();
         let old = previous.unwrap_or(&empty);
-        let restarts_router = (old.asn, &old.options, &old.source) != (self.asn, &self.options, &self.source);
+        let restarts_router = self.restarts_router(old);
         let running = if restarts_router { &empty } else { old };
         let bgpd = &mut commands.bgpd;
         if restarts_router && old.asn > 0 {
@@ -252,8 +252,22 @@ impl FrrConfig {
         commands
     }
 
-    /// The commands that open sessions which FRR does not open by itself. `states` is the reply to
-    /// `show bgp neighbors json`.
+    /// Whether [`Self::commands_since`] adds a neighbor whose BFD [`Self::restart_commands`] must enable later.
+    ///
+    /// FRR recreates a BFD session once the first TCP connection shows its interface. If BFD is up by then, the router
+    /// takes that for a failure, and drops the routes that it kept for a graceful restart.
+    pub(super) fn defers_bfd(&self, previous: Option<&Self>) -> bool {
+        let running = previous.filter(|old| !self.restarts_router(old));
+        let mut with_bfd = self.neighbors.iter().filter(|(_, neighbor)| neighbor.has_bfd());
+        with_bfd.any(|(name, neighbor)| running.is_none_or(|running| !running.has_same_session(name, neighbor)))
+    }
+
+    fn restarts_router(&self, old: &Self) -> bool {
+        (old.asn, &old.options, &old.source) != (self.asn, &self.options, &self.source)
+    }
+
+    /// The commands that open sessions which FRR does not open by itself, and that enable BFD. `states` is the reply
+    /// to `show bgp neighbors json`.
     ///
     /// - FRR 10.3 opens no session while BFD is down, and many routers start BFD only for an open session. If
     ///   `may_pause_bfd`, such a session is restarted without BFD. The next call enables BFD again.
@@ -324,7 +338,8 @@ impl FrrConfig {
         let mut added: Vec<_> = self.neighbors.iter().collect();
         added.retain(|(name, neighbor)| !running.has_same_session(name, neighbor));
         for (name, neighbor) in &added {
-            for (index, option) in neighbor.options.iter().enumerate() {
+            let options = neighbor.options.iter().filter(|option| *option != BFD_OPTION);
+            for (index, option) in options.enumerate() {
                 bgpd.push(format!("neighbor {name} {option}"));
                 // A session that opens before all of this is configured may send nothing.
                 if index == 0 {

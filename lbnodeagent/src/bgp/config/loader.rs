@@ -31,6 +31,8 @@ use crate::bgp::status::{DaemonKind, DaemonSocket, problem_file};
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time that a session of FRR has to open without BFD.
 const BFD_CHECK_INTERVAL: Duration = Duration::from_millis(1500);
+/// Time that a new neighbor has to connect without BFD. FRR first tries after one or two seconds.
+const BFD_START_DELAY: Duration = Duration::from_secs(3);
 /// Time between two restarts without BFD. BFD runs in between, for routers that open no session without it.
 const BFD_RESTART_INTERVAL: Duration = Duration::from_secs(7);
 /// Number of commands rejected by FRR that a problem quotes.
@@ -295,7 +297,7 @@ impl ConfigLoader {
         result.map(|()| ConfigLoadOutcome::Loaded)
     }
 
-    async fn load_frr(&self, config: &DaemonConfig, is_new: bool) -> Result<ConfigLoadOutcome, String> {
+    async fn load_frr(&mut self, config: &DaemonConfig, is_new: bool) -> Result<ConfigLoadOutcome, String> {
         let uses_bfd = config.settings.uses_bfd();
         let mut bfdd_id = Ok((0, 0));
         if uses_bfd {
@@ -326,6 +328,9 @@ impl ConfigLoader {
             }
         };
 
+        if config.defers_bfd(running) {
+            self.next_bfd_check = Instant::now() + BFD_START_DELAY;
+        }
         // bfdd may stop only after bgpd has removed its sessions.
         request_bfdd(&self.directory, uses_bfd);
 
