@@ -1,6 +1,6 @@
 //! A cable that is cut again just after it has returned, while other nodes probe for conflicts.
 //!
-//! The harness fails each run in which a node reports a conflict.
+//! The harness fails each run in which a node reports a conflict, unless it names a peer that the node has yet to meet.
 
 use decisions::Uptime;
 
@@ -64,6 +64,15 @@ fn nodes_that_have_not_met_share_vips_only_until_they_gossip() {
             "{:?}",
             sim.longest_overlap
         );
+    });
+}
+
+/// Here the peer answers the node's first probe, before the Service lists an owner.
+#[test]
+fn conflict_with_a_peer_that_the_node_has_not_met_ends() {
+    simulate_seeds(&[1_798_988_988], early_cut, |sim| {
+        sim.assert_converged();
+        assert_eq!(sim.rules.reported_conflicts, [(0, 0)].into());
     });
 }
 

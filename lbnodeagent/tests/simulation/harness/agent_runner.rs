@@ -133,6 +133,9 @@ impl Simulation {
                 let answers =
                     number.is_multiple_of(2) && self.are_connected(node, holder, link_of(*ip), Family::of(*ip));
                 host.node_address = host.node_address.filter(|_| answers);
+                if self.rules.unmet_peers.contains(&(node, holder)) {
+                    self.rules.answers_of_unmet_peers.insert((node, *ip, holder));
+                }
             }
         }
         self.deliver_input(node, result);
@@ -390,6 +393,9 @@ impl Simulation {
                 self.nodes[node].process.as_mut().unwrap().reported = reported;
                 self.problems
                     .extend(status.problems.iter().map(|problem| (node, problem.message.clone())));
+                if !status.conflicts.is_empty() || self.rules.reported_conflicts.contains_key(&node) {
+                    self.rules.reported_conflicts.insert(node, status.conflicts.len());
+                }
                 self.dead_nodes.extend(status.dead_nodes.iter().cloned());
                 let wait = self.rng.between(10 * MS, 150 * MS);
                 self.schedule(wait, SimEvent::ReportArrives(node));

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crds::Family;
 use crds::event::Reason;
+use crds::lbnode::Found;
 use decisions::Uptime;
 use lbnodeagent::agent::{Effect, Job};
 
@@ -99,6 +100,13 @@ impl Simulation {
             .any(|(peer, meta)| mac == mac_text(*peer) && meta.macs.is_empty() && meta.unnumbered_macs.is_empty())
     }
 
+    /// A node must not announce a VIP for which a stranger answers, even if that is a peer that it has yet to meet.
+    fn is_answer_of_unmet_peer(&self, reporter: usize, conflict: &Found) -> bool {
+        let answers = &self.rules.answers_of_unmet_peers;
+        let mut named = (0..self.nodes.len()).filter(|peer| conflict.mac == mac_text(*peer));
+        named.any(|peer| answers.contains(&(reporter, conflict.ip.parse().unwrap(), peer)))
+    }
+
     /// Only nodes have VIPs, so no foreign host may be reported. Such a report could cost a Service its address.
     pub(crate) fn assert_no_conflict(&self, node: usize, effect: &Effect) {
         let is_conflict = match effect {
@@ -106,7 +114,7 @@ impl Simulation {
                 notice.reason == Reason::AddressConflict && !self.names_long_absent_agent(node, &notice.message)
             }
             Effect::StartJob(Job::WriteLbNode(_, status)) => {
-                !status.conflicts.is_empty()
+                !status.conflicts.iter().all(|it| self.is_answer_of_unmet_peer(node, it))
                     || status.duplicates.iter().any(|host| {
                         !self.names_long_absent_agent(node, &host.mac) && !self.is_member_without_mac(node, &host.mac)
                     })
@@ -254,6 +262,8 @@ impl Simulation {
             panic!("seed {}: {divergence}", self.seed);
         }
         self.assert_reported_state();
+        let conflicts = &self.rules.reported_conflicts;
+        assert_eq!(conflicts.values().sum::<usize>(), 0, "seed {}: conflicts", self.seed);
         assert!(
             !self.nodes.iter().any(|node| node.meta.has_outdated_view),
             "seed {}",

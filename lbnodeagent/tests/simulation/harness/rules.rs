@@ -53,6 +53,10 @@ pub(crate) struct RuleMonitor {
     unserved: Vec<IpAddr>,
     /// Nodes, each with a peer that it lost from the gossip while that peer's agent was still starting.
     pub(crate) unmet_peers: BTreeSet<(usize, usize)>,
+    /// Nodes, each with a VIP for which such a peer has answered its conflict probe, and the peer.
+    pub(crate) answers_of_unmet_peers: BTreeSet<(usize, IpAddr, usize)>,
+    /// The number of conflicts in each LBNode that has ever listed one.
+    pub(crate) reported_conflicts: BTreeMap<usize, usize>,
     /// Nodes, each with a peer that it lost from the gossip while that peer was drained.
     pub(crate) lost_drained_peers: BTreeSet<(usize, usize)>,
     checked_at: Uptime,
