@@ -173,7 +173,7 @@ lbnodeagent:
   arpBurstRate: 0
 
   # Direct server return (DSR): the node that receives a packet passes it to the node that serves the connection, so open connections
-  # survive VIP moves and ECMP changes. The agents verify that the network allows it (docs/forwarding.md).
+  # survive VIP moves and ECMP changes. The agents verify that the network allows it (docs/dsr.md).
   sendFlowsOn: true
 
   # Seconds before open connections through a dead node or to its Pods are reset, so that clients don't hang. Connections survive shorter
@@ -251,7 +251,7 @@ bird:
   nodeSelector: {}
   # Pod tolerations. By default, the daemon doesn't run on control-plane nodes, so routers send them no traffic.
   tolerations: []
-  # Pod security context. With SELinux, set seLinuxOptions: {type: spc_t} here and for lbnodeagent (docs/recipes.md).
+  # Pod security context. With SELinux, set seLinuxOptions: {type: spc_t} here and for lbnodeagent (docs/platform-guides.md).
   securityContext: {}
   # Upgrade each Pod only when you delete it. Use this if your routers lack graceful restart (docs/routing-reference.md).
   updateOnDelete: false

@@ -1,4 +1,4 @@
-//! A control plane that kubeadm installs behind the static Pod of `lbnodeagent api-address`, as docs/api-address.md
+//! A control plane that kubeadm installs behind the static Pod of `lbnodeagent api-address`, as docs/control-plane-vip.md
 //! describes it.
 //!
 //! kubeadm, the kubelets, containerd and the control plane's containers are real. A script replaces systemd. The

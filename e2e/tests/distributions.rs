@@ -239,7 +239,7 @@ fn service_of_servicelb_moves_and_can_be_deleted() -> Result<()> {
     })
 }
 
-/// Shows the limit in `docs/forwarding-reference.md`, and the ways around it.
+/// Shows the limit in `docs/dsr-reference.md`, and the ways around it.
 #[test]
 fn own_connections_of_owner_survive_unless_vip_is_their_source() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {

@@ -11,11 +11,11 @@ const ROUTER_IP: &str = "10.31.254.251";
 
 #[test]
 fn recipe_serves_floating_ip_wherever_it_is_routed() -> Result<()> {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/recipes.md"))?;
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/platform-guides.md"))?;
     let recipe = extract_manifests(&page)
         .into_iter()
         .find(|manifest| manifest.contains(FLOATING_IP));
-    let recipe = recipe.context("docs/recipes.md has no floating IP")?;
+    let recipe = recipe.context("docs/platform-guides.md has no floating IP")?;
 
     Lab::run(LabOptions::default(), async |lab| {
         route_nodes_through_provider(&lab).await?;

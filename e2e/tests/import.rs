@@ -148,7 +148,7 @@ async fn write_ingress_addresses(lab: &Lab) -> Result<()> {
 /// Runs the commands of the page Migrate in their order, on a cluster that has only MetalLB's objects.
 #[test]
 fn documented_commands_migrate_from_metallb() -> Result<()> {
-    let page = include_str!("../../docs/coming-from.md");
+    let page = include_str!("../../docs/migrate.md");
     let (steps, _) = page.split_once("\n## 3.").context("the page has no third step")?;
     let steps = steps.replace("charts/purelb", CHART_DIR).replace("-f ", "-f /run/lab/");
 

@@ -1,4 +1,4 @@
-//! docs/api-address.md with real kubeadm, from `kubeadm init` to a cold start. `make kubeadm` runs these tests.
+//! docs/control-plane-vip.md with real kubeadm, from `kubeadm init` to a cold start. `make kubeadm` runs these tests.
 #![allow(clippy::indexing_slicing, reason = "a test may panic")]
 
 use std::time::{Duration, Instant};

@@ -292,9 +292,9 @@ fn move_needs_no_agents() -> Result<()> {
     })
 }
 
-/// The command in `docs/coming-from.md` that translates annotations.
+/// The command in `docs/migrate.md` that translates annotations.
 fn translation_script() -> Result<String> {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/coming-from.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/migrate.md");
     let text = std::fs::read_to_string(page)?;
     let (_, after) = text
         .split_once("<!-- run by e2e/tests/migration.rs -->\n   ```sh\n")

@@ -1,4 +1,4 @@
-//! Follows `docs/coming-from.md` beside the real MetalLB and kube-vip, with clients throughout.
+//! Follows `docs/migrate.md` beside the real MetalLB and kube-vip, with clients throughout.
 //!
 //! `OTHER_BALANCERS` names a directory with `bin/metallb-controller`, `bin/metallb-speaker`, `bin/kube-vip` and
 //! `metallb/config/crd/bases`. Without it, `e2e/labs` lists these tests as not run.

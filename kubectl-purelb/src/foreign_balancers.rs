@@ -27,15 +27,15 @@ const KNOWN_BALANCERS: [(&str, &str, &str); 10] = [
 ];
 
 const METALLB_ADVICE: &str = "First take over its Services with kubectl purelb move, and its BGP sessions \
-    (docs/coming-from.md). Then remove it, or start its controller and speakers with --lb-class=metallb.io/metallb";
+    (docs/migrate.md). Then remove it, or start its controller and speakers with --lb-class=metallb.io/metallb";
 
 const KUBE_VIP_ADVICE: &str = "First take over its Services with kubectl purelb move, and its BGP sessions \
-    (docs/coming-from.md). Then remove its cloud provider, and set kube-vip's variable lb_class_only to \"true\", or \
+    (docs/migrate.md). Then remove its cloud provider, and set kube-vip's variable lb_class_only to \"true\", or \
     svc_enable to \"false\"";
 
 const CILIUM_ADVICE: &str = "First take over its Services with kubectl purelb move, because Cilium clears their \
     addresses when a pool is deleted. Then set defaultLBServiceIPAM: none, restart cilium-operator, and delete the \
-    pools (docs/coming-from.md)";
+    pools (docs/migrate.md)";
 
 /// `ServiceLB` must stop first, because it writes the status of every Service, whatever its class.
 const SERVICELB_ADVICE: &str = "Start all K3s servers with --disable=servicelb. Its Services keep the node IPs until \
@@ -47,7 +47,7 @@ const GENERIC_ADVICE: &str = "First take over its Services with kubectl purelb m
     class purelb.io/purelb are handled here";
 
 const PURELB_ADVICE: &str = "Install into its namespace, where its allocator and agents are replaced \
-    (docs/coming-from.md#purelb). Don't remove them first, because its agents withdraw their addresses when they stop. \
+    (docs/migrate.md#purelb). Don't remove them first, because its agents withdraw their addresses when they stop. \
     Its resources can stay";
 
 const PURELB_SPEAKER_IMAGE: &str = "purelb/k8gobgp";

@@ -337,7 +337,7 @@ const LBNODE_EVENTS: EventSection = EventSection {
         warning_entry(
             Reason::ForwardingOff,
             EventSource::Allocator,
-            "The host or the network prevents [direct server return (DSR)](forwarding-reference.md#reasons). The \
+            "The host or the network prevents [direct server return (DSR)](dsr-reference.md#reasons). The \
              message gives the cause.",
         ),
         normal_entry(

@@ -150,7 +150,7 @@ pub(super) async fn check_bgp(site: &mut CniSite<'_>) -> Result<()> {
 
 /// The manual's manifests, which peer the workers with the router and advertise the addresses of all Services.
 fn bgp_manifests() -> Result<String> {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/recipes.md"))?;
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/platform-guides.md"))?;
     let manifests = page
         .split("```")
         .filter_map(|block| block.strip_prefix("yaml"))

@@ -1,4 +1,4 @@
-//! Migrates Services from Cilium's LB-IPAM and L2 announcements, in the order of `docs/coming-from.md`.
+//! Migrates Services from Cilium's LB-IPAM and L2 announcements, in the order of `docs/migrate.md`.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use kube::{Api, ResourceExt};
 use super::site::wait_for_attached_pods;
 use crate::fixtures::{LONG_TIMEOUT, ServiceClient, ingress_ips, wait_for_http, wait_for_ready_agent};
 
-const GUIDE: &str = include_str!("../../../docs/coming-from.md");
+const GUIDE: &str = include_str!("../../../docs/migrate.md");
 
 /// How long Cilium gets to react to the deletion of its pools, in seconds.
 const REACTION_SECONDS: u32 = 5;

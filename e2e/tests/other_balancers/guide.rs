@@ -1,10 +1,10 @@
-//! Reads the commands of `docs/coming-from.md`, and runs them in a lab.
+//! Reads the commands of `docs/migrate.md`, and runs them in a lab.
 
 use anyhow::{Context, Result, bail, ensure};
 use e2e::Lab;
 use e2e::product_launcher::CHART_DIR;
 
-const GUIDE: &str = include_str!("../../../docs/coming-from.md");
+const GUIDE: &str = include_str!("../../../docs/migrate.md");
 
 /// The text from the heading that begins with `heading` to the next one.
 fn section(heading: &str) -> Result<&'static str> {

@@ -152,7 +152,7 @@ impl CalicoStateSnapshot {
     }
 
     /// When an IPv6 VIP leaves a node, BIRD withdraws the connected subnet, and reaches other nodes' Pods through the
-    /// gateway (docs/recipes.md).
+    /// gateway (docs/platform-guides.md).
     fn without_ipv6_next_hops(&self) -> Self {
         let strip = |line: &String| match line.split_once(" via ") {
             Some((route, _)) if route.contains("fd00:10:244:") && line.contains("proto bird") => route.to_owned(),

@@ -390,7 +390,7 @@ impl Report for MigrationReport {
         } else if self.overlapping {
             text.push_str(
                 "the other load balancer still announces them. Remove it only after all its Services and BGP sessions \
-                 have moved: docs/coming-from.md\n",
+                 have moved: docs/migrate.md\n",
             );
         }
         text

@@ -48,7 +48,7 @@ pub(super) fn route_advertised_pools(input: &ImportInput, node_subnets: &[IpNet]
         let missing = join_all(missing.map(|written| &written.text), ", ");
         let message = format!(
             "Calico advertises it (serviceLoadBalancerIPs) and will continue to, so its group is remote. If you have \
-             no other groups, install with lbnodeagent.enabled=false (docs/recipes.md#calico-without-agents){}",
+             no other groups, install with lbnodeagent.enabled=false (docs/platform-guides.md#calico-without-agents){}",
             text_if(
                 !missing.is_empty(),
                 format!(". No entry in serviceLoadBalancerIPs contains all of {missing}")

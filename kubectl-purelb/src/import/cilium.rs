@@ -131,7 +131,7 @@ pub(super) fn read_objects(input: &ImportInput, existing: &ExistingObjects, draf
     let message = "keep its CiliumLoadBalancerIPPools until kubectl purelb move has taken over every Service. Cilium \
                    clears a Service's address when its pool is deleted, and the Service would get a different one. \
                    After the move, set defaultLBServiceIPAM: none, restart cilium-operator, and delete the pools and \
-                   L2 announcement policies (docs/coming-from.md)";
+                   L2 announcement policies (docs/migrate.md)";
     draft.add_warning("Cilium", message);
 }
 

@@ -182,7 +182,7 @@ pub(super) fn report_unused_sessions(draft: &mut ImportDraft, existing: &Existin
 
     if !needs_bgp && !draft.pools.is_empty() && !draft.sessions.is_empty() {
         let message = "all groups are local, so its sessions would carry no routes, and you need no routing daemon. \
-                       Skip step 3 of docs/coming-from.md, and apply neither this object nor its chart values";
+                       Skip step 3 of docs/migrate.md, and apply neither this object nor its chart values";
         draft.add_note("LBNodeAgent bgp", message);
     }
 }

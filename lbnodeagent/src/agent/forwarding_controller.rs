@@ -288,7 +288,7 @@ impl ForwardingController {
             tracing::warn!(
                 drops,
                 "flows keep exceeding their budget of DSR messages, because of a bug or a network that duplicates \
-                 frames. See docs/forwarding-reference.md#storm-protection"
+                 frames. See docs/dsr-reference.md#storm-protection"
             );
         }
         counts.get(FlowCounter::BeforeFirewall) > counts.get(FlowCounter::AfterFirewall)
@@ -401,7 +401,7 @@ const NO_KUBE_PROXY_MESSAGE: &str = "kube-proxy is not active on this node, for 
     is in use";
 const CILIUM_MESSAGE: &str = "Cilium's kube-proxy replacement handles packets before the agent's rules";
 const TABLE_FULL_MESSAGE: &str = "the kernel's table has no room for all nodes and ports, so only some ports use DSR. \
-    See docs/forwarding-reference.md#limits";
+    See docs/dsr-reference.md#limits";
 const CONNECTIONS_FAIL_MESSAGE: &str = "forwarded connections completed significantly less often than those that this \
     node served. Check that every node can reply to clients directly: its routes, rp_filter, and rules that mark or \
     filter outgoing packets. NetworkPolicies must allow the client source IPs";

@@ -14,5 +14,5 @@ codes! {
     PLB503 Note "an object belongs to another load balancer"
         "Bellwether does not read it, and `check -f` does not check it."
         "`kubectl purelb import -f FILE`"
-        "[Convert](coming-from.md) it, and check the result.";
+        "[Convert](migrate.md) it, and check the result.";
 }

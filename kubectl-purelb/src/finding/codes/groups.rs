@@ -31,7 +31,7 @@ codes! {
     PLB306 Warning "no agent finds a routing daemon for routed addresses"
         "Clients reach a routed address only if a router has a route to it. Often the cause is a mistyped subnet: a \
          `purelb.io/v1` group is routed if no node has its subnet. Ignore the warning if you use a static route, a \
-         [floating IP](recipes.md#floating-ips), or a daemon that agents cannot query, such as Calico's."
+         [floating IP](platform-guides.md#floating-ips), or a daemon that agents cannot query, such as Calico's."
         "`kubectl purelb bgp sessions` and `kubectl purelb nodes`"
         "Correct the subnet, add a static route, or run a [routing daemon](routing.md).";
     PLB307 Warning "Services keep addresses outside of their group"

@@ -34,7 +34,7 @@ codes! {
     PLB106 Warning "another load balancer is in the cluster"
         "Two controllers that handle the same Service overwrite each other's address."
         "The message names the workload by which the other load balancer was recognised."
-        "First [take over its Services](coming-from.md), which would otherwise lose their addresses. Then remove the \
+        "First [take over its Services](migrate.md), which would otherwise lose their addresses. Then remove the \
          other load balancer, or limit it to Services of its own class.";
     PLB107 Error "the Kubernetes version is too old"
         "The CRDs require Kubernetes 1.31 or later."
@@ -60,7 +60,7 @@ codes! {
         "The chart has `lbnodeagent.enabled=false`. The allocator assigns addresses, and the plugin cannot see whether \
          routers learn them."
         "Your router's routing table"
-        "None, if [Calico](recipes.md#calico-without-agents) or [Cilium](recipes.md#cilium) announces the pools. \
+        "None, if [Calico](platform-guides.md#calico-without-agents) or [Cilium](platform-guides.md#cilium) announces the pools. \
          Otherwise install the agents.";
     PLB112 Error "PureLB's egress is in use"
         "Bellwether has no `Egress` or `ClusterEgress`. After an installation, their Pods no longer send from these \

@@ -69,8 +69,8 @@ codes! {
         "The node serves the connections that it receives, as with plain layer 2. Services still work, but their open \
          connections break if the node that owns their VIP dies."
         "`kubectl get lbnodes -n purelb -o wide`"
-        "Fix the cause given in the message; [this table](forwarding-reference.md#reasons) lists all causes. If \
-         [excluded nodes](forwarding-reference.md#excluded-nodes) can't reply to clients, give the ServiceGroups a \
+        "Fix the cause given in the message; [this table](dsr-reference.md#reasons) lists all causes. If \
+         [excluded nodes](dsr-reference.md#excluded-nodes) can't reply to clients, give the ServiceGroups a \
          `nodeSelector` that leaves them out. To run without DSR, set `directServerReturn: false` in the \
          ServiceGroups.";
     PLB216 Warning "a node's flow table is full"
@@ -78,7 +78,7 @@ codes! {
          uploads can slow down after a Pod change, and further UDP sessions don't use direct server return (DSR)."
         "The `purelb_lbnodeagent_flow_table_full` metric."
         "Spread the VIPs across more nodes, or set `directServerReturn: false` in the busiest ServiceGroup. See \
-         [the limits](forwarding-reference.md#flow-table).";
+         [the limits](dsr-reference.md#flow-table).";
     PLB219 Warning "a node's own ports are exposed on VIPs"
         "The agent cannot restrict VIPs to their Services' ports, so NodePorts and host daemons such as SSH are \
          reachable on them. The Services still work."
@@ -93,15 +93,15 @@ codes! {
         "Calico and Cilium autodetect the node IP from the node's addresses, which include VIPs. Without a \
          ServiceGroup, the check assumes that Services will get addresses of all kinds."
         "The message names the object with the setting."
-        "Change the setting before a Service gets such an address: see [Calico](recipes.md#calico) and \
-         [Cilium](recipes.md#cilium).";
+        "Change the setting before a Service gets such an address: see [Calico](platform-guides.md#calico) and \
+         [Cilium](platform-guides.md#cilium).";
     PLB222 Error "a component uses a VIP as the node IP"
         "Calico, Flannel or the kubelet has chosen a VIP as the node IP. Other nodes send the traffic for this node \
          or its Pods there, where it is lost. The agent can then [withhold such \
          addresses](platforms.md#programs-that-choose-a-nodes-address) from its node."
         "`kubectl describe node NODE`: the InternalIP, and the annotations of Calico and Flannel"
-        "The message names the setting. See [Calico](recipes.md#calico), [Talos](recipes.md#talos) and \
-         [k3s](recipes.md#k3s).";
+        "The message names the setting. See [Calico](platform-guides.md#calico), [Talos](platform-guides.md#talos) and \
+         [k3s](platform-guides.md#k3s).";
     PLB223 Error "return traffic cannot leave through the pool's interface"
         "The range's gateway does not respond, the kernel refuses the routes or ignores ARP (`arp_ignore`), or \
          Cilium's kube-proxy replacement routes the return traffic. Clients behind the gateway get no replies."
@@ -116,12 +116,12 @@ codes! {
         "The Nodes belong to a distribution whose defaults conflict with the installation or with a pool. The API does \
          not show these settings. On Talos and MicroK8s, the warning ends when a Service has such an address."
         "`kubectl get nodes -o wide --show-labels` shows the distribution."
-        "Follow the recipe for [Talos](recipes.md#talos), [MicroK8s](recipes.md#microk8s) or \
-         [OpenShift](recipes.md#openshift).";
+        "Follow the recipe for [Talos](platform-guides.md#talos), [MicroK8s](platform-guides.md#microk8s) or \
+         [OpenShift](platform-guides.md#openshift).";
     PLB227 Note "settings of the distribution were not checked"
         "Some clusters of this distribution need a setting that the API does not show, such as a firewall rule."
         "The message names the setting."
-        "Follow [the recipe](recipes.md) for your distribution.";
+        "Follow [the recipe](platform-guides.md) for your distribution.";
     PLB228 Error "several nodes have the same IP"
         "Agents reach each other at their nodes' first InternalIP. By default, the kubelet takes it from the default \
          route's NIC, which has the same NAT address on every VirtualBox or Vagrant machine. Each agent then acts as \

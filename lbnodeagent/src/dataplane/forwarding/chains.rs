@@ -1,4 +1,4 @@
-//! The chains of the table `purelb-flows`. `docs/forwarding-protocol.md` has the states of a flow.
+//! The chains of the table `purelb-flows`. `docs/dsr-protocol.md` has the states of a flow.
 
 use strum::{AsRefStr, EnumIter};
 
