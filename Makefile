@@ -87,6 +87,9 @@ lint_wrapper := RUSTC_WORKSPACE_WRAPPER="$(CURDIR)/.cargo/lint"
 cargo_test := $(lint_wrapper) cargo test --locked --workspace
 only_packages = --config 'target."cfg(all())".runner = ["$(CURDIR)/.ci/only-packages", "$(1)"]'
 
+# Simulations and the controller's tests run a fifth of their seeds by default. With this, they run all and print the counts.
+all_seeds := SIMULATION_PERCENT=100
+
 # Names of the test programs whose path matches a pattern. New files are found without a change here.
 TEST_ROOTS := $(filter-out e2e/% %/simulation.rs,$(wildcard */tests/*.rs */tests/*/main.rs))
 test_names = $(notdir $(basename $(patsubst %/main.rs,%,$(filter $(1),$(TEST_ROOTS)))))
@@ -207,7 +210,7 @@ test-all: ## Run all tests and labs on the newest Kubernetes (PARTS="unit chart"
 
 check-tests: needs-rust
 	@$(cargo_test) --no-run 2>&1 | e2e/progress "crates compiled"
-	SIMULATION_PERCENT=20 $(cargo_test) --quiet --no-fail-fast
+	$(cargo_test) --quiet --no-fail-fast
 
 # Builds only the programs of `demo` and `lab`.
 demo-build: needs-demo
@@ -271,10 +274,10 @@ quick-programs:
 	MAKEFLAGS= $(cargo_test) --quiet --no-fail-fast $(QUICK_TESTS:%=--test %)
 
 quick-simulations:
-	SIMULATION_PERCENT=20 $(cargo_test) --quiet --test simulation -- $(QUICK_SIMULATIONS)
+	$(cargo_test) --quiet --test simulation -- $(QUICK_SIMULATIONS)
 
 controller:
-	SIMULATION_PERCENT=20 $(cargo_test) --quiet --test controller
+	$(cargo_test) --quiet --test controller
 
 quick-labs: needs-quick needs-rust demo-kubernetes
 	@e2e/labs --quick --test-threads $(THREADS) --exact $$(grep -v '^#' e2e/quick.txt)
@@ -299,18 +302,18 @@ smoke-tests:
 smoke-units:
 	status=0; \
 	$(cargo_test) --quiet --no-fail-fast --lib $(call only_packages,$(SMOKE_LIBRARIES)) || status=1; \
-	$(cargo_test) --quiet --no-fail-fast $(SMOKE_TESTS:%=--test %) || status=1; \
+	$(all_seeds) $(cargo_test) --quiet --no-fail-fast $(SMOKE_TESTS:%=--test %) || status=1; \
 	PURELB_WITHOUT_DUP=true $(cargo_test) --quiet --test forwarding || status=1; \
 	$(cargo_test) --quiet --no-fail-fast --doc || status=1; \
 	exit $$status
 
 smoke-simulations:
-	SIMULATION_PERCENT=20 $(cargo_test) --quiet --test simulation -- $(QUICK_SIMULATIONS:%=--skip %)
+	$(cargo_test) --quiet --test simulation -- $(QUICK_SIMULATIONS:%=--skip %)
 
 unit: needs-unit needs-rust ## Run unit and property tests, and test the node agent against the kernel
 	@$(cargo_test) $(UNITS) $(LABS) --bin quick_labs --bench decisions --no-run 2>&1 | e2e/progress "crates compiled"
 	$(BESIDE_TESTS) status=0; \
-	$(cargo_test) --quiet --no-fail-fast $(UNITS) || status=1; \
+	$(all_seeds) $(cargo_test) --quiet --no-fail-fast $(UNITS) || status=1; \
 	PURELB_WITHOUT_DUP=true $(cargo_test) --quiet --test forwarding || status=1; \
 	$(cargo_test) --quiet --no-fail-fast --doc || status=1; \
 	exit $$status
@@ -319,7 +322,7 @@ chart: needs-chart ## Test the chart, and check that install.yaml matches it
 	charts/test
 
 simulation: needs-compile ## Run clusters of agents in virtual time, with all seeds
-	cargo test $(optimised) -- --include-ignored
+	$(all_seeds) cargo test $(optimised) -- --include-ignored
 
 smoke-labs: prepare-tools needs-rust
 	@e2e/labs --test-threads $(THREADS) --exact $$(grep -v '^#' e2e/smoke.txt)

@@ -21,7 +21,8 @@
 //! of the seeds, most Nodes have no agent.
 //!
 //! A failing seed is printed. `SIMULATION_SEED=<seed>` runs it alone and traces all events (with `--nocapture`).
-//! `SIMULATION_TIMES=20` runs twenty times as many seeds.
+//! A fifth of the seeds run by default. `SIMULATION_PERCENT=100` runs all of them, and `SIMULATION_TIMES=20` twenty
+//! times that number. With either variable, each test prints its count.
 //!
 //! Enumerated cases have names. `SIMULATION_CASES=<regex>` selects them, and `SIMULATION_TRACE=1` prints their events.
 //! `SIMULATION_FIRST_SEED=<number>` gives all scenarios and cases new seeds.

@@ -180,6 +180,22 @@ fn make_test_and_smoke_run_each_program_of_make_unit_once() {
     assert!(programs("test").contains(&("controller".to_owned(), false)));
 }
 
+#[test]
+fn full_runs_ask_for_all_seeds() {
+    for (target, program) in [
+        ("smoke", "controller"),
+        ("unit", "controller"),
+        ("simulation", "simulation"),
+    ] {
+        let mut runs = cargo_test_runs(target);
+        runs.retain(|command| option_values(command, "--test").contains(&program));
+        assert!(
+            matches!(&runs[..], [command] if command.contains("SIMULATION_PERCENT=100 ")),
+            "make {target}: {runs:?}"
+        );
+    }
+}
+
 /// The commands with which `make test` and `make smoke` run the tests that `selection` selects.
 fn divided_runs(selection: &str) -> [String; 2] {
     ["test", "smoke"].map(|target| {

@@ -1,5 +1,7 @@
 //! Objects and settings that several tests use.
 
+use std::io::Write;
+use std::sync::Once;
 use std::time::Duration;
 
 use allocator::controller::{Effect, Input};
@@ -103,10 +105,20 @@ pub(crate) fn report(cluster: &mut FakeCluster, node: &str, mut status: Value) {
     cluster.push_input(Input::LBNode(Event::Apply((node.to_owned(), node_report(&status)))));
 }
 
-/// Fewer cases than usual, since histories are long. `SIMULATION_PERCENT` scales their number, and `PROPTEST_CASES` sets
-/// it.
+/// Histories are long, so a full run has only 64 per property, and the default is a fifth of that. `SIMULATION_PERCENT`
+/// sets the percentage, and `PROPTEST_CASES` the number. With either variable, the number is printed.
 pub(crate) fn proptest_settings() -> ProptestConfig {
+    const FULL_RUN: u32 = 64;
+    static PRINT_COUNT: Once = Once::new();
+
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u32>().ok());
-    let scaled = (64 * number("SIMULATION_PERCENT").unwrap_or(100)).div_ceil(100);
-    ProptestConfig::with_cases(number("PROPTEST_CASES").unwrap_or(scaled))
+    let scale = |percent: u32| (FULL_RUN * percent).div_ceil(100);
+    let Some(cases) = number("PROPTEST_CASES").or(number("SIMULATION_PERCENT").map(scale)) else {
+        return ProptestConfig::with_cases(scale(20));
+    };
+
+    // The test harness would capture `eprintln!`.
+    let line = format!("{cases} of {FULL_RUN} random histories per property\n");
+    PRINT_COUNT.call_once(|| std::io::stderr().write_all(line.as_bytes()).unwrap());
+    ProptestConfig::with_cases(cases)
 }

@@ -21,6 +21,8 @@ pub(crate) mod watches;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::fmt::Display;
+use std::io::Write;
 use std::net::IpAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
@@ -346,19 +348,42 @@ fn first_seed() -> u64 {
     number_from_env("SIMULATION_FIRST_SEED").unwrap_or(0)
 }
 
-/// The number of runs, relative to the usual one.
+/// The percentage of the seeds that the environment requests, if any.
+fn requested_percent() -> Option<u64> {
+    match (
+        number_from_env("SIMULATION_PERCENT"),
+        number_from_env("SIMULATION_TIMES"),
+    ) {
+        (None, None) => None,
+        (percent, times) => Some(percent.unwrap_or(100) * times.unwrap_or(1)),
+    }
+}
+
+/// A fifth of the seeds run by default, so that plain `cargo test` is quick.
 fn percent_of_runs() -> u64 {
-    number_from_env("SIMULATION_PERCENT").unwrap_or(100) * number_from_env("SIMULATION_TIMES").unwrap_or(1)
+    requested_percent().unwrap_or(20)
+}
+
+/// Prints how much the current test runs, if the environment requested an amount.
+fn print_count(count: usize, total: impl Display, unit: &str) {
+    if requested_percent().is_some() {
+        let thread = std::thread::current();
+        let line = format!("{}: {count} of {total} {unit}\n", thread.name().unwrap_or("simulation"));
+        // The test harness would capture `eprintln!`.
+        std::io::stderr().write_all(line.as_bytes()).unwrap();
+    }
 }
 
 /// `count` seeds from `SIMULATION_FIRST_SEED` on, or only `SIMULATION_SEED`. `SIMULATION_TIMES` and `SIMULATION_PERCENT`
 /// scale the count. At least four seeds stay, since tests choose the size of the cluster by the seed.
 pub(crate) fn seeds(count: u64) -> Vec<u64> {
-    let count = (count * percent_of_runs() / 100).max(count.min(4));
-    match number_from_env("SIMULATION_SEED") {
+    let scaled = (count * percent_of_runs() / 100).max(count.min(4));
+    let seeds = match number_from_env("SIMULATION_SEED") {
         Some(seed) => vec![seed],
-        None => (first_seed()..first_seed() + count).collect(),
-    }
+        None => (first_seed()..first_seed() + scaled).collect(),
+    };
+    print_count(seeds.len(), count, "seeds");
+    seeds
 }
 
 /// Runs seeds on all CPUs, with and without the ranking by health. Returns the result of `check` for each run with it.

@@ -10,7 +10,7 @@ use super::event::SimEvent;
 use super::scenario::{Illness, Scenario, SimOptions};
 use super::topology::{ROUTER, Topology};
 use super::watches::ApiFault;
-use super::{MS, SECOND, Simulation, first_seed, percent_of_runs, run_all};
+use super::{MS, SECOND, Simulation, first_seed, percent_of_runs, print_count, run_all};
 
 /// The first conflict probes and health checks are over by then, and no agent is a newcomer.
 const WARM_UP: Duration = Duration::from_secs(6);
@@ -184,6 +184,7 @@ pub(crate) fn run_cases<C: Display + Sync, T: Send>(
     run: impl Fn(&C, u64) -> T + Sync,
 ) -> Vec<T> {
     let seed_of = |case: &C| fixed_seed(case) + first_seed();
+    let total = cases.len();
     if let Some(pattern) = case_filter() {
         cases.retain(|case| pattern.is_match(&case.to_string()));
     } else {
@@ -193,6 +194,7 @@ pub(crate) fn run_cases<C: Display + Sync, T: Send>(
         cases.retain(|case| seed_of(case) % stride == remainder);
     }
 
+    print_count(cases.len(), total, "cases");
     run_all(&cases, |case| run(case, seed_of(case)))
 }
 
