@@ -389,7 +389,7 @@ flannel: needs-flannel kubernetes ## Test beside real Flannel (needs Go)
 	@e2e/cni/build flannel >/dev/null
 	e2e/labs --ignored --nocapture --test-threads 1 cni::flannel_
 
-kubeadm: needs-test kubernetes ## Test the API server's address with real kubeadm: init, join, upgrade, reset and a cold start
+kubeadm: needs-test kubernetes ## Test the control-plane VIP with real kubeadm: init, join, upgrade, reset and a cold start
 	@e2e/kubernetes/build --all --kubeadm >/dev/null
 	e2e/labs --ignored --nocapture --test-threads 1 kubeadm::
 
@@ -399,7 +399,7 @@ calico: needs-test kubernetes ## Test moves and failures with Calico's routing: 
 firewalls: needs-firewalls kubernetes ## Test behind real ufw and firewalld, which run only in the lab's namespaces
 	e2e/labs --ignored --test-threads 1 vlan::firewalls::
 
-without-dup: needs-test kubernetes ## Run the labs of forwarding with the target TEE, as on the kernel of Talos
+without-dup: needs-test kubernetes ## Run the DSR labs with the target TEE, as on the kernel of Talos
 	PURELB_WITHOUT_DUP=true e2e/labs --test-threads $(THREADS) $$(.ci/bridge-netfilter) forwarding::
 
 conformance: needs-conformance ## Run Kubernetes' own load-balancer tests on the lab, as root (12 minutes; needs Go)
@@ -435,7 +435,7 @@ soak: needs-smoke kubernetes ## Check failovers next to busy Pods at the chart's
 	programs=$(image_programs); PURELB_BIN_DIR=$$programs target/debug/soak $(MINUTES)
 	MINUTES=$(MINUTES) e2e/labs --ignored --nocapture ill_nodes::soak
 
-soak-api: api-build ## Check that the API server's address stays while all processors are busy (MINUTES=30; BUSY=0 adds no load)
+soak-api: api-build ## Check that the control-plane VIP stays while all processors are busy (MINUTES=30; BUSY=0 adds no load)
 	PURELB_BIN_DIR=$${PURELB_BIN_DIR:-target/release} target/debug/bench-api --soak $(MINUTES) $(BUSY:%=--busy-threads %)
 
 images-test: needs-test kubernetes ## Check that the images are reproducible, and install them on real kubelets (two optimised builds)
