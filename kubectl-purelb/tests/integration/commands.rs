@@ -1,7 +1,6 @@
 //! The commands that list or summarize a cluster.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
@@ -14,7 +13,7 @@ use kubectl_purelb::render::{OutputFormat, Report, TextStyle, render_as};
 use serde_json::json;
 
 use crate::fixtures::{
-    agent_status, cluster_with, empty_cluster, healthy_cluster, large_cluster, render_table, thread_cpu_time,
+    agent_status, assert_linear_in_vips, cluster_with, empty_cluster, healthy_cluster, render_table,
 };
 
 #[test]
@@ -499,25 +498,15 @@ fn json_and_yaml_have_kind_and_version() {
 }
 
 #[test]
-fn commands_are_fast_with_2000_vips() {
-    let cluster = large_cluster(2_000, 50);
+fn command_time_grows_linearly_with_vips() {
+    assert_linear_in_vips(|cluster| {
+        let view = ClusterView::new(cluster);
+        let report = status::summarize_cluster(&view);
+        let vips = vips::list_vips(&view, &vips::VipFilter::default());
+        let checked = check::check_cluster(&view);
 
-    let started = thread_cpu_time();
-    let view = ClusterView::new(&cluster);
-    let view_time = thread_cpu_time().saturating_sub(started);
-    let report = status::summarize_cluster(&view);
-    let status_time = thread_cpu_time().saturating_sub(started);
-    let vips = vips::list_vips(&view, &vips::VipFilter::default());
-    let vips_time = thread_cpu_time().saturating_sub(started);
-    let checked = check::check_cluster(&view);
-    let total_time = thread_cpu_time().saturating_sub(started);
-
-    assert!(
-        report.is_healthy() && vips.object_names().len() == 2_000,
-        "{}",
-        render_table(&report)
-    );
-    assert!(checked.is_healthy(false), "{}", render_table(&checked));
-    println!("view {view_time:?}, status by {status_time:?}, vips by {vips_time:?}, check by {total_time:?}");
-    assert!(total_time < Duration::from_mins(1), "{total_time:?}");
+        assert!(report.is_healthy(), "{}", render_table(&report));
+        assert_eq!(vips.object_names().len(), cluster.services.len());
+        assert!(checked.is_healthy(false), "{}", render_table(&checked));
+    });
 }

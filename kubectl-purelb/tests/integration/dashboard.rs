@@ -1,13 +1,11 @@
 //! The data of the dashboards.
 
-use std::time::Duration;
-
 use kubectl_purelb::cluster_snapshot::ClusterSnapshot;
 use kubectl_purelb::cluster_view::ClusterView;
 use kubectl_purelb::dashboard_data::{self, DashboardData, build_dashboard};
 use serde_json::{Value, json};
 
-use crate::fixtures::{NOW, SERVICE_WITH_TYPO, cluster_with, healthy_cluster, large_cluster, thread_cpu_time};
+use crate::fixtures::{NOW, SERVICE_WITH_TYPO, assert_linear_in_vips, cluster_with, healthy_cluster, large_cluster};
 
 fn dashboard_of(cluster: &ClusterSnapshot) -> DashboardData {
     build_dashboard(&ClusterView::new(cluster), "prod-7")
@@ -220,16 +218,17 @@ fn large_range_has_bounded_cell_count() {
 #[test]
 fn dashboard_of_2000_vips_stays_small() {
     let cluster = large_cluster(2_000, 50);
-    let started = thread_cpu_time();
     let dashboard = dashboard_of(&cluster);
-    let elapsed = thread_cpu_time().saturating_sub(started);
     let text = serde_json::to_string(&dashboard).unwrap();
-    println!("{} bytes in {elapsed:?}", text.len());
 
     assert_eq!((dashboard.vips.len(), dashboard.nodes.len()), (2_000, 50));
     assert_eq!(dashboard.left_out, dashboard_data::OmittedCounts::default());
     assert!(text.len() < 800_000, "{}", text.len());
-    assert!(elapsed < Duration::from_mins(1), "{elapsed:?}");
+}
+
+#[test]
+fn dashboard_time_grows_linearly_with_vips() {
+    assert_linear_in_vips(|cluster| assert_eq!(dashboard_of(cluster).vips.len(), cluster.services.len()));
 }
 
 #[test]

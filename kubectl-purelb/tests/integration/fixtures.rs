@@ -13,11 +13,28 @@ use serde_json::{Value, json};
 pub(crate) const NOW: &str = "2026-01-01T12:00:00Z";
 
 /// The processor time of this thread so far. Unlike wall-clock time, it does not grow on a busy machine.
-pub(crate) fn thread_cpu_time() -> Duration {
+fn thread_cpu_time() -> Duration {
     // utime and stime are the 12th and 13th fields after the name, in hundredths of a second.
     let stat = std::fs::read_to_string("/proc/thread-self/stat").unwrap();
     let fields = stat.rsplit_once(") ").unwrap().1.split(' ').skip(11).take(2);
     Duration::from_millis(10 * fields.map(|ticks| ticks.parse::<u64>().unwrap()).sum::<u64>())
+}
+
+/// Fails if `work` takes much more CPU time per VIP in a cluster with 2,000 VIPs than in one with 125.
+pub(crate) fn assert_linear_in_vips(work: impl Fn(&ClusterSnapshot)) {
+    let [small, large] = [125, 2_000].map(|vips| {
+        let cluster = large_cluster(vips, 50);
+        let started = thread_cpu_time();
+        for _ in 0..2_000 / vips {
+            work(&cluster);
+        }
+        thread_cpu_time().saturating_sub(started)
+    });
+
+    // Linear growth gives 1, and quadratic growth 16.
+    let ratio = large.div_duration_f64(small);
+    println!("a VIP among 2,000 takes {ratio:.2} times as long as one among 125 ({large:?} and {small:?} in total)");
+    assert!(ratio < 4.0, "{ratio}");
 }
 
 /// The documents of a text, as if it were the standard input.

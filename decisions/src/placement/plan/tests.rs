@@ -1249,10 +1249,10 @@ fn skip_ipv6_dad_skips_only_ipv6_probes() {
     }
 }
 
-#[test]
-fn two_thousand_vips_are_planned_quickly() {
+/// The time to plan 2,000 VIPs, in batches of `batch_size`.
+fn time_to_plan_in_batches(batch_size: u16) -> std::time::Duration {
     let mut cluster = PlannedCluster::new();
-    let vips: Vec<IpAddr> = (0..2_000_u16)
+    let vips: Vec<IpAddr> = (0..batch_size)
         .map(|host| {
             let [high, low] = host.to_be_bytes();
             IpAddr::from([10, 31, high, low])
@@ -1276,11 +1276,22 @@ fn two_thousand_vips_are_planned_quickly() {
     let services = services.collect();
 
     let start = std::time::Instant::now();
-    let plan = cluster.plan(&services);
-    println!("2,000 VIPs decided about in {:?}", start.elapsed());
-    assert_eq!(plan.placements.len(), 2_000);
-    // A tenth of a second of computing, on a machine that may be busy with much else.
-    assert!(start.elapsed() < std::time::Duration::from_secs(30));
+    for _ in 0..2_000 / batch_size {
+        assert_eq!(cluster.plan(&services).placements.len(), vips.len());
+    }
+    start.elapsed()
+}
+
+#[test]
+fn planning_time_grows_linearly_with_vips() {
+    // The fastest of several rounds is the least disturbed by other processes.
+    let rounds = [(); 3].map(|()| [125, 2_000].map(time_to_plan_in_batches));
+    let [small, large] = [0, 1].map(|size| rounds.iter().map(|round| round[size]).min().unwrap());
+
+    // Linear growth gives 1, and quadratic growth 16.
+    let ratio = large.div_duration_f64(small);
+    println!("a VIP among 2,000 takes {ratio:.2} times as long as one among 125 ({large:?} and {small:?} in total)");
+    assert!(ratio < 4.0, "{ratio}");
 }
 
 // For 10.31.188.64, the hash ranks w11 first, then w12, then the master.
