@@ -333,7 +333,7 @@ RELEASE_TESTS := alerts::upgrade distributions::last_release distributions::rele
 
 lab-tools: needs-test kubernetes
 	@e2e/kubernetes/build --all >/dev/null
-	@charts/helm/build4 >/dev/null
+	@charts/helm/build3 >/dev/null
 	@charts/monitoring/prometheus >/dev/null
 
 e2e: lab-tools ## Test on real clusters in network namespaces, as root (KUBERNETES=1.31: the oldest version; SHARD=2/3: a third)
@@ -583,7 +583,7 @@ fetch-images:
 
 fetch-helm:
 	@charts/helm/build >/dev/null
-	@charts/helm/build4 >/dev/null
+	@charts/helm/build3 >/dev/null
 
 fetch-promtool:
 	@charts/monitoring/promtool >/dev/null

@@ -1,4 +1,4 @@
-// Helm, with which the chart is rendered and tested, in a module of its own.
+// Helm 3, for the labs that test the chart with it, in a module of its own.
 module purelb.io/charts/helm
 
 go 1.26.0

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# The sources of Helm that `build` and `build4` share. They source this file after .ci/tools.sh, and define `compile`.
+# The sources of Helm that `build` and `build3` share. They source this file after .ci/tools.sh, and define `compile`.
 # shellcheck disable=SC2154 # .ci/tools.sh sets `new`, `directory` and `repository`.
 
 # Prints the path of Helm. Tries the one in PATH, the official download, conda-forge's package and a compilation, in this order.

@@ -37,8 +37,8 @@ pub fn prometheus_path() -> Result<String> {
     cached_path("../charts/monitoring/prometheus", &[])
 }
 
-pub(crate) fn helm4_path() -> Result<String> {
-    cached_path("../charts/helm/build4", &[])
+pub(crate) fn helm3_path() -> Result<String> {
+    cached_path("../charts/helm/build3", &[])
 }
 
 /// The directory of a release's programs and its install.yaml; `None` in a clone without history. Without a commit: the

@@ -120,9 +120,9 @@ impl Lab {
         self.run_helm(artifact_paths::helm_path()?, arguments).await
     }
 
-    /// Runs Helm 4 as the administrator and returns what it printed.
-    pub async fn helm4<S: AsRef<str>>(&self, arguments: impl IntoIterator<Item = S>) -> Result<String> {
-        self.run_helm(artifact_paths::helm4_path()?, arguments)
+    /// Runs Helm 3 as the administrator and returns what it printed.
+    pub async fn helm3<S: AsRef<str>>(&self, arguments: impl IntoIterator<Item = S>) -> Result<String> {
+        self.run_helm(artifact_paths::helm3_path()?, arguments)
             .await?
             .into_stdout()
     }

@@ -348,7 +348,7 @@ fn tool_directory_names_the_version_in_it() {
     for (script, package) in [
         ("e2e/kubernetes/build", "kubernetes-server=="),
         ("charts/helm/build", "kubernetes-helm=="),
-        ("charts/helm/build4", "kubernetes-helm=="),
+        ("charts/helm/build3", "kubernetes-helm=="),
     ] {
         let tools = fake_sources("tool-version", "exit 6", CONDA);
         let (passed, output, log) = fetch(&tools, script, "");
@@ -366,10 +366,10 @@ fn tool_directory_names_the_version_in_it() {
 #[test]
 fn helm_comes_from_path_if_its_version_suits() {
     for (script, version, expected) in [
-        ("charts/helm/build", "v3.100.2", "helm-path-3.100.2"),
-        ("charts/helm/build", "v3.9.0", "helm-3.19.0"),
-        ("charts/helm/build", "v4.3.0", "helm-3.19.0"),
-        ("charts/helm/build4", "v4.3.0", "helm-path-4.3.0"),
+        ("charts/helm/build3", "v3.100.2", "helm-path-3.100.2"),
+        ("charts/helm/build3", "v3.9.0", "helm-3.19.0"),
+        ("charts/helm/build3", "v4.3.0", "helm-3.19.0"),
+        ("charts/helm/build", "v4.3.0", "helm-path-4.3.0"),
     ] {
         let tools = fake_sources("helm-path", "exit 6", CONDA);
         tools.add_program("helm", &format!("echo {version}"));
@@ -389,7 +389,7 @@ esac"#;
 
 #[test]
 fn helm_is_downloaded_without_go_or_conda_if_its_checksum_matches() {
-    for script in ["charts/helm/build", "charts/helm/build4"] {
+    for script in ["charts/helm/build", "charts/helm/build3"] {
         let tools = fake_sources("helm-released", HELM_SERVER, "exit 1");
         let (passed, output, log) = fetch(&tools, script, "");
         assert!(passed && log.is_empty(), "{output}{log}");
@@ -438,7 +438,7 @@ fn concurrent_callers_fetch_a_tool_once() {
 fn failed_build_leaves_no_tool() {
     let tools = fake_sources("tool-failure", "exit 6", "exit 1");
     tools.add_program("go", r#"echo half >"$GOBIN/helm"; exit 1"#);
-    let (passed, output, _) = fetch(&tools, "charts/helm/build4", "");
+    let (passed, output, _) = fetch(&tools, "charts/helm/build", "");
     assert!(!passed && cached_files(&tools).is_empty(), "{output}");
 }
 

@@ -23,7 +23,7 @@ fn lab_options() -> LabOptions {
 #[test]
 fn helm_3_adopts_manifest_and_rotates_key() -> Result<()> {
     Lab::run(lab_options(), async |lab| {
-        adopt_and_rotate_key(&lab, async |command| lab.helm(command.split_whitespace()).await).await
+        adopt_and_rotate_key(&lab, async |command| lab.helm3(command.split_whitespace()).await).await
     })
 }
 
@@ -31,7 +31,7 @@ fn helm_3_adopts_manifest_and_rotates_key() -> Result<()> {
 fn helm_4_adopts_manifest_and_rotates_key() -> Result<()> {
     ensure!(INSTALL_PAGE.contains(&format!("With Helm 4, add `{HELM4_FLAG}`")));
     Lab::run(lab_options(), async |lab| {
-        let helm = async |command: &str| lab.helm4(command.split_whitespace().chain([HELM4_FLAG])).await;
+        let helm = async |command: &str| lab.helm(command.split_whitespace().chain([HELM4_FLAG])).await;
         adopt_and_rotate_key(&lab, helm).await
     })
 }

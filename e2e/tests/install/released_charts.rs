@@ -30,16 +30,16 @@ const USER_VALUES: &str =
 #[test]
 fn helm_3_upgrade_brings_new_defaults() -> Result<()> {
     Lab::run(LabOptions::one_node(), async |lab| {
-        let helm = async |command: &str| lab.helm(command.split_whitespace()).await;
-        check_upgrades(&lab, &EARLIER_RELEASES, helm).await
+        let helm = async |command: &str| lab.helm3(command.split_whitespace()).await;
+        check_upgrades(&lab, &[RELEASE_0_2], helm).await
     })
 }
 
 #[test]
 fn helm_4_upgrade_brings_new_defaults() -> Result<()> {
     Lab::run(LabOptions::one_node(), async |lab| {
-        let helm = async |command: &str| lab.helm4(command.split_whitespace()).await;
-        check_upgrades(&lab, &[RELEASE_0_2], helm).await
+        let helm = async |command: &str| lab.helm(command.split_whitespace()).await;
+        check_upgrades(&lab, &EARLIER_RELEASES, helm).await
     })
 }
 
