@@ -1,4 +1,5 @@
-//! Annotation keys and fixed values of a Service. They are those of `PureLB`.
+//! The Service annotations that Bellwether reads and writes, and their fixed values. The keys use PureLB's prefix, so
+//! Services that were written for PureLB work unchanged.
 
 use smol_str::SmolStr;
 
@@ -48,16 +49,18 @@ pub const ADDRESS_CONFLICT: &str = "purelb.io/address-conflict";
 /// them again if they are free. Written by the allocator.
 pub const LAST_ADDRESSES: &str = "purelb.io/last-addresses";
 
-/// Value of [`ALLOCATED_BY`]. As the environment variable `DEFAULT_ANNOUNCER`, it selects Services without a
-/// load-balancer class.
+/// The value that the allocator writes to [`ALLOCATED_BY`]. If the environment variable `DEFAULT_ANNOUNCER` has this
+/// value, the allocator also serves Services that have no load-balancer class.
 pub const BRAND: &str = "PureLB";
-/// Load-balancer classes of Bellwether. `PureLB` renamed its class between v1 and v2, so both are served.
+/// The load-balancer classes that are served by default. There are two because PureLB renamed its class between v1 and
+/// v2.
 pub const LOAD_BALANCER_CLASSES: [&str; 2] = ["purelb.io/purelb", "purelb.io/purelbv2"];
 
-/// Annotation that names the announcing node of a family.
+/// Returns the key of the annotation that names the announcing node for the IP family of `ip`.
 ///
-/// The value is `<node>,<interface>` for the single address of a v1 group, and for v2 groups or several
-/// addresses `<node>,<interface>,<ip>` entries, separated by spaces and sorted by address.
+/// If the Service has a single address from a v1 group, the annotation's value is `<node>,<interface>`. With a v2 group
+/// or several addresses, the value is a list of `<node>,<interface>,<ip>` entries, separated by spaces and sorted by
+/// address.
 pub const fn announcing(ip: std::net::IpAddr) -> &'static str {
     match ip {
         std::net::IpAddr::V4(_) => ANNOUNCING_IPV4,
@@ -65,7 +68,7 @@ pub const fn announcing(ip: std::net::IpAddr) -> &'static str {
     }
 }
 
-/// Annotations that authors of Services write.
+/// The annotations that users set on their Services.
 pub const WRITTEN_BY_AUTHORS: [&str; 9] = [
     SERVICE_GROUP,
     ADDRESSES,
@@ -77,8 +80,11 @@ pub const WRITTEN_BY_AUTHORS: [&str; 9] = [
     NODE_AFFINITY,
     ANNOUNCE_WITHOUT_ENDPOINTS,
 ];
-/// Annotations that the programs write, and remove while a Service has no address: all but [`LAST_ADDRESSES`]. Authors
-/// can forge them, so they only show that a Service without a record may have been served before.
+/// The annotations that the allocator writes, and removes when a Service has no address. [`LAST_ADDRESSES`] isn't
+/// listed, because it outlives the addresses.
+///
+/// Anyone who can edit a Service can forge these annotations. They are only a hint that a Service may have been served
+/// before, for Services that have no allocation record in their status.
 pub const WRITTEN_BY_US: [&str; 7] = [
     ALLOCATED_BY,
     ALLOCATED_FROM,
@@ -88,9 +94,9 @@ pub const WRITTEN_BY_US: [&str; 7] = [
     ANNOUNCING_IPV6,
     ADDRESS_CONFLICT,
 ];
-/// Prefix of all keys.
+/// The prefix of Bellwether's own annotation keys.
 pub const OURS: &str = "purelb.io/";
-/// Keys of other load balancers: the key, its owner, and the equivalent here.
+/// Other load balancers' annotations, as (key, load balancer's name, equivalent Bellwether key or setting).
 pub const FOREIGN: [(&str, &str, &str); 17] = [
     ("metallb.io/address-pool", "MetalLB", SERVICE_GROUP),
     ("metallb.io/loadBalancerIPs", "MetalLB", ADDRESSES),
@@ -123,16 +129,16 @@ pub const FOREIGN: [(&str, &str, &str); 17] = [
     ("projectcalico.org/ipv6pools", "Calico", SERVICE_GROUP),
 ];
 
-/// The load balancers whose keys in [`FOREIGN`] the allocator reads too.
+/// The load balancers whose keys in [`FOREIGN`] the allocator accepts as aliases for Bellwether's keys.
 const COMPATIBLE_OWNERS: [&str; 2] = ["MetalLB", "Cilium"];
 
-/// Returns a key of another load balancer if the allocator reads it.
+/// Returns `key` as a static string if it is another load balancer's key that the allocator accepts as an alias.
 pub fn compatible(key: &str) -> Option<&'static str> {
     let (key, owner, _) = FOREIGN.iter().find(|(foreign, ..)| *foreign == key)?;
     COMPATIBLE_OWNERS.contains(owner).then_some(key)
 }
 
-/// The [`compatible`] keys that stand for one of Bellwether's, in the order of precedence.
+/// Returns the [`compatible`] keys that are aliases for the Bellwether key `equivalent`, highest precedence first.
 pub fn compatible_keys(equivalent: &'static str) -> impl Iterator<Item = &'static str> {
     FOREIGN
         .iter()
@@ -140,12 +146,13 @@ pub fn compatible_keys(equivalent: &'static str) -> impl Iterator<Item = &'stati
         .map(|(key, ..)| *key)
 }
 
-/// Bytes that are read of an author's annotation.
+/// Maximum length in bytes of an annotation value that a user sets. Longer values are truncated when they are read.
 pub const LONGEST: usize = 1024;
-/// Bytes that are read of an annotation that the programs write: a Service can have addresses of many ranges.
+/// Maximum length in bytes of an annotation value that the allocator writes. The limit is higher than for users'
+/// values, because a Service can have addresses from many pools.
 pub const LONGEST_WRITTEN: usize = 8 * 1024;
 
-/// Returns a key of Bellwether if the programs read it.
+/// Returns `key` as a static string if it is one of Bellwether's own annotation keys.
 pub fn known(key: &str) -> Option<&'static str> {
     WRITTEN_BY_AUTHORS
         .into_iter()
@@ -154,7 +161,8 @@ pub fn known(key: &str) -> Option<&'static str> {
         .find(|known| *known == key)
 }
 
-/// Labels in the value of [`NODE_AFFINITY`]. None if it is something else.
+/// Parses a [`NODE_AFFINITY`] value as comma-separated `LABEL=VALUE` pairs. Returns an empty list if any entry isn't a
+/// valid pair, for example `service-endpoints`.
 pub fn node_labels(value: &str) -> Vec<(SmolStr, SmolStr)> {
     let parts = value.split(',').map(str::trim).filter(|part| !part.is_empty());
     let labels = parts.map(|part| {
@@ -166,30 +174,35 @@ pub fn node_labels(value: &str) -> Vec<(SmolStr, SmolStr)> {
     labels.collect::<Option<_>>().unwrap_or_default()
 }
 
-/// Probable meaning of a key that no program reads.
+/// What the user probably intended with an annotation key that isn't one of Bellwether's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unread {
-    /// Key of another load balancer.
+    /// The key is, or resembles, another load balancer's key.
     Foreign {
         /// Name of the load balancer.
         whose: &'static str,
-        /// Equivalent key here.
+        /// The equivalent Bellwether key or setting.
         ours: &'static str,
     },
-    /// Misspelt key of Bellwether.
+    /// The key looks like a misspelt Bellwether key.
     Misspelt {
-        /// Probable key.
+        /// The key that the user probably meant, or `None` if no key is similar enough.
         meant: Option<&'static str>,
     },
 }
 
-/// Similarity from which a name with the prefix `purelb.io/` counts as misspelt. 1 means equal.
+/// Minimum Jaro-Winkler similarity between an unknown `purelb.io/` key and a known key for the known key to be
+/// suggested. Identical names score 1.
 const MIN_SIMILARITY: f64 = 0.8;
-/// Longest key that is compared.
+/// Longer keys get no suggestion, which limits the cost of computing edit distances.
 const MAX_COMPARED_KEY_BYTES: usize = 96;
 
-/// Finds the probable meaning of a key that is not [`known`]. It matches [`FOREIGN`] and [`WRITTEN_BY_AUTHORS`] with
-/// another case, separator or prefix, or with up to two wrong letters, and all keys with the prefix `purelb.io/`.
+/// Guesses what the user intended with an annotation key. Returns `None` if the key is [`known`] or looks unrelated to
+/// load balancing.
+///
+/// The key is compared with [`FOREIGN`] and [`WRITTEN_BY_AUTHORS`], ignoring case and separators and allowing up to two
+/// typos in the name. A Bellwether key is also recognised if its prefix is misspelt or missing. An unknown key with the
+/// prefix `purelb.io/` always counts as misspelt.
 pub fn unread(key: &str) -> Option<Unread> {
     if known(key).is_some() {
         return None;
@@ -218,7 +231,8 @@ pub fn unread(key: &str) -> Option<Unread> {
     (has_purelb_prefix || meant.is_some()).then_some(Unread::Misspelt { meant })
 }
 
-/// Entries of [`FOREIGN`] with a similar name: the key's prefix, its owner, and the equivalent here.
+/// Returns the [`FOREIGN`] entries whose key, without its prefix, resembles `name`. Each item is (key prefix, load
+/// balancer's name, equivalent Bellwether key or setting).
 fn similar_foreign_keys(name: &str) -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
     FOREIGN.into_iter().filter_map(move |(key, owner, equivalent)| {
         let (prefix, foreign_name) = key.rsplit_once('/')?;
@@ -237,7 +251,8 @@ fn resembles_purelb(prefix: &str) -> bool {
     prefix.contains("purelb") || strsim::osa_distance(&prefix, &normalize_name(OURS)) <= 2
 }
 
-/// Finds the probable key for a name with the prefix `purelb.io/`. The name can be that of another load balancer.
+/// Suggests a known key for the unknown key `purelb.io/<name>`. If `name` is borrowed from another load balancer, such
+/// as MetalLB's `address-pool`, the suggestion is Bellwether's equivalent.
 fn suggest_key(name: &str) -> Option<&'static str> {
     let mut equivalents = similar_foreign_keys(name).map(|(.., equivalent)| equivalent);
     similar_key(name)
@@ -267,14 +282,15 @@ fn suggest_key_without_prefix(name: &str) -> Option<&'static str> {
         .find(|key| name == normalize_name(strip_purelb_prefix(key)))
 }
 
-/// Compares two names. Up to two letters may be wrong, or one in a short name.
+/// Whether `name` matches `expected`, ignoring case and separators. Two typos are allowed, or only one if `expected`
+/// has fewer than eight letters and digits.
 fn is_similar_name(name: &str, expected: &str) -> bool {
     let expected = normalize_name(expected);
     let max_distance = if expected.len() < 8 { 1 } else { 2 };
     strsim::osa_distance(&normalize_name(name), &expected) <= max_distance
 }
 
-/// Removes case and separators.
+/// Converts `text` to lower case and keeps only ASCII letters and digits, for fuzzy comparison.
 pub fn normalize_name(text: &str) -> String {
     text.chars()
         .filter(char::is_ascii_alphanumeric)
@@ -286,8 +302,8 @@ fn strip_purelb_prefix(key: &str) -> &str {
     key.strip_prefix(OURS).unwrap_or(key)
 }
 
-/// Reads the value of an annotation as [one line](line()). Values that are too long are cut and end with an ellipsis, so
-/// that [`is_too_long`] recognises them.
+/// [Sanitises](line()) an untrusted annotation value and truncates it to the limit for `key`. A truncated value gets a
+/// trailing ellipsis and so still exceeds the limit, which lets [`is_too_long`] detect the truncation.
 pub fn cut(key: &str, value: &str) -> String {
     let limit = if WRITTEN_BY_US.contains(&key) || key == LAST_ADDRESSES {
         LONGEST_WRITTEN
@@ -303,7 +319,7 @@ pub fn cut(key: &str, value: &str) -> String {
     format!("{start}…")
 }
 
-/// Checks whether an author's value is longer than [`LONGEST`], so that it was cut.
+/// Whether a user's annotation value exceeds [`LONGEST`] bytes. The result is the same before and after [`cut`].
 pub const fn is_too_long(value: &str) -> bool {
     value.len() > LONGEST
 }

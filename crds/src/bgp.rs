@@ -1,4 +1,5 @@
-//! BGP as users configure it: the neighbours of the nodes.
+//! The BGP settings in LBNodeAgents (sessions) and ServiceGroups (route attributes), and the check for groups whose
+//! route attributes conflict.
 #![allow(unreachable_pub, reason = "KubeSchema repeats each struct inside a block of its own")]
 
 use std::collections::BTreeSet;
@@ -131,7 +132,8 @@ pub struct BgpNeighbor {
 }
 
 impl BgpNeighbor {
-    /// A neighbor in this AS with all optional fields unset. It still needs an `address` or an `interface`.
+    /// Creates a neighbor in the AS `asn`, with all optional fields unset. The caller must still set `address` or
+    /// `interface`.
     ///
     /// Write `BgpNeighbor { address, ..BgpNeighbor::new(asn) }`, so that your code compiles when fields are added.
     pub const fn new(asn: As) -> Self {
@@ -154,7 +156,8 @@ impl BgpNeighbor {
         }
     }
 
-    /// Name that ServiceGroups use.
+    /// The name by which a ServiceGroup's `routes` refer to this neighbor: the first of `name`, `address` and
+    /// `interface` that is set.
     pub fn name(&self) -> &str {
         let names = [&self.name, &self.address, &self.interface];
         names.into_iter().flatten().next().map_or("", String::as_str)
@@ -182,25 +185,25 @@ pub struct RouteAttributes {
     pub prepend: Option<u8>,
 }
 
-/// Communities as users write them.
+/// Matches a standard, large or well-known BGP community. The pattern doesn't check the ranges of the numbers.
 const COMMUNITY_PATTERN: &str =
     "^([0-9]+(:[0-9]+){1,2}|no-export|no-advertise|no-export-subconfed|no-peer|graceful-shutdown|blackhole)$";
 
-/// Routes of one length that a group's addresses can have: those inside `net`.
+/// A set of prefixes that a group may advertise: all prefixes of length `length` inside `net`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RoutedPrefixes {
-    /// Length of the routes.
+    /// Prefix length of each advertised route.
     pub length: u8,
-    /// Net that contains them.
+    /// The CIDR block that contains the prefixes.
     pub net: IpNet,
 }
 
-/// Routes that the addresses of a pool can have.
+/// Returns the prefixes that may be advertised for the pool's addresses, given the pool's `aggregation`.
 pub fn routed_prefixes(pool: &Pool) -> BTreeSet<RoutedPrefixes> {
     prefixes_of_length(pool, pool.routed_prefix())
 }
 
-/// Routes of this length that contain addresses of a pool.
+/// Returns all prefixes of length `length` that contain at least one of the pool's addresses.
 pub fn prefixes_of_length(pool: &Pool, length: u8) -> BTreeSet<RoutedPrefixes> {
     let nets: Vec<IpNet> = match (pool.range.first(), pool.range.last()) {
         (IpAddr::V4(first), IpAddr::V4(last)) => Ipv4Subnets::new(first, last, 0).map(IpNet::from).collect(),
@@ -215,7 +218,8 @@ pub fn prefixes_of_length(pool: &Pool, length: u8) -> BTreeSet<RoutedPrefixes> {
     widened.map(|net| RoutedPrefixes { length, net }).collect()
 }
 
-/// Two groups whose routes differ for one prefix: routers can learn only one of them.
+/// Two ServiceGroups that would advertise the same prefix with different BGP attributes. A node can advertise a prefix
+/// with only one set of attributes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "ServiceGroups {one} and {other} have different routes for {prefix}, which contains addresses of both: \
@@ -223,15 +227,16 @@ pub fn prefixes_of_length(pool: &Pool, length: u8) -> BTreeSet<RoutedPrefixes> {
      set aggregation so that they share no prefix"
 )]
 pub struct RouteConflict {
-    /// Name of the first group.
+    /// The group name that sorts first.
     pub one: String,
-    /// Name of the other group.
+    /// The group name that sorts last.
     pub other: String,
-    /// The prefix that both announce.
+    /// A prefix that both groups would advertise.
     pub prefix: IpNet,
 }
 
-/// Finds groups that share a prefix and differ in their routes. Groups are named, with their pools and routes.
+/// Finds the pairs of groups that would advertise the same prefix but have different `spec.routes`. Each pair is
+/// reported once. An item of `groups` is (group name, pools, `spec.routes`).
 pub fn route_conflicts<'a>(
     groups: impl IntoIterator<Item = (&'a str, &'a [Pool], Option<&'a [RouteAttributes]>)>,
 ) -> Vec<RouteConflict> {
@@ -242,7 +247,7 @@ pub fn route_conflicts<'a>(
         candidates.extend(prefixes.into_iter().map(|prefixes| (prefixes, index)));
     }
 
-    // By length, and then from wide nets to those inside them.
+    // Sort by advertised prefix length and then by address, so that each CIDR block precedes the blocks inside it.
     candidates.sort_by_key(|&(RoutedPrefixes { length, net }, index)| (length, net.network(), net.prefix_len(), index));
 
     let mut conflicts: Vec<RouteConflict> = Vec::new();
@@ -273,7 +278,7 @@ pub fn route_conflicts<'a>(
     conflicts
 }
 
-/// Names of interfaces that configurations of routing daemons can contain.
+/// Matches the interface names that are safe to write into a routing daemon's configuration file.
 const INTERFACE_PATTERN: &str = "^[A-Za-z0-9][A-Za-z0-9._-]*$";
 
 /// A key of a Secret in the install namespace. The routing daemon's Pods can read the Secret `bgp` and any Secret named
@@ -289,7 +294,7 @@ pub struct SecretKey {
     pub key: String,
 }
 
-/// The AS of a neighbour.
+/// The AS that a BGP neighbor is expected to be in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, strum::Display)]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]

@@ -1,9 +1,10 @@
-//! Load-balancer classes of Services: which ones an installation serves.
+//! Decides which load-balancer classes (`spec.loadBalancerClass`) an installation serves.
 //!
-//! The chart gives the names to the allocator alone. If a Service has another class than `PureLB`'s, the allocator
-//! writes the condition [`SERVED`] into its status, and the agents follow that. So both agree at any time, also while
-//! an upgrade changes the names. The condition names the namespace of the installation: allocators and agents of
-//! another one leave the Service alone.
+//! The Helm chart passes the class names only to the allocator. When the allocator serves a Service with a custom
+//! class, meaning any class but PureLB's two, it adds the [`SERVED`] condition to the Service's status. The agents rely
+//! on that condition, so they agree with the allocator even while an upgrade changes the class names.
+//!
+//! The condition names the installation's namespace, so that other installations in the cluster ignore the Service.
 
 use std::str::FromStr;
 
@@ -16,12 +17,12 @@ use crate::record;
 use crate::selector;
 use crate::service::{is_load_balancer, is_of_another_class};
 
-/// Type of the condition that says which installation serves the class of a Service.
+/// Type of the Service condition that records which installation serves the Service's custom class.
 pub const SERVED: &str = "purelb.io/Served";
-/// Text between the class and the namespace in its message.
+/// Separates the class from the namespace in the [`SERVED`] condition's message.
 const NAMESPACE_SEPARATOR: &str = " by the installation in namespace ";
 
-/// Error of a name that no load-balancer class can have.
+/// The error for a string that isn't a valid load-balancer class name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} cannot be a load-balancer class: use names such as example.org/internal, separated by commas")]
 pub struct InvalidClass(String);
@@ -34,7 +35,7 @@ pub struct Classes {
 }
 
 impl Default for Classes {
-    /// `PureLB`'s classes, and Services without a class.
+    /// Serves PureLB's two classes, and Services without a class.
     fn default() -> Self {
         Self {
             names: LOAD_BALANCER_CLASSES.map(ToOwned::to_owned).into(),
@@ -46,7 +47,7 @@ impl Default for Classes {
 impl FromStr for Classes {
     type Err = InvalidClass;
 
-    /// Reads names with commas between them. Without any it is the default.
+    /// Parses a comma-separated list of class names and drops duplicates. An empty list selects the default classes.
     fn from_str(text: &str) -> Result<Self, InvalidClass> {
         let mut names: Vec<String> = Vec::new();
         for name in text.split(',').map(str::trim).filter(|name| !name.is_empty()) {
@@ -68,29 +69,31 @@ impl FromStr for Classes {
 }
 
 impl Classes {
-    /// The same classes, and Services without a class if `is_default`.
+    /// Sets whether Services without a class are served too.
     #[must_use]
     pub fn with_default(self, is_default: bool) -> Self {
         Self { is_default, ..self }
     }
 
-    /// The names.
+    /// The served class names, in the order in which they were configured.
     pub fn names(&self) -> &[String] {
         &self.names
     }
 
-    /// Whether Services with this class are served, or those without one.
+    /// Whether the installation serves Services with this class. `None` stands for Services without a class.
     pub fn serves(&self, class: Option<&str>) -> bool {
         class.map_or(self.is_default, |class| self.names.iter().any(|name| name == class))
     }
 
-    /// Whether a Service is a load balancer with a class that is not served.
+    /// Whether `service` is a LoadBalancer Service that names a class that this installation doesn't serve. Always
+    /// false for a Service without a class.
     pub fn is_another(&self, service: &Service) -> bool {
         is_load_balancer(service) && of(service).is_some_and(|class| !self.serves(Some(class)))
     }
 }
 
-/// Checks a name as the API server does: like that of a label, with a prefix in lower case.
+/// Validates a class name as the API server does: it must have the syntax of a label key, whose optional prefix is a
+/// lower-case DNS name.
 fn is_valid_class(name: &str) -> bool {
     let is_dns_label = |part: &str| {
         let is_allowed = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == '-';
@@ -100,13 +103,13 @@ fn is_valid_class(name: &str) -> bool {
     selector::is_name(name) && prefix.is_none_or(|prefix| prefix.split('.').all(is_dns_label))
 }
 
-/// The class of a Service.
+/// Returns the Service's `spec.loadBalancerClass`.
 pub fn of(service: &Service) -> Option<&str> {
     service.spec.as_ref()?.load_balancer_class.as_deref()
 }
 
-/// The condition for a Service that the installation in `namespace` serves; `None` if it has no class, or one of
-/// `PureLB`'s.
+/// Builds the [`SERVED`] condition, which records that the installation in `namespace` serves `service`. Returns `None`
+/// unless `service` is a LoadBalancer Service with a custom class.
 pub fn condition(service: &Service, namespace: &str, now: Timestamp) -> Option<Condition> {
     let class = of(service).filter(|_| is_of_another_class(service))?;
     let message = format!("{class}{NAMESPACE_SEPARATOR}{namespace}");
@@ -121,15 +124,19 @@ pub fn condition(service: &Service, namespace: &str, now: Timestamp) -> Option<C
     ))
 }
 
-/// The namespace of the installation that serves a Service, if the condition names the Service's class. For a Service
-/// that is no longer a load balancer, it is the installation that served it last.
+/// Returns the namespace of the installation that serves `service`, according to the [`SERVED`] condition. Returns
+/// `None` if the condition is missing or names a different class than the Service has now.
+///
+/// If the Service's type is no longer LoadBalancer, the class isn't compared, and the result identifies the
+/// installation that served the Service last.
 pub fn served_from(service: &Service) -> Option<&str> {
     let served = record::condition(service, SERVED).filter(|served| served.status == "True")?;
     let (class, namespace) = served.message.split_once(NAMESPACE_SEPARATOR)?;
     (!is_load_balancer(service) || of(service) == Some(class)).then_some(namespace)
 }
 
-/// Whether the agents of the installation in `namespace` leave a load balancer alone because of its class.
+/// Whether the agents in `namespace` must ignore `service`, because it has a custom class and no [`SERVED`] condition
+/// assigns it to their installation.
 pub fn is_left_alone(service: &Service, namespace: &str) -> bool {
     is_of_another_class(service) && served_from(service) != Some(namespace)
 }
@@ -193,7 +200,7 @@ mod tests {
         ] {
             let served = [&Classes::default(), &custom, &custom_only].map(|classes| classes.serves(class));
             assert_eq!(served, [by_default, by_custom, by_custom_only], "{class:?}");
-            // Without a class it may be served later.
+            // A Service without a class is never excluded, because the installation may become the default later.
             let is_another = custom.is_another(&service("LoadBalancer", class));
             assert_eq!(is_another, class.is_some() && !by_custom, "{class:?}");
             assert!(!custom.is_another(&service("ClusterIP", class)));
@@ -214,7 +221,7 @@ mod tests {
             let service = service("LoadBalancer", class);
             assert_eq!(condition(&service, "purelb", Timestamp::UNIX_EPOCH), None);
             assert!(!is_left_alone(&service, "purelb"), "{class:?}");
-            // From a time in which it had another class.
+            // A stale condition, left from when the Service had a custom class, has no effect.
             assert!(
                 !is_left_alone(&with_served(&service, "a", "second"), "purelb"),
                 "{class:?}"

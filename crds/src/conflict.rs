@@ -1,7 +1,7 @@
-//! How a Service reports that foreign hosts use its addresses.
+//! Reports on a Service that a host outside the cluster already uses one of its VIPs.
 //!
 //! The allocator writes the condition [`CONDITION`] and reads it back. It also writes the annotation
-//! `purelb.io/address-conflict` for other programs. Both exist only during a conflict.
+//! `purelb.io/address-conflict` for other programs. The condition and the annotation exist only during a conflict.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,12 +15,12 @@ use k8s_openapi::jiff::Timestamp;
 use crate::legacy_text;
 use crate::record::{self, Owners};
 
-/// Type of the condition: `True` while an address of the Service is not announced since another host has it.
+/// Type of the Service condition that is `True` while a VIP isn't announced because another host uses it.
 pub const CONDITION: &str = "purelb.io/AddressConflict";
-/// Its reason.
+/// The `reason` field of the [`CONDITION`] condition.
 pub const REASON: &str = "HeldByAnotherHost";
 
-/// An Ethernet address (IEEE 802), written `02:00:00:00:00:01`.
+/// A MAC address, formatted as `02:00:00:00:00:01`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Mac(pub [u8; 6]);
 
@@ -38,7 +38,7 @@ impl fmt::Debug for Mac {
     }
 }
 
-/// The text is no Ethernet address: six bytes of two hexadecimal digits each, with colons between.
+/// The error for a string that isn't a MAC address: six pairs of hexadecimal digits, separated by colons.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("no Ethernet address")]
 pub struct NoMac;
@@ -60,17 +60,17 @@ impl FromStr for Mac {
     }
 }
 
-/// A host that has an address, and the node that found it.
+/// An address conflict: the host that already uses a VIP, and the node that detected that host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conflict {
-    /// Ethernet address of the host that has it.
+    /// MAC address of the conflicting host.
     pub mac: Mac,
-    /// The node that would announce the address, and probed for it.
+    /// The node that was about to announce the VIP and probed it for conflicts.
     pub node: String,
 }
 
-/// The addresses of a Service that foreign hosts use, from the condition in its status, which its author cannot write.
-/// Malformed entries are skipped.
+/// Returns the Service's address conflicts by VIP, skipping malformed entries. They are read from the Service's status
+/// rather than the annotation, which the Service's author could forge.
 pub fn read(service: &Service) -> BTreeMap<IpAddr, Conflict> {
     let Some(reported) = record::condition(service, CONDITION).filter(|reported| reported.status == "True") else {
         return BTreeMap::new();
@@ -88,7 +88,7 @@ pub fn read(service: &Service) -> BTreeMap<IpAddr, Conflict> {
         .collect()
 }
 
-/// The annotation's value; `None` where there is no conflict.
+/// Formats the value of the `purelb.io/address-conflict` annotation. Returns `None` if there are no conflicts.
 pub fn write(conflicts: &BTreeMap<IpAddr, Conflict>) -> Option<String> {
     let entries: Vec<String> = conflicts
         .iter()
@@ -97,7 +97,8 @@ pub fn write(conflicts: &BTreeMap<IpAddr, Conflict>) -> Option<String> {
     (!entries.is_empty()).then(|| entries.join(" "))
 }
 
-/// The condition, as it replaces the one that `service` has; `None` where there is no conflict.
+/// Builds the condition that reports `conflicts`, or returns `None` if there are none. If the condition is already
+/// `True` on `service`, its transition time is kept.
 pub fn condition(service: &Service, conflicts: &BTreeMap<IpAddr, Conflict>, now: Timestamp) -> Option<Condition> {
     let sentences: Vec<String> = conflicts.iter().map(|(ip, conflict)| conflict.sentence(*ip)).collect();
     let existing = record::conditions(service);
@@ -105,7 +106,7 @@ pub fn condition(service: &Service, conflicts: &BTreeMap<IpAddr, Conflict>, now:
 }
 
 impl Conflict {
-    /// Message with the problem and what to do.
+    /// Describes the conflict over `ip` and how to fix it. The wording must stay parsable by [`legacy_text`].
     pub fn sentence(&self, ip: IpAddr) -> String {
         let Self { mac, node } = self;
         format!(

@@ -1,9 +1,9 @@
-//! Durations as users write them.
+//! Parses the durations in resources and settings, such as `500ms` or `1m30s`.
 
 use std::time::Duration;
 
-/// Parses a duration as Go writes it: 0, or decimal numbers with the units ns, us, ms, s, m and h, added up. It also
-/// accepts d for days.
+/// Parses a non-negative duration in Go's syntax: either `0`, or a sequence of decimal numbers that each have a unit
+/// (`ns`, `us`, `ms`, `s`, `m` or `h`), such as `1m30s`. Unlike Go, this parser also accepts `d` for days.
 pub fn parse_duration(text: &str) -> Option<Duration> {
     let mut rest = text.trim();
     match rest {
@@ -39,7 +39,7 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
     Some(total)
 }
 
-/// The same, but a number without a unit is seconds.
+/// Like [`parse_duration`], but also accepts an integer without a unit as a number of seconds.
 pub fn parse_seconds_or_duration(text: &str) -> Option<Duration> {
     let seconds = text.parse().ok().map(Duration::from_secs);
     seconds.or_else(|| parse_duration(text))

@@ -1,4 +1,4 @@
-//! Events as `kubectl describe` shows them.
+//! Builds the Kubernetes Events that the allocator and the agents emit, and sanitises the text in them.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -8,13 +8,13 @@ use k8s_openapi::api::events::v1::Event;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
 use k8s_openapi::jiff::Timestamp;
 
-/// `reportingController` of the allocator's events: `kubectl describe` shows it under From.
+/// The `reportingController` of the allocator's events. `kubectl describe` shows it in the `From` column.
 pub const ALLOCATOR: &str = "purelb-allocator";
 /// `reportingController` of the node agents' events.
 pub const LBNODEAGENT: &str = "purelb-lbnodeagent";
 
-/// Limit of a message in bytes. The API server rejects longer ones in events, and messages of conditions can repeat
-/// text of a Service's author.
+/// Maximum length of a message in bytes. The API server rejects events with longer messages. Condition messages use the
+/// limit too, because they can quote arbitrary text from a Service.
 pub const LONGEST: usize = 1024;
 
 const MAX_OBJECT_NAME_BYTES: usize = 253;
@@ -24,12 +24,12 @@ const MAX_OBJECT_NAME_BYTES: usize = 253;
 pub enum Kind {
     /// Information only.
     Normal,
-    /// Something its reader should act on.
+    /// A problem that the user should act on.
     Warning,
 }
 
 impl Kind {
-    /// The value of the event's field `type`.
+    /// The value for the Event's `type` field.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Normal => "Normal",
@@ -38,10 +38,11 @@ impl Kind {
     }
 }
 
-/// Declares the reasons with their names, which are those of the variants.
+/// Declares the `Reason` enum. Each variant's name is also its string in an Event's `reason` field.
 macro_rules! reasons {
     ($($name:ident)*) => {
-        /// The reason of an event. `docs/events.md` has the meaning and the reporter of each.
+        /// The machine-readable reason for an event. `docs/events.md` explains each reason and says which component
+        /// emits it.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[expect(missing_docs, reason = "xtask/src/events.rs explains each")]
         pub enum Reason {
@@ -52,7 +53,7 @@ macro_rules! reasons {
             /// All reasons.
             pub const ALL: &[Self] = &[$(Self::$name),*];
 
-            /// The value of the event's field `reason`.
+            /// The value for the Event's `reason` field.
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Self::$name => stringify!($name),)*
@@ -120,19 +121,19 @@ impl fmt::Display for Reason {
     }
 }
 
-/// An event without its object: type, reason and message.
+/// The content of an event (type, reason and message), not yet attached to a Kubernetes object.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Notice {
     /// Normal or Warning.
     pub kind: Kind,
-    /// The reason, for programs.
+    /// Machine-readable reason.
     pub reason: Reason,
-    /// A sentence for people. The API server refuses more than [`LONGEST`] bytes, so [`Notice::event`] cuts it there.
+    /// Human-readable message. [`Notice::event`] truncates it to the API server's limit of [`LONGEST`] bytes.
     pub message: String,
 }
 
 impl Notice {
-    /// A notice of type Normal.
+    /// Creates a notice for a `Normal` event.
     pub fn normal(reason: Reason, message: impl Into<String>) -> Self {
         Self {
             kind: Kind::Normal,
@@ -141,7 +142,7 @@ impl Notice {
         }
     }
 
-    /// A notice of type Warning.
+    /// Creates a notice for a `Warning` event.
     pub fn warning(reason: Reason, message: impl Into<String>) -> Self {
         Self {
             kind: Kind::Warning,
@@ -150,12 +151,14 @@ impl Notice {
         }
     }
 
-    /// The Event for this notice about `regarding`, in that object's namespace.
+    /// Builds an Event about the object `regarding`. The Event is in that object's namespace, or in `default` if the
+    /// object is cluster-scoped.
     ///
-    /// `controller` is [`ALLOCATOR`] or [`LBNODEAGENT`]; `instance` the Pod or node it comes from.
+    /// `controller` is [`ALLOCATOR`] or [`LBNODEAGENT`], and `instance` is the name of the reporting Pod or node.
     pub fn event(&self, regarding: ObjectReference, controller: &str, instance: &str) -> Event {
-        // kube-runtime's recorder keys its cache without the message, so a second notice of the same
-        // reason would repeat the text of the first; each fact is emitted once, so no cache is needed.
+        // kube-runtime's `Recorder` isn't used, because its deduplication cache ignores the message: a second event
+        // with the same reason would repeat the first event's text. Callers emit each event once, so no cache is
+        // needed.
         let now = Timestamp::now();
         Event {
             metadata: ObjectMeta {
@@ -176,16 +179,17 @@ impl Notice {
     }
 }
 
-/// The name of an event: the object's name, truncated to fit, and the time.
+/// Builds an Event's name from the object's name and a hexadecimal timestamp. The object's name is truncated if the
+/// result would be too long for Kubernetes.
 fn event_name(object: &str, now: Timestamp) -> String {
     let time = format!("{:x}", now.as_nanosecond());
     let max_prefix = MAX_OBJECT_NAME_BYTES.saturating_sub(time.len() + 1);
     let object = object.get(..object.floor_char_boundary(max_prefix)).unwrap_or_default();
-    // A part of a DNS name ends with a letter or a digit.
+    // The name must be a DNS name, whose labels end with a letter or digit. Truncation may have broken that rule.
     format!("{}.{time}", object.trim_end_matches(['-', '.']))
 }
 
-/// `text` on one [line](line()), cut at a character boundary to at most `bytes` bytes.
+/// [Sanitises](line()) `text` and truncates it at a character boundary to at most `bytes` bytes.
 pub fn cut(text: &str, bytes: usize) -> String {
     let text = line(text);
     text.get(..text.floor_char_boundary(bytes))

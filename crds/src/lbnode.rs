@@ -1,10 +1,10 @@
-//! The `LBNode`: the report of a node's agent, in one object per node.
+//! The LBNode resource, in which each node's agent reports its status.
 //!
-//! It has its node's name, and is in the installation's namespace. That node's agent writes it. The allocator
-//! reads it, and adds a problem if the agent is down.
+//! An LBNode is named after its node and lives in the installation's namespace. The node's agent writes it. The
+//! allocator reads it, and adds a problem if the agent is down.
 //!
-//! Failover does not depend on it. Its size is bounded: an agent lists at most [`MOST_VIPS`] addresses and
-//! [`MOST_MOVES`] moves, and every text is truncated to [`MOST_TEXT`] bytes.
+//! Failover doesn't depend on LBNodes. Their size is bounded: an agent lists at most [`MOST_VIPS`] VIPs per list and
+//! [`MOST_MOVES`] VIP moves, and truncates each message to [`MOST_TEXT`] bytes.
 #![allow(clippy::duplicated_attributes, reason = "two columns may have one type")]
 #![allow(unreachable_pub, reason = "KubeSchema repeats each struct inside a block of its own")]
 
@@ -20,33 +20,35 @@ pub use crate::legacy_text::QUERIES_OFF_CAUSE;
 use crate::legacy_text::{self, PROBLEM_SEPARATOR};
 use crate::problem::NodeProblem;
 
-/// How many addresses an `LBNode` lists of each kind at most.
+/// Maximum number of VIPs in each of an LBNode's lists, such as `announcing` or `conflicts`.
 pub const MOST_VIPS: usize = 10_000;
-/// How many of the last moves it lists at most.
+/// Maximum number of recent VIP moves in [`LBNodeStatus::moves`].
 pub const MOST_MOVES: usize = 50;
-/// How many dead nodes it lists at most.
+/// Maximum number of entries in [`LBNodeStatus::dead_nodes`].
 pub const MOST_DEAD: usize = 1000;
-/// Limit of the listed addresses that the agent did not add to the node's interfaces.
+/// Maximum number of entries in [`LBNodeStatus::addresses`], the node's addresses that the agent didn't add.
 pub const MOST_ADDRESSES: usize = 64;
-/// Limit of the listed gateways.
+/// Maximum number of entries in [`LBNodeStatus::gateways`].
 pub const MAX_GATEWAYS: usize = 8;
-/// Limit of the listed outdated peers.
+/// Maximum number of entries in [`LBNodeStatus::outdated_peers`].
 pub const MAX_OUTDATED_PEERS: usize = 8;
-/// How many bytes each text in it has at most.
+/// Maximum length in bytes of a single message or name in an LBNode.
 pub const MOST_TEXT: usize = 512;
-/// Limit of the joined problems of a node, in bytes.
+/// Maximum length in bytes of [`LBNodeStatus::problem`], which joins all of a node's problem messages.
 pub const MOST_PROBLEM: usize = 1000;
-/// Limit of the problems that are read from an `LBNode`.
+/// Maximum number of problems that are read from an LBNode. Further problems are ignored.
 const MAX_PROBLEMS: usize = 32;
-/// Seconds between two writes of an unchanged `LBNode`, so that the allocator detects a silent agent.
+/// Interval in seconds at which an agent rewrites its LBNode even if nothing has changed, so that the allocator can
+/// detect an unresponsive agent.
 pub const RENEW_SECONDS: u64 = 60;
-/// Reason of the problem that the allocator adds if the agent is down. The agent's next write removes it.
+/// The `reason` of the problem that the allocator adds to an LBNode whose agent is down. The agent's next status update
+/// removes the problem.
 pub const AGENT_DOWN: &str = "AgentDown";
 /// The usual value of [`LBNodeStatus::pod_affinity`].
 pub const POD_AFFINITY_PREFERRED: &str = "Preferred";
 /// The value of [`LBNodeStatus::pod_affinity`] during and after a DSR failure.
 pub const POD_AFFINITY_REQUIRED: &str = "Required";
-/// The field manager of the status (server-side apply, KEP-555).
+/// The field manager name under which an agent writes its LBNode's status with server-side apply (KEP-555).
 pub const FIELD_MANAGER: &str = "purelb-lbnodeagent";
 
 /// Report of a node agent.
@@ -203,7 +205,8 @@ pub struct LBNodeStatus {
 }
 
 impl LBNodeStatus {
-    /// The problems of the node, also if its agent reports only their text.
+    /// Returns the node's problems. If the structured `problems` list is empty, as with old agents, they are parsed
+    /// from the `problem` text instead.
     pub fn read_problems(&self) -> Vec<NodeProblem> {
         if self.problems.is_empty() {
             let messages = self.problem.iter().flat_map(|text| split_problems(text));
@@ -212,12 +215,13 @@ impl LBNodeStatus {
         self.problems.iter().take(MAX_PROBLEMS).cloned().collect()
     }
 
-    /// Whether the allocator has found the agent down since this report.
+    /// Whether the allocator has marked the agent as down since the agent last wrote this status.
     pub fn is_marked_down(&self) -> bool {
         self.problems.iter().any(|problem| problem.reason == AGENT_DOWN)
     }
 
-    /// The valid entries of `api_address`. A node holds at most one of each family.
+    /// Returns the control-plane VIPs that the node holds, skipping entries that aren't IP addresses. Only the first
+    /// two entries are read, because a node holds at most one such VIP per IP family.
     pub fn api_addresses(&self) -> impl Iterator<Item = (IpAddr, &Held)> {
         self.api_address
             .iter()
@@ -227,7 +231,8 @@ impl LBNodeStatus {
     }
 }
 
-/// Joins the problems of a node into one text.
+/// Joins problem messages into the text for [`LBNodeStatus::problem`], truncated to [`MOST_PROBLEM`] bytes. Returns
+/// `None` if there are no messages.
 pub fn join_problems(problems: impl IntoIterator<Item = String>) -> Option<String> {
     let joined = problems.into_iter().collect::<Vec<_>>().join(PROBLEM_SEPARATOR);
     let end = joined.floor_char_boundary(MOST_PROBLEM);
@@ -237,7 +242,7 @@ pub fn join_problems(problems: impl IntoIterator<Item = String>) -> Option<Strin
         .map(ToOwned::to_owned)
 }
 
-/// Splits a text from [`join_problems`].
+/// Splits the output of [`join_problems`] back into individual messages.
 pub fn split_problems(problem: &str) -> impl Iterator<Item = &str> {
     problem.split(PROBLEM_SEPARATOR)
 }
@@ -259,33 +264,34 @@ pub struct ForwardingStatus {
     pub queries_disabled: bool,
 }
 
-/// Why a node forwards no new connections.
+/// Why a node doesn't use direct server return (DSR) for new connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ForwardingReason {
-    /// A setting turns it off.
+    /// The configuration disables DSR.
     Disabled,
-    /// There is no address, or no other node.
+    /// DSR has nothing to do yet, for example because there is no VIP or no other node.
     Idle,
-    /// The kernel has no rules of kube-proxy.
+    /// DSR depends on kube-proxy, but the node has no kube-proxy rules or uses an eBPF kube-proxy replacement.
     NoKubeProxy,
-    /// The kernel refuses the table.
+    /// The kernel rejected the nftables table that implements DSR.
     KernelRefused,
-    /// The table has no room for all nodes and ports.
+    /// There are more nodes or Service ports than the DSR table can hold. Only the excess goes without DSR.
     TableFull,
-    /// Probes do not come back.
+    /// DSR probe packets between the nodes are dropped.
     PacketsDropped,
-    /// Only the SYN of a probe comes back.
+    /// A DSR probe's SYN gets through but its later packets are dropped, which indicates a stateful firewall between
+    /// the nodes.
     StatefulFirewall,
-    /// Probes come back with another DSCP.
+    /// The network between the nodes rewrites the DSCP field of DSR probes.
     DscpRewritten,
-    /// Forwarded connections complete less often than others.
+    /// Connections that are forwarded with DSR fail more often than other connections.
     ConnectionsFail,
 }
 
 const FLOW_TABLE_FULL_REASON: &str = "FlowTableFull";
 
 impl ForwardingStatus {
-    /// The status of a node that forwards.
+    /// The status of a node on which DSR is active.
     pub fn active() -> Self {
         Self {
             active: true,
@@ -295,7 +301,7 @@ impl ForwardingStatus {
         }
     }
 
-    /// The status of a node that forwards, but has no room to remember more flows.
+    /// The status of a node on which DSR is active, but whose flow table can't track any more flows.
     pub fn flow_table_full() -> Self {
         let message = "forwarding is on, but the flow table is full. Further TCP connections can slow down after a \
                        Pod change, and further UDP sessions don't use DSR. Spread the VIPs across more nodes, or set \
@@ -307,12 +313,12 @@ impl ForwardingStatus {
         }
     }
 
-    /// Whether the node forwards, but has no room to remember more flows.
+    /// Whether DSR is active, but the node's flow table can't track any more flows.
     pub fn is_flow_table_full(&self) -> bool {
         self.reason == FLOW_TABLE_FULL_REASON
     }
 
-    /// The status of a node that does not forward.
+    /// The status of a node on which DSR is off. `cause` is the explanation for users, and is truncated if necessary.
     pub fn inactive(reason: ForwardingReason, cause: &str) -> Self {
         Self {
             active: false,
@@ -322,7 +328,8 @@ impl ForwardingStatus {
         }
     }
 
-    /// Whether forwarding is off only for groups without `directServerReturn: true`.
+    /// Whether DSR is off because probes or forwarded connections fail. A ServiceGroup with `directServerReturn: true`
+    /// overrides these checks and still uses DSR.
     pub fn needs_evidence(&self) -> bool {
         matches!(
             self.reason.as_str(),
@@ -330,7 +337,7 @@ impl ForwardingStatus {
         )
     }
 
-    /// Whether open connections break when an address moves to this node or away from it.
+    /// Whether established connections break when a VIP moves to or from this node.
     pub fn moves_break_connections(&self) -> bool {
         match self.reason.as_str() {
             "NoKubeProxy" | "KernelRefused" | "PacketsDropped" | "StatefulFirewall" | "DscpRewritten" => true,
@@ -339,7 +346,8 @@ impl ForwardingStatus {
         }
     }
 
-    /// Whether the host or the network prevents forwarding, though the cluster is set up for it.
+    /// Whether DSR is off because of a fault on the node or in the network. It isn't a fault if DSR is disabled or
+    /// idle, or if the node has no kube-proxy.
     pub fn is_fault(&self) -> bool {
         !self.active && !matches!(self.reason.as_str(), "Disabled" | "Idle" | "NoKubeProxy")
     }
@@ -388,7 +396,7 @@ pub struct Found {
     pub ip: String,
     /// MAC address of the conflicting host, such as 02:00:00:00:00:01.
     pub mac: String,
-    /// The interface it was found on.
+    /// Interface with the conflict.
     pub interface: String,
 }
 
@@ -404,22 +412,23 @@ pub struct Unannounced {
     pub message: String,
 }
 
-/// Why an address is not announced: the words in [`Unannounced::reason`].
+/// Why a VIP isn't announced or isn't reachable. This is the typed form of [`Unannounced::reason`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Silence {
-    /// Its group is local, and no node has its subnet.
+    /// The VIP is local (layer 2), but no eligible node is in its subnet.
     NoSubnet,
-    /// No node that could announce it has an endpoint that is asked for.
+    /// The VIP may only be announced with an endpoint, and has none that qualifies. This applies to Services with
+    /// `externalTrafficPolicy: Local` or `purelb.io/announce-without-endpoints: "false"`.
     NoEndpoint,
-    /// Something else in the cluster uses it.
+    /// The address already has another purpose in the cluster, for example as a node IP or cluster IP.
     InUse,
-    /// This node has no interface for routed addresses.
+    /// This node has no dummy interface for routed VIPs.
     NoInterface,
-    /// This node's interface in its subnet is down.
+    /// This node's interface in the VIP's subnet is down.
     LinkDown,
-    /// This node's kernel refuses it.
+    /// This node's kernel refused to add the VIP to the interface.
     Failed,
-    /// Routers send its packets to this node by an aggregated route, and the node reaches no Pod.
+    /// An aggregated route attracts the VIP's traffic to this node, but the node can't reach any of the Service's Pods.
     Misrouted,
 }
 
@@ -434,7 +443,7 @@ impl Silence {
         Self::Misrouted,
     ];
 
-    /// The value of [`Unannounced::reason`].
+    /// Returns the string that represents this reason in [`Unannounced::reason`].
     pub const fn word(self) -> &'static str {
         match self {
             Self::NoSubnet => "NoSubnet",
@@ -452,7 +461,7 @@ impl Silence {
         Self::ALL.into_iter().find(|reason| reason.word() == word)
     }
 
-    /// Whether the reason holds on all nodes. Only one node reports it.
+    /// Whether the reason applies to the whole cluster rather than to one node. Only one node reports such a reason.
     pub const fn is_for_all(self) -> bool {
         matches!(self, Self::NoSubnet | Self::NoEndpoint | Self::InUse)
     }
@@ -472,12 +481,12 @@ pub struct RoutingDaemon {
     /// Number of established BGP sessions out of the total, such as `1/2`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub established: String,
-    /// Its BGP sessions.
+    /// BGP sessions.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub sessions: Vec<Session>,
 }
 
-/// The state of a session that carries routes (RFC 4271).
+/// The BGP session state in which peers exchange routes (RFC 4271).
 pub const ESTABLISHED: &str = "Established";
 
 /// A BGP session.

@@ -1,4 +1,4 @@
-//! The LBNodeAgent: how node agents announce.
+//! The LBNodeAgent resource, which configures how node agents announce VIPs.
 #![allow(clippy::duplicated_attributes, reason = "two columns may have one type")]
 #![allow(unreachable_pub, reason = "KubeSchema repeats each struct inside a block of its own")]
 
@@ -122,7 +122,7 @@ pub struct GarpConfig {
     pub verify_before_send: Option<bool>,
 }
 
-/// Lifetimes and routes of addresses, for local and dummy interfaces.
+/// VIP lifetimes and routes, by interface type.
 #[skip_serializing_none]
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -133,7 +133,7 @@ pub struct AddressConfig {
     pub dummy_interface: Option<AddressOptions>,
 }
 
-/// Options of one kind of address.
+/// Lifetimes and prefix route of a VIP.
 #[skip_serializing_none]
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -166,17 +166,18 @@ pub struct LBNodeAgentStatus {
     pub problem: Option<String>,
     /// The `metadata.generation` that this status refers to.
     pub observed_generation: Option<i64>,
-    /// `Ready`: it is valid, and no node reports a problem with it.
+    /// `Ready`: the spec is valid, and no node reports problems with it.
     #[serde(default)]
     #[schemars(schema_with = "crate::schema::conditions")]
     pub conditions: Option<Vec<Condition>>,
 }
 
-// `Condition` lacks `Eq`, though all its fields have it.
+// `Eq` can't be derived, because `Condition` doesn't implement it, although all of its fields do.
 impl Eq for LBNodeAgentStatus {}
 
 impl LBNodeAgentSpec {
-    /// Selector of its nodes; `None` if it applies to all that no other object selects.
+    /// Parses `nodeSelector`. Returns `None` if the selector is unset or empty, in which case this LBNodeAgent applies
+    /// to all nodes that no other LBNodeAgent selects.
     ///
     /// # Errors
     /// Fails if the selector is invalid.
@@ -192,11 +193,12 @@ impl LBNodeAgentSpec {
     }
 }
 
-/// Name of the dummy interface where none is configured.
+/// Default name of the dummy interface that holds routed VIPs.
 pub const DUMMY_INTERFACE: &str = "kube-lb0";
 
 impl LocalConfig {
-    /// The interface choice: `default`, or a regular expression.
+    /// Returns the setting that selects the interfaces for local VIPs: either `default` or a regular expression. The v2
+    /// field `localInterface` takes precedence over the v1 field `localint`.
     pub fn local_interface(&self) -> &str {
         self.local_interface
             .as_deref()
@@ -205,7 +207,8 @@ impl LocalConfig {
             .unwrap_or("default")
     }
 
-    /// Name of the dummy interface.
+    /// Returns the dummy interface's name. The v2 field `dummyInterface` takes precedence over the v1 field `extlbint`,
+    /// and the default is [`DUMMY_INTERFACE`].
     pub fn dummy_interface(&self) -> &str {
         self.dummy_interface
             .as_deref()
@@ -216,7 +219,7 @@ impl LocalConfig {
 }
 
 impl GarpConfig {
-    /// Wait before the first round; a text that is no duration counts as absent.
+    /// Returns the delay before the first round of announcements, or zero if `initialDelay` is unset or invalid.
     pub fn initial_delay(&self) -> Duration {
         self.initial_delay
             .as_deref()
@@ -224,14 +227,15 @@ impl GarpConfig {
             .unwrap_or_default()
     }
 
-    /// Time between rounds; a text that is no duration counts as absent.
+    /// Returns the time between rounds of announcements, or 500 ms if `interval` is unset or invalid.
     pub fn interval(&self) -> Duration {
         let interval = self.interval.as_deref().and_then(parse_duration);
         interval.unwrap_or(Duration::from_millis(500))
     }
 }
 
-/// Pattern of [`parse_duration`] for the API server: nothing, 0, or numbers with units.
+/// The pattern with which the API server validates duration fields. It accepts an empty string, `0`, or numbers with
+/// units. Unlike [`parse_duration`], it doesn't accept `d` for days.
 const DURATION_PATTERN: &str = "^(0|(([0-9]+([.][0-9]*)?|[.][0-9]+)(ns|us|µs|ms|s|m|h))*)$";
 
 #[cfg(test)]

@@ -1,25 +1,26 @@
-//! Reads facts out of messages, for objects that lack the typed form: programs before 0.3 may write only these.
+//! Parses human-readable status messages, for objects that lack the equivalent structured fields. Releases before 0.3
+//! may write only the messages.
 //!
-//! These programs also read the messages that are written today. So each message must keep the form that is parsed
-//! here, and the tests of its writer check that.
+//! Those releases also parse the messages that the current release writes. Each message must therefore keep the format
+//! that this module parses. The tests of the code that writes a message check its format.
 
 use std::net::IpAddr;
 
 use crate::problem::{NodeProblem, ProblemReason};
 
-/// Separator of two problems of a node.
+/// Separates the individual messages in an LBNode's `status.problem`.
 pub(crate) const PROBLEM_SEPARATOR: &str = ". Also: ";
-/// Part of each message of [`ProblemReason::ClosedPort`].
+/// The substring that identifies a [`ProblemReason::ClosedPort`] message.
 pub const CLOSED_PORT_MARKER: &str = "answer this node on UDP port 7935";
-/// Part of each message of [`ProblemReason::OpenPorts`].
+/// The substring that identifies a [`ProblemReason::OpenPorts`] message.
 pub const OPEN_PORTS_MARKER: &str = "all ports of this node are open";
-/// Part of each message of [`ProblemReason::KubeProxy`].
+/// The substring that identifies a [`ProblemReason::KubeProxy`] message about kube-proxy itself.
 pub const KUBE_PROXY_MARKER: &str = "kube-proxy of this node";
-/// The same if Cilium replaces kube-proxy.
+/// The substring that identifies a [`ProblemReason::KubeProxy`] message about Cilium's kube-proxy replacement.
 pub const CILIUM_MARKER: &str = "Cilium of this node";
-/// Part of each message of [`ProblemReason::Calico`].
+/// The substring that identifies a [`ProblemReason::Calico`] message.
 pub const CALICO_MARKER: &str = "Calico took";
-/// End of the forwarding state's message if the node queries no other node for connections.
+/// The suffix of an LBNode's `status.forwarding.message` if flow queries are disabled as well as DSR.
 pub const QUERIES_OFF_CAUSE: &str = "lbnodeagent.sendFlowsOn is false";
 
 const PROBLEM_MARKERS: [(&str, ProblemReason); 6] = [
@@ -31,7 +32,8 @@ const PROBLEM_MARKERS: [(&str, ProblemReason); 6] = [
     ("LBNodeAgent", ProblemReason::Configuration),
 ];
 
-/// Parses one problem of an LBNode. Its reason is empty if the message has no marker.
+/// Infers a node problem's reason from its message. The reason is empty if the message contains none of the known
+/// substrings.
 pub fn parse_problem(message: &str) -> NodeProblem {
     let found = PROBLEM_MARKERS.iter().find(|(marker, _)| message.contains(marker));
     NodeProblem {
@@ -40,18 +42,19 @@ pub fn parse_problem(message: &str) -> NodeProblem {
     }
 }
 
-/// What the message of the condition `purelb.io/Announced` says about an address.
+/// How one VIP is announced, according to the message of the `purelb.io/Announced` condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AnnouncedEntry<'a> {
-    /// The node and the interface.
+    /// The VIP is local (layer 2). The fields name the node and the interface that announce it.
     Local(&'a str, &'a str),
-    /// A problem on some node, if there is one.
+    /// The VIP is routed (BGP). The field describes the problem if a node has reported one.
     Routed(Option<&'a str>),
-    /// The cause.
+    /// No node announces the VIP. The field explains why.
     Nobody(&'a str),
 }
 
-/// Parses the message of the condition `purelb.io/Announced`.
+/// Parses the `purelb.io/Announced` condition's message into one entry per VIP, skipping entries that don't start with
+/// an IP address.
 pub fn parse_announced(message: &str) -> impl Iterator<Item = (IpAddr, AnnouncedEntry<'_>)> {
     message.split("; ").filter_map(|text| {
         let (ip, rest) = text.split_once(' ')?;
@@ -65,12 +68,12 @@ pub fn parse_announced(message: &str) -> impl Iterator<Item = (IpAddr, Announced
 
 fn parse_owner(text: &str) -> Option<AnnouncedEntry<'_>> {
     let (node, interface) = text.strip_prefix("by ")?.strip_suffix(')')?.split_once(" (")?;
-    // Node names are DNS names (RFC 1123): one with a blank is a number of nodes.
+    // A node name can't contain a space (RFC 1123), so text with a space is a count of nodes instead.
     (!node.is_empty() && !node.contains(' ')).then_some(AnnouncedEntry::Local(node, interface))
 }
 
-/// Parses the message of the condition `purelb.io/AddressConflict`: each address, the node that found the foreign host,
-/// and that host's Ethernet address.
+/// Parses the `purelb.io/AddressConflict` condition's message. Each item is (VIP, node that detected the conflict,
+/// conflicting host's MAC address).
 pub(crate) fn parse_conflicts(message: &str) -> impl Iterator<Item = (IpAddr, &str, &str)> {
     message.split("; ").filter_map(|sentence| {
         let (ip, rest) = sentence.split_once(" is not announced: node ")?;

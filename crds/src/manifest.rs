@@ -11,7 +11,7 @@ use crate::lbnodeagent::DUMMY_INTERFACE;
 use crate::pool::AUTO;
 use crate::{LBNode, LBNodeAgent, ServiceGroup};
 
-/// The definitions with the name of the file each is kept in.
+/// Generates the CustomResourceDefinitions, each paired with the name of its YAML file.
 pub fn definitions() -> [(&'static str, CustomResourceDefinition); 3] {
     [
         ("purelb.io_servicegroups.yaml", service_group_crd()),
@@ -70,7 +70,9 @@ const HAS_POOL_RULE: &str = "has(self.v4pool) || has(self.v6pool) || (has(self.v
     (has(self.v6pools) && size(self.v6pools) > 0)";
 const HAS_POOL_MESSAGE: &str = "at least one pool must be specified: v4pool, v6pool, v4pools or v6pools";
 
-/// Rules of pools for the flat form, which is in `local` itself.
+/// Builds the validation rules for `spec.local`, which can define a pool inline with its own `pool` and `subnet` fields
+/// (the flat form). `rules` are the rules for a nested pool, and apply only if both fields are set. Two more rules
+/// require at least one pool, and reject an inline pool next to a `v4pool` or `v6pool` of the same IP family.
 fn flat_pool_rules(mut rules: Vec<ValidationRule>) -> Vec<ValidationRule> {
     let is_not_flat = "!has(self.pool) || !has(self.subnet)";
     for rule in &mut rules {
@@ -85,8 +87,8 @@ fn flat_pool_rules(mut rules: Vec<ValidationRule>) -> Vec<ValidationRule> {
     rules
 }
 
-/// A Service with an address from an external IPAM has a finalizer with the group's name. That part has at most 63
-/// characters.
+/// Limits the name of a group that uses an external IPAM. The group's name becomes part of a finalizer on its Services,
+/// and Kubernetes limits that part to 63 characters.
 const NAME_LENGTH_RULE: (&str, &str) = (
     "!(has(self.spec.external) || has(self.spec.netbox)) || size(self.metadata.name) <= 63",
     "metadata.name of a group with external or netbox must have at most 63 characters",
@@ -112,12 +114,13 @@ fn lb_node_agent_crd() -> CustomResourceDefinition {
     definition
 }
 
-/// Programs write it, so it needs no rules, and it has one version.
+/// Generates the LBNode definition. It has a single version, and needs no validation rules because users don't write
+/// LBNodes.
 fn lb_node_crd() -> CustomResourceDefinition {
     let mut definition = LBNode::crd();
     for schema in version_schemas(&mut definition) {
         normalize_schema(schema);
-        // An absent field stays absent.
+        // Without schema defaults, the API server doesn't fill in fields that the agent has omitted.
         remove_defaults(schema);
     }
     definition
@@ -128,8 +131,8 @@ fn remove_defaults(schema: &mut JSONSchemaProps) {
     child_schemas(schema).for_each(remove_defaults);
 }
 
-/// Serves a copy of the stored version v2 as v1, in first place. Both have one structural schema. Each can then get its
-/// own defaults and rules, which are no part of the structure.
+/// Adds version v1 as a copy of the storage version v2, at the front of the version list. Both versions have the same
+/// fields, but the caller can then give each its own defaults and validation rules.
 fn add_v1_version(definition: &mut CustomResourceDefinition) {
     let Some(v2) = definition.spec.versions.last() else {
         return;
@@ -137,7 +140,7 @@ fn add_v1_version(definition: &mut CustomResourceDefinition) {
     let v1 = CustomResourceDefinitionVersion {
         name: "v1".into(),
         storage: false,
-        // v1 showed NAME and AGE only.
+        // In PureLB's v1, `kubectl get` showed only the default columns, NAME and AGE.
         additional_printer_columns: None,
         ..v2.clone()
     };
@@ -151,7 +154,8 @@ fn set_v1_default(definition: &mut CustomResourceDefinition, path: &[&str], valu
     }
 }
 
-/// Adds the rules of pools that depend on where a type is used, which the derive cannot state.
+/// Adds the pool validation rules that depend on the field that contains the pool (local or remote, IPv4 or IPv6). The
+/// derive macro can't express them, because all of these fields share one Rust type.
 fn add_pool_rules(schema: &mut JSONSchemaProps) {
     let pool_rules =
         schema_property(schema, &["spec", "local", "v4pool"]).and_then(|pool| pool.x_kubernetes_validations.clone());
@@ -189,7 +193,8 @@ fn add_pool_rules(schema: &mut JSONSchemaProps) {
     }
 }
 
-/// CEL cannot compare addresses, so the allocator finds a gateway inside a range of first and last address.
+/// Validation rules for a local pool's `gateway`. CEL can't order IP addresses, so if the pool is written as
+/// `first-last` rather than as a CIDR, the allocator has to detect a gateway inside the pool.
 const GATEWAY_RULES: &[(&str, &str)] = &[
     (
         "!has(self.gateway) || isIP(self.gateway) && self.gateway.contains(':') == self.pool.contains(':')",
@@ -209,7 +214,8 @@ const GATEWAY_RULES: &[(&str, &str)] = &[
 
 const NO_GATEWAY_RULE: (&str, &str) = ("!has(self.gateway)", "gateway is for local pools");
 
-/// A local pool may leave out its subnet and have a gateway. A remote pool may not.
+/// Adapts a pool's schema to its kind. A local pool may omit `subnet` and may set `gateway`. A remote pool requires
+/// `subnet` and must not set `gateway`.
 fn adjust_pool_rules(pool: &mut JSONSchemaProps, is_local: bool) {
     let rules = pool.x_kubernetes_validations.get_or_insert_default();
     if is_local {
@@ -224,14 +230,18 @@ fn adjust_pool_rules(pool: &mut JSONSchemaProps, is_local: bool) {
     }
 }
 
-/// Makes optional fields look as Go's generators write them: absent, never an explicit null, which would suppress
-/// defaults and count as present in CEL. Removes Rust's integer formats, which `OpenAPI` lacks. Removes empty lists of
-/// rules: the API server drops them, so each apply would conflict with the last.
+/// Recursively adapts a schema from schemars to Kubernetes' conventions:
+///
+/// - Optional fields aren't nullable, as in CRDs generated from Go. An explicit null would suppress the field's default
+///   and count as present in CEL.
+/// - Unsigned integer formats such as `uint32` are removed, because OpenAPI doesn't define them.
+/// - Empty lists of validation rules are removed. The API server drops them, so each apply would otherwise conflict
+///   with the previous apply.
 fn normalize_schema(schema: &mut JSONSchemaProps) {
     schema.x_kubernetes_validations.take_if(|rules| rules.is_empty());
     schema.nullable = None;
     if schema.format.take_if(|format| format.starts_with("uint")).as_deref() == Some("uint32") {
-        // schemars states the maximum of narrower types only.
+        // schemars emits a maximum only for integer types narrower than 32 bits.
         schema.maximum.get_or_insert(u32::MAX.into());
     }
 
@@ -262,7 +272,7 @@ fn version_schemas(definition: &mut CustomResourceDefinition) -> impl Iterator<I
 fn schema_property<'a>(schema: &'a mut JSONSchemaProps, path: &[&str]) -> Option<&'a mut JSONSchemaProps> {
     let mut current = schema;
     for name in path {
-        // Nothing in these schemas hides properties behind additionalProperties.
+        // This lookup only follows `properties`, so it would miss fields under `additionalProperties`.
         debug_assert!(!matches!(
             current.additional_properties,
             Some(JSONSchemaPropsOrBool::Schema(_))
@@ -272,7 +282,7 @@ fn schema_property<'a>(schema: &'a mut JSONSchemaProps, path: &[&str]) -> Option
     Some(current)
 }
 
-/// The schemas of an object's fields, or of a list's items.
+/// Returns the schemas directly below `schema`: an object's properties, or an array's item schema.
 fn child_schemas(schema: &mut JSONSchemaProps) -> impl Iterator<Item = &mut JSONSchemaProps> {
     let items = match &mut schema.items {
         Some(JSONSchemaPropsOrArray::Schema(items)) => Some(&mut **items),

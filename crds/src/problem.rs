@@ -15,44 +15,44 @@ pub struct NodeProblem {
     pub message: String,
 }
 
-/// Values of [`NodeProblem::reason`], in the order in which an LBNode lists them.
+/// The known values of [`NodeProblem::reason`], in the order in which an LBNode lists its problems.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display, EnumIter, EnumString)]
 pub enum ProblemReason {
-    /// The LBNodeAgent that is to apply, or the interfaces that it names.
+    /// Something is wrong with the node's LBNodeAgent, or with the interfaces that the LBNodeAgent names.
     Configuration,
-    /// The configuration of the routing daemon.
+    /// Something is wrong with the routing daemon's BGP configuration.
     Bgp,
-    /// kube-proxy in IPVS mode has the node answer for all addresses.
+    /// kube-proxy's IPVS mode makes the node reply to ARP requests for all VIPs, including those of other nodes.
     Ipvs,
     /// kube-proxy or its replacement does not work.
     KubeProxy,
-    /// Pods have no network.
+    /// The Pod network doesn't work on this node.
     PodNetwork,
-    /// The node fails a check of its link, its gateway or its forwarding of packets.
+    /// The node fails a health check of its link, its gateway or its packet forwarding.
     CannotServe,
-    /// Calico has taken an address of a Service for the node's own.
+    /// Calico has mistaken a VIP for the node's own IP address.
     Calico,
-    /// Another program has done so, such as the kubelet or Flannel.
+    /// The kubelet or Flannel has mistaken a VIP for the node's own IP address.
     NodeAddress,
-    /// Other agents do not answer on UDP port 7935.
+    /// Other agents don't reply on the heartbeat port, UDP 7935.
     ClosedPort,
-    /// Addresses of Services open ports of the node.
+    /// The node's own ports are reachable through the VIPs, in addition to the Services' ports.
     OpenPorts,
-    /// Answers cannot leave by the link or the gateway of a range.
+    /// Replies can't be routed through the interface or gateway of a VIP's pool.
     ReplyRouting,
-    /// The agent cannot follow the Services or EndpointSlices, so its Pod list may be outdated.
+    /// The agent can't watch Services or EndpointSlices, so its list of Pods may be outdated.
     WatchInterrupted,
 }
 
 impl NodeProblem {
-    /// The reason, unless a later release has introduced it.
+    /// Parses the `reason` field. Returns `None` if it is empty or unknown, as when a newer agent wrote it.
     pub fn known_reason(&self) -> Option<ProblemReason> {
         self.reason.parse().ok()
     }
 }
 
 impl ProblemReason {
-    /// A problem with this reason.
+    /// Builds a [`NodeProblem`] from this reason and `message`.
     pub fn with_message(self, message: impl Into<String>) -> NodeProblem {
         NodeProblem {
             reason: self.to_string(),
@@ -60,7 +60,7 @@ impl ProblemReason {
         }
     }
 
-    /// The value of the label `kind` in the metric of problems.
+    /// The `kind` label under which the node problem metric reports this reason. Several reasons can share a label.
     pub const fn metric_label(self) -> &'static str {
         match self {
             Self::Configuration | Self::Bgp | Self::ReplyRouting => "configuration",

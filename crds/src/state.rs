@@ -1,8 +1,8 @@
-//! State of a program, as JSON: `GET /state` on the port of the metrics.
+//! The JSON snapshots of internal state that the agent and the allocator serve at `GET /state` on their metrics port.
 //!
-//! The program builds it for each request. Its size is limited: a node agent lists at most
-//! [`MOST_VIPS`](crate::lbnode::MOST_VIPS) addresses, every other list has at most [`MOST`] entries, and every text is
-//! cut at [`MOST_TEXT`](crate::lbnode::MOST_TEXT) bytes.
+//! A new snapshot is built for each request, and its size is bounded. An agent lists at most
+//! [`MOST_VIPS`](crate::lbnode::MOST_VIPS) VIPs, every other list has at most [`MOST`] entries, and every string is
+//! truncated to [`MOST_TEXT`](crate::lbnode::MOST_TEXT) bytes.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use schemars::JsonSchema;
@@ -12,13 +12,13 @@ use serde_with::skip_serializing_none;
 use crate::lbnode::{Move, RoutingDaemon};
 use crate::traffic::{FamilyTraffic, Traffic};
 
-/// Path of the request.
+/// The HTTP path at which the state is served.
 pub const PATH: &str = "/state";
-/// Version of the format. New fields do not raise it, removed or changed ones do.
+/// Version of the JSON format. Increment it when a field is removed or changed, but not when a field is added.
 pub const VERSION: u32 = 1;
-/// Longest list, except that of addresses.
+/// Maximum number of entries in each list in a snapshot, except for the list of VIPs.
 pub const MOST: usize = 1_000;
-/// Number of moves in the state of a node agent, and of assignments in that of an allocator.
+/// Maximum length of the history in a snapshot: an agent's VIP moves, or an allocator's assignments and releases.
 pub const MOST_PAST: usize = 200;
 
 /// State of a node agent.
@@ -105,11 +105,11 @@ pub struct Member {
     pub node: String,
     /// Address of the agent.
     pub address: String,
-    /// Start time, by its own clock. Absent until the agent has reported.
+    /// When the agent started, by its clock. Absent until it reports.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "crate::schema::time")]
     pub started: Option<Time>,
-    /// Whether it announces no addresses, or is about to stop.
+    /// Whether the agent announces no VIPs or is stopping.
     pub withdrawn: bool,
 }
 
@@ -133,7 +133,7 @@ pub struct Interface {
 pub struct Vip {
     /// IP address.
     pub ip: String,
-    /// Node that announces it. Absent for routed addresses, and if no node does.
+    /// Node that announces the VIP. Absent if it is routed or unannounced.
     pub owner: Option<String>,
     /// Node that takes over the VIP if this node fails.
     pub standby: Option<String>,
@@ -159,7 +159,8 @@ pub struct Watch {
     pub address: String,
     /// Interface that probes are sent from.
     pub interface: String,
-    /// Result: `agent` answers, only the `kernel` answers, `silent`, `unheard` (it never answered) or `unknown` (no result yet).
+    /// Who replies: `agent`, only the `kernel`, or nobody (`silent`; `unheard` if it never has). `unknown` before the
+    /// first result.
     pub verdict: String,
     /// When monitoring started.
     #[schemars(schema_with = "crate::schema::time")]
@@ -184,7 +185,7 @@ pub struct AllocatorState {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "crate::schema::time")]
     pub time: Option<Time>,
-    /// Name of its Pod.
+    /// Allocator Pod name.
     pub instance: String,
     /// Whether this allocator is the leader. A standby reports no allocation state.
     pub leads: bool,
@@ -241,7 +242,7 @@ pub struct ForeignHost {
     pub ip: String,
     /// MAC address of the host, such as 02:00:00:00:00:01.
     pub mac: String,
-    /// Node that found it.
+    /// Detecting node.
     pub node: String,
     /// When the address becomes assignable again, unless the host is detected again.
     #[serde(skip_serializing_if = "Option::is_none")]
