@@ -1,10 +1,11 @@
-//! Parses each object of a listing or a watch by itself, so that one object cannot fail the others.
+//! Parses each object of a list or watch response separately, so that one invalid object cannot fail the response.
 //!
-//! The API server stores values that our types cannot hold: numbers from before a schema had its maximum, times of the
-//! last day of the year 9999, or a condition without a time. Such a field is left out and reported. The rest of the
-//! object is used, so a Service keeps its address and a group its pools, also in a program that has just started.
+//! The API server stores some values that the Rust types cannot represent: numbers written before the schema had a
+//! maximum, timestamps on the last day of the year 9999, or a condition without a timestamp. The parser omits and
+//! reports such a field, and keeps the rest of the object. A Service therefore keeps its address and a group its pools,
+//! even in a process that has just started.
 //!
-//! kube decodes the text of a response before any object is parsed, so each client also needs [`with_text_repair`].
+//! kube decodes a response as UTF-8 before any object is parsed, so each client also needs [`with_text_repair`].
 
 mod json_copy;
 mod text_repair;
@@ -22,25 +23,26 @@ use self::json_copy::{PathSegment, copy_without};
 pub use self::text_repair::with_text_repair;
 use crate::event::cut;
 
-/// Bytes that are parsed at most to leave out single fields of one object. Then whole parts, such as `status`, follow.
+/// Limits the total bytes parsed for one object, which is parsed again after each omitted field. Once the budget is
+/// used up, whole top-level sections such as `status` are omitted instead.
 const REPAIR_BUDGET_BYTES: usize = 4 << 20;
-/// Most single fields that are left out of one object.
+/// Maximum number of individual fields omitted from one object.
 const MAX_OMITTED_FIELDS: usize = 256;
-/// Most whole parts that are left out of one object.
+/// Maximum number of top-level sections, such as `status`, omitted from one object.
 const MAX_OMITTED_PARTS: usize = 4;
-/// Longest field and longest cause in a [`ParseFault`], in bytes. Both can repeat text of the object's author.
+/// Maximum length of the field path and of the cause in a [`ParseFault`]. Both can contain user-supplied text.
 const MAX_FAULT_TEXT_BYTES: usize = 200;
 /// Key of the annotation that [`Parsed::into_marked`] adds. The API server rejects keys with a space, so no stored
 /// object has it.
 const SPEC_FAULT_ANNOTATION: &str = "spec fault";
 
-/// An object without its managed fields, and without the fields that `K` cannot hold.
+/// A parsed object, without `metadata.managedFields` and without any field that `K` cannot represent.
 #[derive(Clone, Debug, Serialize)]
 #[serde(transparent)]
 pub struct Parsed<K> {
-    /// The readable part.
+    /// The object, with the fields that could be parsed.
     pub object: K,
-    /// The first field that was left out. A field of the spec takes precedence.
+    /// The first omitted field in the spec or, if the spec is intact, the first omitted field elsewhere.
     #[serde(skip)]
     pub fault: Option<ParseFault>,
 }
@@ -87,7 +89,7 @@ impl fmt::Display for ParseFault {
 }
 
 impl<K: Resource> Parsed<K> {
-    /// The object, marked for [`spec_fault`] if its spec has a fault.
+    /// Returns the object. If its spec has a fault, adds an in-memory annotation that [`spec_fault`] reads.
     pub fn into_marked(mut self) -> K {
         if let Some(fault) = self.fault.filter(|fault| fault.is_in_spec) {
             let annotations = self.object.annotations_mut();
@@ -97,12 +99,12 @@ impl<K: Resource> Parsed<K> {
     }
 }
 
-/// The fault in the spec of an object from [`Parsed::into_marked`].
+/// Returns the spec's parse error, if [`Parsed::into_marked`] recorded one in this metadata.
 pub fn spec_fault(metadata: &ObjectMeta) -> Option<&str> {
     Some(metadata.annotations.as_ref()?.get(SPEC_FAULT_ANNOTATION)?.as_str())
 }
 
-/// Removes all annotations except the mark for [`spec_fault`].
+/// Removes all annotations except the one that [`spec_fault`] reads.
 pub fn clear_annotations(metadata: &mut ObjectMeta) {
     let mut annotations = metadata.annotations.take().unwrap_or_default();
     let mark = annotations.remove_entry(SPEC_FAULT_ANNOTATION);
@@ -110,7 +112,8 @@ pub fn clear_annotations(metadata: &mut ObjectMeta) {
 }
 
 impl<'de, K: DeserializeOwned> Deserialize<'de> for Parsed<K> {
-    // `DeserializeGuard` of kube builds a tree of each object, twice. That needs a hundred times the size of its text.
+    // kube's `DeserializeGuard` isn't used because it builds two value trees per object, which take a hundred times as
+    // much memory as the JSON text.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let managed_fields = ["metadata", "managedFields"].map(|key| PathSegment::Key(key.to_owned()));
         let mut repair = JsonRepairer::new(copy_without(deserializer, &managed_fields)?);
@@ -126,14 +129,14 @@ impl<'de, K: DeserializeOwned> Deserialize<'de> for Parsed<K> {
     }
 }
 
-/// The text of an object, from which unreadable fields are removed one after the other.
+/// Holds an object's JSON text, and removes unparsable fields from it one at a time.
 struct JsonRepairer {
     json: Vec<u8>,
     fault: Option<ParseFault>,
-    /// Number of single fields, and of whole parts, that may still be left out.
+    /// How many more individual fields may be omitted. After that, `parts_left` counts top-level sections.
     fields_left: usize,
     parts_left: usize,
-    /// Whether only the name of the object is left.
+    /// Whether the object has been reduced to a [`BareObject`], so that nothing more can be removed.
     is_bare: bool,
 }
 
@@ -148,7 +151,8 @@ impl JsonRepairer {
         }
     }
 
-    /// Removes the field of an error. Fails if nothing is left to remove.
+    /// Removes the field that caused `error`, or its top-level section once the field limit is reached. Fails if
+    /// nothing is left to remove.
     fn omit_field(&mut self, error: serde_path_to_error::Error<serde_json::Error>) -> serde_json::Result<()> {
         if self.is_bare {
             return Err(error.into_inner());
@@ -169,7 +173,7 @@ impl JsonRepairer {
             path.clear();
         }
 
-        // Every object needs its name, and Bellwether's kinds need a spec.
+        // `metadata` and `spec` are required and can't be removed, so fall back to a bare object.
         self.is_bare = match path.as_slice() {
             [] => true,
             [part] => part.is_key("metadata") || part.is_key("spec"),
@@ -189,7 +193,7 @@ impl JsonRepairer {
     }
 }
 
-/// An object with its name and an empty spec.
+/// The last resort for an unparsable object: only its identifying metadata and an empty spec.
 #[derive(Deserialize, Serialize)]
 struct BareObject {
     metadata: BareMetadata,
@@ -250,7 +254,7 @@ mod tests {
     use super::*;
     use crate::{LBNodeAgent, ServiceGroup, SlimService};
 
-    /// A time that the API server stores and `Timestamp` cannot hold.
+    /// A time that the API server accepts but `Timestamp` cannot represent.
     const OUT_OF_RANGE_TIME: &str = "9999-12-31T23:59:59Z";
 
     fn parse<K: DeserializeOwned>(object: &Value) -> Parsed<K> {

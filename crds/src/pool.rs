@@ -1,4 +1,4 @@
-//! Address ranges and pools: the text a user writes, parsed once into values that cannot be wrong.
+//! Address ranges and pools, parsed from a ServiceGroup's strings into validated types.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -7,8 +7,8 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-/// The `subnet` of a local pool that names none. The API server fills it in, because older releases cannot list groups
-/// without the field.
+/// The `subnet` value that means "detect the subnet from the nodes". The API server fills it in as the default, because
+/// older releases cannot list groups that lack the field.
 pub const AUTO: &str = "auto";
 
 /// An IP address family.
@@ -23,7 +23,7 @@ pub enum Family {
 }
 
 impl Family {
-    /// The family of an address.
+    /// Returns the family that `ip` belongs to.
     pub const fn of(ip: IpAddr) -> Self {
         match ip {
             IpAddr::V4(_) => Self::V4,
@@ -49,13 +49,13 @@ impl fmt::Display for Family {
     }
 }
 
-/// Error of a pool, for the author of the ServiceGroup.
+/// Why a pool is invalid. The message is shown to the ServiceGroup's author.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PoolError {
-    /// A pool with a slash that is no prefix.
+    /// The pool contains a slash but is not a valid CIDR.
     #[error("invalid CIDR \"{0}\"")]
     Cidr(String),
-    /// A subnet that is no prefix.
+    /// The subnet is not a valid CIDR.
     #[error("invalid CIDR address: {0}")]
     Subnet(String),
     /// The first address of a range does not parse.
@@ -63,7 +63,7 @@ pub enum PoolError {
     Start {
         /// The range as written.
         range: String,
-        /// Its part that is no address.
+        /// The part of the range that is not a valid IP address.
         ip: String,
     },
     /// The last address of a range does not parse.
@@ -71,16 +71,16 @@ pub enum PoolError {
     End {
         /// The range as written.
         range: String,
-        /// Its part that is no address.
+        /// The part of the range that is not a valid IP address.
         ip: String,
     },
-    /// The ends of a range are of different families.
+    /// The first and last addresses are in different IP families.
     #[error("invalid IP range \"{0}\": start and end are in different IP families")]
     MixedFamilies(String),
-    /// The range runs backwards.
+    /// The first address is greater than the last.
     #[error("invalid IP range \"{0}\": the start is after the end; swap them")]
     Reversed(String),
-    /// The range leaves the subnet.
+    /// The range is not fully inside the pool's subnet.
     #[error("{} range ({first} - {last}) not contained by network {subnet}", uppercase_family(*first))]
     OutsideSubnet {
         /// First address of the range.
@@ -90,25 +90,25 @@ pub enum PoolError {
         /// The subnet as written.
         subnet: IpNet,
     },
-    /// A gateway that cannot be the router of its range.
+    /// The pool's gateway is not a usable router address.
     #[error("gateway \"{gateway}\" of {pool} {fault}")]
     Gateway {
         /// The gateway as written.
         gateway: String,
         /// The range as written.
         pool: String,
-        /// What is wrong with it.
+        /// The requirement that the gateway violates.
         fault: &'static str,
     },
-    /// An aggregation that is neither `default` nor a prefix length of the family.
+    /// The aggregation is neither `default` nor a valid prefix length for the pool's IP family.
     #[error("invalid aggregation \"{0}\": write default, or a slash and a prefix length such as /32")]
     Aggregation(String),
-    /// A pool stands in the field of the other family.
+    /// An IPv6 pool is in an IPv4 field, or vice versa.
     #[error("{field} holds the {found} pool {pool}; move it to the field for its IP family")]
     WrongField {
         /// The field, such as `v4pools`.
         field: &'static str,
-        /// The family found there.
+        /// The pool's actual IP family.
         found: Family,
         /// The pool as written.
         pool: String,
@@ -122,7 +122,7 @@ fn uppercase_family(ip: IpAddr) -> &'static str {
     }
 }
 
-/// An inclusive range of addresses of one family. Network and broadcast addresses count as any other.
+/// An inclusive range of addresses in one IP family. Network and broadcast addresses get no special treatment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct AddressRange {
     first: IpAddr,
@@ -130,17 +130,17 @@ pub struct AddressRange {
 }
 
 impl AddressRange {
-    /// First address.
+    /// The lowest address in the range.
     pub const fn first(&self) -> IpAddr {
         self.first
     }
 
-    /// Last address, inclusive.
+    /// The highest address in the range.
     pub const fn last(&self) -> IpAddr {
         self.last
     }
 
-    /// Family of both ends.
+    /// The IP family of the range's addresses.
     pub const fn family(&self) -> Family {
         Family::of(self.first)
     }
@@ -155,7 +155,8 @@ impl AddressRange {
         subnet.contains(&self.first) && subnet.contains(&self.last)
     }
 
-    /// The /24 or /64 around the range, or the narrowest wider subnet that contains it.
+    /// Returns the /24 (IPv4) or /64 (IPv6) that contains the range. If the range doesn't fit in one, returns the
+    /// smallest subnet that contains it.
     fn assumed_subnet(&self) -> IpNet {
         let default_length = if self.first.is_ipv4() { 24 } else { 64 };
         let mut enclosing = (0..=default_length)
@@ -169,7 +170,7 @@ impl AddressRange {
         self.family() == other.family() && self.first <= other.last && other.first <= self.last
     }
 
-    /// The addresses that both ranges have.
+    /// Returns the intersection of the two ranges, or `None` if they don't overlap.
     pub fn common(&self, other: &Self) -> Option<Self> {
         self.overlaps(other).then(|| Self {
             first: self.first.max(other.first),
@@ -185,7 +186,7 @@ impl AddressRange {
 }
 
 impl From<IpNet> for AddressRange {
-    /// All of a subnet, the first and the last address too.
+    /// Covers the whole subnet, including its network and broadcast addresses.
     fn from(net: IpNet) -> Self {
         Self {
             first: net.network(),
@@ -200,7 +201,7 @@ impl From<IpAddr> for AddressRange {
     }
 }
 
-/// An address as a number, so that ranges of both families share their arithmetic.
+/// Converts an address to an integer, so that IPv4 and IPv6 ranges can use the same arithmetic.
 pub fn number(ip: IpAddr) -> u128 {
     match ip {
         IpAddr::V4(v4) => u32::from(v4).into(),
@@ -208,7 +209,7 @@ pub fn number(ip: IpAddr) -> u128 {
     }
 }
 
-/// The address of a family with this number; `None` when it does not fit an IPv4 address.
+/// Converts an integer to an address. Returns `None` if the family is IPv4 and the integer exceeds 32 bits.
 pub fn address(family: Family, number: u128) -> Option<IpAddr> {
     match family {
         Family::V4 => u32::try_from(number).ok().map(|n| Ipv4Addr::from(n).into()),
@@ -219,7 +220,7 @@ pub fn address(family: Family, number: u128) -> Option<IpAddr> {
 impl FromStr for AddressRange {
     type Err = PoolError;
 
-    /// Reads `from-to` (blanks around the addresses are ignored), a CIDR, or a single address.
+    /// Parses `from-to`, a CIDR, or a single address. Whitespace around the addresses is ignored.
     ///
     /// A CIDR starts at the address as written: `192.168.1.10/24` is .10 to .255.
     fn from_str(text: &str) -> Result<Self, PoolError> {
@@ -257,21 +258,22 @@ impl fmt::Display for AddressRange {
     }
 }
 
-/// How wide the prefix of a routed VIP on the dummy interface is, and so what a routing daemon sees.
+/// The prefix length with which a routed VIP is added to the dummy interface. The routing daemon advertises the
+/// resulting prefix.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Aggregation {
-    /// The mask of the pool's subnet.
+    /// The prefix length of the pool's subnet.
     #[default]
     Subnet,
-    /// A stated prefix length in bits.
+    /// An explicit prefix length in bits.
     Length(u8),
 }
 
 impl Aggregation {
-    /// Reads `default`, an empty text (the same), or `/n`.
+    /// Parses `default` or `/n`. An empty string means `default`.
     ///
     /// # Errors
-    /// When the text is neither, or `n` is not within 8 and the family's length.
+    /// If the text has another form, or `n` is below 8 or above the family's address length.
     pub fn parse(text: &str, family: Family) -> Result<Self, PoolError> {
         if text.is_empty() || text == "default" {
             return Ok(Self::Subnet);
@@ -284,28 +286,29 @@ impl Aggregation {
     }
 }
 
-/// One range of addresses with the subnet it lies in.
+/// A validated address range, with its subnet and routing settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pool {
-    /// The addresses given out.
+    /// The addresses to allocate from.
     pub range: AddressRange,
-    /// The subnet: it contains the range.
+    /// The subnet that contains the range.
     pub subnet: IpNet,
-    /// Whether the subnet is that of the nodes. Until they report one, the usual /24 or /64 is assumed.
+    /// Whether the subnet is detected from the nodes (`subnet: auto`). Until they report a matching subnet, a /24 or
+    /// /64 is assumed, or a larger subnet if the range needs it.
     pub is_subnet_detected: bool,
-    /// Prefix on the dummy interface when the address is routed.
+    /// The prefix length on the dummy interface, if the pool's VIPs are routed.
     pub aggregation: Aggregation,
-    /// The router for answers to clients outside the subnet.
+    /// The router for replies to clients outside the subnet.
     pub gateway: Option<IpAddr>,
     /// The range as its author wrote it, for status and messages.
     pub text: String,
 }
 
 impl Pool {
-    /// Reads the three fields of a pool.
+    /// Parses and validates a pool's `pool`, `subnet` and `aggregation` fields.
     ///
     /// # Errors
-    /// The first thing wrong with them, naming it as written.
+    /// If a field is invalid, or the range is not inside the subnet. Only the first error is returned.
     pub fn parse(pool: &str, subnet: &str, aggregation: Option<&str>) -> Result<Self, PoolError> {
         let range: AddressRange = pool.parse()?;
         let is_subnet_detected = subnet == AUTO;
@@ -333,10 +336,10 @@ impl Pool {
         })
     }
 
-    /// Adds the gateway of the pool, if one is written.
+    /// Parses and sets the pool's gateway, if the spec has one.
     ///
     /// # Errors
-    /// If no router of the subnet can have that address.
+    /// If the text is not an address that a router for this pool could have.
     pub fn with_gateway(self, written: Option<&str>) -> Result<Self, PoolError> {
         let Some(written) = written else { return Ok(self) };
         let is_link_local = |ip| match ip {
@@ -344,7 +347,7 @@ impl Pool {
             IpAddr::V6(ip) => ip.is_unicast_link_local(),
         };
 
-        // Providers assign single addresses, whose router is on the link but in another subnet.
+        // Hosting providers assign single addresses (/32 or /128), whose gateway is on-link but in another subnet.
         let allows_any = self.is_subnet_detected || self.subnet.prefix_len() == self.subnet.max_prefix_len();
 
         let fault = match written.trim().parse::<IpAddr>() {
@@ -370,7 +373,7 @@ impl Pool {
     /// Prefix length in bits of this pool's addresses on the dummy interface.
     pub fn routed_prefix(&self) -> u8 {
         match self.aggregation {
-            // Routers must not learn a subnet that is only assumed.
+            // A detected subnet may be only a guess, so advertise a host route instead.
             Aggregation::Subnet if self.is_subnet_detected => self.range.family().bits(),
             Aggregation::Subnet => self.subnet.prefix_len(),
             Aggregation::Length(n) => n,

@@ -1,4 +1,5 @@
-//! Pools of host parts, such as `::1:0/112`, which follow the IPv6 prefix of the nodes.
+//! IPv6 pools that specify only the host part, such as `::1:0/112`. Their addresses use the nodes' current /64 prefix,
+//! and change when that prefix does.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -6,24 +7,24 @@ use ipnet::Ipv6Net;
 
 use crate::pool::Pool;
 
-/// Length of the prefixes that pools follow: that of autoconfiguration (RFC 4862).
+/// Prefix length for host-part pools. SLAAC (RFC 4862) uses the same length.
 pub const LENGTH: u8 = 64;
 /// Default of `oldPrefixSeconds`.
 pub const OLD_PREFIX_SECONDS: u32 = 600;
-/// Most old prefixes that a group remembers.
+/// Maximum number of previous prefixes that a group remembers.
 pub const MOST_OLD: usize = 8;
 
-/// The last 64 bits of an IPv6 address. An IPv4 address stays as it is.
+/// Returns the lower 64 bits of an IPv6 address, with the prefix zeroed. An IPv4 address is returned unchanged.
 pub fn host_part(ip: IpAddr) -> IpAddr {
     within(Ipv6Net::default(), ip)
 }
 
-/// Whether an address is a host part without a prefix.
+/// Whether `ip` is an IPv6 address whose upper 64 bits are zero.
 pub fn is_host_part(ip: IpAddr) -> bool {
     ip.is_ipv6() && host_part(ip) == ip
 }
 
-/// The address with the same host part in a prefix. An IPv4 address stays as it is.
+/// Combines `prefix` with the host part of `ip`. An IPv4 address is returned unchanged.
 pub fn within(prefix: Ipv6Net, ip: IpAddr) -> IpAddr {
     match ip {
         IpAddr::V4(_) => ip,
@@ -31,31 +32,31 @@ pub fn within(prefix: Ipv6Net, ip: IpAddr) -> IpAddr {
     }
 }
 
-/// Whether a prefix is in `2000::/3`.
+/// Whether a prefix is global unicast (`2000::/3`).
 pub fn is_global(prefix: Ipv6Net) -> bool {
     prefix.addr().to_bits() >> 125 == 1
 }
 
-/// Whether pools can follow a prefix: it is a global or unique local /64.
+/// Whether host-part pools can use this prefix, which must be a global or unique local /64.
 pub fn can_be_followed(prefix: Ipv6Net) -> bool {
     prefix.prefix_len() == LENGTH && (is_global(prefix) || prefix.addr().is_unique_local())
 }
 
-/// Reads a prefix that pools can follow.
+/// Parses an IPv6 prefix. Returns `None` if it is invalid or [unusable](can_be_followed) for host-part pools.
 pub fn parse(text: &str) -> Option<Ipv6Net> {
     Some(text.parse::<Ipv6Net>().ok()?.trunc()).filter(|prefix| can_be_followed(*prefix))
 }
 
-/// The pools of a group that follow the nodes' prefix.
+/// A group's host-part pools, with the current and previous prefixes of the nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Following {
-    /// The pools as written.
+    /// The pools as the spec gives them, without a prefix.
     pub pools: Vec<Pool>,
-    /// Seconds for which Services keep addresses of an old prefix.
+    /// How long Services keep their addresses in a previous prefix (`oldPrefixSeconds`).
     pub seconds: u32,
-    /// The prefix in use.
+    /// The current prefix. `None` if no usable prefix has been detected.
     pub prefix: Option<Ipv6Net>,
-    /// Old prefixes, each with whether Services still keep their addresses in it.
+    /// Previous prefixes, newest first. The flag is true while Services still keep their addresses in that prefix.
     pub old: Vec<(Ipv6Net, bool)>,
 }
 
@@ -65,13 +66,14 @@ impl Following {
         self.pools.iter().find(|pool| pool.range.contains(host_part(ip)))
     }
 
-    /// The address with the same host part in the prefix in use.
+    /// Translates `ip` to the current prefix. Returns `None` if no pool contains its host part, or there is no current
+    /// prefix.
     pub fn current(&self, ip: IpAddr) -> Option<IpAddr> {
         self.pool_of(ip)?;
         Some(within(self.prefix?, ip))
     }
 
-    /// The pools in a prefix.
+    /// Returns the pools with full addresses, formed by combining `prefix` with their host parts.
     pub fn pools_in(&self, prefix: Ipv6Net) -> impl Iterator<Item = Pool> {
         self.pools.iter().filter_map(move |pool| {
             let [first, last] = [pool.range.first(), pool.range.last()].map(|ip| within(prefix, ip));

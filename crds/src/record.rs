@@ -1,7 +1,7 @@
-//! The record: what the allocator decided about a Service, kept where the Service's author cannot write.
+//! A Service's record: the allocator's decisions about it, stored in status conditions.
 //!
-//! Annotations of a Service belong to its author, so nothing that the programs decided is read back from them. The
-//! record is conditions in the Service's status, which only the holder of a right on `services/status` can write:
+//! Anyone who can edit a Service can change its annotations, so decisions are never read back from annotations. Writing
+//! these conditions requires permission on `services/status`:
 //!
 //! | type | status | message |
 //! |---|---|---|
@@ -10,8 +10,8 @@
 //! | [`OWNERS`] | `True`, if an address has or had one owner | `{"checksum":1,"addresses":{"10.0.0.1":{"node":"node1","interface":"eth0"}}}` |
 //! | [`NODE_SELECTOR`] | `True`, if a group has a `nodeSelector` | `{"default":{"matchLabels":{"edge":"true"}}}` |
 //!
-//! All are written by the allocator alone and read by both programs. A reader takes what it can parse and drops the
-//! rest.
+//! Only the allocator writes these conditions. Both the allocator and the agents read them, and ignore any entry that
+//! they cannot parse.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -29,32 +29,33 @@ use crate::Announce;
 use crate::event::LONGEST;
 use crate::legacy_text::{self, AnnouncedEntry};
 
-/// Type of the condition that says whether a Service has what it asked for.
+/// Condition type that reports whether a Service got the addresses that it requested.
 pub const ALLOCATED: &str = "purelb.io/Allocated";
-/// Type of the condition that says which addresses the allocator gave the Service: a [`Granted`].
+/// Condition type that lists the addresses allocated to a Service. See [`Granted`].
 pub const GRANTED: &str = "purelb.io/Granted";
-/// Type of the condition that says who announces them: an [`Announced`].
+/// Condition type that reports which node announces each of a Service's addresses. See [`Announced`].
 pub const ANNOUNCED: &str = "purelb.io/Announced";
-/// Type of the condition that repeats the nodes in [`ANNOUNCED`] for programs: an [`Owners`].
+/// Condition type that holds the nodes from [`ANNOUNCED`] in machine-readable form. See [`Owners`].
 pub const OWNERS: &str = "purelb.io/Owners";
-/// Type of the condition that says which nodes may announce them: a [`NodeSelectors`].
+/// Condition type that records which nodes may announce a Service's addresses. See [`NodeSelectors`].
 pub const NODE_SELECTOR: &str = "purelb.io/NodeSelector";
 
-/// The owner that `kubectl purelb move` records until an agent takes over. Agents then know that the address was in
-/// use, and skip the conflict check, which would find the other load balancer.
+/// Placeholder owner that `kubectl purelb move` records until an agent takes over the address. It tells agents to skip
+/// the conflict check, which would otherwise detect the previous load balancer.
 pub const FOREIGN_OWNER: &str = "another-load-balancer";
 
 /// The addresses that the allocator gave a Service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Granted {
-    /// How their group announces them; what counts once the group is gone.
+    /// The group's announcement mode. It is recorded so that it still applies after the group is deleted.
     pub announce: Announce,
-    /// Each address with the ServiceGroup it came from, `None` where that is not known; in the order of the status.
+    /// Each address with the name of its ServiceGroup, if known, in the same order as the Service's status.
     pub addresses: Vec<(IpAddr, Option<String>)>,
 }
 
 impl Granted {
-    /// Reads a Service's status; `None` if it has no record.
+    /// Parses the Service's [`GRANTED`] condition. Returns `None` if it is missing, isn't `True`, or has no valid
+    /// address.
     pub fn read(service: &Service) -> Option<Self> {
         let condition = condition(service, GRANTED).filter(|condition| condition.status == "True")?;
         let announce = match condition.reason.as_str() {
@@ -74,12 +75,12 @@ impl Granted {
         (!addresses.is_empty()).then_some(Self { announce, addresses })
     }
 
-    /// Whether the allocator gave this address.
+    /// Whether `ip` is one of the allocated addresses.
     pub fn contains(&self, ip: IpAddr) -> bool {
         self.addresses.iter().any(|(granted_ip, _)| *granted_ip == ip)
     }
 
-    /// The groups, each once, in the order of the addresses.
+    /// The names of the addresses' groups, in address order and without duplicates.
     pub fn groups(&self) -> Vec<&str> {
         let mut groups: Vec<&str> = Vec::new();
         for group in self.addresses.iter().filter_map(|(_, group)| group.as_deref()) {
@@ -90,7 +91,7 @@ impl Granted {
         groups
     }
 
-    /// The condition, as it replaces the one that `service` has; its time is kept where the status does not change.
+    /// Builds the [`GRANTED`] condition for `service`. The transition time is preserved if the status is unchanged.
     pub fn condition(&self, service: &Service, now: Timestamp) -> Condition {
         let reason = match self.announce {
             Announce::Local => "Local",
@@ -109,12 +110,13 @@ impl Granted {
     }
 }
 
-/// The `nodeSelector` of each group of a Service's addresses. It outlasts the group, also for agents that start later.
+/// The `nodeSelector` of each group that a Service has addresses from, by group name. The Service stores a copy so that
+/// the selector still applies after the group is deleted, even on agents that start later.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodeSelectors(pub BTreeMap<String, LabelSelector>);
 
 impl NodeSelectors {
-    /// Reads a Service's status.
+    /// Parses the Service's [`NODE_SELECTOR`] condition. The result is empty if it is missing, too long or invalid.
     pub fn read(service: &Service) -> Self {
         let message = condition(service, NODE_SELECTOR).map(|condition| condition.message.as_str());
         let message = message.filter(|message| message.len() <= LONGEST);
@@ -125,7 +127,7 @@ impl NodeSelectors {
         )
     }
 
-    /// The selector of each address that has one.
+    /// Pairs each address in `granted` with its group's selector. Addresses without a valid selector are omitted.
     pub fn by_address(self, granted: &Granted) -> Vec<(IpAddr, Arc<Selector>)> {
         let mut selectors = Vec::new();
         for (group, selector) in self.0 {
@@ -141,7 +143,8 @@ impl NodeSelectors {
         selectors
     }
 
-    /// The condition. `None` without a selector, or if the message would be longer than [`LONGEST`].
+    /// Builds the [`NODE_SELECTOR`] condition. Returns `None` if there are no selectors, or if the message would be
+    /// longer than [`LONGEST`].
     pub fn condition(&self, service: &Service, now: Timestamp) -> Option<Condition> {
         let message = serde_json::to_string(&self.0).ok()?;
         let is_recorded = !self.0.is_empty() && message.len() <= LONGEST;
@@ -149,36 +152,38 @@ impl NodeSelectors {
     }
 }
 
-/// The announcing node of each address of a Service, or why there is none.
+/// How each of a Service's addresses is announced, or why it isn't.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Announced(pub BTreeMap<IpAddr, Voice>);
 
-/// The announcing node of an address, or why there is none.
+/// How an address is announced, or why it isn't.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Voice {
-    /// One node, on an interface of the address's subnet.
+    /// A single node announces the address with ARP or NDP.
     Local {
-        /// The node.
+        /// Name of the announcing node.
         node: String,
-        /// The interface.
+        /// Name of the interface that has the address.
         interface: String,
     },
-    /// Every node that may, on the dummy interface; routers choose.
+    /// Every eligible node has the address on its dummy interface, and routers choose among those nodes.
     Routed {
-        /// Problem with it on some node.
+        /// A problem that affects the address on some node, if any.
         remark: Option<String>,
     },
-    /// No node announces it.
+    /// No node announces the address.
     Nobody {
-        /// A word for programs, such as `NoSubnet`: letters only. Of several addresses the first counts.
+        /// The condition's machine-readable reason, such as `NoSubnet` (letters only). If several addresses are
+        /// unannounced, the condition uses the first address's reason.
         reason: &'static str,
-        /// The cause and its correction.
+        /// A message that explains the cause and how to fix it.
         why: String,
     },
 }
 
 impl Announced {
-    /// Nodes that announce addresses on an interface of their subnet, as a Service's status says.
+    /// Returns the node and interface that announce each local VIP, according to the Service's status. Falls back to
+    /// parsing the [`ANNOUNCED`] message if the [`OWNERS`] condition is missing or outdated.
     pub fn owners(service: &Service) -> BTreeMap<IpAddr, (String, String)> {
         if let Some(owners) = Owners::read(service) {
             let local = owners
@@ -196,7 +201,7 @@ impl Announced {
         entries.collect()
     }
 
-    /// The condition, as it replaces the one that `service` has; its time is kept where the status does not change.
+    /// Builds the [`ANNOUNCED`] condition for `service`. The transition time is preserved if the status is unchanged.
     pub fn condition(&self, service: &Service, now: Timestamp) -> Condition {
         let mut message = String::new();
         let mut reason = "Announced";
@@ -226,53 +231,56 @@ impl Announced {
     }
 }
 
-/// The elected node of each local address.
+/// The elected owner of each of a Service's local VIPs. Stored as JSON in the [`OWNERS`] condition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owners {
-    /// Checksum of the message of [`ANNOUNCED`]. An allocator of an earlier release changes only that condition.
+    /// Checksum of the [`ANNOUNCED`] message. An allocator from an earlier release updates only that condition, so a
+    /// mismatch means that these owners are outdated.
     checksum: u32,
     /// The owners by address.
     pub addresses: BTreeMap<IpAddr, Owner>,
-    /// Addresses that have served, and that no node announces now.
+    /// Addresses that were announced in the past, but that no node announces now.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     served: BTreeSet<IpAddr>,
 }
 
-/// The elected node of an address.
+/// The node elected to announce a local VIP.
 #[skip_serializing_none]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Owner {
-    /// Its name.
+    /// Name of the elected node.
     pub node: String,
-    /// The interface on which it announces the address, if it does.
+    /// The interface on which the node announces the VIP. `None` if the node isn't announcing it.
     pub interface: Option<String>,
-    /// The Ethernet address of the host that keeps it from doing so.
+    /// MAC address of another host that uses the VIP, if that conflict prevents the node from announcing it.
     pub foreign_host: Option<String>,
 }
 
 impl Owners {
-    /// Reads a Service's status. `None` if the condition is missing or outdated.
+    /// Parses the Service's [`OWNERS`] condition. Returns `None` if it is missing, invalid or outdated.
     pub fn read(service: &Service) -> Option<Self> {
         let owners: Self = serde_json::from_str(&condition(service, OWNERS)?.message).ok()?;
         (owners.checksum == checksum(condition(service, ANNOUNCED)?)).then_some(owners)
     }
 
-    /// The local addresses of a Service that a node announces, or that have served before.
+    /// Returns the Service's local VIPs that are announced now or were announced in the past.
     pub fn served(service: &Service) -> BTreeSet<IpAddr> {
-        // The past does not become outdated, so the checksum is ignored.
+        // Ignore the checksum: even an outdated condition is right about which addresses were once announced.
         let owners = condition(service, OWNERS).and_then(|owners| serde_json::from_str::<Self>(&owners.message).ok());
         let mut served = owners.map(|owners| owners.served).unwrap_or_default();
         served.extend(Announced::owners(service).into_keys());
         served
     }
 
-    /// The condition that goes with `announced`. `None` without an owner.
+    /// Builds the [`OWNERS`] condition that accompanies the `announced` condition. Returns `None` if `addresses` is
+    /// empty.
     pub fn condition(addresses: BTreeMap<IpAddr, Owner>, announced: &Condition) -> Option<Condition> {
         Self::condition_with_served(addresses, BTreeSet::new(), announced)
     }
 
-    /// The same with the addresses that have `served`. `None` without an owner and without such an address.
+    /// Like [`Self::condition`], but also records `served`, the addresses that were announced in the past. Returns
+    /// `None` if both collections are empty.
     pub fn condition_with_served(
         addresses: BTreeMap<IpAddr, Owner>,
         mut served: BTreeSet<IpAddr>,
@@ -298,7 +306,7 @@ impl Owners {
     }
 }
 
-/// FNV-1a of a condition's message.
+/// The 32-bit FNV-1a hash of a condition's message.
 fn checksum(condition: &Condition) -> u32 {
     condition
         .message
@@ -307,12 +315,12 @@ fn checksum(condition: &Condition) -> u32 {
         .fold(0x811c_9dc5, |hash, byte| (hash ^ byte).wrapping_mul(0x0100_0193))
 }
 
-/// Replaces the separator of entries, so that the text stays one entry.
+/// Replaces `; `, which separates a message's entries, so that `text` cannot be parsed as additional entries.
 fn escape_separator(text: &str) -> String {
     text.replace("; ", ", ")
 }
 
-/// A Service's conditions.
+/// Returns a Service's `status.conditions`, or an empty slice if it has none.
 pub fn conditions(service: &Service) -> &[Condition] {
     let status = service.status.as_ref();
     status
@@ -320,13 +328,13 @@ pub fn conditions(service: &Service) -> &[Condition] {
         .unwrap_or_default()
 }
 
-/// A Service's condition of a type.
+/// Returns the Service's condition with the given type, if any.
 pub fn condition<'a>(service: &'a Service, type_: &str) -> Option<&'a Condition> {
     conditions(service).iter().find(|condition| condition.type_ == type_)
 }
 
-/// A condition that replaces the one of its type in `existing`. It keeps the transition time if the status is
-/// unchanged, and has `now` otherwise.
+/// Builds a condition to replace the one of the same type in `existing`. The transition time is preserved if the status
+/// is unchanged, and is set to `now` otherwise.
 pub fn replacing(
     existing: &[Condition],
     type_: &str,

@@ -1,5 +1,5 @@
-//! Schemas of the Kubernetes types that the resources contain. `k8s-openapi` can generate schemas for all of its
-//! hundreds of types, but compiling those takes longer than this crate.
+//! Schemas for the Kubernetes types that the CRDs embed. `k8s-openapi` can generate schemas, but only for all of its
+//! hundreds of types, which takes longer to compile than this whole crate.
 
 use schemars::{Schema, SchemaGenerator, json_schema};
 

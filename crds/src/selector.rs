@@ -1,58 +1,58 @@
-//! Label selectors of ServiceGroups. The API server rejects most mistakes in them, and [`read`] the others.
+//! Label selectors in ServiceGroups. The CRD schema rejects most invalid selectors, and [`read`] catches the rest.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::core::Selector;
 use schemars::{Schema, SchemaGenerator, json_schema};
 use serde_json::{Value, json};
 
-/// Longest name of a label, with its prefix.
+/// Maximum length of a label key: a DNS prefix, a slash and a name.
 const MAX_LABEL_KEY_BYTES: usize = 253 + 1 + 63;
-/// Longest part of a name after the prefix, and longest value.
+/// Maximum length of a label value, and of a label key without its prefix.
 const MAX_LABEL_PART_BYTES: usize = 63;
 
-/// Rule of the API server for selectors that must not select everything.
+/// CEL validation rule that rejects an empty selector, which would match everything.
 const NOT_EMPTY_RULE: &str = "(has(self.matchLabels) && size(self.matchLabels) > 0) || (has(self.matchExpressions) && \
     size(self.matchExpressions) > 0)";
 
-/// Error of a selector, with the field.
+/// Why a selector is invalid. Each variant names the spec field that contains the selector.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SelectorError {
-    /// The selector selects everything.
+    /// The selector is empty, so it would match everything.
     #[error("spec.{0} does not specify a label: add one to matchLabels or matchExpressions, or remove the field")]
     Empty(&'static str),
-    /// A name that no label can have.
+    /// A label key has invalid syntax.
     #[error(
         "spec.{field}: {name:?} is not a valid label name: use letters, digits, -, _ and ., such as app or \
          example.org/app"
     )]
     Name {
-        /// The field.
+        /// The spec field that contains the selector.
         field: &'static str,
         /// The name as written.
         name: String,
     },
-    /// A value that no label can have.
+    /// A label value has invalid syntax.
     #[error("spec.{field}: no label can have the value {value:?}: write at most 63 letters, digits, -, _ and .")]
     Value {
-        /// The field.
+        /// The spec field that contains the selector.
         field: &'static str,
         /// The value as written.
         value: String,
     },
-    /// A requirement that is none.
+    /// A `matchExpressions` entry is invalid, for example because its operator is unknown.
     #[error("spec.{field}: {why}")]
     Requirement {
-        /// The field.
+        /// The spec field that contains the selector.
         field: &'static str,
         /// The parser's message.
         why: String,
     },
 }
 
-/// Reads the selector in a field of a ServiceGroup.
+/// Parses and validates a ServiceGroup's selector. `field` is the name of its spec field, for error messages.
 ///
 /// # Errors
-/// If it names no label, or one that cannot exist.
+/// If the selector is empty, or has an invalid label key, value or expression.
 pub fn read(field: &'static str, selector: &LabelSelector) -> Result<Selector, SelectorError> {
     let labels = selector.match_labels.iter().flatten();
     let requirements = selector.match_expressions.iter().flatten();
@@ -82,14 +82,14 @@ pub fn read(field: &'static str, selector: &LabelSelector) -> Result<Selector, S
     Ok(parsed)
 }
 
-/// Checks the name of a label, which may have a prefix.
+/// Whether `name` is a valid label key, with or without a prefix such as `example.org/`.
 pub fn is_name(name: &str) -> bool {
     let (prefix, name) = name.split_once('/').unwrap_or(("prefix", name));
     let is_dns_char = |letter: char| letter.is_ascii_alphanumeric() || letter == '-' || letter == '.';
     !name.is_empty() && is_value(name) && !prefix.is_empty() && prefix.len() <= 253 && prefix.chars().all(is_dns_char)
 }
 
-/// Checks the value of a label.
+/// Whether `value` is a valid label value. The empty string is valid.
 pub fn is_value(value: &str) -> bool {
     const SEPARATORS: [char; 3] = ['-', '_', '.'];
     let mut letters = value.chars().filter(|letter| !SEPARATORS.contains(letter));
@@ -97,18 +97,18 @@ pub fn is_value(value: &str) -> bool {
     value.len() <= MAX_LABEL_PART_BYTES && has_plain_ends && letters.all(|letter| letter.is_ascii_alphanumeric())
 }
 
-/// Schema of a selector of nodes.
+/// Schema for `nodeSelector`, which may be empty.
 pub(crate) fn node_selector_schema(_: &mut SchemaGenerator) -> Schema {
     selector_schema("a node", &json!([]))
 }
 
-/// Schema of a selector of nodes that has to name a label.
+/// Schema for the `preference` of a `preferredNodes` entry, which must not be empty.
 pub(crate) fn node_preference_schema(_: &mut SchemaGenerator) -> Schema {
     let message = "preference must name a label in matchLabels or matchExpressions";
     selector_schema("a node", &json!([{"rule": NOT_EMPTY_RULE, "message": message}]))
 }
 
-/// Schema of a selector of Services that has to name a label.
+/// Schema for `serviceSelector`, which must not be empty.
 pub(crate) fn service_selector_schema(_: &mut SchemaGenerator) -> Schema {
     let message = "serviceSelector must name a label in matchLabels or matchExpressions; \
         to open the group to all Services, set order instead";

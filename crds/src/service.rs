@@ -1,4 +1,4 @@
-//! The parts of a Service that both processes read the same way.
+//! Accessors for the Service fields that the allocator and the agent must interpret identically.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -12,14 +12,14 @@ use crate::annotations;
 /// Namespace and name of a Service, ordered as `kubectl` lists them. Cloning it is cheap.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ServiceKey {
-    /// The namespace.
+    /// The Service's `metadata.namespace`.
     pub namespace: SmolStr,
-    /// The name in it.
+    /// The Service's `metadata.name`.
     pub name: SmolStr,
 }
 
 impl ServiceKey {
-    /// A key from its parts.
+    /// Creates a key from a namespace and a name.
     pub fn new(namespace: impl Into<SmolStr>, name: impl Into<SmolStr>) -> Self {
         Self {
             namespace: namespace.into(),
@@ -27,7 +27,7 @@ impl ServiceKey {
         }
     }
 
-    /// The key of an object from the API server.
+    /// Returns the key that identifies `service`.
     pub fn of(service: &Service) -> Self {
         Self::new(service.namespace().unwrap_or_default(), service.name_any())
     }
@@ -49,7 +49,8 @@ pub fn is_load_balancer(service: &Service) -> bool {
     service.spec.as_ref().and_then(|spec| spec.type_.as_deref()) == Some("LoadBalancer")
 }
 
-/// Whether it names another load-balancer class than `PureLB`'s. [`crate::class`] says who serves it.
+/// Whether this is a LoadBalancer Service whose `loadBalancerClass` is set and isn't one of PureLB's. [`crate::class`]
+/// decides which Services an installation serves.
 pub fn is_of_another_class(service: &Service) -> bool {
     let spec = service.spec.as_ref();
     let class = spec.and_then(|spec| spec.load_balancer_class.as_deref());
@@ -83,12 +84,12 @@ pub fn is_traffic_local(service: &Service) -> bool {
     spec.and_then(|spec| spec.external_traffic_policy.as_deref()) == Some("Local")
 }
 
-/// Prefix of the finalizers that keep a Service until a group's provider has released its addresses. The group's name
-/// follows.
+/// Prefix of the finalizers that block a Service's deletion until an external IPAM provider has released its addresses.
+/// The prefix is followed by the group's name.
 pub const RESERVED: &str = "ipam.purelb.io/";
 
-/// Limit of these finalizers on a Service. It has one, or more while it changes its group. A user who may write it
-/// could add thousands.
+/// Maximum number of IPAM finalizers on a Service. A Service normally has one, or a few while it moves between groups,
+/// but a user who can edit it could add thousands.
 pub const MOST_RESERVED: usize = 16;
 
 fn finalizer_groups(service: &Service) -> impl Iterator<Item = &str> {
@@ -100,12 +101,14 @@ fn finalizer_groups(service: &Service) -> impl Iterator<Item = &str> {
         .filter_map(|finalizer| finalizer.strip_prefix(RESERVED))
 }
 
-/// Whether a user added finalizers with the allocator's prefix. All of them are ignored then.
+/// Whether the Service has more than [`MOST_RESERVED`] IPAM finalizers, which means that a user forged some. In that
+/// case, all of them are ignored.
 pub fn has_made_up_finalizers(service: &Service) -> bool {
     finalizer_groups(service).count() > MOST_RESERVED
 }
 
-/// The groups whose providers may have an address for the Service, as its finalizers say.
+/// The groups named in the Service's IPAM finalizers, whose providers may have reserved an address for it. Empty if the
+/// finalizers are [forged](has_made_up_finalizers).
 pub fn reserved_in(service: &Service) -> impl Iterator<Item = &str> {
     let is_forged = has_made_up_finalizers(service);
     finalizer_groups(service).filter(move |_| !is_forged)

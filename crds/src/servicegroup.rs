@@ -1,9 +1,9 @@
 //! The ServiceGroup: a named set of address pools.
 //!
-//! `purelb.io/v1` and `v2` share one structural schema, so that one stored object can be read as either
-//! without a conversion webhook. Only v1's schema defaults [`ServiceGroupSpec::announce`], and it is
-//! stored with the object: that is how a v1 group, which has no word for local or routed, differs from a
-//! v2 group that chose `local`.
+//! `purelb.io/v1` and `v2` share one structural schema, so a stored object can be read as either version without a
+//! conversion webhook. Only the v1 schema sets a default for [`ServiceGroupSpec::announce`], and that value is stored
+//! with the object. It distinguishes a v1 group, whose `local` pools may be either local or routed, from a v2 group
+//! that explicitly chose `local`.
 #![allow(unreachable_pub, reason = "KubeSchema repeats each struct inside a block of its own")]
 
 use std::collections::BTreeSet;
@@ -112,7 +112,7 @@ pub struct ServiceGroupSpec {
     pub preempt: Option<bool>,
 }
 
-/// Most entries of `preferredNodes`.
+/// Maximum number of entries in `preferredNodes`.
 pub const MOST_PREFERENCES: usize = 16;
 
 /// Nodes that are preferred to others.
@@ -169,7 +169,7 @@ pub struct LocalPools {
     pub old_prefix_seconds: Option<u32>,
 }
 
-/// Pools of addresses that routers learn.
+/// Pools of routed (BGP) VIPs.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RemotePools {
@@ -178,7 +178,7 @@ pub struct RemotePools {
     pub pools: Pools,
 }
 
-/// The pools of a group, by family. Lists come before single pools; order is the order of allocation.
+/// A group's pools, by IP family. Lists are used first, in order, and then single pools.
 #[skip_serializing_none]
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -273,7 +273,7 @@ fn auto() -> String {
     AUTO.to_owned()
 }
 
-/// An address book behind a Unix socket.
+/// An external IPAM provider's socket.
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = (
@@ -316,8 +316,7 @@ pub struct NetboxPool {
     /// Slug of the tenant whose reserved addresses are assigned.
     #[schemars(length(min = 1, max = 100))]
     pub tenant: String,
-    /// Prefix of an IPv4 address on the dummy interface when it is routed: default (the address alone) or a
-    /// length such as /24.
+    /// Prefix to advertise for routed IPv4 VIPs: `default` (the single address) or a length such as `/24`.
     #[schemars(
         length(max = 7),
         regex(pattern = r"^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))?$")
@@ -356,15 +355,15 @@ pub struct ServiceGroupStatus {
     #[serde(rename = "availableIPv6")]
     #[schemars(range(min = 0))]
     pub available_ipv6: Option<i64>,
-    /// Why its addresses are not assigned or not announced, or routers may learn wrong routes to them. Absent if nothing is wrong.
+    /// Why addresses aren't assigned or announced, or why routers may learn wrong routes. Absent if nothing is wrong.
     pub problem: Option<String>,
     /// The `metadata.generation` that this status refers to.
     pub observed_generation: Option<i64>,
-    /// `Ready`: it assigns addresses, and nodes can announce them. `AddressesLeftOut`: some addresses in its ranges are
-    /// never assigned, and why. `ForeignHosts`: hosts outside the cluster use so many of its addresses that not all
+    /// `Ready`: the group assigns addresses, and nodes can announce them. `AddressesLeftOut`: some addresses in its
+    /// ranges are never assigned. `ForeignHosts`: hosts outside the cluster use so many of its addresses that not all
     /// affected Services are reassigned. `AddressesOutside`: Services keep addresses that are no longer in its ranges.
-    /// `RemoteInSubnet`: it is remote, and nodes have an interface in its subnet. `NoRoutingDaemon`: its addresses are
-    /// routed, and no node's agent knows of a routing daemon. `NoNodeSelected`: its `nodeSelector` selects no node.
+    /// `RemoteInSubnet`: nodes have an interface in this remote group's subnet. `NoRoutingDaemon`: its addresses are
+    /// routed, but no agent has found a routing daemon. `NoNodeSelected`: its `nodeSelector` selects no node.
     #[serde(default)]
     #[schemars(schema_with = "crate::schema::conditions")]
     pub conditions: Option<Vec<Condition>>,
@@ -397,7 +396,7 @@ pub struct OldPrefix {
 }
 
 impl Detected {
-    /// The narrowest subnet that contains a pool.
+    /// Returns the smallest detected subnet that contains the pool's range, if any.
     pub fn subnet_of(&self, pool: &Pool) -> Option<IpNet> {
         self.subnets
             .iter()
@@ -407,19 +406,21 @@ impl Detected {
     }
 }
 
-/// How the addresses of a group reach the network.
+/// How a group's VIPs are announced to the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Announce {
-    /// On the interface of one node that has the subnet; nowhere if none has.
+    /// Layer 2: one node in the VIP's subnet announces it. If no node is in the subnet or has the group's `interface`,
+    /// the VIP isn't announced.
     Local,
-    /// On a node's interface where any node has the subnet, else on the dummy interface of every node.
+    /// Routed: every node adds the VIP to its dummy interface. However, a VIP inside a node's subnet is announced like
+    /// a local VIP.
     Remote,
-    /// As [`Announce::Remote`], for a v1 group.
+    /// Local if any node is in the VIP's subnet, and otherwise routed. Used for `purelb.io/v1` and NetBox groups.
     Auto,
 }
 
 impl Announce {
-    /// The word `kubectl get sg` shows.
+    /// The mode's name, as `kubectl get sg` shows it.
     pub const fn word(self) -> &'static str {
         match self {
             Self::Local => "Local",
@@ -432,64 +433,66 @@ impl Announce {
 /// Where a group's addresses come from.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Source {
-    /// Pools of the group itself, in the order they are used.
+    /// Pools defined in the group's spec, in allocation order.
     Pools(Vec<Pool>),
-    /// A program behind a Unix socket.
+    /// An external IPAM provider, reached over a Unix socket.
     External(ExternalPool),
-    /// A Netbox server.
+    /// A NetBox server's reserved addresses.
     Netbox(NetboxPool),
 }
 
-/// A validated spec of a ServiceGroup.
+/// A ServiceGroup's validated spec, with defaults applied.
 #[derive(Clone, Debug, PartialEq)]
 #[allow(clippy::struct_excessive_bools, reason = "independent settings")]
 pub struct Group {
-    /// How its addresses are announced.
+    /// Whether the group's VIPs are local or routed.
     pub announce: Announce,
-    /// Where they come from.
+    /// Where the group's addresses are allocated from.
     pub source: Source,
-    /// One address of each pool per Service.
+    /// Whether each Service gets one address from every pool.
     pub multi_pool: bool,
-    /// The emptiest pool first.
+    /// Whether to allocate from the pool with the fewest addresses in use, instead of the first with a free address.
     pub balance_pools: bool,
-    /// Whether `purelb.io/skip-ipv6-dad` is set on its Services.
+    /// Whether the group's Services are annotated with `purelb.io/skip-ipv6-dad`, to skip duplicate address detection.
     pub skip_ipv6_dad: bool,
-    /// Services that use it if they name no group.
+    /// Which Services use this group when they don't request a specific group.
     pub serves: Serves,
-    /// Whether the node's own ports answer on its addresses.
+    /// Whether the node's own ports, such as SSH, and node ports are reachable on the group's VIPs.
     pub opens_node_ports: bool,
-    /// Whether its local VIPs move to a higher-ranked node as soon as one is available.
+    /// Whether the group's local VIPs move to a higher-ranked node as soon as one is available.
     pub preempts: bool,
-    /// Whether it assigns no more addresses.
+    /// Whether the group has stopped assigning addresses. Services keep their current addresses.
     pub is_disabled: bool,
-    /// Whether all nodes serve its addresses.
+    /// Whether DSR is allowed for the group's VIPs. True unless `directServerReturn` is `false`.
     pub returns_directly: bool,
-    /// Whether they do so without evidence that forwarding works.
+    /// Whether DSR is used even without evidence that it works (`directServerReturn: true`).
     pub forces_forwarding: bool,
-    /// Nodes that announce its addresses.
+    /// Which nodes may announce the group's VIPs, and which are preferred.
     pub nodes: NodeRules,
-    /// Name or pattern of the interface for its addresses.
+    /// The interface on which to announce local VIPs: a name, a regular expression, or `default`.
     pub interface: Option<String>,
-    /// Its pools of host parts. [`Group::resolve`] adds them to the source.
+    /// The pools that specify only an IPv6 host part. [`Group::resolve`] adds them to `source` once the nodes' prefix
+    /// is known.
     pub following: Following,
 }
 
-/// The nodes that announce the addresses of a group.
+/// Which nodes may announce a group's VIPs (`nodeSelector`), and which are preferred (`preferredNodes`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeRules {
-    /// Labels that they must have. Absent: any.
+    /// Selects the eligible nodes. With `None`, all nodes are eligible.
     pub selector: Option<Selector>,
-    /// Labels of preferred nodes, with their weights.
+    /// The weight and selector of each `preferredNodes` entry.
     pub preferred: Vec<(u32, Selector)>,
 }
 
 impl NodeRules {
-    /// Whether all nodes are equal.
+    /// Whether the group neither restricts nor prefers any nodes.
     pub const fn is_empty(&self) -> bool {
         self.selector.is_none() && self.preferred.is_empty()
     }
 
-    /// Sum of the weights of a node that these selectors select; `None` if it may not announce the addresses.
+    /// Returns the total weight of the preferences that a node matches, or `None` if the node isn't eligible. `selects`
+    /// tests a selector against the node's labels.
     pub fn weight(&self, selects: impl Fn(&Selector) -> bool) -> Option<u32> {
         if self.selector.as_ref().is_some_and(|selector| !selects(selector)) {
             return None;
@@ -510,7 +513,7 @@ impl NodeRules {
 
         Ok(Self {
             selector: match selector.transpose() {
-                // As in an LBNodeAgent.
+                // An empty `nodeSelector` selects all nodes, as it does in an LBNodeAgent.
                 Err(SelectorError::Empty(_)) => None,
                 other => other?,
             },
@@ -519,52 +522,54 @@ impl NodeRules {
     }
 }
 
-/// The Services that a group is for if they name none.
+/// Which Services use a group when they don't request a specific group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Serves {
-    /// The namespaces. If empty, the group is for all and the default of none.
+    /// Namespaces whose Services use the group by default. If empty, the group isn't tied to any namespace.
     pub namespaces: BTreeSet<String>,
-    /// Confine these namespaces to the groups that serve them, and those groups to the namespaces they serve.
+    /// Whether these namespaces may use only the groups that list them, and other namespaces may not use those groups
+    /// (`enforceNamespaces`).
     pub is_enforced: bool,
-    /// The one to use where several groups serve a namespace.
+    /// Whether this group is chosen when several groups list the same namespace (`namespaceDefault`).
     pub is_default: bool,
-    /// Labels of the Services. Absent: any.
+    /// Selects Services by label. With `None`, labels are ignored.
     pub selector: Option<Selector>,
-    /// Its place among the groups for a Service. If it cannot serve the Service, the next one does.
+    /// The group's position among those that match a Service. Groups are tried in ascending order until one can serve
+    /// the Service.
     pub order: Option<u32>,
 }
 
-/// Error of a group, for its author.
+/// Why a ServiceGroup is invalid. The message is shown to the group's author.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GroupError {
-    /// One of its pools.
+    /// A pool is invalid.
     #[error(transparent)]
     Pool(#[from] PoolError),
-    /// One of its selectors.
+    /// A label selector is invalid.
     #[error(transparent)]
     Selector(#[from] SelectorError),
-    /// The specification names no source of addresses.
+    /// The spec has none of `local`, `remote`, `external` and `netbox`.
     #[error("Pool must specify local, remote, or external")]
     NoSource,
     /// The group has no pool.
     #[error("no valid address range found")]
     NoPool,
-    /// A Netbox without a token.
+    /// The allocator has no API token for NetBox.
     #[error("NETBOX_USER_TOKEN not set, can't connect to Netbox: put it into the Secret netbox-client, key user-token")]
     NoNetboxToken,
-    /// A Netbox whose authority cannot be read.
+    /// The CA certificates for NetBox cannot be parsed.
     #[error(
         "the certificates for NetBox cannot be read: put its PEM-encoded CA certificates into the Secret \
          netbox-client, key ca.crt"
     )]
     NetboxAuthority,
-    /// A Netbox that does not get the token.
+    /// The group's NetBox URL doesn't match the URL in the Secret, so the token must not be sent there.
     #[error(
         "the NetBox at \"{0}\" does not match the url in the Secret netbox-client: correct one of them. The token is \
          sent only to the Secret's URL"
     )]
     OtherNetbox(String),
-    /// A Netbox that cannot be found.
+    /// The NetBox URL lacks an HTTP or HTTPS scheme, or a trailing slash.
     #[error("Netbox URL invalid: \"{0}\" must start with http:// or https:// and end with /")]
     NetboxUrl(String),
     /// A remote pool without a subnet.
@@ -573,26 +578,26 @@ pub enum GroupError {
     /// A remote pool with a gateway.
     #[error("the remote pool {0} has a gateway, which is for local pools: remove it")]
     RemoteGateway(String),
-    /// An interface that is no regular expression.
+    /// `spec.local.interface` is not a valid regular expression.
     #[error("spec.local.interface \"{0}\" is neither default, a name nor a regular expression")]
     Interface(String),
-    /// Half a flat pool.
+    /// Only one of `spec.local.pool` and `spec.local.subnet` is set.
     #[error("spec.local.pool and spec.local.subnet must be set together: add the missing one")]
     HalfFlat,
-    /// The flat form doubles a pool of its family.
+    /// `spec.local.pool` is set together with the `v4pool` or `v6pool` of the same IP family.
     #[error("Invalid Spec: both legacy Pool and {0}Pool are IP{0}")]
     FlatTwice(&'static str),
-    /// Two ranges of one group share addresses.
+    /// Two of the group's ranges overlap.
     #[error("its ranges {0} and {1} overlap; remove the overlap from one of them")]
     OverlapInside(String, String),
 }
 
 impl ServiceGroupSpec {
-    /// Reads the spec into a group.
+    /// Validates the spec and converts it to a [`Group`].
     ///
     /// # Errors
-    /// Returns the first error. The CRD's validation rejects most of them, but not in objects that were stored before
-    /// it. CEL also cannot compare IPv6 addresses.
+    /// Returns the first problem found. The CRD's validation rules catch most problems earlier, but they don't cover
+    /// objects stored before the rules existed, and CEL cannot compare IPv6 addresses.
     pub fn parse(&self) -> Result<Group, GroupError> {
         Ok(Group {
             serves: Serves {
@@ -617,7 +622,7 @@ impl ServiceGroupSpec {
         })
     }
 
-    /// The source it names: `local`, `remote`, `external` or `netbox`; `none` where it names none.
+    /// The spec field that provides the addresses: `local`, `remote`, `external` or `netbox`, or `none` if none is set.
     pub const fn kind(&self) -> &'static str {
         if self.local.is_some() {
             "local"
@@ -717,7 +722,8 @@ impl ServiceGroupSpec {
 }
 
 impl Group {
-    /// A group whose other settings have their defaults. Releases add fields, so use this instead of a struct literal.
+    /// Creates a group with defaults for all other settings. Prefer this to a full struct literal, because new releases
+    /// add fields.
     ///
     /// ```
     /// use crds::servicegroup::{Announce, Group, Source};
@@ -747,13 +753,13 @@ impl Group {
         }
     }
 
-    /// Whether some of its pools name no subnet.
+    /// Whether any pool depends on a subnet or IPv6 prefix that must be detected from the nodes.
     pub fn needs_detection(&self) -> bool {
         !self.following.pools.is_empty() || self.pools().iter().any(|pool| pool.is_subnet_detected)
     }
 
-    /// Completes the pools that name no subnet. A prefix is not used if pools would overlap one of the `fixed` ranges
-    /// in it.
+    /// Applies the detected subnets and IPv6 prefix to the pools that don't specify a subnet. The prefix isn't applied
+    /// if any resulting pool would overlap a range in `fixed`.
     pub fn resolve(&mut self, detected: &Detected, fixed: &[AddressRange]) {
         let Source::Pools(pools) = &mut self.source else { return };
         for pool in pools.iter_mut().filter(|pool| pool.is_subnet_detected) {
@@ -779,7 +785,8 @@ impl Group {
         self.following.prefix = Some(prefix);
     }
 
-    /// Why its pools of host parts assign no addresses, if they do not.
+    /// Explains why the group's host-part pools have no prefix, and so cannot assign addresses. Returns `None` if they
+    /// have a prefix, or if the group has no such pools.
     pub fn prefix_problem(&self, detected: Option<&Detected>) -> Option<String> {
         let pool = &self
             .following
@@ -802,16 +809,16 @@ impl Group {
         )
     }
 
-    /// Whether its addresses come from a provider, not from pools of its own.
+    /// Whether the group's addresses come from NetBox or another external IPAM provider, rather than its own pools.
     pub const fn is_elsewhere(&self) -> bool {
         !matches!(self.source, Source::Pools(_))
     }
 
-    /// Prefix length in bits of a provider's address on the dummy interface. Its subnet is unknown, so only a stated
-    /// length is wider than the address itself.
+    /// The prefix length on the dummy interface for an address from an external provider. The address's subnet is
+    /// unknown, so this is /32 or /128 unless a NetBox group sets an explicit IPv4 `aggregation`.
     pub fn routed_prefix(&self, family: Family) -> u8 {
         let stated = match &self.source {
-            // Its lengths are IPv4's, as are the addresses Netbox gave out before.
+            // `aggregation` applies only to IPv4, because NetBox groups originally assigned only IPv4 addresses.
             Source::Netbox(netbox) if family == Family::V4 => Aggregation::parse(&netbox.aggregation, family).ok(),
             _ => None,
         };
@@ -821,7 +828,7 @@ impl Group {
         }
     }
 
-    /// The group's own pools; none for an external source.
+    /// The group's own pools. Empty if its addresses come from an external provider.
     pub fn pools(&self) -> &[Pool] {
         match &self.source {
             Source::Pools(pools) => pools,
@@ -848,7 +855,7 @@ impl LocalPools {
 }
 
 impl Pools {
-    /// The pools in the order they are used: lists before single pools, IPv4 before IPv6.
+    /// Parses the pools in allocation order: `v4pools`, `v4pool`, `v6pools`, then `v6pool`.
     fn parse(&self) -> Result<Vec<Pool>, PoolError> {
         let mut parsed = Vec::new();
         let fields: [(&'static str, Family, Vec<&AddressPool>); 4] = [

@@ -1,7 +1,7 @@
-//! A Service that is reduced, during parsing, to the fields that the two programs need.
+//! A Service that is reduced, during parsing, to the fields that the allocator and the agent need.
 //!
-//! Users control the number and the size of Services. Unused fields must cost no memory, neither while a page of a
-//! listing is parsed nor afterwards.
+//! Users control the number and size of Services, so unused fields must take no memory, either while a list response is
+//! parsed or afterwards.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -19,27 +19,28 @@ use serde::{Deserialize, Deserializer};
 use crate::annotations::{self, ADDRESSES, cut};
 use crate::service::{MOST_RESERVED, RESERVED, is_load_balancer};
 
-/// Limit of unsupported annotations whose keys are stored for a warning.
+/// Maximum number of unsupported annotation keys that are kept so that a warning can name them.
 const MAX_REPORTED_KEYS: usize = 8;
-/// Limit of unknown annotation keys that are checked for typos and other products' names.
+/// Maximum number of unknown annotation keys that are checked for typos and for other products' annotations.
 const MAX_INSPECTED_KEYS: usize = 64;
-/// Length to which annotations are truncated if the Service is no load balancer.
+/// Length to which annotation values are truncated if the Service's type isn't LoadBalancer.
 const MAX_SHRUNK_VALUE_BYTES: usize = 64;
 const MAX_EXTERNAL_IPS: usize = 8;
 /// A selector with more labels is treated as empty.
 const MAX_SELECTOR_LABELS: usize = 32;
-/// Limit of a Service's labels. The first ones by name are stored.
+/// Maximum number of labels kept per Service. The API server sorts labels by key, and the first ones are kept.
 pub const MAX_LABELS: usize = 64;
-/// Limit for the name and the value of a label together.
+/// Maximum combined length of a label's key and value. Longer labels are dropped.
 const MAX_LABEL_BYTES: usize = 512;
 
-/// A Service with only the fields that decisions need. Never write it back: patches name the fields that they change,
-/// so the others are not lost.
+/// A Service with only the fields that the allocator and the agent use. Never write it back as a whole, which would
+/// erase the other fields. Use a patch instead.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(from = "WireService")]
 pub struct SlimService(pub Service);
 
-/// The needed fields of the response. The managed fields alone would be ten times as large.
+/// The fields that are deserialized from the API server's JSON. `managedFields`, which is skipped, would alone be ten
+/// times as large.
 #[derive(Deserialize)]
 struct WireService {
     #[serde(default)]
@@ -91,8 +92,8 @@ impl From<WireService> for SlimService {
     }
 }
 
-/// Reduces a Service of another type to the fields that show whether it still has an address to release. Users can
-/// create any number of such Services.
+/// Reduces a non-LoadBalancer Service to the fields that show whether it still has an address to release. This saves
+/// memory, because users can create any number of such Services.
 fn shrink_non_load_balancer(service: &mut Service) {
     service.metadata.labels = None;
     if let Some(stored) = &mut service.metadata.annotations {
@@ -143,7 +144,7 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for BoundedListVisitor<T> {
     }
 }
 
-/// Parses at most this number of labels, and skips the rest.
+/// Parses labels up to the given count, and skips the rest.
 struct BoundedLabelsVisitor(usize);
 
 impl<'de> Visitor<'de> for BoundedLabelsVisitor {
@@ -172,7 +173,7 @@ impl<'de> Visitor<'de> for BoundedLabelsVisitor {
     }
 }
 
-/// Parses the allocator's finalizers. One more than the limit shows that a user added some.
+/// Parses only the IPAM finalizers. Keeps up to one more than the limit, so that callers can detect forged finalizers.
 fn parse_finalizers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
     deserializer.deserialize_any(BoundedListVisitor {
         limit: MOST_RESERVED + 1,
@@ -197,12 +198,13 @@ pub fn parse_truncated<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX
     })
 }
 
-/// Parses the first labels of a Service, by which ServiceGroups select it.
+/// Parses up to [`MAX_LABELS`] of a Service's labels, for matching against a ServiceGroup's `serviceSelector`.
 fn parse_labels<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<BTreeMap<String, String>>, D::Error> {
     deserializer.deserialize_any(BoundedLabelsVisitor(MAX_LABELS))
 }
 
-/// Parses a selector. With more than [`MAX_SELECTOR_LABELS`] it is empty and selects nothing.
+/// Parses a Service's Pod selector. A selector with more than [`MAX_SELECTOR_LABELS`] labels is replaced with an empty
+/// one, which selects nothing.
 fn parse_selector<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<BTreeMap<String, String>>, D::Error> {
     let mut selector = deserializer.deserialize_any(BoundedLabelsVisitor(MAX_SELECTOR_LABELS + 1))?;
     if let Some(labels) = selector.as_mut().filter(|labels| labels.len() > MAX_SELECTOR_LABELS) {
@@ -211,7 +213,7 @@ fn parse_selector<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<B
     Ok(selector)
 }
 
-/// The part of a Service's spec that is read.
+/// The Service spec fields that are deserialized.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct WireSpec {
@@ -228,18 +230,18 @@ struct WireSpec {
     ip_families: Option<Vec<String>>,
     ip_family_policy: Option<String>,
     load_balancer_class: Option<String>,
-    /// The API server accepts any length. It is truncated like `purelb.io/addresses`.
+    /// The API server doesn't limit this field's length, so it is truncated like the `purelb.io/addresses` annotation.
     #[serde(rename = "loadBalancerIP")]
     load_balancer_ip: Option<String>,
-    /// One more than [`MAX_PORTS`] shows that the Service has too many.
+    /// Keeps up to one more than [`MAX_PORTS`], so that callers can detect a Service with too many ports.
     #[serde(default, deserialize_with = "parse_truncated::<_, _, { MAX_PORTS + 1 }>")]
     ports: Option<Vec<WirePort>>,
     session_affinity: Option<String>,
-    /// Only counted: the elements take no memory.
+    /// Only the presence of source ranges matters, so their values aren't stored.
     load_balancer_source_ranges: Option<Vec<IgnoredAny>>,
 }
 
-/// Services with more ports share no address: comparing them, and keeping them, takes too long.
+/// Maximum number of ports for a Service that shares an address. Storing and comparing more would be too expensive.
 pub const MAX_PORTS: usize = 1_000;
 
 const MAX_PORT_NAME_BYTES: usize = 63;
@@ -256,7 +258,7 @@ struct WirePort {
 
 impl From<WirePort> for ServicePort {
     fn from(port: WirePort) -> Self {
-        // Only a name can fail to resolve.
+        // Keep `targetPort` only if it is a name, because only a named port can fail to resolve to a Pod's port.
         let is_name = |target: &_| matches!(target, IntOrString::String(name) if name.len() <= MAX_PORT_NAME_BYTES);
         Self {
             name: port.name.filter(|name| name.len() <= MAX_PORT_NAME_BYTES),
@@ -270,7 +272,7 @@ impl From<WirePort> for ServicePort {
 
 impl From<WireSpec> for ServiceSpec {
     fn from(spec: WireSpec) -> Self {
-        // The selector is needed only to find the nodes with endpoints, for the policy Local.
+        // The selector is needed only with `externalTrafficPolicy: Local`, to find the nodes that have endpoints.
         let is_local = spec.external_traffic_policy.as_deref() == Some("Local");
         let ports = spec.ports.map(|ports| ports.into_iter().map(ServicePort::from));
         let source_ranges = spec.load_balancer_source_ranges.filter(|ranges| !ranges.is_empty());
@@ -324,7 +326,8 @@ impl Resource for SlimService {
 }
 
 /// Parses the [known](annotations::known) and [compatible](annotations::compatible) annotations, each
-/// [truncated](annotations::cut) to its limit. Of unsupported annotations, it stores some keys for a warning.
+/// [truncated](annotations::cut) to its limit. Also keeps a few unsupported annotations' keys, with empty values, so
+/// that a warning can name them.
 fn parse_annotations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<String, String>, D::Error> {
     struct AnnotationsVisitor;
 
@@ -369,11 +372,11 @@ fn parse_annotations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTree
 }
 
 enum AnnotationKeyKind {
-    /// Its value is read.
+    /// A supported annotation, whose value is kept.
     Known(&'static str),
-    /// A warning reports the key to the Service's author.
+    /// An unsupported annotation, whose key is kept for a warning to the Service's author.
     Unsupported(String),
-    /// Neither program reads it.
+    /// An unrelated annotation, which is dropped.
     Other,
 }
 
@@ -408,7 +411,7 @@ impl Visitor<'_> for AnnotationKeySeed {
     }
 }
 
-/// Parses the value of the annotation with this key.
+/// Parses an annotation's value, and truncates it to the limit for the given key.
 struct AnnotationValueSeed(&'static str);
 
 impl<'de> DeserializeSeed<'de> for AnnotationValueSeed {

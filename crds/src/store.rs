@@ -1,4 +1,4 @@
-//! A cache of all objects of a kind, which the events of a watch keep up to date.
+//! A cache of all objects of one kind, kept up to date by watch events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -11,7 +11,7 @@ use smol_str::SmolStr;
 
 use crate::parsed;
 
-/// Namespace and name of an object; the namespace is empty for kinds without.
+/// An object's namespace and name. The namespace is empty for cluster-scoped kinds.
 pub type ObjectKey = (SmolStr, SmolStr);
 
 /// The stored form of an object of kind `K`: the object itself, or a smaller type with the fields that are needed.
@@ -20,7 +20,8 @@ pub trait StoredObject<K>: From<K> + Clone {
     /// The object's [`resource_version`].
     fn resource_version(&self) -> u64;
 
-    /// The object's [`uid_hash`], if it is stored. Without it, objects with the same name count as one object.
+    /// The object's [`uid_hash`], if this type stores it. Without the hash, the store cannot tell a recreated object
+    /// from an updated one.
     fn uid_hash(&self) -> Option<u64> {
         None
     }
@@ -39,29 +40,30 @@ impl<K: Resource> StoredObject<K> for Arc<K> {
 /// The effect of a watch event on a store.
 #[derive(Debug)]
 pub enum StoreChange<Stored> {
-    /// An object is new or different.
+    /// An object was added or updated.
     Set(ObjectKey, Stored),
     Deleted(ObjectKey, Stored),
-    /// The first listing is complete.
+    /// The initial list is complete.
     Synced,
 }
 
-/// A fault in the spec of an object.
+/// A parse error in the spec of an object's latest version.
 #[derive(Debug)]
 struct SpecFault {
     message: String,
-    /// Whether the store has an earlier version without a fault.
+    /// Whether the store still holds an earlier version whose spec parsed without errors.
     has_readable_version: bool,
 }
 
-/// All objects of a kind, as the watch reported them. An object whose spec becomes unreadable stays as it was.
+/// All objects of one kind, as reported by a watch. If an update has an unparsable spec, the store keeps the object's
+/// last valid version, if it has one.
 #[derive(Debug)]
 pub struct Store<K, Stored = Arc<K>> {
     objects: BTreeMap<ObjectKey, Stored>,
-    /// Keys in a listing under way. Objects that are not in it are gone when it is complete.
+    /// The keys seen so far while a list is in progress. When the list completes, all other objects are removed.
     listed_keys: Option<BTreeSet<ObjectKey>>,
-    /// Objects that this process wrote and that the watch has not reported since: it may still report older versions of
-    /// these.
+    /// Objects that this process has written, but whose new version the watch hasn't reported yet. Until it does,
+    /// events with older versions are ignored.
     unconfirmed_writes: BTreeSet<ObjectKey>,
     spec_faults: BTreeMap<ObjectKey, SpecFault>,
     is_synced: bool,
@@ -82,7 +84,7 @@ impl<K, Stored> Default for Store<K, Stored> {
 }
 
 impl<K: Resource<DynamicType = ()>, Stored: StoredObject<K>> Store<K, Stored> {
-    /// Whether the first listing is complete.
+    /// Whether the initial list is complete.
     pub const fn is_synced(&self) -> bool {
         self.is_synced
     }
@@ -95,7 +97,7 @@ impl<K: Resource<DynamicType = ()>, Stored: StoredObject<K>> Store<K, Stored> {
         &self.objects
     }
 
-    /// The fault in the spec of an object's latest version.
+    /// Returns the parse error in the spec of the object's latest version, if any.
     pub fn spec_fault(&self, key: &ObjectKey) -> Option<&str> {
         Some(&self.spec_faults.get(key)?.message)
     }
@@ -130,9 +132,11 @@ impl<K: Resource<DynamicType = ()>, Stored: StoredObject<K>> Store<K, Stored> {
         }
     }
 
-    /// Stores an object as the watch reports it. An object of the same name may have been deleted and created again
-    /// while the watch was interrupted. The version may also be lower than the known one: versions start again from a
-    /// snapshot when etcd is restored.
+    /// Stores an object from a watch event.
+    ///
+    /// A different UID means that the object was deleted and recreated while the watch was interrupted. A lower
+    /// `resourceVersion` is accepted, because versions go back when etcd is restored from a snapshot, unless this
+    /// process has an unconfirmed write to the object.
     fn upsert(&mut self, object: K) -> Vec<StoreChange<Stored>> {
         let key = object_key(&object);
         let mut changes = Vec::new();
@@ -152,7 +156,7 @@ impl<K: Resource<DynamicType = ()>, Stored: StoredObject<K>> Store<K, Stored> {
         changes
     }
 
-    /// Records whether the spec of an object has a fault. If so, returns the last version without one.
+    /// Records or clears the object's spec fault. If there is a fault, returns the last valid version, if any.
     fn record_spec_fault(&mut self, key: &ObjectKey, object: &K) -> Option<Stored> {
         let previous_fault = self.spec_faults.remove(key);
         let message = parsed::spec_fault(object.meta())?.to_owned();
@@ -201,13 +205,14 @@ pub fn object_key<K: Resource>(object: &K) -> ObjectKey {
     (namespace.into(), object.name_any().into())
 }
 
-/// The resourceVersion as a number, or 0. Those of one kind can be compared (KEP-5504), also of different objects.
+/// Returns `resourceVersion` as a number, or 0 if it is missing or not numeric. Versions are comparable across all
+/// objects of the same kind (KEP-5504).
 pub fn resource_version<K: Resource>(object: &K) -> u64 {
     let version = object.meta().resource_version.as_deref();
     version.and_then(|version| version.parse().ok()).unwrap_or(0)
 }
 
-/// A digest of the uid, which differs between objects of the same name.
+/// Returns a hash of the object's UID, to distinguish a recreated object from its predecessor with the same name.
 pub fn uid_hash<K: Resource>(object: &K) -> u64 {
     let mut hasher = DefaultHasher::new();
     object.meta().uid.hash(&mut hasher);
@@ -284,7 +289,7 @@ mod tests {
             Some(7)
         );
 
-        // Once the watch has reported the write, lower versions are those of a restored server.
+        // Once the watch has confirmed the write, a lower version means that etcd was restored, so it is accepted.
         store.apply_event(Apply(config_map("a", 7)));
         store.apply_event(Init);
         assert_eq!(

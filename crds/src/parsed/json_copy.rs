@@ -1,11 +1,13 @@
-//! Copies a value into JSON text, without one of its fields. No tree is built, so the copy needs only its own length.
+//! Copies a value to JSON text while omitting one field. The copy is streamed without building a value tree, so it
+//! needs memory only for the output.
 
 use std::fmt;
 
 use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserializer, Serialize};
 
-/// Values that are nested deeper become null. `serde_json` fails at 128, counted from the top of the listing.
+/// Values nested deeper than this are replaced with null. `serde_json` fails at a depth of 128, counted from the root
+/// of the list response.
 const MAX_DEPTH: usize = 100;
 
 /// A step on the path to a field.
@@ -21,7 +23,7 @@ impl PathSegment {
     }
 }
 
-/// The next value of a deserializer as JSON, without the field or element at `path`.
+/// Returns the deserializer's next value as JSON text, without the field or array element at `path`.
 pub(super) fn copy_without<'de, D: Deserializer<'de>>(
     deserializer: D,
     path: &[PathSegment],
@@ -38,7 +40,7 @@ pub(super) fn copy_without<'de, D: Deserializer<'de>>(
 
 struct JsonCopier<'a> {
     json: &'a mut Vec<u8>,
-    /// Path from this value to the one that is left out. Empty if that is elsewhere.
+    /// Path of the value to omit, relative to the current value. Empty if nothing inside the current value is omitted.
     omitted: &'a [PathSegment],
     depth: usize,
 }
@@ -48,7 +50,7 @@ impl JsonCopier<'_> {
         serde_json::to_writer(&mut *self.json, &value).map_err(E::custom)
     }
 
-    /// The copier for a member of this value. `None` if the member is left out.
+    /// Returns the copier for a field or element of the current value, or `None` if that member is to be omitted.
     fn member_copier(&mut self, segment: &PathSegment) -> Option<JsonCopier<'_>> {
         let omitted = match self.omitted {
             [last] if last == segment => return None,
@@ -62,7 +64,7 @@ impl JsonCopier<'_> {
         })
     }
 
-    /// Ends a list or a map, each of whose members is followed by a comma.
+    /// Closes an array or object, after removing the comma that follows its last member.
     fn close_container(self, bracket: u8) {
         self.json.pop_if(|last| *last == b',');
         self.json.push(bracket);

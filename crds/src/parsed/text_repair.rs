@@ -1,8 +1,8 @@
-//! Replaces invalid text in responses of the API server, before kube decodes them.
+//! Replaces invalid Unicode in API server responses before kube decodes them.
 //!
-//! The API server returns managed fields as their author sent them, also with bytes that are not UTF-8. kube decodes a
-//! whole page or event at once, so one such byte would fail all objects. Go's clients read invalid bytes and unpaired
-//! surrogates as U+FFFD, and so does this module.
+//! The API server returns `managedFields` exactly as a client sent them, even if they aren't valid UTF-8. kube decodes
+//! a whole list page or watch event at once, so one invalid byte would fail every object in it. Like Go's clients, this
+//! module reads invalid bytes and unpaired surrogates as U+FFFD.
 
 use futures::stream;
 use http_body_util::{BodyExt, StreamBody};
@@ -13,7 +13,7 @@ use kube::client::Body;
 /// Length of an escape such as `\ud83d`.
 const UNICODE_ESCAPE_LEN: usize = 6;
 
-/// Wraps a client, so that all its responses are valid text.
+/// Wraps a client so that invalid UTF-8 and unpaired surrogates in its responses are replaced with U+FFFD.
 pub fn with_text_repair(client: Client) -> Client {
     let namespace = client.default_namespace().to_owned();
     let service = tower::service_fn(move |request| {
@@ -41,15 +41,17 @@ fn repair_body(body: Body) -> impl HttpBody<Data = Bytes, Error = kube::Error> {
     StreamBody::new(frames)
 }
 
-/// Repairs text that arrives in pieces. A character or an escape may span several of them.
+/// Repairs text that arrives in chunks. A UTF-8 character or a JSON escape may span several chunks.
 #[derive(Default)]
 struct TextRepairer {
-    /// The bytes behind the last comma or line break, which no character and no escape contains.
+    /// Buffered bytes after the last comma or newline. Splitting there is safe, because neither byte can occur inside a
+    /// multi-byte character or an escape.
     pending: Vec<u8>,
 }
 
 impl TextRepairer {
-    /// Returns the text that is complete with this piece. A whole line is never held back.
+    /// Adds a chunk, and returns the repaired text up to its last comma or newline. A complete line, such as a watch
+    /// event, is therefore never delayed.
     fn push(&mut self, piece: &[u8]) -> String {
         let Some(separator) = piece.iter().rposition(|byte| matches!(byte, b',' | b'\n')) else {
             self.pending.extend_from_slice(piece);
@@ -72,7 +74,8 @@ fn repair_text(bytes: Vec<u8>) -> String {
     text
 }
 
-/// JSON's grammar allows them (RFC 8259 section 8.2), and `serde_json` rejects them.
+/// Replaces escapes of unpaired UTF-16 surrogates with U+FFFD. JSON's grammar allows such escapes (RFC 8259 section
+/// 8.2), but `serde_json` rejects them.
 fn replace_unpaired_surrogates(text: &mut String) {
     let mut position = 0;
     while let Some(offset) = text.get(position..).and_then(|rest| rest.find('\\')) {
@@ -85,14 +88,14 @@ fn replace_unpaired_surrogates(text: &mut String) {
                 text.replace_range(start..end, r"\ufffd");
                 end
             }
-            // The second backslash of `\\` begins no escape.
+            // Skip both characters of an escaped backslash, so that the second isn't read as the start of an escape.
             _ if text.as_bytes().get(start + 1) == Some(&b'\\') => start + 2,
             _ => start + 1,
         };
     }
 }
 
-/// The value of the escape `\uXXXX` at a position, if there is one.
+/// Returns the UTF-16 code unit of the `\uXXXX` escape at byte offset `start`, if there is such an escape.
 fn escaped_code_unit(text: &str, start: usize) -> Option<u16> {
     let digits = text.get(start..start + UNICODE_ESCAPE_LEN)?.strip_prefix(r"\u")?;
     u16::from_str_radix(digits, 16).ok()
