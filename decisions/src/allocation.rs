@@ -1,5 +1,5 @@
-//! Addresses for Services: [`request`] → [`decide`] (over [`ledger`] and [`pool_allocator`]) → [`patch`], [`events`],
-//! [`condition`], [`group_status`].
+//! Address allocation. [`request`] parses a Service, and [`decide`] chooses its addresses using [`ledger`] and
+//! [`pool_allocator`]. [`patch`], [`events`], [`condition`] and [`group_status`] turn the result into API writes.
 
 pub mod agent_presence;
 pub mod announcements;

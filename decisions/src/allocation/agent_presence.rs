@@ -1,4 +1,4 @@
-//! Which agents run, according to the writes of their LBNodes. Only statuses and metrics depend on it.
+//! Tracks which agents are running, based on their LBNode updates. Only statuses and metrics depend on the result.
 //!
 //! An agent writes once a minute, and at once if the gossip loses a member. So an agent is down if it misses a renewal,
 //! or if it does not report a loss that another agent has reported.
@@ -27,7 +27,7 @@ pub struct PresenceReport {
     members: u32,
     is_withdrawn: bool,
     is_marked_down: bool,
-    /// Includes those in which the node has no address.
+    /// The node's subnets, including those in which the node has no address.
     subnets: Vec<IpNet>,
     api_addresses: Vec<IpAddr>,
 }
@@ -48,7 +48,7 @@ impl PresenceReport {
         }
     }
 
-    /// Whether the allocator wrote the LBNode last.
+    /// Whether the allocator has marked the agent as down, and the agent hasn't updated its LBNode since.
     pub const fn is_marked_down(&self) -> bool {
         self.is_marked_down
     }
@@ -59,9 +59,9 @@ struct TrackedAgent {
     report: PresenceReport,
     is_down: bool,
     renewal_deadline: Uptime,
-    /// When it last reported fewer members than before.
+    /// When the agent last reported a drop in the gossip member count.
     loss_reported_at: Option<Uptime>,
-    /// The deadline for its report of a lost member, and the node that has reported the loss.
+    /// Set while this agent has yet to confirm a lost member: the deadline, and the peer that reported the loss.
     awaited_loss: Option<(Uptime, String)>,
 }
 
@@ -72,14 +72,14 @@ pub struct AgentPresence {
 }
 
 impl AgentPresence {
-    /// Applies an LBNode. Returns whether that is more than a renewal.
+    /// Records a node's report. Returns true if the agent was down, or if anything but the renewal time changed.
     pub fn apply_report(&mut self, now: Uptime, node: &str, report: &PresenceReport) -> bool {
         let mut previous = self.agents.remove(node).unwrap_or_default();
         let members_before = previous.report.members;
         if report.members < members_before {
             previous.loss_reported_at = Some(now);
             for other in self.agents.values_mut() {
-                // A node that is cut off loses its members one by one, and the others lose only that node.
+                // An isolated node reports several losses, one per member, while each peer reports only one.
                 let has_reported = other.loss_reported_at.is_some_and(|at| now < at + LOSS_REPORT_TIMEOUT);
                 if !has_reported && other.report.members >= members_before && other.awaited_loss.is_none() {
                     other.awaited_loss = Some((now + LOSS_REPORT_TIMEOUT, node.to_owned()));
@@ -106,7 +106,7 @@ impl AgentPresence {
         self.agents.remove(node);
     }
 
-    /// Finds the agents that have missed a deadline. Returns the next deadline.
+    /// Marks agents that have missed a deadline as down. Returns the next deadline.
     pub fn expire(&mut self, now: Uptime) -> Option<Uptime> {
         let members: BTreeMap<String, u32> = self
             .running()
@@ -115,7 +115,7 @@ impl AgentPresence {
 
         let mut deadlines = Vec::new();
         for agent in self.agents.values_mut() {
-            // A peer that only restarted has all members again by now.
+            // If the lost member merely restarted, the reporting peer's member count has recovered by now.
             let overdue = agent.awaited_loss.take_if(|(deadline, _)| *deadline <= now);
             let peer_members = overdue.and_then(|(_, peer)| members.get(&peer));
             agent.is_down |= peer_members.is_some_and(|count| *count < agent.report.members);
@@ -134,7 +134,7 @@ impl AgentPresence {
         running.map(|(node, agent)| (node.as_str(), &agent.report))
     }
 
-    /// Whether any LBNode has a report. A new LBNode has none for a moment.
+    /// Whether any agent has written its LBNode status. A newly created LBNode briefly has no status.
     pub fn has_reports(&self) -> bool {
         self.agents.values().any(|agent| agent.report.renewed.is_some())
     }
@@ -154,7 +154,7 @@ impl AgentPresence {
         down.map(|(node, _)| node.as_str())
     }
 
-    /// The nodes whose LBNode does not say yet that the agent is down, each with the time of its last report.
+    /// The nodes whose agent is down but whose LBNode isn't marked accordingly, each with its last renewal time.
     pub fn nodes_to_mark(&self) -> impl Iterator<Item = (&str, Timestamp)> {
         let unmarked = self
             .agents
@@ -169,7 +169,7 @@ impl AgentPresence {
         active.map(|(node, report)| (node, report.subnets.as_slice()))
     }
 
-    /// The number of announcing agents whose gossip has fewer members than there are such agents.
+    /// Counts the announcing agents that see fewer gossip members than there are announcing agents.
     pub fn count_partitioned(&self) -> usize {
         let total = u32::try_from(self.announcing_nodes().count()).unwrap_or(u32::MAX);
         self.running()
@@ -177,7 +177,7 @@ impl AgentPresence {
             .count()
     }
 
-    /// The number of nodes that hold each address of the API server.
+    /// The number of nodes that hold each control-plane VIP.
     pub fn api_address_holders(&self) -> BTreeMap<IpAddr, usize> {
         let mut holders = BTreeMap::new();
         for ip in self.running().flat_map(|(_, report)| &report.api_addresses) {
@@ -187,7 +187,7 @@ impl AgentPresence {
     }
 }
 
-/// The problem for the LBNode of an agent that is down.
+/// The problem to write into an LBNode whose agent is down.
 pub fn agent_down_problem() -> NodeProblem {
     NodeProblem {
         reason: AGENT_DOWN.to_owned(),

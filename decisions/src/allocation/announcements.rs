@@ -1,4 +1,4 @@
-//! The announcer of each address of a Service.
+//! Determines who announces each address of a Service.
 
 use crds::Announce;
 use crds::record::{FOREIGN_OWNER, Granted, Voice};
@@ -7,9 +7,10 @@ use k8s_openapi::api::core::v1::Service;
 use crate::allocation::ledger::Ledger;
 use crate::allocation::node_reports::{AnnouncementReports, NodeReports};
 
-/// Like [`NodeReports::for_service`], but knows each address's group. No node ever reports that it owns a routed
-/// address. So it must not keep the placeholder owner from `move`, or wait for an owner because the Service's first
-/// address is local.
+/// Like [`NodeReports::for_service`], but takes each address's own group into account.
+///
+/// Nodes never report ownership of a routed address. Such an address must therefore neither keep the placeholder owner
+/// that `kubectl purelb move` wrote, nor wait for an owner because the Service's first address is local.
 pub fn announcement_reports(
     nodes: &NodeReports,
     ledger: &Ledger,
@@ -25,7 +26,7 @@ pub fn announcement_reports(
             continue;
         }
 
-        // Even an address of a remote group gets an owner if a node has its subnet. `Auto` then reports nothing yet.
+        // A remote group's address also gets an owner if it is in a node subnet. `Auto` waits for that owner.
         let address = Granted {
             announce: Announce::Auto,
             addresses: vec![(*ip, None)],

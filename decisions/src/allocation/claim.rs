@@ -1,6 +1,6 @@
-//! Claims of Services on addresses: ports, sharing key, endpoints.
+//! A Service's claim on an address: the ports, sharing key and endpoints that decide who may share the address.
 //!
-//! Every Service has one of each, so the types are kept small.
+//! There is one claim per Service, so the types are kept small.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use crds::ServiceKey;
 use smol_str::SmolStr;
 
-/// A port of a Service as clients see it; its target and node ports play no part in sharing.
+/// A Service port as clients see it. Target ports and node ports don't affect sharing.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ServicePort {
     /// `TCP`, `UDP` or `SCTP`.
@@ -26,36 +26,36 @@ impl fmt::Display for ServicePort {
 /// A Service's claim on an address that it holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AddressClaim {
-    /// How it shares its address; `None` where it does not.
+    /// `None` if the Service doesn't share its address.
     pub sharing: Option<Box<SharingRules>>,
     pub ports: PortSet,
     /// Whether another controller assigned the addresses. They are in use, and the allocator must not move them.
     pub is_foreign: bool,
 }
 
-/// How a Service shares its address.
+/// The conditions under which a Service shares its address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SharingRules {
     /// Services of a namespace with equal keys may share an address.
     pub key: String,
-    /// The key only permits sharing the Service's static IP, as in MetalLB. It doesn't lead to another address.
+    /// If true, the key only permits sharing the Service's static IP, as in MetalLB. The Service doesn't automatically
+    /// join other addresses that use the key.
     pub is_permissive: bool,
-    /// Other namespaces, or `*` for all, whose Services may share with it, if they name its namespace as well.
+    /// Other namespaces whose Services may share the address, or `*` for all. The permission must be mutual.
     pub namespaces: Vec<SmolStr>,
-    /// Which endpoints serve it.
     pub endpoints: EndpointPolicy,
-    /// The addresses that it requests. Services that all request another address move there together.
+    /// The Service's static IPs. If all Services on a shared address request the same new IP, they move together.
     pub pinned: Vec<IpAddr>,
 }
 
-/// The endpoints that serve what arrives on a node.
+/// Which endpoints may serve the traffic that arrives on a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum EndpointPolicy {
-    /// All, wherever they are: `externalTrafficPolicy: Cluster`.
+    /// Endpoints on any node (`externalTrafficPolicy: Cluster`).
     #[default]
     Cluster,
-    /// Endpoints of that node alone (`externalTrafficPolicy: Local`), so it matters which nodes have the address. The
-    /// labels select the Pods. They are empty if the EndpointSlices are written by hand.
+    /// Only the receiving node's endpoints (`externalTrafficPolicy: Local`), so it matters which nodes announce the
+    /// address. Contains the Pod selector, which is empty if the EndpointSlices are managed manually.
     Local(BTreeMap<String, String>),
 }
 
@@ -66,25 +66,24 @@ pub enum SharingObstacle {
     Key,
     /// The namespaces differ, and at least one does not allow the other.
     Namespace,
-    /// Both have this port.
+    /// Both Services use this port.
     Port(ServicePort),
-    /// One Service uses only the node's endpoints, and the other does not use the same Pods.
+    /// One Service has `externalTrafficPolicy: Local`, and the other has a different policy or different Pods.
     Endpoints,
 }
 
 impl AddressClaim {
-    /// The key by which it shares its address.
     pub fn sharing_key(&self) -> Option<&str> {
         self.sharing.as_ref().map(|sharing| sharing.key.as_str())
     }
 
-    /// The key that decides which address the Service gets.
+    /// The sharing key, unless it only permits sharing and doesn't determine which address the Service gets.
     pub(crate) fn binding_key(&self) -> Option<&str> {
         let sharing = self.sharing.as_ref().filter(|sharing| !sharing.is_permissive)?;
         Some(&sharing.key)
     }
 
-    /// Whether it has a sharing key, and requests an address as a whole or by its host part.
+    /// Whether the Service has a sharing key and requests `ip`, either in full or by its IPv6 host part.
     pub(crate) fn requests_to_share(&self, ip: IpAddr) -> bool {
         self.sharing
             .iter()
@@ -100,8 +99,10 @@ impl AddressClaim {
         }
     }
 
-    /// The obstacle to sharing an address, if there is one. `is_local`: it is announced on the interface of one node,
-    /// which forwards connections to the nodes with Pods.
+    /// Returns why two Services can't share an address, or `None` if they can.
+    ///
+    /// Set `is_local` for a layer 2 VIP. Its owner forwards connections to the nodes with Pods, so the Services'
+    /// traffic policies don't have to match.
     pub(crate) fn sharing_obstacle(
         &self,
         key: &ServiceKey,
@@ -131,7 +132,7 @@ impl AddressClaim {
         (!same_endpoints).then_some(SharingObstacle::Endpoints)
     }
 
-    /// How badly it conflicts with another holder of its address.
+    /// Rates the conflict between this claim and another holder of the same address.
     fn conflict_severity(&self, key: &ServiceKey, other: &AddressHolder, is_local: bool) -> ConflictSeverity {
         match self.sharing_obstacle(key, &other.claim, &other.service, is_local) {
             None => ConflictSeverity::None,
@@ -140,14 +141,15 @@ impl AddressClaim {
         }
     }
 
-    /// Whether two Services that shared an address at startup may continue, even if they break another rule of sharing.
+    /// Whether two Services that shared an address at startup may continue to. Equal keys and distinct ports are
+    /// enough.
     pub(crate) fn may_keep_sharing(&self, other: &Self) -> bool {
         self.sharing_key().is_some()
             && self.sharing_key() == other.sharing_key()
             && self.ports.is_disjoint(&other.ports)
     }
 
-    /// Whether two versions of a claim have the same key and endpoints. Ports and allowed namespaces may differ.
+    /// Whether two versions of a claim have the same key and endpoint policy. Ports and allowed namespaces may differ.
     pub(crate) fn has_same_sharing(&self, updated: &Self) -> bool {
         match (&self.sharing, &updated.sharing) {
             (Some(old), Some(new)) => old.key == new.key && old.endpoints == new.endpoints,
@@ -160,9 +162,9 @@ impl AddressClaim {
 /// How badly two Services on one address conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum ConflictSeverity {
-    /// They may share it.
+    /// The Services may share the address.
     None,
-    /// They may not share it, but all their ports differ.
+    /// The Services break a sharing rule, but use different ports, so traffic is unaffected.
     Tolerable,
     /// One Service receives the traffic of the other.
     PortClash,
@@ -193,7 +195,7 @@ impl SharingRules {
 }
 
 impl EndpointPolicy {
-    /// The selector, where it matters which node has the address.
+    /// The Pod selector for `externalTrafficPolicy: Local` on a routed VIP. `None` in all other cases.
     const fn local_selector(&self, is_local: bool) -> Option<&BTreeMap<String, String>> {
         match self {
             Self::Local(selector) if !is_local => Some(selector),
@@ -202,17 +204,16 @@ impl EndpointPolicy {
     }
 }
 
-/// Ports, sorted and unique. Every Service has a few, and a `BTreeSet` would allocate room for eleven.
+/// A sorted set of ports. Most Services have only a few, and a `BTreeSet` would allocate room for eleven.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortSet(Box<[ServicePort]>);
 
 impl PortSet {
-    /// The lowest port that is in both.
+    /// The lowest port that both sets contain.
     pub fn first_common_port(&self, other: &Self) -> Option<&ServicePort> {
         self.0.iter().find(|port| other.0.binary_search(port).is_ok())
     }
 
-    /// Whether no port is in both.
     pub fn is_disjoint(&self, other: &Self) -> bool {
         self.first_common_port(other).is_none()
     }
@@ -236,13 +237,13 @@ impl FromIterator<ServicePort> for PortSet {
 pub(crate) struct AddressHolder {
     pub(crate) service: ServiceKey,
     pub(crate) claim: AddressClaim,
-    /// Order of arrival. Of two holders, the lower one was first with a claim that did not conflict.
+    /// Arrival order. In a conflict, the holder with the lower number keeps the address.
     pub(crate) sequence: u64,
-    /// True if it held the address when the allocator started.
+    /// True if the Service held the address at allocator startup, and still has the same key and endpoint policy.
     pub(crate) held_at_startup: bool,
 }
 
-/// Holders of an address, sorted by Service. There is nearly always one, so the vector has no spare capacity.
+/// The holders of an address, sorted by Service. Most addresses have one holder, so no spare capacity is kept.
 #[derive(Debug, Default)]
 pub(crate) struct HolderList(Vec<AddressHolder>);
 
@@ -271,8 +272,8 @@ impl HolderList {
         self.0.get(self.index_of(service).ok()?)
     }
 
-    /// Adds or updates a holder, and returns its previous claim. It gets the new `sequence` if it is new, or if its
-    /// claim conflicts more with another holder than before.
+    /// Adds or updates a holder, and returns its previous claim. `sequence` is stored only if the holder is new, or if
+    /// the updated claim worsens a conflict with another holder.
     pub(crate) fn insert(
         &mut self,
         service: &ServiceKey,

@@ -14,7 +14,7 @@ use crate::allocation::ledger::Ledger;
 use crate::allocation::reserved::{NodeAddresses, ServiceSpecAddresses};
 use crate::lists::parse_valid;
 
-/// The networks of a `ServiceCIDR`.
+/// Parses the CIDRs in a `ServiceCIDR` object, skipping invalid entries.
 pub fn from_service_cidr(object: &DynamicObject) -> Vec<IpNet> {
     let cidrs = object.data.pointer("/spec/cidrs").and_then(|cidrs| cidrs.as_array());
     cidrs
@@ -24,7 +24,7 @@ pub fn from_service_cidr(object: &DynamicObject) -> Vec<IpNet> {
         .collect()
 }
 
-/// Addresses of a Node and networks of its Pods.
+/// Extracts a Node's IPs, Pod CIDRs and control-plane role.
 pub fn from_node(node: &Node) -> NodeAddresses {
     let addresses = node
         .status
@@ -44,7 +44,7 @@ pub fn from_endpoint_slice(slice: &EndpointSlice) -> Vec<IpAddr> {
     parse_valid(slice.endpoints.iter().flat_map(|endpoint| &endpoint.addresses)).collect()
 }
 
-/// Addresses of a Service that the allocator did not assign.
+/// Extracts a Service's cluster IPs and external IPs, which the allocator does not assign.
 pub fn from_service(service: &Service, ledger: &Ledger) -> ServiceSpecAddresses {
     let spec = service.spec.iter();
     let mut addresses = ServiceSpecAddresses {
@@ -53,7 +53,7 @@ pub fn from_service(service: &Service, ledger: &Ledger) -> ServiceSpecAddresses 
         claim: None,
     };
 
-    // Its load-balancer address is not reserved, even if `externalIPs` lists it too.
+    // Don't reserve the Service's own VIP, even if `externalIPs` also lists it.
     if is_load_balancer(service) && !addresses.external_ips.is_empty() {
         let assigned = crds::service::ingress(service);
         addresses.external_ips.retain(|ip| !assigned.contains(ip));

@@ -39,7 +39,7 @@ pub const CONDITION_TYPE: &str = record::ALLOCATED;
 /// Reason of the condition while another controller writes into the Service's status.
 pub(crate) const REASON_OVERWRITTEN: &str = "StatusOverwritten";
 
-/// Other controllers by a condition or annotation that they write into Services, and how to stop them.
+/// Other load balancers, each with the conditions or annotations that identify it and advice on how to stop it.
 const KNOWN_CONTROLLERS: [(&[&str], &str); 3] = [
     (
         &["cilium.io/IPAMRequestSatisfied", "io.cilium/lb-ipam-request-satisfied"],
@@ -61,7 +61,7 @@ const KNOWN_CONTROLLERS: [(&[&str], &str); 3] = [
          lb_class_only to \"true\", or svc_enable to \"false\"",
     ),
 ];
-/// Advice if no mark on the Service names the controller.
+/// Advice for when the Service's conditions and annotations don't identify the other controller.
 const UNKNOWN_CONTROLLER_ADVICE: &str = "Switch that controller off (K3s: --disable=servicelb)";
 
 /// Status, reason and message of the condition.
@@ -70,12 +70,12 @@ pub struct AllocatedCondition {
     is_true: bool,
     reason: &'static str,
     message: String,
-    /// The stable beginning of the message. Two texts with the same one count as equal.
+    /// The stable prefix of the message. If only the rest of the message changes, the condition isn't rewritten.
     cause: String,
 }
 
 impl AllocatedCondition {
-    /// Truncates to the length of an event, since the message may repeat what the Service requests.
+    /// Truncates the texts to the maximum event length, because they may quote user input.
     fn new(is_true: bool, reason: &'static str, message: &str, cause: &str) -> Self {
         Self {
             is_true,
@@ -85,7 +85,7 @@ impl AllocatedCondition {
         }
     }
 
-    /// The Service has what it requests, from these groups.
+    /// The condition for a Service that has all requested addresses, assigned from `groups`.
     pub fn assigned(groups: &[String]) -> Self {
         let message = match groups {
             [] => "kept, though no ServiceGroup contains these addresses now".to_owned(),
@@ -94,12 +94,13 @@ impl AllocatedCondition {
         Self::new(true, "Assigned", &message, &message)
     }
 
-    /// The Service has a part of what it requests.
+    /// The condition for a Service that has only some of the requested addresses.
     pub fn incomplete(shortfall: &Refusal) -> Self {
         Self::new(true, "Incomplete", &shortfall.to_string(), &shortfall.message_prefix())
     }
 
-    /// The Service gets these addresses. The message begins with its `unapplied` settings.
+    /// The condition for a successful allocation. If some settings had no effect, the message starts with their
+    /// description, `unapplied`.
     pub fn for_grant(grant: &AddressGrant, unapplied: Option<&str>) -> Self {
         let plain = match &grant.shortfall {
             Some(refusal) => Self::incomplete(refusal),
@@ -116,13 +117,13 @@ impl AllocatedCondition {
         Self::new(true, plain.reason, &message, &cause)
     }
 
-    /// The Service does not have what it requests.
+    /// The condition for a Service whose request was refused.
     pub fn refused(refusal: &Refusal) -> Self {
         let reason = refusal.condition_reason();
         Self::new(false, reason, &refusal.to_string(), &refusal.message_prefix())
     }
 
-    /// Another controller has replaced the `managed` addresses with `foreign` entries.
+    /// The condition for a Service whose `managed` addresses another controller replaced with `foreign` entries.
     pub fn overwritten(service: &Service, foreign: &[String], managed: &[IpAddr]) -> Self {
         let message = overwritten_message(service, foreign, managed);
         Self::new(false, REASON_OVERWRITTEN, &message, &message)
@@ -144,7 +145,7 @@ impl AllocatedCondition {
         })
     }
 
-    /// The condition to write. It is the Service's current one if that has the same cause.
+    /// Builds the Kubernetes condition. Returns the existing condition if its status, reason and cause match.
     pub fn to_condition(&self, service: &Service, now: Timestamp) -> Condition {
         if let Some(current) = allocated_condition(service).filter(|_| self.is_set_on(service)) {
             return current.clone();
@@ -179,7 +180,7 @@ pub(crate) fn other_controller_advice(service: &Service) -> String {
     format!("{advice}. Or create the Service again with spec.loadBalancerClass purelb.io/purelb")
 }
 
-/// Advice if two controllers serve a class.
+/// Advice for when two controllers serve the same `loadBalancerClass`.
 fn class_conflict_advice(class: &str) -> String {
     let remove = if LOAD_BALANCER_CLASSES.contains(&class) {
         ""

@@ -1,4 +1,5 @@
-//! Debounces missing things: agents and routing daemons report their state bit by bit when they start.
+//! Delays reports that something is missing, because agents and routing daemons publish their state gradually at
+//! startup.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,15 +9,15 @@ use crate::Uptime;
 /// How long something must be missing before it is reported.
 pub const DEBOUNCE_DELAY: Duration = Duration::from_secs(10);
 
-/// Since when something is missing, for each key. Times are uptimes.
+/// Tracks how long each key has been missing.
 #[derive(Debug, Default)]
 pub struct AbsenceDebouncer<K>(BTreeMap<K, Uptime>);
 
 impl<K: Ord + Clone> AbsenceDebouncer<K> {
-    /// Records whether something is missing at `now`. Returns whether that is to be reported.
+    /// Records whether `key` is missing at `now`. Returns true once it has been missing for [`DEBOUNCE_DELAY`].
     ///
     /// # Errors
-    /// The remaining delay, if it has not been missing for long enough.
+    /// Returns the remaining delay if the key hasn't been missing for long enough.
     pub fn update(&mut self, key: &K, is_missing: bool, now: Uptime) -> Result<bool, Duration> {
         if !is_missing {
             self.0.remove(key);

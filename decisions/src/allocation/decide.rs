@@ -1,4 +1,4 @@
-//! Addresses for a Service: a pure function of its request, its current addresses and the ledger.
+//! Chooses a Service's addresses, as a pure function of its request, its current addresses and the ledger.
 
 mod former;
 pub mod offered;
@@ -24,17 +24,17 @@ type AddressResult = Result<Vec<IpAddr>, Refusal>;
 /// The addresses that a Service gets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AddressGrant {
-    /// In the order of the requested families, and within a family in that of the groups and their ranges.
+    /// Ordered by requested IP family, then by group, then by range.
     pub addresses: Vec<IpAddr>,
     /// The group of each address; `None` if no group contains it.
     pub origins: Vec<Option<String>>,
-    /// The groups they come from, each once, in the order of the addresses.
+    /// The addresses' groups in address order, without duplicates.
     pub groups: Vec<String>,
-    /// How the first group announces; `None` if no group contains the addresses.
+    /// The first group's announcement mode. `None` if no group contains the addresses.
     pub announce: Option<Announce>,
-    /// Whether nodes skip duplicate address detection for them.
+    /// Whether nodes skip IPv6 duplicate address detection (DAD) for these addresses.
     pub skip_ipv6_dad: bool,
-    /// Whether it is to have one address of every range.
+    /// Whether the Service should have one address from every range in its group.
     pub is_multi_pool: bool,
     /// How the group of new addresses was chosen, if the Service names none.
     pub selection: Option<GroupSelection>,
@@ -43,13 +43,13 @@ pub struct AddressGrant {
     pub missing_former: MissingFormer,
 }
 
-/// How the group of a Service that names none was chosen.
+/// How a group was chosen for a Service that doesn't name one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupSelection {
     pub rule: SelectionRule,
-    /// Why each group before it was skipped.
+    /// Why each higher-priority group was skipped.
     pub skipped: Vec<Refusal>,
-    /// Why the group is not the namespace's own, where the namespace should have had one.
+    /// Set if several groups serve the namespace and there is no single default among them.
     pub ambiguity: Option<AmbiguousDefaultGroup>,
 }
 
@@ -57,7 +57,7 @@ pub struct GroupSelection {
 struct CandidateGroup<'a> {
     name: &'a str,
     group: &'a Group,
-    /// The rule by which it was chosen, if the Service names none.
+    /// The rule that selected the group. `None` if the Service named the group or requested a static IP in it.
     rule: Option<SelectionRule>,
     is_multi_pool: bool,
 }
@@ -66,33 +66,35 @@ struct CandidateGroup<'a> {
 struct AllocationContext<'a> {
     ledger: &'a Ledger,
     request: &'a AddressRequest,
-    /// At least one. An error says why a group cannot serve this Service.
+    /// Never empty. An `Err` entry explains why that group cannot serve the Service.
     candidates: Vec<Result<CandidateGroup<'a>, Refusal>>,
-    /// Whether the Service gets an address of each group, not only of the first that can serve it.
+    /// If true, the Service gets an address from every candidate. Otherwise the first usable candidate wins.
     wants_each_group: bool,
     ambiguity: Option<AmbiguousDefaultGroup>,
 }
 
-/// Results of a decision beside the addresses.
+/// Explanations that are collected while addresses are chosen.
 #[derive(Default)]
 struct AllocationDetails {
     selection: Option<GroupSelection>,
     shortfall: Option<Refusal>,
-    /// Why some of several groups gave no address of a family.
+    /// Why some of the requested groups or static IPs yielded no address.
     missing: Vec<Refusal>,
 }
 
-/// Decides which addresses a Service gets. It keeps its `current` addresses while it requests their families and pins
-/// no others, whatever happens to their group. With `re-evaluate` it releases those that its group would not assign
-/// today. Where it needs a new address of a pool, it gets its former one if that is available.
+/// Decides which addresses a Service gets.
 ///
-/// With multi-pool it gets one address of *every* range of the group. PureLB skips ranges of a local group whose subnet
-/// no live node advertises in its Lease. Here only the agents' gossip knows that, and the allocator is no member. An
-/// extra range costs an address that is not announced until a node of its subnet joins. The alternative would change
-/// the Service's addresses as nodes come and go.
+/// The Service keeps its `current` addresses as long as it requests their IP families and no other static IPs, even if
+/// their group changes or is deleted. With `re-evaluate`, it releases addresses that its group would no longer assign.
+/// If it needs a new address from a pool, it gets its former address if that is available.
+///
+/// With multi-pool, the Service gets one address from *every* range in the group. PureLB skips a local group's range if
+/// no live node advertises the subnet in its Lease. In Bellwether, only gossip members know which nodes are live, and
+/// the allocator is not a member. An extra range costs one address, which stays unannounced until a node in that subnet
+/// joins. Skipping the range would change the Service's addresses as nodes come and go.
 ///
 /// # Errors
-/// Why it gets no address. An error releases none of its current addresses.
+/// Returns why the Service gets no address. An error never releases its current addresses.
 pub fn decide_addresses(
     ledger: &Ledger,
     request: &AddressRequest,
@@ -112,11 +114,11 @@ pub fn decide_addresses(
     })
 }
 
-/// Decides about a request without host parts, for a Service without addresses of old prefixes.
+/// Chooses addresses. The caller must already have resolved IPv6 host parts and replaced addresses in old prefixes.
 fn choose_addresses(ledger: &Ledger, request: &AddressRequest, current: &[IpAddr]) -> Result<AddressGrant, Refusal> {
     let ctx = AllocationContext::new(ledger, request);
     if request.re_evaluate {
-        // Without a group of its own there is nothing to move to.
+        // Refuse to re-evaluate if there is no enabled group that the Service could move to.
         ctx.check_any_enabled()?;
     }
 
@@ -138,9 +140,9 @@ fn choose_addresses(ledger: &Ledger, request: &AddressRequest, current: &[IpAddr
         };
         match result {
             Ok(taken) => addresses.extend(taken),
-            // The provider has not answered yet: the Service is reconciled again when it does.
+            // The provider hasn't replied yet. Its reply triggers another reconciliation.
             Err(refusal @ Refusal::Awaited { .. }) => return Err(refusal),
-            // A missing family is only a shortfall if the Service requests another one too.
+            // With `PreferDualStack`, a missing family is tolerated as long as the other family succeeds.
             Err(refusal) if request.may_degrade && families.len() > 1 => notes.shortfall = Some(refusal),
             Err(refusal) => return Err(refusal),
         }
@@ -173,7 +175,7 @@ fn of_family(ips: &[IpAddr], family: Family) -> Vec<IpAddr> {
     ips.iter().copied().filter(|ip| Family::of(*ip) == family).collect()
 }
 
-/// The grant of a Service that keeps these addresses, whatever it requests.
+/// Builds a grant for exactly these addresses, regardless of what the Service requests.
 pub fn keep_addresses(ledger: &Ledger, service: &ServiceKey, addresses: Vec<IpAddr>) -> AddressGrant {
     let origin = |ip: IpAddr| ledger.offers().group_of(service, ip).or_else(|| ledger.group_of(ip));
     let origins: Vec<Option<String>> = addresses.iter().map(|ip| origin(*ip).map(str::to_owned)).collect();
@@ -190,17 +192,17 @@ pub fn keep_addresses(ledger: &Ledger, service: &ServiceKey, addresses: Vec<IpAd
     }
 }
 
-/// Whether a Service gets an address of every range of a group.
+/// Checks that a group may serve a Service, and returns whether multi-pool applies.
 ///
 /// # Errors
-/// Why the group would assign no address to this Service.
+/// Returns why the group would not assign an address to the Service.
 pub(crate) fn check_group(ledger: &Ledger, request: &AddressRequest, name: &str) -> Result<bool, Refusal> {
     let candidate = candidate_group(ledger, request, (name, None), None)?;
     check_group_enabled(name, candidate.group)?;
     Ok(candidate.is_multi_pool)
 }
 
-/// A group by name, if this Service may use it. `pin` is the address that made it this group.
+/// Looks up a group and checks that the Service may use it. `pin` is the static IP that selected the group, if any.
 fn candidate_group<'a>(
     ledger: &'a Ledger,
     request: &AddressRequest,
@@ -237,7 +239,8 @@ fn candidate_group<'a>(
 }
 
 impl<'a> AllocationContext<'a> {
-    /// Finds the groups: that of the pinned address, those named, or those for the Service's labels and namespace.
+    /// Determines the candidate groups. A static IP's group takes precedence, followed by the groups that the Service
+    /// names, and then by the groups that match its labels and namespace.
     fn new(ledger: &'a Ledger, request: &'a AddressRequest) -> Self {
         let mut ctx = Self {
             ledger,
@@ -275,7 +278,7 @@ impl<'a> AllocationContext<'a> {
         ctx
     }
 
-    /// The first usable group that contains one of the addresses, or else the first usable one.
+    /// The first usable group that contains one of `addresses`, falling back to the first usable group.
     fn group_for(&self, addresses: &[IpAddr]) -> Option<&CandidateGroup<'a>> {
         let containing = self
             .usable_groups()
@@ -283,7 +286,8 @@ impl<'a> AllocationContext<'a> {
         containing.or_else(|| self.usable_groups().next())
     }
 
-    /// Whether a group that lacks one family has assigned an address of the other. That is no shortfall.
+    /// Whether a group refused only because it lacks one IP family, but supplied an address in the other family. Such a
+    /// refusal isn't reported as a shortfall.
     fn serves_other_family(&self, refusal: &Refusal, addresses: &[IpAddr]) -> bool {
         refusal.condition_reason() == "NoPoolOfFamily"
             && self.usable_groups().any(|candidate| {
@@ -309,14 +313,14 @@ impl<'a> AllocationContext<'a> {
         }
     }
 
-    /// Whether an address belongs to a group, by its ranges or by an offer of its provider.
+    /// Whether `ip` is in the group's ranges, or the group's provider has offered it to the Service.
     fn group_contains(&self, candidate: &CandidateGroup, ip: IpAddr) -> bool {
         let is_offered = self.ledger.offers().group_of(&self.request.service, ip) == Some(candidate.name);
         is_offered || is_in_ranges(candidate.group, ip)
     }
 
-    /// The families to serve, in order. A Service that names none gets those of its pinned addresses, or that of its
-    /// current or former address. Otherwise it gets IPv6 if the group has a free address, else IPv4.
+    /// The IP families to allocate, in order. If the Service specifies none, they are taken from its static IPs, or
+    /// else from its current or former address. The last resort is IPv6 if an address is free, and otherwise IPv4.
     fn wanted_families(&self, current: &[IpAddr]) -> Vec<Family> {
         if !self.request.families.is_empty() {
             return self.request.families.clone();
@@ -338,7 +342,7 @@ impl<'a> AllocationContext<'a> {
         vec![if can_use_ipv6 { Family::V6 } else { Family::V4 }]
     }
 
-    /// Takes the pinned addresses. While one of several is unavailable, the Service also keeps its other addresses.
+    /// Takes the requested static IPs. If only some are available, the Service also keeps its existing addresses.
     fn take_pinned(&self, pins: &[IpAddr], held: Vec<IpAddr>, notes: &mut AllocationDetails) -> AddressResult {
         let mut taken = Vec::new();
         let mut missing = None;
@@ -378,7 +382,7 @@ impl<'a> AllocationContext<'a> {
         config.map_or(Ok(()), |config| check_group_enabled(group, config))
     }
 
-    /// Like [`Ledger::check_claim`], but names a deadlock, for which the usual advice is wrong.
+    /// Like [`Ledger::check_claim`], but reports a deadlock separately, because it needs different advice.
     fn check_pinned_claim(&self, ip: IpAddr) -> Result<(), Refusal> {
         let AddressRequest { service, claim, .. } = self.request;
         match self.ledger.check_claim(ip, service, claim) {
@@ -392,7 +396,7 @@ impl<'a> AllocationContext<'a> {
         }
     }
 
-    /// Only an external provider can assign an address that no pool contains.
+    /// Checks a static IP that is outside all pools. Only an external provider can assign such an address.
     fn check_pinned_outside_pools(&self, ip: IpAddr) -> Result<(), Refusal> {
         let Self { ledger, request, .. } = self;
         if let Some(group) = ledger.group_of_host_part(ip) {
@@ -410,8 +414,8 @@ impl<'a> AllocationContext<'a> {
         offered::take_offered(ledger, request, candidate.name, Family::of(ip), Some(ip)).map(drop)
     }
 
-    /// Takes an address of every group. Addresses of groups that the Service does not name come last, and stay until it
-    /// is re-evaluated.
+    /// Takes an address from every named group. Existing addresses from other groups are listed last, and are kept
+    /// until the Service is re-evaluated.
     fn take_from_each_group(&self, family: Family, held: Vec<IpAddr>, notes: &mut AllocationDetails) -> AddressResult {
         let mut taken: Vec<IpAddr> = Vec::new();
         let mut refusals: Vec<Refusal> = Vec::new();
@@ -451,8 +455,10 @@ impl<'a> AllocationContext<'a> {
         Ok(taken)
     }
 
-    /// Takes an address of the first group that can serve the Service, unless it has one. The group of a former
-    /// address comes first, even if that address is taken: the other groups may have been full at backup time.
+    /// Takes an address from the first group that can serve the Service, unless the Service already has an address.
+    ///
+    /// A former address's group is tried first, even if that address is taken, because the higher-priority groups may
+    /// have been full when the backup was made.
     fn take_from_first_group(
         &self,
         family: Family,
@@ -503,8 +509,8 @@ impl<'a> AllocationContext<'a> {
         Err(self.combine_refusals(refusals))
     }
 
-    /// The addresses that survive a re-evaluation: those of the first group that can serve the Service today. A shared
-    /// address stays until the other Services have left it, unless the Service names another group.
+    /// The `held` addresses that survive a re-evaluation because they are in the first group that can serve the Service
+    /// now. A shared address stays until the other Services have left it, unless the Service names another group.
     fn kept_on_reevaluation(&self, family: Family, held: &[IpAddr]) -> Vec<IpAddr> {
         let Self { ledger, request, .. } = self;
         for candidate in self.usable_groups().filter(|candidate| !candidate.group.is_disabled) {
@@ -523,7 +529,7 @@ impl<'a> AllocationContext<'a> {
         Vec::new()
     }
 
-    /// The refusal if no group can serve the Service.
+    /// Combines the candidates' refusals when no group can serve the Service.
     fn combine_refusals(&self, refusals: Vec<Refusal>) -> Refusal {
         match <[Refusal; 1]>::try_from(unique(refusals)) {
             Ok([only]) => only,
@@ -534,7 +540,7 @@ impl<'a> AllocationContext<'a> {
         }
     }
 
-    /// New addresses of a group: one, or one of every range.
+    /// Takes one new address from a group, or one per range with multi-pool.
     fn take_new_addresses(
         &self,
         candidate: &CandidateGroup,
@@ -571,8 +577,8 @@ impl<'a> AllocationContext<'a> {
         self.available_former(|ip| Family::of(ip) == family && is_in_ranges(candidate.group, ip))
     }
 
-    /// With multi-pool, adds to `held` one address of every range that has none. Held addresses outside of all ranges
-    /// come last. `shortfall` is set if a range has no free address.
+    /// With multi-pool, adds an address from every range that `held` doesn't cover yet. Existing addresses outside all
+    /// ranges are listed last. Sets `shortfall` if a range is full.
     fn take_missing_ranges(
         &self,
         candidate: &CandidateGroup,
@@ -646,7 +652,7 @@ fn is_in_ranges(group: &Group, ip: IpAddr) -> bool {
     group.pools().iter().any(|pool| pool.range.contains(ip))
 }
 
-/// Checks that a group assigns addresses.
+/// Fails if the group is disabled.
 fn check_group_enabled(name: &str, group: &Group) -> Result<(), Refusal> {
     if group.is_disabled {
         return Err(Refusal::Disabled(name.to_owned()));

@@ -1,4 +1,4 @@
-//! Events about Services and ServiceGroups. They have PureLB's text if PureLB has the event.
+//! Events for Services and ServiceGroups. Events that also exist in PureLB use PureLB's wording.
 
 use std::net::IpAddr;
 
@@ -64,7 +64,7 @@ pub fn addresses_assigned(service: &Service, request: &AddressRequest, grant: &A
     events
 }
 
-/// Why a Service has got other addresses than its former ones; `None` if it has lost none.
+/// Warns that a restored Service didn't get its former addresses back. `None` if it lost none.
 pub fn former_addresses_lost(service: &Service, request: &AddressRequest, grant: &AddressGrant) -> Option<Notice> {
     let key = annotations::LAST_ADDRESSES;
     let addresses = join_limited(&grant.addresses, " and ");
@@ -87,7 +87,7 @@ pub fn former_addresses_lost(service: &Service, request: &AddressRequest, grant:
     Some(Notice::warning(Reason::AnnotationIgnored, message))
 }
 
-/// Why addresses stay although the Service has requested a new decision; `None` if none stays.
+/// Explains why a Service keeps addresses despite `re-evaluate`. `None` if it keeps none.
 pub fn addresses_kept(
     service: &Service,
     request: &AddressRequest,
@@ -131,7 +131,7 @@ fn go_ingress_entry(ip: &IpAddr) -> String {
     format!("{{IP:{ip} Hostname: Ports:[]}}")
 }
 
-/// Suffix of the message that explains how the group was selected. Empty for the usual group.
+/// The message suffix that explains how the group was selected. Empty if the choice needs no explanation.
 fn group_selection_suffix(selection: &GroupSelection) -> String {
     let rule = match selection.rule {
         SelectionRule::Selector => ", whose serviceSelector selects this Service".to_owned(),
@@ -144,7 +144,7 @@ fn group_selection_suffix(selection: &GroupSelection) -> String {
     format!("{rule}, because {}", refusal::summarize_refusals(&selection.skipped))
 }
 
-/// A Service gets no address.
+/// The event for a refused request.
 pub fn allocation_failed(service: &Service, refusal: &Refusal) -> Notice {
     let prefix = match refusal {
         Refusal::MultiPoolBalanced(_) | Refusal::MultiPoolShared if !ingress(service).is_empty() => {
@@ -156,13 +156,13 @@ pub fn allocation_failed(service: &Service, refusal: &Refusal) -> Notice {
     Notice::warning(Reason::AllocationFailed, message)
 }
 
-/// A Service gets a part of what it requests.
+/// The event for a Service that gets only some of the requested addresses.
 pub fn allocation_incomplete(shortfall: &Refusal) -> Notice {
     let message = format!("Only some of the requested addresses are assigned: {shortfall}");
     Notice::warning(Reason::AllocationIncomplete, message)
 }
 
-/// A Service must release an address. `instead` are its addresses from now on.
+/// The event for a Service that loses `ip` in a conflict. `instead` contains its addresses from now on.
 pub fn address_conflict(ip: IpAddr, refusal: &Refusal, instead: &[IpAddr]) -> Notice {
     let advice = if instead.is_empty() {
         "there is no other address for this Service now".to_owned()
@@ -182,7 +182,7 @@ pub fn address_conflict(ip: IpAddr, refusal: &Refusal, instead: &[IpAddr]) -> No
     Notice::warning(Reason::AddressConflict, message)
 }
 
-/// Hosts outside the cluster have addresses that Services keep.
+/// The ServiceGroup warning for when foreign hosts use more addresses than can be quarantined.
 pub fn foreign_hosts_message(host_list: &str) -> String {
     format!(
         "hosts outside the cluster use too many addresses of this group: {host_list}. These Services keep their \
@@ -190,7 +190,7 @@ pub fn foreign_hosts_message(host_list: &str) -> String {
     )
 }
 
-/// A foreign host has an address of a pool, but a limit prevents its quarantine. The Service keeps the address.
+/// The event for an address conflict in which the Service keeps its address because a quarantine limit is reached.
 pub fn quarantine_limit_reached(ip: IpAddr, mac: Mac, node: &str, limit: QuarantineLimit) -> Notice {
     let cause = match limit {
         QuarantineLimit::ServiceMoves => "the Service has already moved twice in ten minutes",
@@ -206,13 +206,14 @@ pub fn quarantine_limit_reached(ip: IpAddr, mac: Mac, node: &str, limit: Quarant
     Notice::warning(Reason::AddressConflict, message)
 }
 
-/// Another controller writes into the Service's status. `managed` are the addresses that the allocator assigned.
+/// The event for when another controller overwrites the status. `managed` are the addresses that the allocator
+/// assigned.
 pub fn status_overwritten(service: &Service, foreign: &[String], managed: &[IpAddr]) -> Notice {
     let message = condition::overwritten_message(service, foreign, managed);
     Notice::warning(Reason::StatusOverwritten, message)
 }
 
-/// Another controller changed how its addresses are served.
+/// The event for when another controller has changed the `ipMode` of `addresses`.
 pub fn ip_mode_changed(addresses: &[IpAddr]) -> Notice {
     let message = format!(
         "Another controller changed the ipMode of {} in the status, so kube-proxy did not serve the address. The \
@@ -223,7 +224,7 @@ pub fn ip_mode_changed(addresses: &[IpAddr]) -> Notice {
     Notice::warning(Reason::StatusOverwritten, message)
 }
 
-/// The status has addresses of another controller, though the class is served.
+/// The event for a Service in a served class whose status already contains another controller's addresses.
 pub fn status_has_foreign_entries(service: &Service, entries: &[String]) -> Notice {
     let advice = condition::other_controller_advice(service);
     let message = format!(
@@ -235,7 +236,7 @@ pub fn status_has_foreign_entries(service: &Service, entries: &[String]) -> Noti
     Notice::warning(Reason::StatusOverwritten, message)
 }
 
-/// Pods were marked as not ready, since most agents cannot reach their node.
+/// The event for Pods that were marked as not ready because most agents cannot reach their node.
 pub fn pods_marked_not_ready(node: &str, reporting: usize, total: usize, pods: usize) -> Notice {
     let pods = if pods == 1 { "the Pod" } else { "the Pods" };
     let message = format!(
@@ -246,19 +247,19 @@ pub fn pods_marked_not_ready(node: &str, reporting: usize, total: usize, pods: u
     Notice::warning(Reason::PodsMarkedNotReady, message)
 }
 
-/// The type of the Service has changed, and its addresses are released.
+/// The event for a Service that releases its addresses because its type is no longer LoadBalancer.
 pub fn type_changed(type_: &str) -> Notice {
     let message = format!("Service is Type {type_}, not LoadBalancer");
     Notice::normal(Reason::AddressReleased, message)
 }
 
-/// The Service is being deleted, and its addresses go back to their provider first.
+/// The event for a deleted Service whose addresses must first be returned to their provider.
 pub fn service_deleted() -> Notice {
     Notice::normal(Reason::AddressReleased, "Service is being deleted")
 }
 
-/// Addresses cannot be released at their provider, since the group is invalid or deleted. `finalizer` keeps a deleted
-/// Service until then.
+/// The event for addresses that can't be returned to their provider because the group is invalid or deleted. If the
+/// group is invalid, `finalizer` blocks the Service's deletion until the group is fixed.
 pub fn release_impossible(group: &str, is_rejected: bool, finalizer: &str) -> Notice {
     let message = if is_rejected {
         format!(
@@ -275,7 +276,7 @@ pub fn release_impossible(group: &str, is_rejected: bool, finalizer: &str) -> No
     Notice::warning(Reason::ReleaseFailed, message)
 }
 
-/// A Service has forged IPAM finalizers, so it is unknown which providers reserve addresses for it.
+/// The event for a Service with forged IPAM finalizers, which hide which providers have reservations for it.
 pub fn forged_finalizers() -> Notice {
     let message = format!(
         "This Service has more than {MOST_RESERVED} finalizers that begin with {RESERVED}, which only the allocator \
@@ -284,7 +285,7 @@ pub fn forged_finalizers() -> Notice {
     Notice::warning(Reason::AllocationFailed, message)
 }
 
-/// A release at a provider failed. `is_deleted`: the Service's deletion waits for it.
+/// The event for a failed release at a provider. Set `is_deleted` if the failure blocks the Service's deletion.
 pub fn release_failed(refusal: &Refusal, is_deleted: bool) -> Notice {
     let suffix = if is_deleted {
         "; the Service's deletion waits for that"
@@ -295,7 +296,7 @@ pub fn release_failed(refusal: &Refusal, is_deleted: bool) -> Notice {
     Notice::warning(Reason::ReleaseFailed, message)
 }
 
-/// The API server refuses an update of a Service.
+/// The event for when the API server rejects a Service update.
 pub fn update_failed(error: &impl std::fmt::Display) -> Notice {
     let message = format!(
         "The allocator cannot update this Service, so its addresses do not change: {error}. It tries again at least \
@@ -309,7 +310,7 @@ pub fn is_reported_by_allocator(reason: &str) -> bool {
     ["NoAgent", "NoSubnet", "NoEndpoint", "NoInterface", "LinkDown"].contains(&reason)
 }
 
-/// Addresses of a Service are not announced. Each comes with reason and message.
+/// The event for unannounced addresses. Each entry contains the address, a reason and a message.
 pub fn not_announced(unannounced: &[(IpAddr, &str, &str)]) -> Notice {
     let messages = unannounced
         .iter()
@@ -317,7 +318,7 @@ pub fn not_announced(unannounced: &[(IpAddr, &str, &str)]) -> Notice {
     Notice::warning(Reason::NotAnnounced, join_all(messages, ". "))
 }
 
-/// Routers send packets of these addresses to nodes that drop them; `None` if there are none.
+/// Warns that routers send traffic for these addresses to nodes that drop it. `None` if `causes` is empty.
 pub fn misrouted(causes: &[(IpAddr, String)]) -> Option<Notice> {
     let messages = causes.iter().map(|(ip, message)| format!("{ip}: {message}"));
     (!causes.is_empty()).then(|| Notice::warning(Reason::PodsOutOfReach, join_all(messages, ". ")))

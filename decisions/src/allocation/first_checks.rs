@@ -1,10 +1,11 @@
-//! Which addresses have served. A conflict never replaces such an address, whatever a node reports.
+//! Tracks which addresses have *served*, meaning that a node has announced them. Such an address may have clients, so
+//! it is never replaced because of a conflict report.
 //!
-//! An address has served once a node has announced it. There is one exception. A node announces an address at once if
-//! it has probed it in advance, and checks it meanwhile. If that node reports a conflict within `FIRST_CHECK_TIME`,
-//! the address has failed its first check, and is still new.
+//! There is one exception. A node that has probed an address in advance announces it immediately, and checks for
+//! conflicts in parallel. If that node reports a conflict within `FIRST_CHECK_TIME`, the address has failed its first
+//! check and still counts as new.
 //!
-//! The Service's record has the addresses that have served ([`Owners::served`]), so a restart loses only the exception.
+//! Served addresses are stored in the Service's status ([`Owners::served`]), so a restart loses only the exception.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -17,10 +18,11 @@ use k8s_openapi::api::core::v1::Service;
 
 use crate::Uptime;
 
-/// A check takes less than two seconds, unless `arpBurstRate` delays it. The rest is for the node's report.
+/// A conflict check takes less than two seconds, unless `arpBurstRate` delays it. The remaining time allows the node's
+/// report to arrive.
 const FIRST_CHECK_TIME: Duration = Duration::from_secs(5);
 
-/// The first checks of the addresses whose first announcement this process has seen.
+/// The state of the first conflict check for each address that was first announced while this process was running.
 #[derive(Debug, Default)]
 pub struct FirstChecks(BTreeMap<IpAddr, FirstCheck>);
 
@@ -35,7 +37,7 @@ enum FirstCheck {
 }
 
 impl FirstChecks {
-    /// Follows the reports about the `addresses` of a Service. `conflicts` are those among them.
+    /// Updates the checks for a Service's `addresses` from node reports. `conflicts` lists those that other hosts use.
     pub fn update<'a>(
         &mut self,
         now: Uptime,
@@ -60,7 +62,7 @@ impl FirstChecks {
         }
     }
 
-    /// Selects the `addresses` of a Service that have served.
+    /// Returns those `addresses` that a node has announced at some point and that didn't fail their first check.
     pub fn served(&self, service: &Service, addresses: &[IpAddr]) -> BTreeSet<IpAddr> {
         let recorded = Owners::served(service);
         let has_served = |ip: &IpAddr| match self.0.get(ip) {
@@ -70,8 +72,8 @@ impl FirstChecks {
         addresses.iter().copied().filter(has_served).collect()
     }
 
-    /// Forgets that an address has served, since no Service has it. A failed check stays: the write that replaces the
-    /// address may fail, and the record then still shows it as announced.
+    /// Forgets an address that no Service holds any more. A failed check is kept, because the write that replaces the
+    /// address may fail, and the Service's status would then still show the address as announced.
     pub(crate) fn forget(&mut self, ip: IpAddr) {
         if self.0.get(&ip) != Some(&FirstCheck::Failed) {
             self.0.remove(&ip);

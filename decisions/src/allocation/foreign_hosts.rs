@@ -1,4 +1,4 @@
-//! Quarantine of addresses that hosts outside the cluster have, and its limits.
+//! Quarantines addresses that are in use by hosts outside the cluster (*foreign hosts*), within limits.
 //!
 //! A node probes an address before it announces it, and any host on the link may answer. The Service then gets another
 //! address, and the old one is quarantined for [`QUARANTINE_PERIOD`]. There are limits: a Service moves at most
@@ -21,26 +21,26 @@ use crds::pool::Pool;
 use ipnet::IpNet;
 use k8s_openapi::jiff::Timestamp;
 
-/// How long an address is withheld after a foreign host was found with it, and how long a move counts.
+/// How long a conflicting address is withheld. Also the window in which a Service's moves are counted.
 pub const QUARANTINE_PERIOD: Duration = Duration::from_mins(10);
 /// How often a Service gets another address because of foreign hosts within [`QUARANTINE_PERIOD`].
 pub(crate) const MAX_MOVES_PER_SERVICE: usize = 2;
 
 const BASE_QUARANTINE_LIMIT: u64 = 4;
 
-/// How many of a pool's addresses one host, or all hosts of a subnet, may block: four or a twentieth, whichever is
-/// more. The result is at most a quarter, and at least one.
+/// The maximum number of addresses that one host, or all hosts in a subnet, may block in a pool of `size` addresses.
+/// The limit is 5% of the pool or four addresses, whichever is larger, but is capped at 25% and is never zero.
 pub fn quarantine_limit(size: u64) -> u64 {
     (size / 20).max(BASE_QUARANTINE_LIMIT).min(size / 4).max(1)
 }
 
-/// A host outside the cluster that has an address.
+/// A host outside the cluster that uses one of the allocator's addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForeignHost {
     pub mac: Mac,
-    /// The node that found it.
+    /// The node that detected the conflict.
     pub node: String,
-    /// The end of the quarantine, unless the host is found again.
+    /// When the quarantine ends.
     pub until: Timestamp,
 }
 
@@ -54,20 +54,20 @@ impl fmt::Display for ForeignHost {
 /// The limit that prevents a quarantine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum QuarantineLimit {
-    /// The Service has moved as often as is allowed.
+    /// The Service has reached its limit of address changes.
     ServiceMoves,
-    /// The host blocks as many addresses as it may.
+    /// This host has reached its limit of quarantined addresses.
     PerHost,
-    /// The hosts of the subnet block as many addresses as they may.
+    /// The hosts in this subnet together have reached their limit of quarantined addresses.
     PerSubnet,
 }
 
-/// Quarantined addresses with their hosts, and the recent moves of Services.
+/// Quarantined addresses with the hosts that use them, and each Service's recent address changes.
 #[derive(Debug, Default)]
 pub struct QuarantineTable {
     quarantined: BTreeMap<IpAddr, ForeignHost>,
     moves: HashMap<ServiceKey, Vec<Timestamp>>,
-    /// Addresses that Services have got as their former ones, while they are held or quarantined.
+    /// Former addresses that restored Services got back. An entry lasts while the address is assigned or quarantined.
     former: BTreeSet<IpAddr>,
 }
 
@@ -88,7 +88,7 @@ impl QuarantineTable {
         self.is_former(ip) && self.quarantined.contains_key(&ip)
     }
 
-    /// Forgets a former address that no Service holds. A quarantined one stays until its quarantine ends.
+    /// Forgets a former address that no Service holds. If the address is quarantined, it is kept until that ends.
     pub(crate) fn forget_former(&mut self, ip: IpAddr) {
         if !self.quarantined.contains_key(&ip) {
             self.former.remove(&ip);
@@ -122,7 +122,7 @@ impl QuarantineTable {
         Ok(())
     }
 
-    /// Counts a move of `service` away from an address, unless a limit prevents it.
+    /// Counts an address change against the Service's limit. Fails if any quarantine limit is reached.
     fn count_move(
         &mut self,
         (service, ip, mac): (&ServiceKey, IpAddr, Mac),

@@ -35,7 +35,7 @@ pub fn read_service(service: &Service, classes: &Classes, ledger: &Ledger) -> Pa
     }
 }
 
-/// The claim of a Service, including its foreign annotations, even if its request is invalid.
+/// Parses a Service's claim, including foreign annotations. Works even if the rest of the request is invalid.
 pub fn read_claim(service: &Service, ledger: &Ledger) -> AddressClaim {
     ForeignRequest::new(service, ledger).claim()
 }
@@ -46,7 +46,7 @@ struct ForeignAnnotation<'a> {
     value: &'a str,
 }
 
-/// The foreign annotations of a Service that stand for one of Bellwether's, in the order of precedence.
+/// The Service's foreign annotations that correspond to Bellwether's annotation `equivalent`, in order of precedence.
 fn foreign_annotations<'a>(
     service: &'a Service,
     equivalent: &'static str,
@@ -57,17 +57,17 @@ fn foreign_annotations<'a>(
     })
 }
 
-/// Whether a list of static IPs has an address, as a whole or by its host part.
+/// Whether `pins` contains `ip`, either in full or as an IPv6 host part.
 fn lists(pins: &[IpAddr], ip: IpAddr) -> bool {
     pins.contains(&ip) || pins.contains(&host_part(ip))
 }
 
-/// Whether static IPs of its family are listed, and the address is not among them.
+/// Whether `pins` has static IPs in the same family as `ip`, but doesn't include `ip`.
 fn excludes(pins: &[IpAddr], ip: IpAddr) -> bool {
     pins.iter().any(|pin| Family::of(*pin) == Family::of(ip)) && !lists(pins, ip)
 }
 
-/// The foreign annotations of a Service. There are none if the installation ignores them.
+/// A Service's MetalLB and Cilium annotations. All are `None` if the installation is configured to ignore them.
 #[derive(Debug)]
 pub struct ForeignRequest<'a> {
     service: &'a Service,
@@ -103,8 +103,8 @@ impl<'a> ForeignRequest<'a> {
         settings.to_claim(self.service)
     }
 
-    /// Whether a foreign sharing key counts. That depends only on the text of the Service, so neither a mistyped static
-    /// IP nor a changed group separates Services that share an address.
+    /// Whether the Service has a foreign sharing key and a static IP, without which the key is ignored. The IP isn't
+    /// validated, so neither a typo nor a changed group separates Services that share an address.
     pub(crate) fn has_sharing_key(&self) -> bool {
         self.sharing_key.is_some() && self.has_static_ip()
     }
@@ -113,7 +113,7 @@ impl<'a> ForeignRequest<'a> {
         self.addresses.is_some() || requested_addresses(self.service).is_some()
     }
 
-    /// The foreign static IPs as they are written.
+    /// Parses the static IPs in the foreign annotation, even if another setting overrides them.
     fn parse_addresses(&self) -> Option<Result<Vec<IpAddr>, Refusal>> {
         let ForeignAnnotation { key, value } = self.addresses?;
         let families = parse_families(self.service.spec.as_ref()?);
@@ -121,7 +121,7 @@ impl<'a> ForeignRequest<'a> {
         Some(parse_pinned(Some(value), &families, to_refusal))
     }
 
-    /// The foreign static IPs. There are none if a setting of Bellwether overrides them.
+    /// The static IPs in the foreign annotation. Empty if one of Bellwether's own settings overrides them.
     fn static_ips(&self) -> Result<Vec<IpAddr>, Refusal> {
         match self.parse_addresses() {
             _ if requested_addresses(self.service).is_some() => Ok(Vec::new()),
@@ -131,7 +131,7 @@ impl<'a> ForeignRequest<'a> {
         }
     }
 
-    /// Whether `purelb.io/service-group` names groups, and they can't assign one of the addresses.
+    /// Whether `purelb.io/service-group` is set, and at least one of `pins` is outside the groups that it names.
     fn is_outside_named_groups(&self, pins: &[IpAddr]) -> bool {
         let named = named_groups(self.service);
         let is_external = |name: &String| self.ledger.group(name).is_some_and(Group::is_elsewhere);
@@ -154,7 +154,7 @@ impl<'a> ForeignRequest<'a> {
         (self.ledger.group(name).is_some() || self.ledger.rejection_reason(name).is_some()).then_some(name)
     }
 
-    /// A static IP, foreign or not, that is in another group than `pool`, together with that group.
+    /// Finds a static IP, from any annotation, that belongs to a group other than `pool`. Returns the IP and its group.
     fn static_ip_outside(&self, pool: &str) -> Option<(IpAddr, &'a str)> {
         let own = parse_pinned(requested_addresses(self.service), &[], Refusal::InvalidAddress);
         let mut pins = own.into_iter().chain(self.static_ips()).flatten();
@@ -232,7 +232,7 @@ impl<'a> ForeignRequest<'a> {
             }
             self.add_choice(request, pins, group);
         } else if request.pinned.is_empty() && request.groups.is_empty() {
-            // An earlier value of the annotations may have chosen a group that the Service wouldn't use by itself.
+            // The former address may be in a group that only an earlier annotation value selected, so pin it.
             request.pinned = former;
             request.pin_source = Some(LAST_ADDRESSES);
         }
@@ -254,7 +254,8 @@ impl<'a> ForeignRequest<'a> {
             && !ledger.is_requested_by_other(ip, service, claim)
     }
 
-    /// For a running Service, only what agrees with its addresses counts, and static IPs of a family that it lacks.
+    /// Applies the annotations to a Service that already has addresses. Only settings that agree with those addresses
+    /// take effect, along with static IPs in a family that the Service lacks.
     fn keep_addresses(&self, request: &mut AddressRequest, held: &[IpAddr]) {
         let listed = self.static_ips();
         let is_invalid = listed.is_err();

@@ -1,4 +1,4 @@
-//! Which ServiceGroups a namespace may use, and which ones its Services use that name none.
+//! Decides which ServiceGroups a namespace may use, and selects groups for Services that don't name any.
 //!
 //! A group *serves* the namespaces it lists. Where one of the groups that serve a namespace enforces that,
 //! the namespace is *confined*: it may use only groups that serve it; and these are *closed* to namespaces
@@ -27,9 +27,9 @@ use crate::allocation::request::{AddressRequest, DEFAULT_GROUP};
 #[derive(Debug, Default)]
 pub struct NamespaceRules {
     by_name: BTreeMap<String, NamespaceBinding>,
-    /// Groups closed to namespaces they do not serve, each with the cause.
+    /// Groups that only their listed namespaces may use, each with the confinement that causes the restriction.
     closed_groups: BTreeMap<String, Confinement>,
-    /// Candidates for Services that name no group.
+    /// The groups that can be selected automatically for Services that don't name a group.
     rules: Vec<SelectableGroup>,
     /// Whether the group `default` has a selector, and so serves only some Services.
     is_default_selective: bool,
@@ -39,11 +39,11 @@ pub struct NamespaceRules {
 #[derive(Debug, Default)]
 struct NamespaceBinding {
     groups: Vec<String>,
-    /// The first of them that confines the namespace.
+    /// The first group in `groups` that sets `enforceNamespaces`.
     enforced_by: Option<String>,
 }
 
-/// A candidate for Services that name no group.
+/// A group that can be selected automatically for Services that don't name a group.
 #[derive(Debug)]
 struct SelectableGroup {
     group: String,
@@ -51,30 +51,30 @@ struct SelectableGroup {
     is_disabled: bool,
 }
 
-/// Why a Service that names no group uses a group.
+/// The rule that selected a group for a Service that doesn't name one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SelectionRule {
-    /// Its `serviceSelector` selects the Service.
+    /// The group's `serviceSelector` matches the Service.
     Selector,
     /// The group serves the namespace.
     Namespace,
-    /// The group is open to all.
+    /// The group is open to all namespaces and has this `order`.
     Order(u32),
     /// The group is `default`.
     Default,
 }
 
-/// The groups of a Service that names none, in the order in which they are tried.
+/// The groups to try, in order, for a Service that doesn't name a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupCandidates<'a> {
-    /// Their names, at least one.
+    /// Group names with the rule that selected each. Never empty.
     pub groups: Vec<(&'a str, SelectionRule)>,
-    /// Set where the namespace should have had a group of its own.
+    /// Set if several groups serve the namespace and there is no single default among them.
     pub ambiguity: Option<AmbiguousDefaultGroup>,
 }
 
 impl<'a> GroupCandidates<'a> {
-    /// Adds groups by their order. Returns whether no further groups may be tried.
+    /// Appends groups sorted by `order`. Returns true on reaching a group without an `order`, which ends the search.
     fn add_in_order(&mut self, mut rules: Vec<&'a SelectableGroup>, selected_by: fn(&Serves) -> SelectionRule) -> bool {
         rules.sort_by_key(|rule| (rule.serves.order.is_none(), rule.serves.order));
         for rule in rules {
@@ -87,13 +87,13 @@ impl<'a> GroupCandidates<'a> {
     }
 }
 
-/// Leaves out disabled groups, unless there is no other.
+/// Filters out disabled groups, unless all groups are disabled.
 fn without_disabled<'a>(rules: impl Iterator<Item = &'a SelectableGroup>) -> Vec<&'a SelectableGroup> {
     let (enabled, disabled): (Vec<_>, Vec<_>) = rules.partition(|rule| !rule.is_disabled);
     if enabled.is_empty() { disabled } else { enabled }
 }
 
-/// Why a namespace with several `unordered` groups has no group of its own; `None` if it has exactly one default.
+/// Explains why the choice among several `unordered` groups is ambiguous. `None` if exactly one default exists.
 fn find_ambiguity(
     namespace: &str,
     defaults: &[&SelectableGroup],
@@ -153,7 +153,7 @@ impl NamespaceRules {
         }
     }
 
-    /// The groups of a Service that names none, by its namespace and its labels.
+    /// Selects groups by namespace and labels for a Service that doesn't name a group.
     ///
     /// # Errors
     /// If the namespace is confined to several groups and has no single default, or if no group is open to the Service.
@@ -225,7 +225,7 @@ impl NamespaceRules {
         Ok(candidates)
     }
 
-    /// The groups of a Service: those that it names, else those that are tried.
+    /// The groups that a Service names, or the automatically selected candidates if it names none.
     pub fn group_names_for(&self, request: &AddressRequest) -> Vec<String> {
         if !request.groups.is_empty() {
             return request.groups.clone();
@@ -269,7 +269,7 @@ impl NamespaceRules {
         }
     }
 
-    /// The confined namespace that closes a group to the namespaces that it doesn't list.
+    /// The confinement that restricts `group` to its listed namespaces, if any.
     pub fn closed_by(&self, group: &str) -> Option<&Confinement> {
         self.closed_groups.get(group)
     }

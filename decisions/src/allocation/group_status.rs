@@ -16,47 +16,47 @@ use crate::allocation::ledger::Ledger;
 use crate::allocation::message_parts;
 use crate::allocation::readiness::ObjectReadiness;
 
-/// Type of the condition while some addresses of a group are never assigned.
+/// Condition type that is set while a group's ranges include addresses that are never assigned.
 pub const EXCLUDED_CONDITION: &str = "AddressesLeftOut";
-/// Type of the condition while foreign hosts have more of a group's addresses than can be quarantined.
+/// Condition type that is set while foreign hosts use more of a group's addresses than can be quarantined.
 pub const FOREIGN_HOSTS_CONDITION: &str = "ForeignHosts";
 
-/// Type of the condition while Services keep addresses outside of a group's ranges.
+/// Condition type that is set while Services keep addresses outside their group's ranges.
 pub const OUT_OF_RANGE_CONDITION: &str = "AddressesOutside";
 
-/// Type of the condition while a remote group has addresses of the nodes' own subnets.
+/// Condition type that is set while a remote group overlaps a node subnet.
 pub const REMOTE_IN_SUBNET: &str = "RemoteInSubnet";
 
-/// Type of the condition while a group has Services on routed addresses, and no agent has found a routing daemon.
+/// Condition type that is set while Services use a group's routed addresses, but no agent sees a routing daemon.
 pub const NO_ROUTING_DAEMON: &str = "NoRoutingDaemon";
 
-/// Type of the condition while the `nodeSelector` of a group selects no node.
+/// Condition type that is set while a group's `nodeSelector` matches no node.
 pub const NO_NODE_SELECTED: &str = "NoNodeSelected";
 
-/// Facts about a group that the ledger does not have.
+/// Inputs for a group's status that don't come from the ledger. Each message is set only while its problem exists.
 #[derive(Clone, Debug, Default)]
 pub struct GroupWarnings {
     /// Foreign hosts have addresses that are not quarantined.
     pub foreign_hosts: Option<String>,
-    /// Services keep addresses outside of its ranges.
+    /// Services keep addresses outside the group's ranges.
     pub out_of_range: Option<String>,
-    /// Its addresses are routed, and no agent has found a routing daemon.
+    /// The group's addresses are routed, but no agent has found a routing daemon.
     pub no_routing_daemon: Option<String>,
-    /// The group is remote, but nodes have its subnet.
+    /// The group is remote, but overlaps a node subnet.
     pub remote_in_subnet: Option<String>,
-    /// Its selector selects no node.
+    /// The group's `nodeSelector` matches no node.
     pub no_node_selected: Option<String>,
     /// Another group announces the same route with other attributes.
     pub route_conflict: Option<String>,
-    /// Subnets of the nodes, for its pools that name none.
+    /// The subnets and IPv6 prefixes detected on nodes, for pools that don't specify them.
     pub detected: Option<Detected>,
-    /// Its pools of host parts have no prefix.
+    /// The group has pools of IPv6 host parts, but no prefix has been detected.
     pub no_prefix: Option<String>,
-    /// A field of its spec cannot be read.
+    /// A field in the group's spec cannot be parsed.
     pub unreadable: Option<String>,
-    /// It is local, and none of its nodes has the subnet of a range.
+    /// The group is local, but one of its ranges is outside the subnets of all selected nodes.
     pub no_subnet: Option<String>,
-    /// None of its nodes has an agent that announces addresses.
+    /// None of the group's nodes has an agent that can announce addresses.
     pub lacks_agents: bool,
     /// The installation is new, and some agents have not reported yet.
     pub awaits_agents: bool,
@@ -87,7 +87,7 @@ pub fn no_subnet_warning(group: &Group, subnets: &BTreeSet<IpNet>) -> Option<Str
     ))
 }
 
-/// The first reason why a group does not work, with its message.
+/// The first problem that keeps a group from working, as a condition reason and message.
 fn find_fault(validity: &GroupValidity, namespace: &str, warnings: &GroupWarnings) -> Option<(&'static str, String)> {
     let rejection = match validity {
         GroupValidity::Overlaps { .. } => "Overlaps",
@@ -107,7 +107,7 @@ fn find_fault(validity: &GroupValidity, namespace: &str, warnings: &GroupWarning
         .find_map(|(reason, message)| Some((reason, cut(message.as_ref()?, LONGEST))))
 }
 
-/// Addresses of a group that are never assigned, with the reason; `None` if there are none.
+/// Lists the addresses in a group's ranges that are never assigned, and why. `None` if there are none.
 pub fn excluded_addresses_message(name: &str, ledger: &Ledger) -> Option<String> {
     let reasons = ledger.excluded_ranges(name).map(|(range, reason)| {
         if range.first() == range.last() {
@@ -134,8 +134,8 @@ pub fn excluded_addresses_message(name: &str, ledger: &Ledger) -> Option<String>
     ))
 }
 
-/// The status of a group. An invalid group has no usage. `current` is its status so far: unchanged conditions
-/// keep their time.
+/// Builds a group's status. An invalid group reports no usage. Unchanged conditions keep their transition time from the
+/// `current` status.
 pub fn build_status(
     validity: &GroupValidity,
     object: &ServiceGroup,
@@ -153,7 +153,8 @@ pub fn build_status(
     let (mut readiness, problem) = match find_fault(validity, namespace, &warnings) {
         Some((reason, message)) => (ObjectReadiness::NotReady(reason, message.clone()), Some(message)),
         None if warnings.lacks_agents => (ObjectReadiness::without_agents(), None),
-        // A group of v1 in the wrong subnet is routed. It stays ready: a daemon may run that agents cannot query.
+        // A v1 group outside all node subnets is routed. Warn if there is no routing daemon, but stay ready, because
+        // agents can't detect every daemon.
         None if is_auto => (ObjectReadiness::Ready, warnings.no_routing_daemon.clone()),
         None => (ObjectReadiness::Ready, None),
     };
@@ -167,7 +168,7 @@ pub fn build_status(
             problem,
             observed_generation,
             conditions: Some(vec![ready]),
-            // Services follow the prefix again when the group is corrected.
+            // Keep the detected prefixes, so that renumbering resumes once the group is fixed.
             detected: current.and_then(|current| current.detected.clone()),
             ..ServiceGroupStatus::default()
         };
@@ -187,7 +188,7 @@ pub fn build_status(
         .filter_map(|(type_, reason, text)| Some(replacing(old.unwrap_or_default(), type_, true, reason, text?, now)))
         .chain([ready])
         .collect();
-    // The plugin takes any problem of a group with a provider to mean that it assigns no addresses.
+    // For an external group, the kubectl plugin interprets any problem as "assigns no addresses".
     let problem = if group.is_elsewhere() {
         warnings.unreadable
     } else {

@@ -15,13 +15,13 @@ pub type GroupKey = crds::store::ObjectKey;
 #[derive(Clone, Debug, PartialEq)]
 #[expect(clippy::large_enum_variant, reason = "nearly all groups are valid")]
 pub enum GroupValidity {
-    /// Its pools are used.
+    /// The group's pools are available for allocation.
     Valid(Group),
     Invalid(GroupError),
-    /// An older group has some of its addresses.
+    /// The group overlaps an older group, which takes precedence.
     Overlaps {
         older_group: String,
-        /// The range of that group, as written.
+        /// The older group's range, as written in its spec.
         other_range: String,
         /// The overlapping range of this group.
         own_range: String,
@@ -29,7 +29,7 @@ pub enum GroupValidity {
     /// The group is not in the install namespace.
     OutOfScope {
         install_namespace: String,
-        /// Source of its addresses: `local`, `remote`, `external` or `netbox`.
+        /// The group's kind: `local`, `remote`, `external` or `netbox`.
         kind: &'static str,
     },
 }
@@ -77,8 +77,8 @@ impl GroupValidity {
     }
 }
 
-/// Validates all ServiceGroups. Of two that overlap the older one is valid, so a new group never takes addresses from
-/// one in use.
+/// Validates all ServiceGroups. If two groups overlap, the older one stays valid, so a new group never takes addresses
+/// away from an existing group.
 ///
 /// `check_netbox` returns why the Netbox at a URL cannot be used.
 pub fn validate_groups(
@@ -113,7 +113,7 @@ pub fn validate_groups(
         validities.insert(key.clone(), validity);
     }
 
-    // Groups are validated as written, so a new prefix of the nodes makes none of them invalid.
+    // Apply detected prefixes only after validation, so that a prefix change can't invalidate a group.
     let fixed_ranges: Vec<_> = valid
         .iter()
         .flat_map(|(_, group)| group.pools())
@@ -130,8 +130,8 @@ pub fn validate_groups(
     validities
 }
 
-/// Problems of groups that announce the same route as another one with other attributes, by name. Their addresses are
-/// assigned all the same.
+/// Finds groups that advertise the same route with different attributes, and returns a problem for each group name.
+/// These groups still assign addresses.
 pub fn conflicting_routes(
     objects: &BTreeMap<GroupKey, Arc<ServiceGroup>>,
     validities: &BTreeMap<GroupKey, GroupValidity>,

@@ -25,12 +25,12 @@ use smol_str::SmolStr;
 pub(crate) const SEGMENTS_PER_RING: usize = 4;
 pub(crate) const MAX_SEGMENT_ENTRIES: usize = 1_000;
 pub const MAX_SEGMENT_BYTES: usize = 128 * 1024;
-/// Prefix of the objects' names. The ring's name and a number follow.
+/// Name prefix of the `ConfigMap`s, followed by the ring name and the segment index.
 pub(crate) const CONFIG_MAP_PREFIX: &str = "purelb-history-";
 pub(crate) const RING_NAMES: [&str; 2] = ["given", "moved"];
-/// The key of the entries in an object's data.
+/// The `ConfigMap` data key that holds the entries.
 pub const ENTRIES_KEY: &str = "entries";
-/// The key of the sequence number in an object's data. The object with the highest one is written.
+/// The `ConfigMap` data key that holds the sequence number. New entries go to the segment with the highest number.
 pub const SEQUENCE_KEY: &str = "number";
 /// Limit in bytes for the cause that a node reports.
 const MAX_MOVE_CAUSE_LEN: usize = 32;
@@ -54,9 +54,9 @@ pub enum HistoryEvent {
     Given {
         /// The Service, as `namespace/name`.
         service: String,
-        /// The ServiceGroup it came from.
+        /// The ServiceGroup that the address came from.
         group: Option<String>,
-        /// True if an allocator found this when it started, so that the time is not exact.
+        /// True if the change was only discovered at allocator startup, so the time is approximate.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         noticed: bool,
     },
@@ -64,18 +64,18 @@ pub enum HistoryEvent {
     Taken {
         /// The Service, as `namespace/name`.
         service: String,
-        /// True if an allocator found this when it started, so that the time is not exact.
+        /// True if the change was only discovered at allocator startup, so the time is approximate.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         noticed: bool,
     },
     /// The address moved to another node.
     Moved {
-        /// The node that had it.
+        /// The previous owner.
         from: Option<String>,
         /// The new owner, which reported the move.
         to: String,
         cause: String,
-        /// How long nobody answered for it.
+        /// How long the address was unreachable.
         milliseconds: Option<u32>,
     },
 }
@@ -85,20 +85,20 @@ pub enum HistoryEvent {
 pub struct VipMoveReport {
     pub time: Timestamp,
     pub ip: IpAddr,
-    /// The node that had it.
+    /// The previous owner.
     pub from: Option<String>,
     pub cause: String,
-    /// How long nobody answered for it.
+    /// How long the address was unreachable.
     pub milliseconds: Option<u32>,
 }
 
-/// The name of an object of a ring.
+/// The name of the `ConfigMap` that stores a ring segment.
 pub fn config_map_name(ring: usize, segment: usize) -> String {
     let ring = RING_NAMES.get(ring).copied().unwrap_or_default();
     format!("{CONFIG_MAP_PREFIX}{ring}-{segment}")
 }
 
-/// The names of all objects.
+/// The names of all history `ConfigMap`s, ordered by ring and segment.
 pub fn config_map_names() -> impl Iterator<Item = String> {
     (0..RING_NAMES.len()).flat_map(|ring| (0..SEGMENTS_PER_RING).map(move |segment| config_map_name(ring, segment)))
 }
@@ -110,18 +110,18 @@ pub fn parse_entries(text: &str) -> impl Iterator<Item = HistoryEntry> {
         .filter_map(|line| serde_json::from_str(line).ok())
 }
 
-/// An object as the API server has it.
+/// The contents of a ring segment's `ConfigMap`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoredSegment {
     pub sequence: u64,
-    /// Its entries, one on each line.
+    /// One JSON entry per line.
     pub entries: String,
-    /// Its resourceVersion.
+    /// The `ConfigMap`'s `resourceVersion`.
     pub version: Option<String>,
 }
 
 impl HistoryEntry {
-    /// The namespace or node whose share the entry counts against.
+    /// The namespace or node whose quota this entry counts against.
     fn quota_owner(&self) -> &str {
         match &self.event {
             HistoryEvent::Given { service, .. } | HistoryEvent::Taken { service, .. } => {
@@ -171,21 +171,21 @@ struct HistoryRing {
 }
 
 impl HistoryRing {
-    /// The oldest first.
+    /// Iterates over the entries, oldest first.
     fn entries(&self) -> impl DoubleEndedIterator<Item = &HistoryEntry> {
         let mut segments = self.segments.each_ref();
         segments.sort_by_key(|segment| segment.sequence);
         segments.into_iter().flat_map(|segment| &segment.entries)
     }
 
-    /// Whether entries were evicted.
+    /// Whether the ring has ever evicted entries.
     fn has_evicted(&self) -> bool {
         self.segments
             .iter()
             .any(|segment| segment.sequence >= SEGMENTS_PER_RING as u64)
     }
 
-    /// Returns whether older entries were evicted.
+    /// Appends an entry. Returns whether older entries were evicted to make room.
     fn push(&mut self, entry: HistoryEntry) -> bool {
         let length = entry.encoded_len();
         let current = self.segments.get(self.current);
@@ -211,8 +211,8 @@ impl HistoryRing {
         has_evicted
     }
 
-    /// Evicts a quarter of all entries: the oldest of the owners that have the most. The rest is compacted in order, so
-    /// that the current segment has room.
+    /// Frees a quarter of the ring by evicting the oldest entries of the busiest namespaces or nodes. The remaining
+    /// entries are compacted in order, so that the current segment has room.
     fn evict(&mut self) {
         let mut segments: Vec<&mut RingSegment> = self.segments.iter_mut().collect();
         segments.sort_by_key(|segment| segment.sequence);
@@ -258,8 +258,8 @@ impl HistoryRing {
     }
 }
 
-/// Drops the oldest entries of the owners that have the most, until the rest fits into all segments but one. Each entry
-/// comes with its encoded length.
+/// Drops the oldest entries of the busiest namespaces or nodes until one segment's worth of space is free. Each entry
+/// is paired with its encoded length.
 fn evict_over_quota(entries: &mut Vec<(usize, HistoryEntry)>) {
     // An entry counts against both limits of a segment: bytes and entries.
     let size = |length: usize| length.max(MAX_SEGMENT_BYTES / MAX_SEGMENT_ENTRIES);
@@ -287,15 +287,15 @@ fn evict_over_quota(entries: &mut Vec<(usize, HistoryEntry)>) {
 /// Index of a ring, and of a segment in it.
 pub type SegmentIndex = (usize, usize);
 
-/// An object to be written.
+/// A pending `ConfigMap` write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentWrite {
     pub slot: SegmentIndex,
-    /// New contents, with the version that they replace, or none for a new object.
+    /// The new contents. Their `version` is the one to replace, or `None` if the `ConfigMap` must be created.
     pub contents: StoredSegment,
 }
 
-/// Addresses of a Service with their groups, and the time of its record.
+/// A Service's addresses with their groups, and when they were first recorded in its status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct HeldAddresses {
     since: Option<Timestamp>,
@@ -313,13 +313,13 @@ pub struct AddressHistory {
     assignments: HistoryRing,
     moves: HistoryRing,
     held: BTreeMap<ServiceKey, HeldAddresses>,
-    /// Moves that are in the ring.
+    /// The moves already in the ring, used to skip repeated reports.
     seen_moves: HashSet<(Timestamp, IpAddr, String)>,
     is_loaded: bool,
 }
 
 impl AddressHistory {
-    /// Whether the objects were read. Nothing is written before that.
+    /// Whether the stored history has been loaded. Nothing is written before that.
     pub const fn is_loaded(&self) -> bool {
         self.is_loaded
     }
@@ -374,7 +374,7 @@ impl AddressHistory {
             return false;
         }
 
-        // Evicted moves are older than all others of the same node.
+        // Don't re-add evicted moves. They are older than the node's oldest remaining entry.
         let oldest = if self.moves.has_evicted() {
             let node_entries = self.moves.entries().filter(|entry| entry.quota_owner() == node);
             let oldest = node_entries.map(|entry| entry.time).min();
@@ -422,8 +422,8 @@ impl AddressHistory {
         self.seen_moves = moves.collect();
     }
 
-    /// Loads the stored objects, in the order of [`config_map_names`], and records how the Services differ from them.
-    /// Returns whether there is something to write.
+    /// Loads the stored segments, given in the order of [`config_map_names`], and adds entries for address changes that
+    /// the history missed. Returns whether there is something to write.
     pub fn load(&mut self, stored: Vec<StoredSegment>, now: Timestamp) -> bool {
         let mut stored = stored.into_iter();
         self.assignments = HistoryRing::from_stored(stored.by_ref().take(SEGMENTS_PER_RING));
@@ -478,7 +478,7 @@ impl AddressHistory {
             .any(|segment| segment.is_unsaved)
     }
 
-    /// Returns the objects that must be written, and marks them as saved.
+    /// Returns the segments that must be written, and marks them as saved.
     pub fn take_unsaved(&mut self) -> Vec<SegmentWrite> {
         let mut writes = Vec::new();
         for (ring, history_ring) in [&mut self.assignments, &mut self.moves].into_iter().enumerate() {

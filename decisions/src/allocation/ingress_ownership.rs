@@ -1,4 +1,5 @@
-//! Ownership of the addresses in a Service's status: managed according to the record, adopted, or foreign.
+//! Determines who assigned the addresses in a Service's status. They are managed (listed in the allocator's record),
+//! adopted, or foreign.
 //!
 //! Only the status counts ([`crds::record`]), since a Service's author can write everything else. A Service from
 //! another release, from PureLB or from a migration has no record. Its addresses are *adopted* once, by the rules of
@@ -24,24 +25,24 @@ use crate::lists::parse_valid;
 pub enum IngressOwnership {
     /// The Service has no address.
     NoAddress,
-    /// The addresses of the record. The status has the same ones, or has lost some.
+    /// The addresses in the allocator's record. The ingress list contains all or some of them, and nothing else.
     Managed(Vec<IpAddr>),
     /// There is no record, but the addresses qualify for adoption.
     Adopted(Vec<IpAddr>),
     /// There is a record, and another controller has written other entries.
     Overwritten {
-        /// Addresses of the record.
+        /// The addresses in the allocator's record.
         managed: Vec<IpAddr>,
-        /// The other entries of the status.
+        /// The ingress entries that aren't in the record.
         foreign: Vec<String>,
     },
-    /// Another controller's, or written by hand.
+    /// The entries were written by another controller or by hand.
     Foreign(Vec<String>),
 }
 
 impl IngressOwnership {
-    /// Ownership of a Service's addresses. `may_adopt` is whether its class is served. Addresses without a record are
-    /// adopted if all of these are true:
+    /// Classifies a Service's addresses. Set `may_adopt` if this installation serves the Service's class. Addresses
+    /// without a record are adopted if all of these are true:
     ///
     /// - The annotation `allocated-by` is `PureLB`, or the condition `purelb.io/Allocated` is `True`, or
     ///   `purelb.io/Served` is the only condition left.
@@ -109,8 +110,8 @@ impl IngressOwnership {
     }
 }
 
-/// Sort key for Services that conflict over an address when the allocator starts. The lowest keeps the address; of
-/// equal ones the older does. In this order:
+/// Sort key for Services that claim the same address at allocator startup. The lowest key keeps the address, and the
+/// older Service wins a tie. The criteria, in order of priority:
 ///
 /// 1. the condition `Allocated` is not `False`,
 /// 2. the status shows all addresses of the record,
@@ -124,7 +125,7 @@ pub fn startup_priority(service: &Service) -> (bool, bool, bool) {
     (is_refused, !is_in_status, granted.is_none())
 }
 
-/// The time of a record that is older than the status, `None` where the record holds.
+/// Returns the record's timestamp if the record is older than the rest of the status, and `None` if it is still valid.
 ///
 /// Releases without a record keep the condition [`GRANTED`] as it is while they give the Service other addresses or
 /// none. So a record that a rollback left behind is outdated if
@@ -152,7 +153,8 @@ pub fn stale_record_time(service: &Service, ledger: &Ledger) -> Option<Time> {
     record.map(|record| record.last_transition_time.clone())
 }
 
-/// Invalidates the record of this time in a cached Service. The condition stays, so that the next patch replaces it.
+/// Invalidates a cached Service's record if its timestamp is `stale_time`. The condition is set to `False` rather than
+/// removed, so that the next patch replaces it.
 pub fn invalidate_record(service: &mut Service, stale_time: &Time) {
     let status = service.status.iter_mut();
     for condition in status.flat_map(|status| status.conditions.iter_mut().flatten()) {
@@ -165,8 +167,8 @@ pub fn invalidate_record(service: &mut Service, stale_time: &Time) {
 /// Earlier releases stored exactly this text in Services, so it must not be reworded.
 const STORED_POOL_GONE_MESSAGE: &str = "addresses of a pool that is gone";
 
-/// Whether an address must come from this allocator: a group contains it, a provider reserves it, or an earlier release
-/// reported that its group is gone.
+/// Whether `ip` evidently came from this allocator: a pool contains it, a provider has a reservation for the Service,
+/// or an earlier release reported that its group is gone.
 fn is_from_allocator(service: &Service, ip: IpAddr, ledger: &Ledger) -> bool {
     ledger.pool_of(ip).is_some()
         || is_reserved_by_provider(service, ledger)
@@ -195,7 +197,7 @@ fn ingress_entry_text(entry: &LoadBalancerIngress) -> String {
 
 fn is_adoptable(service: &Service, addresses: &[IpAddr], ledger: &Ledger) -> bool {
     let is_allocated = condition::allocated_condition(service).is_some_and(|allocated| allocated.status == "True");
-    // Left by a release that does not serve the class: it removes all other conditions.
+    // After a rollback to a release that doesn't serve the class, `Served` is the only remaining condition.
     let is_served = condition::allocated_condition(service).is_none() && class::served_from(service).is_some();
     if !is_allocated && !is_served && annotation(service, annotations::ALLOCATED_BY) != Some(BRAND) {
         return false;

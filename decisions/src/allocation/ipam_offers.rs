@@ -22,15 +22,15 @@ pub struct IpamReservation {
     /// Addresses whose release the provider has not confirmed. It may have assigned them to another client by now, so
     /// the Service does not use them, and the release is repeated.
     pub releasing: Vec<IpAddr>,
-    /// The provider's last error. No query is sent while it is set.
+    /// The provider's last error. No queries are sent while this is set.
     pub error: Option<Refusal>,
-    /// The Service had its addresses before it had a finalizer, as PureLB leaves it: the provider is to confirm them.
+    /// The Service has addresses but no finalizer, as after a migration from PureLB, so the provider must confirm them.
     pub is_unconfirmed: bool,
-    /// The provider has confirmed that it reserves nothing for the Service, and was not queried since.
+    /// The provider has confirmed that it has no reservation for the Service, and hasn't been queried since.
     pub is_clear: bool,
 }
 
-/// Accounts of all Services with all providers.
+/// The reservations at all external providers, by Service and group.
 #[derive(Debug, Default)]
 pub struct IpamOffers {
     reservations: HashMap<ServiceKey, BTreeMap<String, IpamReservation>>,
@@ -39,18 +39,17 @@ pub struct IpamOffers {
 }
 
 impl IpamOffers {
-    /// Account of a Service with a group's provider.
     pub fn reservation(&self, service: &ServiceKey, group: &str) -> Option<&IpamReservation> {
         self.reservations.get(service)?.get(group)
     }
 
-    /// The account, created if it does not exist.
+    /// Returns a Service's reservation at a group's provider, creating an empty one if necessary.
     pub fn reservation_mut(&mut self, service: &ServiceKey, group: &str) -> &mut IpamReservation {
         let reservations = self.reservations.entry(service.clone()).or_default();
         reservations.entry(group.to_owned()).or_default()
     }
 
-    /// Forgets what a group's provider has for a Service.
+    /// Forgets a Service's reservation at a group's provider.
     pub fn remove_reservation(&mut self, service: &ServiceKey, group: &str) {
         if let Some(reservations) = self.reservations.get_mut(service) {
             reservations.remove(group);
@@ -60,7 +59,7 @@ impl IpamOffers {
         }
     }
 
-    /// The groups whose providers have, or had, something for a Service.
+    /// The groups in which a Service has a reservation entry, even an empty one.
     pub fn groups(&self, service: &ServiceKey) -> impl Iterator<Item = &str> {
         self.reservations
             .get(service)
@@ -83,7 +82,7 @@ impl IpamOffers {
             .map_or(&[], |reservation| reservation.addresses.as_slice())
     }
 
-    /// How full a group is in a family: by its provider's statistics, or else by its reservations for Services.
+    /// A group's usage in one IP family, from the provider's statistics if available, and otherwise from reservations.
     pub fn usage(&self, group: &str, family: Family) -> PoolUsage {
         let for_family = |[v4, v6]: [u64; 2]| if family == Family::V4 { v4 } else { v6 };
         let stats = self.stats.get(group);

@@ -14,10 +14,10 @@ use crds::{AddressRange, Family, ServiceKey};
 use crate::allocation::foreign_hosts::ForeignHost;
 use crate::allocation::message_parts::RedactedServices;
 
-/// How long a provider may take for one answer.
+/// Timeout for a single request to a provider.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Most addresses in an answer.
+/// Maximum number of addresses in a response.
 pub const MAX_RESPONSE_ADDRESSES: usize = 16;
 
 /// A request to a provider for a Service.
@@ -26,14 +26,14 @@ pub struct IpamQuery {
     /// Name of the ServiceGroup.
     pub pool: String,
     pub service: ServiceKey,
-    /// The key with which the Service shares addresses.
+    /// The Service's sharing key.
     pub sharing_key: Option<String>,
-    /// The addresses that other Services of that key have from this provider.
+    /// Addresses from this provider that other Services with the same sharing key use.
     pub shared: Vec<IpAddr>,
     pub requested: RequestedAddresses,
-    /// Whether the Service has these addresses already, from a previous PureLB installation.
+    /// Whether the Service already has these addresses from a previous PureLB installation.
     pub is_held: bool,
-    /// Whether a partial result is accepted.
+    /// Whether a response with only some of the requested addresses is accepted.
     pub may_degrade: bool,
     pub avoid: AvoidedAddresses,
 }
@@ -63,24 +63,24 @@ impl AvoidedAddresses {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestedAddresses {
-    /// These and no others.
+    /// Exactly these addresses.
     Explicit(Vec<IpAddr>),
-    /// At least one of each of these families.
+    /// At least one address in each of these families.
     Families(Vec<Family>),
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IpamResponse {
-    /// The addresses, in the order of the answer.
+    /// The addresses, in response order.
     pub addresses: Vec<IpAddr>,
-    /// Why a partial result is incomplete.
+    /// Set if the response contains only some of the requested addresses.
     pub missing: Option<IpamError>,
 }
 
 /// Addresses to release at a provider.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReleaseTarget {
-    /// All that the Service has.
+    /// All of the Service's addresses.
     All,
     /// One address, as the provider wrote it.
     One(String),
@@ -99,39 +99,36 @@ impl ReleaseTarget {
 /// Usage that a provider reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IpamStats {
-    /// Addresses in use by any client, IPv4 and IPv6.
+    /// The number of addresses that any client uses, as `[IPv4, IPv6]`.
     pub in_use: [u64; 2],
-    /// The number of all addresses, if it is known.
+    /// The pool size as `[IPv4, IPv6]`, if known.
     pub size: Option<[u64; 2]>,
     /// The ranges, for display.
     pub ranges: Vec<String>,
 }
 
-/// A fault of a provider or of its answer. Messages put the provider's name before this text.
+/// A provider failure or an invalid response. Messages put the provider's name before the error text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IpamError {
     /// The connection failed.
     #[error("cannot be reached at {endpoint} ({cause}); start it, or correct {field}")]
     Unreachable {
-        /// The socket or URL.
+        /// The provider's socket path or URL.
         endpoint: String,
-        /// Error of the connection.
         cause: String,
-        /// The field with that address.
+        /// The spec field that configures `endpoint`.
         field: &'static str,
     },
-    /// The certificate is not trusted.
+    /// The allocator doesn't trust the provider's TLS certificate.
     #[error(
         "has a certificate at {endpoint} that is not trusted ({cause}); put its CA certificate into the Secret \
          netbox-client, key ca.crt, and restart the allocator"
     )]
     Untrusted {
-        /// The URL.
+        /// The provider's URL.
         endpoint: String,
-        /// Fault of the certificate.
         cause: String,
     },
-    /// The provider takes too long.
     #[error("did not answer within {} s; the allocator will try again", REQUEST_TIMEOUT.as_secs())]
     Timeout,
     /// Another client changed an address at the same time.
@@ -140,51 +137,43 @@ pub enum IpamError {
     /// The provider has no free address.
     #[error("has no address left ({0}); add some there or delete a Service")]
     Exhausted(String),
-    /// The provider refuses.
     #[error("refused ({0}); see its log")]
     Refused(String),
-    /// The answer is malformed.
     #[error("returned an unreadable response ({0}); check its version")]
     MalformedResponse(String),
-    /// No address, or more than a Service can have.
+    /// The response contains no addresses, or too many.
     #[error("answered with {0} addresses, but only 1 to {max} are allowed", max = MAX_RESPONSE_ADDRESSES)]
     BadAddressCount(usize),
-    /// Something that is no address.
     #[error("answered with \"{0}\", which is not an IP address")]
     InvalidAddress(String),
-    /// The same address more than once.
     #[error("answered with {0} twice")]
     DuplicateAddress(IpAddr),
-    /// An address of a family that was not requested.
     #[error("answered with {ip}, an {family} address, which was not requested", ip = .0, family = Family::of(*.0))]
     WrongFamily(IpAddr),
-    /// An address that was not requested.
     #[error("answered with {0}, which is not one of the requested addresses")]
     UnrequestedAddress(IpAddr),
-    /// A requested address is missing.
     #[error("did not assign the requested address {0}")]
     MissingAddress(IpAddr),
-    /// A requested family is missing.
     #[error("gave no {0} address; change spec.ipFamilyPolicy or spec.ipFamilies, or add some there")]
     MissingFamily(Family),
-    /// An address another Service has.
+    /// The response contains an address that another Service holds.
     #[error("gave {0}, which is in use by {1}; correct its records")]
     UsedByService(IpAddr, RedactedServices),
-    /// An address that a host outside the cluster has.
+    /// The response contains an address that a host outside the cluster uses.
     #[error("gave {0}, which is in use by {1}; remove it from that host, or correct the provider's records")]
     UsedByForeignHost(IpAddr, ForeignHost),
-    /// An address in a range of another group.
+    /// The response contains an address from another group's range.
     #[error("gave {0}, which is in a range of ServiceGroup \"{1}\"; remove it from that range or from the provider")]
     InOtherGroup(IpAddr, String),
 }
 
 impl IpamError {
-    /// Whether the provider did not answer.
+    /// Whether the provider was unreachable or timed out.
     pub const fn is_unanswered(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::Timeout)
     }
 
-    /// Whether it may end soon without intervention.
+    /// Whether the error may clear up soon without intervention.
     pub const fn is_transient(&self) -> bool {
         self.is_unanswered() || matches!(self, Self::Exhausted(_) | Self::ConcurrentChange(_))
     }
@@ -266,7 +255,7 @@ pub fn provider_name(source: &Source) -> &str {
     }
 }
 
-/// Whether two groups have one provider.
+/// Whether two address sources refer to the same external provider.
 pub fn is_same_provider(source: &Source, other: &Source) -> bool {
     match (source, other) {
         (Source::External(source), Source::External(other)) => {

@@ -1,7 +1,7 @@
-//! The annotation `purelb.io/last-addresses`, by which a restored Service gets its former addresses.
+//! The annotation `purelb.io/last-addresses`, which lets a restored Service get its former addresses back.
 //!
-//! An export has the annotations of a Service, and usually no status. So the allocator repeats the addresses in this
-//! annotation. Authors can write it too, so it is only a preference: see [`crate::allocation::decide`].
+//! Backups include a Service's annotations but usually not its status, so the allocator copies the addresses into this
+//! annotation. Users can write it too, so it is only a preference: see [`crate::allocation::decide`].
 
 use std::net::IpAddr;
 
@@ -15,7 +15,7 @@ use crate::lists::unique;
 /// This many IPv6 addresses fit into [`LONGEST_WRITTEN`].
 pub(crate) const MAX_ADDRESSES: usize = 200;
 
-/// Reads the annotation. Returns `None` if it is too long, or no list of addresses.
+/// Parses the annotation. Returns `None` if it is too long or malformed, and an empty list if it is absent.
 pub(crate) fn read(service: &Service) -> Option<Vec<IpAddr>> {
     let text = annotation(service, LAST_ADDRESSES).unwrap_or_default();
     if text.len() > LONGEST_WRITTEN {
@@ -30,7 +30,7 @@ pub(crate) fn read(service: &Service) -> Option<Vec<IpAddr>> {
     (addresses.len() <= MAX_ADDRESSES).then_some(addresses)
 }
 
-/// The addresses of the annotation that the status lacks.
+/// The addresses that are in the annotation but not in the Service's status.
 pub fn former_addresses(service: &Service) -> Vec<IpAddr> {
     let current = ingress(service);
     unique(read(service).into_iter().flatten().filter(|ip| !current.contains(ip)))

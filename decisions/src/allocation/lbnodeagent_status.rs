@@ -15,16 +15,16 @@ use crate::allocation::message_parts::{MAX_LISTED, join_limited};
 
 pub type NodeLabels = BTreeMap<String, String>;
 
-/// Report of a node about the LBNodeAgent that it uses.
+/// A node's report about the LBNodeAgent that it uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AgentConfigReport {
-    /// Namespace and name, `purelb/default`.
+    /// The LBNodeAgent's namespace and name, such as `purelb/default`.
     pub configuration: Option<String>,
-    /// The interfaces whose subnets it can announce.
+    /// The interfaces on which the node can announce VIPs.
     pub interfaces: Vec<String>,
-    /// Why the node announces less than it could.
+    /// A configuration problem that the node reports.
     pub problem: Option<String>,
-    /// Whether its agent has found a routing daemon.
+    /// Whether the node's agent has found a routing daemon.
     pub has_routing_daemon: bool,
 }
 
@@ -70,7 +70,7 @@ pub fn build_agent_status(
     (status, warning.flatten())
 }
 
-/// The reason of the condition `Ready` for an LBNodeAgent with this problem.
+/// Maps an LBNodeAgent's problem to the reason in its `Ready` condition.
 pub fn problem_reason(agent: &LBNodeAgent, install_namespace: &str, problem: &str, node_count: i64) -> &'static str {
     let spec = &agent.spec;
     if agent.metadata.namespace.as_deref() != Some(install_namespace) {
@@ -89,7 +89,7 @@ fn is_named_in(agent: &LBNodeAgent, problem: &str) -> bool {
     problem.starts_with(&format!("LBNodeAgent {namespace}/{}:", agent.name_any()))
 }
 
-/// Problem of an LBNodeAgent in the install namespace.
+/// Finds the problem of an LBNodeAgent in the install namespace, with an event if no node emits one.
 fn find_problem(
     agent: &LBNodeAgent,
     nodes: &BTreeMap<String, NodeLabels>,
@@ -112,7 +112,7 @@ fn find_problem(
     let selector = match agent.spec.selector() {
         Ok(Some(selector)) => selector,
         Ok(None) => return problem_from_nodes(users),
-        // The nodes emit events about it.
+        // No event is needed, because the nodes report an invalid selector themselves.
         Err(error) => return Some((format!("nodeSelector could not be evaluated ({error})"), None)),
     };
 
@@ -138,7 +138,7 @@ fn find_problem(
     problem_from_nodes(users)
 }
 
-/// Problem of a `nodeSelector` that selects no node, and its effect. `None` if it selects one, or there are no nodes.
+/// Describes a `nodeSelector` that matches no node, including its `effect`. `None` if a node matches or none exist.
 pub fn unmatched_selector_problem(
     selector: &Selector,
     nodes: &BTreeMap<String, NodeLabels>,
@@ -154,7 +154,7 @@ pub fn unmatched_selector_problem(
     })
 }
 
-/// Problem that the nodes of an LBNodeAgent report. They have emitted events about it.
+/// Summarizes the problems reported by an LBNodeAgent's nodes. There is no event, because the nodes emit their own.
 fn problem_from_nodes(users: &BTreeMap<&String, &AgentConfigReport>) -> Option<(String, Option<Notice>)> {
     let problems: Vec<&str> = users.values().filter_map(|usage| usage.problem.as_deref()).collect();
     let problem = (*problems.first()?).to_owned();

@@ -40,9 +40,9 @@ const MAX_DEADLOCK_ADDRESSES: usize = 16;
 #[derive(Debug)]
 struct GroupPools {
     group: Group,
-    /// One per pool of the group, in the same order.
+    /// One allocator per pool, in the group's pool order.
     spaces: Vec<PoolAllocator>,
-    /// Reserved addresses of each pool with the reason, in the same order.
+    /// Each pool's reserved ranges with their reasons, in the group's pool order.
     excluded: Vec<Vec<(AddressRange, ReservedReason)>>,
 }
 
@@ -51,23 +51,23 @@ struct GroupPools {
 pub struct HolderConflict {
     /// The reason, with the Service that keeps the address.
     pub refusal: Refusal,
-    /// Whether it may keep the address if there is no other: the conflict harms no traffic.
+    /// True if the conflict doesn't harm traffic, so the Service may keep the address when no replacement is free.
     pub is_tolerable: bool,
 }
 
-/// An address of a prefix that its group has left.
+/// An IPv6 address in a prefix that its group no longer uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OldPrefixAddress<'a> {
     pub group: &'a str,
     /// The old prefix.
     pub prefix: Ipv6Net,
-    /// The address with the same host part in the new prefix. No other Service gets it.
+    /// The address with the same host part in the new prefix. It is reserved for the old address's holders.
     pub successor: IpAddr,
     /// Whether Services still keep the old address.
     pub keeps_old: bool,
 }
 
-/// Holders of all addresses.
+/// Tracks which Services hold each address, and which addresses are free in each group.
 #[derive(Debug, Default)]
 pub struct Ledger {
     groups: BTreeMap<String, GroupPools>,
@@ -78,7 +78,7 @@ pub struct Ledger {
     offers: IpamOffers,
     holders: BTreeMap<IpAddr, HolderList>,
     by_service: HashMap<ServiceKey, Vec<IpAddr>>,
-    /// The addresses each sharing key is in use on, by family.
+    /// The addresses on which each sharing key is in use, by IP family.
     by_sharing_key: HashMap<(String, Family), BTreeSet<IpAddr>>,
     /// Addresses that hosts outside the cluster have.
     foreign_hosts: QuarantineTable,
@@ -86,13 +86,13 @@ pub struct Ledger {
     /// Addresses that must not be assigned.
     reserved: ReservedAddresses,
     unmet_requests: UnmetRequests,
-    /// Counts arrivals at addresses, to order their holders.
+    /// Incremented for each claim on an address, so that holders can be ordered by arrival.
     sequence: u64,
     ignores_foreign_annotations: bool,
 }
 
 impl Ledger {
-    /// Sets whether MetalLB's and Cilium's annotations count. They do by default.
+    /// Sets whether MetalLB's and Cilium's annotations are honored. The default is true.
     pub const fn set_reads_foreign_annotations(&mut self, is_read: bool) {
         self.ignores_foreign_annotations = !is_read;
     }
@@ -101,10 +101,10 @@ impl Ledger {
         !self.ignores_foreign_annotations
     }
 
-    /// Replaces the groups. Addresses that are held stay held.
+    /// Replaces the groups. Services keep their addresses.
     pub fn set_groups(&mut self, groups: BTreeMap<String, Group>) {
         self.namespaces = NamespaceRules::new(&groups);
-        // A routed address is in no node's subnet, so none of its pool's addresses is special.
+        // Only local pools have broadcast and anycast addresses to reserve. Routed VIPs aren't on a link.
         let local_groups = groups.values().filter(|group| group.announce != Announce::Remote);
         let subnets = local_groups.flat_map(Group::pools).map(|pool| pool.subnet);
         self.reserved.set_subnets(subnets.collect());
@@ -157,14 +157,14 @@ impl Ledger {
         self.holders.get(&ip).into_iter().flat_map(HolderList::iter)
     }
 
-    /// The pools of a group in a family, in order, each with its free space.
+    /// A group's pools in one IP family, in order, each with its allocator.
     fn pool_allocators(&self, group: &str, family: Family) -> impl Iterator<Item = (&Pool, &PoolAllocator)> {
         let entry = self.groups.get(group).into_iter();
         let pools = entry.flat_map(|entry| entry.group.pools().iter().zip(&entry.spaces));
         pools.filter(move |(_, space)| space.family() == family)
     }
 
-    /// Marks an address as used or free in its pool. An address of an old prefix occupies its successor.
+    /// Marks an address as used or free in its pool. An address in an old prefix occupies its new-prefix equivalent.
     fn update_usage(&mut self, ip: IpAddr) {
         let ip = self.old_prefix_address(ip).map_or(ip, |retired| retired.successor);
         let is_used = self.holders.contains_key(&ip) || self.old_prefix_aliases(ip).next().is_some();
@@ -177,7 +177,7 @@ impl Ledger {
         }
     }
 
-    /// The group and the successor of an address of an old prefix; `None` for other addresses.
+    /// Looks up an address that is in one of a group's old IPv6 prefixes. `None` for any other address.
     pub fn old_prefix_address(&self, ip: IpAddr) -> Option<OldPrefixAddress<'_>> {
         let IpAddr::V6(v6) = ip else { return None };
         let found = self.groups.iter().find_map(|(group, entry)| {
@@ -194,7 +194,7 @@ impl Ledger {
         found.filter(|_| self.pool_of(ip).is_none())
     }
 
-    /// The held addresses whose successor is `ip`.
+    /// The assigned addresses in old prefixes that are renumbered to `ip`.
     fn old_prefix_aliases(&self, ip: IpAddr) -> impl Iterator<Item = IpAddr> {
         let following = self.groups.values().map(|entry| &entry.group.following);
         let following = following.filter(move |following| following.current(ip) == Some(ip));
@@ -213,7 +213,7 @@ impl Ledger {
         Some(name)
     }
 
-    /// The address of a host part in the prefix of its group.
+    /// Expands an IPv6 host part to a full address, using its group's current prefix.
     pub fn complete_host_part(&self, host: IpAddr) -> Option<IpAddr> {
         self.group(self.group_of_host_part(host)?)?.following.current(host)
     }
@@ -229,7 +229,7 @@ impl Ledger {
         current.or_else(|| Some(self.old_prefix_address(ip)?.group))
     }
 
-    /// Reserved addresses, to change them. [`Ledger::apply_reservations`] applies the changes.
+    /// Changes take effect only after a call to [`Ledger::apply_reservations`].
     pub const fn reserved_mut(&mut self) -> &mut ReservedAddresses {
         &mut self.reserved
     }
@@ -243,7 +243,7 @@ impl Ledger {
         self.reserved.refresh() && self.refresh_exclusions()
     }
 
-    /// Reserves the cluster IPs and external IPs of a Service. Returns whether that concerns a pool.
+    /// Reserves a Service's cluster IPs and external IPs. Returns whether any changed address is in a pool.
     pub fn reserve_service_addresses(&mut self, service: &ServiceKey, addresses: ServiceSpecAddresses) -> bool {
         let changed = self.reserved.set_service(service, addresses);
         let is_in_pool = changed.iter().any(|ip| self.pool_of(*ip).is_some());
@@ -302,7 +302,7 @@ impl Ledger {
             .flatten()
     }
 
-    /// Reserved addresses of a group's pools that their current holders keep; at most `limit`.
+    /// Up to `limit` addresses in a group's pools that are reserved, but that their current holders may keep.
     pub fn held_reserved_addresses(&self, group: &str, limit: usize) -> Vec<IpAddr> {
         let held = self
             .excluded_ranges(group)
@@ -400,7 +400,8 @@ impl Ledger {
         false
     }
 
-    /// Whether another Service waits for a free address of a pool, may use its group, and has no key to share it.
+    /// Whether `ip` is a free pool address that another Service is waiting for as its static IP. That Service counts
+    /// only if it may use the group and doesn't have the same sharing key.
     pub(crate) fn is_requested_by_other(&self, ip: IpAddr, service: &ServiceKey, claim: &AddressClaim) -> bool {
         let Some((group, _)) = self.pool_of(ip).filter(|_| self.holder_count(ip) == 0) else {
             return false;
@@ -416,7 +417,7 @@ impl Ledger {
         })
     }
 
-    /// The group of an address: the one whose provider reserves it for a holder, or whose pool contains it.
+    /// The group that an address came from, either through an external provider's reservation or from a pool.
     pub fn source_group(&self, ip: IpAddr) -> Option<&str> {
         let offered_by = self
             .holders_of(ip)
@@ -434,7 +435,7 @@ impl Ledger {
         self.groups.keys().map(String::as_str)
     }
 
-    /// The group and pool an address lies in.
+    /// The group and pool that contain `ip`.
     pub fn pool_of(&self, ip: IpAddr) -> Option<(&str, &Pool)> {
         self.groups.iter().find_map(|(name, entry)| {
             let pool = entry.group.pools().iter().find(|pool| pool.range.contains(ip))?;
@@ -451,7 +452,7 @@ impl Ledger {
         pools.filter(move |(_, pool)| pool.range.family() == family)
     }
 
-    /// Services on a group's addresses of a family, in the addresses' order, each once; at most `limit`.
+    /// Up to `limit` distinct Services that hold a group's addresses in `family`, in address order.
     pub(crate) fn holders_in_group(&self, group: &str, family: Family, limit: usize) -> Vec<ServiceKey> {
         let mut found: Vec<ServiceKey> = Vec::new();
         for (pool, _) in self.pool_allocators(group, family) {
@@ -468,7 +469,7 @@ impl Ledger {
         found
     }
 
-    /// How full a group is in a family.
+    /// Counts a group's used, free and excluded addresses in one IP family.
     pub fn usage(&self, group: &str, family: Family) -> PoolUsage {
         if self.group(group).is_some_and(Group::is_elsewhere) {
             return self.offers.usage(group, family);
@@ -511,8 +512,9 @@ impl Ledger {
         pools.map(move |(pool, space)| (pool, self.first_free_address(&[(pool, space)], order)))
     }
 
-    /// The first free address of some pools. Former addresses of waiting Services come late, and pinned ones last.
-    /// A search from the top also avoids special addresses, because most CIDR ranges end in one.
+    /// The first free address in `pools`. Addresses that other Services are waiting for are used only as a last resort:
+    /// first their former addresses, then their static IPs. A top-down search also avoids special addresses, such as
+    /// x.x.x.255, because most CIDR ranges end in one.
     fn first_free_address(&self, pools: &[(&Pool, &PoolAllocator)], order: SearchOrder) -> Option<IpAddr> {
         let unmet = &self.unmet_requests;
         let is_unwanted = |ip: IpAddr| !unmet.is_pinned(ip) && !unmet.is_former(ip);
@@ -530,13 +532,15 @@ impl Ledger {
             .or_else(|| free().next())
     }
 
-    /// Whether an address belongs to a different group than those that a Service without static IPs names.
+    /// Whether `ip` is outside all the groups that the Service names. Always false if the Service has static IPs or
+    /// names no group.
     pub(crate) fn is_in_unnamed_group(&self, ip: IpAddr, request: &AddressRequest) -> bool {
         let is_unnamed = |group: &str| request.groups.iter().all(|name| name != group);
         request.pinned.is_empty() && !request.groups.is_empty() && self.source_group(ip).is_some_and(is_unnamed)
     }
 
-    /// The sharing key's addresses that suit a request. Those without a conflict come first, led by a former address.
+    /// The addresses that the Service could join through its sharing key. Conflict-free addresses come first, and among
+    /// those, the Service's former addresses.
     ///
     /// A Service with a static IP in one family doesn't share the other family with Services on a different IP.
     pub(crate) fn joinable_addresses(&self, request: &AddressRequest, family: Family) -> Vec<IpAddr> {
@@ -591,10 +595,10 @@ impl Ledger {
             .into_iter()
             .flatten()
             .filter(|ip| self.has_sharing_partners(**ip, service, claim));
-        // The partners are leaving such an address too.
+        // Skip quarantined former addresses, because the sharing partners are about to leave them.
         let bound = bound.filter(|ip| !self.foreign_hosts.is_quarantined_former(**ip));
 
-        // The others may not have followed a new prefix yet.
+        // Sharing partners may still be in an old IPv6 prefix. Use the address that they will move to.
         let old = bound.clone().filter_map(|ip| self.old_prefix_address(*ip));
         let successors = old.map(|old| old.successor);
         let successors = successors.filter(|ip| self.is_available(*ip, service, claim));
@@ -668,7 +672,7 @@ impl Ledger {
             .any(|ip| self.holders_lacking_consent(*ip, service, claim).next().is_some())
     }
 
-    /// The holders of `ip` with the same sharing key, if their namespace or that of `service` isn't allowed.
+    /// The holders of `ip` that have the same sharing key as `service`, but lack mutual namespace permission.
     pub fn holders_lacking_consent(
         &self,
         ip: IpAddr,
@@ -680,7 +684,7 @@ impl Ledger {
             .map(|(holder, _)| (&holder.service, &holder.claim))
     }
 
-    /// The other holders of an address that may not share it with `service`, each with the obstacle.
+    /// The other holders of `ip` that can't share it with `service`, each with the reason.
     fn sharing_obstacles(
         &self,
         ip: IpAddr,
@@ -712,7 +716,7 @@ impl Ledger {
         self.holders_of(ip).map(|holder| &holder.service)
     }
 
-    /// Whether an address is announced on one node's interface for certain.
+    /// Whether `ip` comes from an explicitly local (layer 2) group. False for `Auto` groups.
     fn is_in_local_group(&self, ip: IpAddr) -> bool {
         let group = self.source_group(ip).and_then(|group| self.group(group));
         group.is_some_and(|group| group.announce == Announce::Local)
@@ -726,10 +730,10 @@ impl Ledger {
             .any(|selector| selector.split([',', '=', '!', ' ']).any(|word| word == label))
     }
 
-    /// Whether `service` may hold `ip`: it is free, its own, or shared by the rules of sharing.
+    /// Checks that `service` may hold `ip`, because the address is free, already assigned to it, or shareable.
     ///
     /// # Errors
-    /// The refusal. It names only Services in the namespace of `service`.
+    /// Returns why the claim is refused. The message names only Services in the same namespace as `service`.
     pub fn check_claim(&self, ip: IpAddr, service: &ServiceKey, claim: &AddressClaim) -> Result<(), Refusal> {
         // Nodes may route through a Service's VIP, such as an egress gateway's. It can still be shared.
         let is_vip_gateway = |reason: &_| matches!(reason, ReservedReason::Gateway(_)) && self.holder_count(ip) > 0;
@@ -749,7 +753,7 @@ impl Ledger {
         Ok(())
     }
 
-    /// The refusal for these obstacles: the one that would remain without the others.
+    /// Picks the most fundamental obstacle to report: first the sharing key, then the namespace, then any other.
     fn refusal_for_obstacles(
         &self,
         ip: IpAddr,
@@ -796,8 +800,8 @@ impl Ledger {
             .map(|(holder, _)| &holder.service)
     }
 
-    /// The addresses that `service` must release, each with the reason: it is reserved, a foreign host has it, or a
-    /// conflicting Service was there first or belongs to another controller.
+    /// The addresses that `service` must release, each with the reason: the address is reserved, a foreign host uses
+    /// it, or a conflicting Service had it first or belongs to another controller.
     ///
     /// The allocator never assigns an address twice. Such a conflict comes from a status that was restored or written
     /// by hand, or from a changed claim. In the latter case the Service that changed gives way, whatever its age.
@@ -835,8 +839,9 @@ impl Ledger {
         }
     }
 
-    /// Makes `service` hold exactly `addresses`, in this order, and releases its others. Returns whether a waiting
-    /// Service may fit now: an address became free, its ports changed, or it got a holder with a sharing key.
+    /// Sets the addresses of `service` to exactly `addresses`, and releases any others. Returns whether pending
+    /// Services should be retried, because an address was freed, a claim changed, or an address gained a holder with a
+    /// sharing key.
     pub fn hold_addresses(&mut self, service: &ServiceKey, addresses: &[IpAddr], claim: &AddressClaim) -> bool {
         let before = self.by_service.remove(service).unwrap_or_default();
         let mut made_room = false;
@@ -847,7 +852,7 @@ impl Ledger {
 
         for &ip in addresses {
             self.sequence += 1;
-            // A new holder has the address probed again.
+            // End the quarantine for a new holder, so that the address is probed again.
             if !before.contains(&ip) {
                 self.end_quarantine(ip);
             }
@@ -897,13 +902,13 @@ impl Ledger {
         Ok(())
     }
 
-    /// Records that a Service has got a free address because it is its former one.
+    /// Records that a restored Service got its former address `ip` back.
     pub fn mark_former(&mut self, ip: IpAddr) {
         self.foreign_hosts.mark_former(ip);
     }
 
-    /// Whether the holders of a new address move if a foreign host has it. Those of a shared address move only if it is
-    /// their former one, and none of them requests it.
+    /// Whether a newly assigned address may be replaced when a foreign host turns out to use it. A shared address is
+    /// replaced only if it was restored as a former address and no holder requests it as a static IP.
     pub fn is_replaceable(&self, ip: IpAddr) -> bool {
         let is_pinned = || self.holders_of(ip).any(|holder| holder.claim.requests_to_share(ip));
         self.holder_count(ip) == 1 || (self.foreign_hosts.is_former(ip) && !is_pinned())

@@ -1,4 +1,4 @@
-//! Mistakes in a Service: unknown annotations, invalid values and misspelt classes.
+//! Detects mistakes in a Service: unknown annotations, invalid values and misspelt classes.
 //!
 //! None of these is an error, since a Service may carry any annotation. But each has an effect that its author does not
 //! expect, such as an address from the wrong group. So they are reported once, in one event.
@@ -17,7 +17,7 @@ use crate::allocation::ledger::Ledger;
 use crate::allocation::message_parts::{join_limited, truncate_quoted};
 use crate::allocation::request::{has_too_many_ports, overridden_load_balancer_ip, requested_addresses};
 
-/// An event has at most this many remarks.
+/// Further warnings are only counted, to keep the event short.
 const MAX_WARNINGS_PER_EVENT: usize = 5;
 
 /// Like [`lint_metadata`], in a cluster without ServiceGroups.
@@ -66,7 +66,7 @@ pub fn lint_metadata(service: &Service, ledger: &Ledger) -> Option<Notice> {
     (!remarks.is_empty()).then(|| Notice::warning(Reason::AnnotationIgnored, remarks.join("; ")))
 }
 
-/// The probable meaning of a key that this installation doesn't read.
+/// Guesses what an annotation key that this installation ignores was meant to be.
 pub fn unread_key(key: &str, ledger: &Ledger) -> Option<Unread> {
     if ledger.reads_foreign_annotations() && keys::compatible(key).is_some() {
         return None;
@@ -74,7 +74,7 @@ pub fn unread_key(key: &str, ledger: &Ledger) -> Option<Unread> {
     keys::unread(key)
 }
 
-/// Remark on a label that was meant to be an annotation.
+/// Warns about a label that was probably meant to be an annotation.
 fn misplaced_label_warning(service: &Service, label: &str) -> Option<String> {
     // Stricter than for annotations: users invent labels of their own for a group's `serviceSelector`.
     let is_similar = |key: &&str| label.starts_with("purelb") && strsim::osa_distance(truncate_quoted(label), key) <= 2;
@@ -86,7 +86,7 @@ fn misplaced_label_warning(service: &Service, label: &str) -> Option<String> {
     is_missing.then(|| format!("{label} is a label and has no effect there: set {meant} under metadata.annotations"))
 }
 
-/// Remarks on valid settings that another setting of the Service overrides.
+/// Warns about valid settings that another setting on the Service overrides.
 fn overridden_settings(service: &Service) -> Vec<String> {
     let mut remarks = Vec::new();
     if let Some(field) = overridden_load_balancer_ip(service) {
@@ -117,7 +117,7 @@ fn overridden_settings(service: &Service) -> Vec<String> {
     remarks
 }
 
-/// Event about a misspelt load-balancer class. `classes` are those that are served.
+/// The event for a `loadBalancerClass` that looks like a misspelling of one of the served `classes`.
 pub fn lint_class(service: &Service, classes: &Classes) -> Option<Notice> {
     let class = crds::class::of(service)?;
     let is_valid = classes.serves(Some(class)) || keys::LOAD_BALANCER_CLASSES.contains(&class);
@@ -136,7 +136,7 @@ pub fn lint_class(service: &Service, classes: &Classes) -> Option<Notice> {
 
 fn resembles_served_class(class: &str, classes: &Classes) -> bool {
     let class = normalize_name(class);
-    // Short names resemble too many others.
+    // Skip fuzzy matching for short class names, which would cause false positives.
     let is_similar =
         |served: &str| served.len() >= "purelb".len() && strsim::osa_distance(truncate_quoted(&class), served) <= 2;
     let mut served = classes.names().iter().map(|name| normalize_name(name));
@@ -152,7 +152,7 @@ fn unknown_key_warning(key: &str, unread: Unread) -> String {
     }
 }
 
-/// Remark on a value of a known key that has no effect, or an unexpected one.
+/// Warns if a known annotation's value has no effect or an unexpected effect.
 fn value_warning(key: &str, value: &str, has_sharing_key: bool) -> Option<String> {
     if WRITTEN_BY_AUTHORS.contains(&key) && keys::is_too_long(value) {
         return Some(format!("{key} is longer than {LONGEST} bytes: the rest is ignored"));
@@ -181,7 +181,7 @@ fn value_warning(key: &str, value: &str, has_sharing_key: bool) -> Option<String
     Some(format!("{key} is {value:?} and has no effect: it has to be {expected}"))
 }
 
-/// Remark on a sharing key that is valid, but probably not meant as it is.
+/// Warns about a sharing key that is valid but probably unintended, such as `false`.
 fn sharing_key_warning(key: &str, value: &str) -> Option<String> {
     if is_falsy(value) {
         Some(format!(
@@ -197,7 +197,7 @@ fn sharing_key_warning(key: &str, value: &str) -> Option<String> {
     }
 }
 
-/// Remark on a list of namespaces that is invalid or has no effect.
+/// Warns about a namespace list that is invalid or has no effect.
 fn namespaces_warning(key: &str, value: &str, has_sharing_key: bool) -> Option<String> {
     if !has_sharing_key {
         return Some(format!("{key} has no effect without {}", keys::ALLOW_SHARED_IP));
@@ -221,7 +221,7 @@ fn is_namespace_pattern(name: &str) -> bool {
     name == "*" || (is_plain && !name.starts_with('-') && !name.ends_with('-'))
 }
 
-/// Whether a value means no to its author.
+/// Whether a value looks like an attempt to turn a feature off.
 fn is_falsy(value: &str) -> bool {
     let negatives = ["false", "no", "off", "0", "f", "n", "never", "none", "disabled"];
     negatives.contains(&value.trim().to_lowercase().as_str())

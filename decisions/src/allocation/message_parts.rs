@@ -29,12 +29,12 @@ pub fn join_limited<T: ToString>(items: &[T], separator: &str) -> String {
     join_all(names.chain(is_truncated.then(|| "…".to_owned())), separator)
 }
 
-/// A text from a node, limited in length and on one line.
+/// Truncates text that a node reported, for use in a message.
 pub(crate) fn truncate_node_text(text: &str) -> String {
     cut(text, MOST_TEXT)
 }
 
-/// Other Services in a message about one Service: those of its namespace by name, all others as a count.
+/// A list of Services for a message on another Service. Services in other namespaces are counted but not named.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RedactedServices {
     named: Box<[ServiceKey]>,
@@ -43,7 +43,7 @@ pub struct RedactedServices {
 }
 
 impl RedactedServices {
-    /// Services that the author of `service` may see: at most the first [`MAX_LISTED`].
+    /// Takes the first [`MAX_LISTED`] `services`, and hides the names of those outside the namespace of `service`.
     pub fn visible_to<'a>(service: &ServiceKey, services: impl IntoIterator<Item = &'a ServiceKey>) -> Self {
         let mut services = services.into_iter();
         let first: Vec<&ServiceKey> = services.by_ref().take(MAX_LISTED).collect();

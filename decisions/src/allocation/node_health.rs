@@ -1,8 +1,9 @@
-//! Problems of whole nodes, which no event of a Service reports: an isolated or silent agent, a routing daemon that
-//! does not answer, a BGP session that is down. Each gets an event once it has lasted, and another when it is resolved.
+//! Detects node-level problems that no Service event covers: an isolated or unresponsive agent, an unresponsive routing
+//! daemon, or a BGP session that is down. One event is emitted when a problem persists, and another when it is
+//! resolved.
 //!
-//! Some problems show only in all LBNodes together. An agent without peers may be the only one, unless others still
-//! write their LBNodes.
+//! Some problems can only be detected by comparing LBNodes. For example, an agent without peers is isolated only if
+//! other agents are still updating their LBNodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -58,9 +59,9 @@ fn truncate_daemon_status(daemon: &RoutingDaemon) -> RoutingDaemon {
 
 /// How long an agent counts as alive after it has written its LBNode.
 const ALIVE_TIMEOUT: Duration = Duration::from_secs(RENEW_SECONDS * 5 / 2);
-/// How long an agent may write nothing before it counts as silent. It renews its LBNode each minute.
+/// An agent is considered unresponsive after this long without an LBNode update. Agents renew once a minute.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(RENEW_SECONDS * 3 / 2);
-/// A node and the others report the same network cut within this time.
+/// Member count changes on two nodes within this window are attributed to the same network partition.
 const PARTITION_WINDOW: Duration = Duration::from_secs(10);
 
 /// A kind of problem, with the reasons of its events and the delays before them.
@@ -86,8 +87,8 @@ impl HealthCheckKind {
         }
     }
 
-    /// An agent that starts reaches its peers within three seconds, and a routing daemon has its sessions back within
-    /// ten. After an outage of the API server, the agents write within a minute.
+    /// How long a problem must last before it is reported. A starting agent reaches its peers within three seconds, and
+    /// a routing daemon restores its sessions within ten. After an API server outage, agents write within a minute.
     const fn report_delay(self) -> Duration {
         match self {
             Self::Isolated => Duration::from_secs(5),
@@ -96,7 +97,8 @@ impl HealthCheckKind {
         }
     }
 
-    /// If only one direction is blocked, an agent reaches its peers for a moment every few seconds.
+    /// How long a problem must be gone before it counts as resolved. Isolation needs the longest delay: if only one
+    /// direction is blocked, the agent briefly reaches its peers every few seconds.
     const fn resolve_delay(self) -> Duration {
         match self {
             Self::Isolated => Duration::from_secs(20),
@@ -117,11 +119,11 @@ enum CheckResult {
 #[derive(Debug)]
 struct MonitoredNode {
     health: HealthReport,
-    /// When its LBNode was last written, if that was after the watch began.
+    /// When the LBNode was last updated. `None` if it has only been seen in the initial list.
     written_at: Option<Uptime>,
-    /// When its LBNode was last written or listed.
+    /// When the LBNode was last updated or listed.
     seen_at: Uptime,
-    /// When its number of members last changed.
+    /// When the node's gossip member count last changed.
     members_changed_at: Uptime,
 }
 
@@ -133,8 +135,8 @@ impl MonitoredNode {
                 .is_some_and(|at| now.saturating_duration_since(at) < ALIVE_TIMEOUT)
     }
 
-    /// Whether this node is known to run while another one reaches no peer: it has written since, or it reported at the
-    /// same time fewer members than are `alive`.
+    /// Whether this node was evidently running while `isolated` had no peers. That is the case if it has updated its
+    /// LBNode since, or if it reported fewer than `alive` members at about the same time.
     fn confirms_isolation_of(&self, isolated: &Self, alive: usize) -> bool {
         let wrote_since = self.written_at > Some(isolated.members_changed_at);
         let lacks_members = usize::try_from(self.health.members).is_ok_and(|members| members < alive);
@@ -143,13 +145,13 @@ impl MonitoredNode {
     }
 }
 
-/// A problem that is reported, or about to be.
+/// A problem that has been reported, or that is waiting for its report delay to pass.
 #[derive(Debug)]
 struct ProblemState {
     message: String,
     since: Uptime,
     is_reported: bool,
-    /// Whether it was reported with this message or an earlier one.
+    /// Whether an event was ever emitted for this problem, even with an earlier message.
     was_reported: bool,
     /// When the problem ended.
     resolved_at: Option<Uptime>,
@@ -180,7 +182,7 @@ impl ProblemState {
     }
 }
 
-/// The problems of all nodes. Times count from an arbitrary start.
+/// Tracks the problems of all nodes, and decides when their events are due.
 #[derive(Debug, Default)]
 pub struct NodeProblemTracker {
     nodes: BTreeMap<String, MonitoredNode>,
@@ -188,7 +190,7 @@ pub struct NodeProblemTracker {
 }
 
 impl NodeProblemTracker {
-    /// Applies an LBNode. `is_listed`: it comes from the initial list, not from a write.
+    /// Records a node's health. Set `is_listed` if the report comes from the initial list rather than from an update.
     pub fn apply_report(&mut self, now: Uptime, node: &str, health: HealthReport, is_listed: bool) {
         let previous = self.nodes.get(node);
         let unchanged = previous.filter(|previous| previous.health.members == health.members);
@@ -206,7 +208,7 @@ impl NodeProblemTracker {
         self.problems.remove(node);
     }
 
-    /// Problems that exist at the start have events already.
+    /// Marks the problems that exist at startup as reported, because the previous allocator emitted their events.
     pub fn finish_initial_sync(&mut self, now: Uptime) {
         for (node, check, result) in self.run_checks(now) {
             if let CheckResult::Failed(message) = result {
@@ -272,7 +274,7 @@ impl NodeProblemTracker {
             .min()
     }
 
-    /// Results of the checks of each node, except those that were and are healthy.
+    /// Runs all checks on all nodes. Returns only failures and the results for problems that are being tracked.
     fn run_checks(&self, now: Uptime) -> Vec<(String, HealthCheckKind, CheckResult)> {
         let mut results = Vec::new();
         for (name, node) in &self.nodes {
@@ -318,7 +320,7 @@ impl NodeProblemTracker {
         ))
     }
 
-    /// Checks that an agent still writes its LBNode. If no agent does, the API server is at fault.
+    /// Checks that an agent still updates its LBNode. If no agent does, the API server is assumed to be at fault.
     fn check_renewal(&self, now: Uptime, name: &str, node: &MonitoredNode) -> CheckResult {
         let is_stale = |node: &MonitoredNode| now.saturating_duration_since(node.seen_at) >= SILENCE_TIMEOUT;
         if node.health.is_withdrawn {

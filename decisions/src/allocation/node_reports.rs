@@ -1,4 +1,5 @@
-//! Reports of all agents by address: the announcing node, a foreign host, or the reason why no node announces it.
+//! Indexes the agents' reports by address. A report names the announcing node, a conflicting host, or the reason why
+//! the address is unannounced.
 //!
 //! Each node reports in its LBNode. Only the allocator writes the reports into Services, as two conditions and as the
 //! annotations that PureLB's tools read. The latest report about an address counts: a dead node's last report stays,
@@ -37,10 +38,10 @@ use crate::allocation::node_health::HealthReport;
 use crate::allocation::subnet_detection::{NodeLink, NodeLinks};
 use crate::lists::parse_valid;
 
-/// The longest name of an interface: IFNAMSIZ less one (linux/if.h).
+/// `IFNAMSIZ` (linux/if.h) without the terminating NUL.
 const MAX_INTERFACE_NAME_LEN: usize = 15;
 const MAX_SUBNETS: usize = 64;
-/// Time for the next owner of an address to report it. With 10,000 addresses, an agent writes every few seconds.
+/// How long the next owner has to report a released address. With 10,000 addresses, agents write every few seconds.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Reasons why a routing daemon advertises no route. An agent of another version may report others.
 const UNADVERTISED_REASONS: [&str; 3] = ["NoAnswer", "NoSession", "NotExported"];
@@ -54,7 +55,7 @@ pub enum AddressReport {
     Conflict(Mac),
     /// Not announced, with reason and message.
     Unannounced(Silence, String),
-    /// Held by the node, but its routing daemon advertises no route: with reason and message.
+    /// The node has the address, but its routing daemon doesn't advertise it. Contains the reason and message.
     Unadvertised(&'static str, String),
 }
 
@@ -120,7 +121,7 @@ impl NodeReport {
         &self.gateways
     }
 
-    /// The addresses that `lbnodeagent api-address` holds on the node.
+    /// The control-plane VIPs that `lbnodeagent api-address` holds on the node.
     pub fn api_addresses(&self) -> &[IpAddr] {
         &self.api_addresses
     }
@@ -130,12 +131,12 @@ impl NodeReport {
         &self.links
     }
 
-    /// The nodes that its agent considers dead.
+    /// The peers that this node's agent considers dead.
     pub fn dead_nodes(&self) -> &[String] {
         &self.dead_nodes
     }
 
-    /// The latest moves to this node.
+    /// The most recent VIP moves to this node.
     pub fn moves(&self) -> &[VipMoveReport] {
         &self.moves
     }
@@ -183,7 +184,7 @@ fn parse_moves(status: &LBNodeStatus) -> Vec<VipMoveReport> {
     moves.collect()
 }
 
-/// Empty for a withdrawn node.
+/// Parses the node's interfaces and their subnets. Returns none if the node is withdrawn.
 fn parse_links(status: &LBNodeStatus) -> NodeLinks {
     let deprecated: Vec<IpNet> = parse_valid(status.deprecated_prefixes.iter().take(MAX_SUBNETS)).collect();
     let interfaces = status.interfaces.iter().take(MAX_SUBNETS);
@@ -265,7 +266,8 @@ pub struct NodeReports {
     /// Sequence number of the latest report about an address.
     sequence: u64,
     summary: NodeReportSummary,
-    /// Addresses that their owner has stopped reporting, each with the deadline for the next owner, once that is set.
+    /// Addresses that their owner has stopped reporting, each with the deadline for a new owner to report it. The
+    /// deadline is `None` until the next call to `expire_moves`.
     released: BTreeMap<IpAddr, Option<Uptime>>,
     /// Released addresses that no node has reported in time.
     abandoned: BTreeSet<IpAddr>,
@@ -274,11 +276,11 @@ pub struct NodeReports {
 /// Properties of all nodes together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct NodeReportSummary {
-    /// Whether some node is not withdrawn.
+    /// Whether at least one node is not withdrawn.
     has_agent: bool,
-    /// The subnets of those nodes.
+    /// The subnets of all nodes that aren't withdrawn.
     subnets: BTreeSet<IpNet>,
-    /// How many of them have routed addresses.
+    /// The number of nodes that have routed addresses and aren't withdrawn.
     routing_count: usize,
     /// Whether there are routing daemons, but only on withdrawn nodes.
     lacks_routing_daemon: bool,
@@ -309,17 +311,17 @@ impl Default for AddressesToRecheck {
 /// Reports about the addresses of a Service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AnnouncementReports {
-    /// The announcing node of each.
+    /// Who announces each address.
     pub announced: Announced,
     /// The addresses that foreign hosts use.
     pub conflicts: BTreeMap<IpAddr, Conflict>,
     /// Why routers send packets of an address to a node that drops them.
     pub misrouted: Vec<(IpAddr, String)>,
-    /// The addresses that have served: see [`crate::allocation::first_checks`].
+    /// The addresses that have been announced successfully before: see [`crate::allocation::first_checks`].
     pub served: BTreeSet<IpAddr>,
 }
 
-/// The report about an address that counts.
+/// The most recent report about an address, which overrides earlier reports from other nodes.
 enum LatestReport<'a> {
     Announced(&'a str, &'a str),
     Conflict(Conflict),
@@ -332,7 +334,7 @@ impl NodeReports {
         self.is_synced
     }
 
-    /// Applies a node's report. `is_held` returns whether a Service has an address.
+    /// Records a node's report. `is_held` tells whether an address is assigned to any Service.
     pub fn apply_report(
         &mut self,
         node: &str,
@@ -377,7 +379,7 @@ impl NodeReports {
         self.update_summary(ips)
     }
 
-    /// Finds the released addresses that no node has taken in time. Also returns when to call this again.
+    /// Returns the released addresses that no new owner has reported in time, and when to call this again.
     pub fn expire_moves(&mut self, now: Uptime) -> (BTreeSet<IpAddr>, Option<Uptime>) {
         let mut overdue: BTreeSet<IpAddr> = self
             .released
@@ -443,7 +445,8 @@ impl NodeReports {
         }
     }
 
-    /// Reports about a Service's addresses; `None` until all LBNodes were read: its status holds until then.
+    /// Collects the reports about a Service's addresses. Returns `None` until all LBNodes have been read, so that the
+    /// Service's status stays unchanged until then.
     pub fn for_service(&self, service: &Service, granted: &Granted) -> Option<AnnouncementReports> {
         if !self.is_synced {
             return None;
@@ -514,7 +517,7 @@ impl NodeReports {
             None => {}
         }
 
-        // An earlier release has no LBNodes, so the owner may be a node without a report.
+        // Agents from earlier releases don't write LBNodes, so keep a recorded owner that has no LBNode.
         if let Some((node, interface)) = owner.filter(|(node, _)| !self.nodes.contains_key(node)) {
             return Some(announced_by_node(node, interface));
         }
@@ -533,7 +536,7 @@ impl NodeReports {
             return Some(self.routed_status(ip));
         }
 
-        // The address is moving or being probed: the last report holds.
+        // The address is moving or being probed, so keep the previously recorded state.
         if let Some(conflict) = conflict {
             return Some(record_conflict(conflicts, ip, conflict.clone()));
         }
@@ -548,8 +551,8 @@ impl NodeReports {
         }
     }
 
-    /// A routed address counts as announced unless all routing nodes report a problem with it. If some nodes
-    /// have a routing daemon, the others advertise nothing.
+    /// A routed address counts as announced unless all routing nodes report a problem with it. If any node has a
+    /// routing daemon, nodes without one are assumed to advertise nothing.
     fn routed_status(&self, ip: IpAddr) -> Voice {
         if self.summary.lacks_routing_daemon {
             let message = "all nodes with a routing daemon are drained, or their agents have stopped. Undrain one, or \
@@ -578,8 +581,8 @@ impl NodeReports {
         }
     }
 
-    /// A warning if a range of a remote group lies in a subnet of the nodes. One node announces each of its addresses
-    /// there, as for a local group.
+    /// Warns if a remote group's range overlaps a node subnet. The overlapping addresses are announced on layer 2
+    /// instead of being routed.
     pub fn remote_in_subnet_warning(&self, group: &Group) -> Option<String> {
         if group.announce != Announce::Remote {
             return None;
@@ -605,7 +608,7 @@ impl NodeReports {
         if !has_agent || self.has_routing_daemon() {
             return None;
         }
-        // If no node has a subnet, the nodes have another problem, which they report.
+        // If no node reports any subnet, a missing routing daemon isn't the real problem.
         if group.announce == Announce::Auto && subnets.is_empty() {
             return None;
         }
@@ -646,7 +649,7 @@ impl NodeReports {
             .filter_map(move |(name, node)| Some((name.as_str(), node.reports.get(&ip)?)))
     }
 
-    /// The latest report about an address that applies to all nodes.
+    /// The latest report about `ip`, ignoring problems that affect only the reporting node.
     fn latest_report(&self, ip: IpAddr) -> Option<LatestReport<'_>> {
         let applicable = self.reports_about(ip).filter_map(|(node, (sequence, report))| {
             let latest = match report {
@@ -693,7 +696,7 @@ impl NodeReports {
     }
 }
 
-/// Whether another controller has replaced an address in the status. Agents announce only addresses that are there.
+/// Whether another controller has replaced `ip` in the Service's status. Agents only announce addresses listed there.
 fn is_overwritten(service: &Service, ip: IpAddr) -> bool {
     !ingress(service).contains(&ip) && Granted::read(service).is_some() && !foreign_entries(service).is_empty()
 }
@@ -730,7 +733,7 @@ impl AnnouncementReports {
     /// The conditions for these reports by type; `None` for one that must be removed.
     pub fn conditions(&self, service: &Service, now: Timestamp) -> [(&'static str, Option<Condition>); 3] {
         let announced = (!self.announced.0.is_empty()).then(|| self.announced.condition(service, now));
-        // The addresses that have served stay recorded while no node reports anything.
+        // Keep the list of previously announced addresses even while no node reports anything.
         let blank = record::replacing(
             record::conditions(service),
             record::OWNERS,
@@ -765,8 +768,8 @@ impl AnnouncementReports {
         owners.collect()
     }
 
-    /// The annotations for these reports. With `is_short`, for groups of PureLB's v1, a single address is not named, as
-    /// in PureLB.
+    /// Builds the announcement annotations. Set `is_short` for `purelb.io/v1` groups: as in PureLB, the value then
+    /// omits the IP if its family has only one address.
     pub fn annotations(&self, is_short: bool) -> [(&'static str, Option<String>); 3] {
         let announcing = |family| self.announcing_annotation(family, is_short);
         [

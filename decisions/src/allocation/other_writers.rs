@@ -1,4 +1,4 @@
-//! The event about another client that undoes the allocator's writes of a Service.
+//! Builds the event for when another client keeps reverting the allocator's changes to a Service.
 //!
 //! The API server does not record who removes a field. So the event names the controller that owns the Service, and the
 //! field managers of its other fields.
@@ -12,12 +12,12 @@ use serde::Deserialize;
 use crate::allocation::message_parts::join_all;
 use crate::lists::unique;
 
-/// Authors of Services choose these names, and their number.
+/// These limits are needed because users control the length and number of owner and field manager names.
 const MAX_NAME_BYTES: usize = 64;
 const MAX_READ_ENTRIES: usize = 64;
 const MAX_NAMED_MANAGERS: usize = 4;
 
-/// The part of a Service that another client changes back.
+/// The part of a Service that another client reverts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UndonePart {
     Annotations,
@@ -80,7 +80,7 @@ impl OtherWriters {
         Notice::warning(Reason::WriteUndone, message)
     }
 
-    /// Sentences about the owner and the managers, each with a space at its end.
+    /// Describes the Service's owner and field managers. Each sentence ends with a space.
     fn describe(&self) -> String {
         let quote = |name: &str| format!("\"{}\"", cut(name, MAX_NAME_BYTES).replace('"', "'"));
         let owner = self

@@ -1,5 +1,5 @@
-//! Services whose addresses lie outside of their group's ranges after an edit. An edit never releases an address, so
-//! these are reported on the group.
+//! Tracks Services whose addresses are outside their group's ranges after the group was edited. Editing a group never
+//! releases an address, so these Services are reported in the group's status.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,7 +14,7 @@ use crate::allocation::message_parts;
 #[derive(Debug, Default)]
 pub struct OutOfRangeTracker {
     groups: BTreeMap<String, BTreeMap<ServiceKey, BTreeSet<IpAddr>>>,
-    /// The addresses of each group that an event has reported.
+    /// For each group, the addresses that an event has already reported.
     reported: BTreeMap<String, BTreeSet<IpAddr>>,
 }
 
@@ -26,7 +26,7 @@ impl OutOfRangeTracker {
             let Some(name) = group else { continue };
             let has_ranges = ledger.group(name).is_some_and(|group| !group.is_elsewhere());
             let keeps_old = ledger.old_prefix_address(*ip).is_some_and(|retired| retired.keeps_old);
-            // One that has moved to the range of another group is that group's.
+            // An address that is now in another group's range belongs to that group, and is not out of range.
             if has_ranges && !keeps_old && ledger.pool_of(*ip).is_none() {
                 current.entry(name.clone()).or_default().insert(*ip);
             }
@@ -45,7 +45,7 @@ impl OutOfRangeTracker {
         is_changed
     }
 
-    /// Message for a group: how many Services, which addresses, and what to do; `None` if there are none.
+    /// The warning for a group, with the affected addresses and the fix. `None` if all addresses are in range.
     pub fn warning(&self, group: &str) -> Option<String> {
         let services = self.groups.get(group)?;
         let ips: BTreeSet<IpAddr> = services.values().flatten().copied().collect();
@@ -62,8 +62,8 @@ impl OutOfRangeTracker {
         ))
     }
 
-    /// Marks a group's addresses as reported, and returns whether some are new and need an event. `is_in_status`: the
-    /// group's status has the condition, so a previous allocator emitted the event.
+    /// Marks a group's out-of-range addresses as reported, and returns whether any are new and need an event. Set
+    /// `is_in_status` if the group already has the condition, which means that a previous allocator emitted the event.
     pub fn mark_reported(&mut self, group: &str, is_in_status: bool) -> bool {
         let current: BTreeSet<IpAddr> = self
             .groups

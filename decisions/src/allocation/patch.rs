@@ -29,26 +29,24 @@ const ADDRESS_CONDITIONS: [&str; 5] = [
     conflict::CONDITION,
 ];
 
-/// New values of annotations; `None` removes one.
+/// New annotation values by key. `None` removes the annotation.
 type AnnotationChanges<'a> = BTreeMap<&'a str, Option<String>>;
 
-/// Sources of a patch, besides the Service and the decision.
+/// The inputs for a patch, other than the Service and its grant.
 #[derive(Clone, Copy, Debug)]
 pub struct PatchContext<'a> {
     /// Namespace of this installation.
     pub namespace: &'a str,
-    /// Reports of the nodes.
     pub nodes: &'a NodeReports,
-    /// Without agents, the reports that earlier ones have left in a Service are removed.
+    /// If false, announcement reports that earlier agents left in the Service are removed.
     pub has_agents: bool,
-    /// The ledger, for its groups.
     pub ledger: &'a Ledger,
     /// Time of the decision.
     pub now: Timestamp,
 }
 
-/// The patch that writes a Service's addresses, the condition `text` and the reports of the nodes; `None` if nothing
-/// differs. `re_evaluated` removes the annotation that requested a re-evaluation.
+/// Builds the patch that writes a Service's addresses, its `Allocated` condition (`text`) and the nodes' reports.
+/// Returns `None` if nothing changed. If `re_evaluated` is set, the patch also removes `purelb.io/re-evaluate`.
 pub fn status_patch(
     service: &Service,
     grant: &AddressGrant,
@@ -87,7 +85,7 @@ pub fn status_patch(
     changes.retain(|key, value| annotation(service, key) != value.as_deref());
 
     let mut status = Map::new();
-    // Leave entries of another controller alone: both would overwrite each other without end.
+    // Don't touch another controller's entries, or the two controllers would overwrite each other forever.
     let is_overwritten = Granted::read(service).is_some() && !foreign_entries(service).is_empty();
     if (ingress(service) != grant.addresses || !unserved(service).is_empty()) && !is_overwritten {
         status.insert("loadBalancer".into(), load_balancer_status(&grant.addresses));
@@ -129,7 +127,7 @@ fn grant_annotations(grant: &AddressGrant, granted: &Granted) -> AnnotationChang
     changes
 }
 
-/// The record of a grant. If a group is gone, the values of the previous record stay.
+/// Builds the status record for a grant. If a group no longer exists, the previous record's values are kept.
 pub fn grant_record(service: &Service, grant: &AddressGrant) -> Granted {
     let before = Granted::read(service);
     let recorded_group = |ip: IpAddr| {
@@ -141,7 +139,7 @@ pub fn grant_record(service: &Service, grant: &AddressGrant) -> Granted {
     let origins = grant.origins.iter().cloned().chain(std::iter::repeat(None));
     let addresses = grant.addresses.iter().zip(origins);
 
-    // Without a group and a record, the annotation says how an adopted Service was announced.
+    // If an adopted Service has neither a group nor a record, take the announcement mode from its annotation.
     let adopted = match annotation(service, annotations::POOL_TYPE) {
         Some("local") => Announce::Local,
         Some("remote") => Announce::Remote,
@@ -157,7 +155,7 @@ pub fn grant_record(service: &Service, grant: &AddressGrant) -> Granted {
     }
 }
 
-/// The selectors of a Service's groups. A group that is gone or invalid keeps the recorded one.
+/// The node selectors of a Service's groups. For a deleted or invalid group, the recorded selector is kept.
 fn node_selectors(service: &Service, granted: &Granted, ledger: &Ledger) -> NodeSelectors {
     let NodeSelectors(mut recorded) = NodeSelectors::read(service);
     let selectors = granted.groups().into_iter().filter_map(|name| {
@@ -170,20 +168,21 @@ fn node_selectors(service: &Service, granted: &Granted, ledger: &Ledger) -> Node
     NodeSelectors(selectors.collect())
 }
 
-/// `status.loadBalancer` with these addresses.
+/// Builds the JSON for `status.loadBalancer`.
 pub fn load_balancer_status(addresses: &[IpAddr]) -> Value {
     let entries: Vec<Value> = addresses.iter().map(|ip| json!({"ip": ip, "ipMode": "VIP"})).collect();
     json!({"ingress": if entries.is_empty() { Value::Null } else { entries.into() }})
 }
 
-/// The patch that removes all that the allocator wrote from a Service that it does not manage; `None` if there is
-/// nothing. Entries of other controllers stay. `classes` are those that are served.
+/// Builds a patch that removes everything the allocator wrote from a Service that it no longer manages. Other
+/// controllers' entries are kept. Returns `None` if there is nothing to remove.
 pub fn cleanup_patch(service: &Service, classes: &Classes) -> Option<Value> {
     let mut removals = AnnotationChanges::from(annotations::WRITTEN_BY_US.map(|key| (key, None)));
     let managed_types = [&ADDRESS_CONDITIONS[..], &[condition::CONDITION_TYPE, class::SERVED]].concat();
     let conditions = condition::merge_conditions(service, Vec::new(), &managed_types);
 
-    // A restored Service of another class may be waiting for another installation, or for the setting of its class.
+    // Keep `last-addresses` on a restored Service in another class. It may be waiting for another installation, or for
+    // this installation to be configured for its class.
     if conditions.is_some() || !is_load_balancer(service) {
         removals.insert(annotations::LAST_ADDRESSES, None);
     }
@@ -205,8 +204,8 @@ pub fn cleanup_patch(service: &Service, classes: &Classes) -> Option<Value> {
     Some(guarded_patch(service, &removals, status))
 }
 
-/// A merge patch of annotations and of the status, unless that is empty. It fails with 409 if the Service has changed
-/// since it was read.
+/// Builds a merge patch for the annotations and, if non-empty, the status. The API server rejects the patch with 409
+/// Conflict if the Service has changed since it was read.
 fn guarded_patch(service: &Service, annotations: &AnnotationChanges<'_>, status: Map<String, Value>) -> Value {
     let metadata = json!({"resourceVersion": service.metadata.resource_version, "annotations": annotations});
     if status.is_empty() {

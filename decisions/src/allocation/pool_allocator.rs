@@ -10,7 +10,7 @@ use crds::pool::{address, number};
 use crds::{AddressRange, Family};
 use ipnet::IpNet;
 
-/// Which free address of a group a Service gets.
+/// The direction in which a pool is searched for a free address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SearchOrder {
     LowestFirst,
@@ -30,7 +30,7 @@ pub(crate) fn is_special_address(ip: IpAddr, subnet: IpNet) -> bool {
     block_end == number(subnet.broadcast()) || block_end & u128::from(u64::MAX) == LAST_EUI64_ANYCAST
 }
 
-/// A set of numbers as inclusive intervals, from first to last. No two touch.
+/// A set of numbers, stored as inclusive intervals (start to end). Adjacent intervals are always merged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct IntervalSet(BTreeMap<u128, u128>);
 
@@ -58,7 +58,7 @@ impl IntervalSet {
         (last - first).saturating_add(1).saturating_sub(overlap)
     }
 
-    /// Returns whether the number was in the set.
+    /// Removes `n`, and returns whether it was in the set.
     fn remove(&mut self, n: u128) -> bool {
         let Some((&start, &end)) = self.0.range(..=n).next_back().filter(|(_, end)| **end >= n) else {
             return false;
@@ -74,7 +74,7 @@ impl IntervalSet {
         true
     }
 
-    /// The lowest number from `first` on that is not in the set.
+    /// The lowest number at or above `first` that is not in the set.
     fn first_gap(&self, first: u128) -> Option<u128> {
         match self.0.range(..=first).next_back() {
             Some((_, &end)) if end >= first => end.checked_add(1),
@@ -97,11 +97,11 @@ pub struct PoolAllocator {
     range: AddressRange,
     /// Used and excluded addresses.
     unavailable: IntervalSet,
-    /// Their number, saturating.
+    /// The number of addresses in `unavailable`, saturating at `u128::MAX`.
     unavailable_count: u128,
-    /// Reserved addresses, and those of hosts outside the cluster.
+    /// Reserved and quarantined addresses.
     excluded: IntervalSet,
-    /// Excluded addresses that Services hold all the same.
+    /// Excluded addresses that Services still hold.
     used_excluded: BTreeSet<u128>,
     used: u64,
 }
@@ -131,12 +131,11 @@ impl PoolAllocator {
         self.range.family()
     }
 
-    /// Number of addresses in use.
     pub const fn used_count(&self) -> u64 {
         self.used
     }
 
-    /// Number of addresses free, saturating at `u64::MAX`.
+    /// The number of free addresses, saturating at `u64::MAX`.
     pub fn free_count(&self) -> u64 {
         let span = number(self.range.last()) - number(self.range.first());
         match self.unavailable_count.checked_sub(1) {
@@ -170,7 +169,7 @@ impl PoolAllocator {
             .map_while(|gap| address(self.family(), gap))
     }
 
-    /// Marks an address as in use. False when it lies outside the range or was in use.
+    /// Marks an address as used. Returns false if it is outside the range or was already in use.
     pub fn mark_used(&mut self, ip: IpAddr) -> bool {
         if !self.range.contains(ip) {
             return false;
@@ -187,7 +186,7 @@ impl PoolAllocator {
         is_new
     }
 
-    /// Marks an address as not in use. False when it was not.
+    /// Marks an address as unused. Returns false if it is outside the range or was not in use.
     pub fn mark_free(&mut self, ip: IpAddr) -> bool {
         if !self.range.contains(ip) {
             return false;
@@ -224,7 +223,7 @@ impl PoolAllocator {
         }
     }
 
-    /// Returns whether any of the addresses was available.
+    /// Marks `first..=last` as unavailable. Returns whether any of these addresses was available before.
     fn make_unavailable(&mut self, first: u128, last: u128) -> bool {
         let added = self.unavailable.insert_range(first, last);
         self.unavailable_count = self.unavailable_count.saturating_add(added);

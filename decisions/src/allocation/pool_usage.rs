@@ -1,12 +1,12 @@
-//! How full a group is.
+//! Address usage statistics for a ServiceGroup.
 
-/// How full a group is, by family.
+/// A group's address counts in one IP family.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PoolUsage {
     /// Addresses that Services have.
     pub used: u64,
-    /// Addresses free, saturating.
+    /// Free addresses, saturating at `u64::MAX`.
     pub free: u64,
-    /// Reserved and quarantined addresses, saturating.
+    /// Reserved and quarantined addresses that no Service holds, saturating at `u64::MAX`.
     pub excluded: u64,
 }

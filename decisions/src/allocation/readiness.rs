@@ -4,7 +4,6 @@ use crds::event::{LONGEST, cut};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::Timestamp;
 
-/// Type of the condition.
 pub const READY: &str = "Ready";
 
 /// Whether an object works.
@@ -13,20 +12,20 @@ pub enum ObjectReadiness {
     Ready,
     /// The nodes may not have reported about this generation yet.
     Pending,
-    /// With reason and message.
+    /// Contains the condition's reason and message.
     NotReady(&'static str, String),
 }
 
 impl ObjectReadiness {
-    /// No node could use the object.
+    /// The state of an object for which no node has an active agent.
     pub fn without_agents() -> Self {
         let message = "no node can announce addresses for it. Check that the lbnodeagent Pods are running, and see \
             the PROBLEM and DRAINED columns of kubectl get lbnodes -A";
         Self::NotReady("NoAgent", message.to_owned())
     }
 
-    /// [`Self::Pending`] in place of a fault that the first reports of agents can end. A fault that the `old`
-    /// conditions have stays.
+    /// Replaces a failure with [`Self::Pending`] if the agents' first reports could resolve it. A failure that the
+    /// `old` conditions already show is kept.
     #[must_use]
     pub fn until_agents_report(self, old: Option<&[Condition]>) -> Self {
         match self {
@@ -39,7 +38,7 @@ impl ObjectReadiness {
         }
     }
 
-    /// The condition to write. It keeps its time from the `old` conditions if its status is the same.
+    /// Builds the `Ready` condition. If the status is unchanged, the transition time is kept from `old`.
     pub fn to_condition(&self, generation: Option<i64>, old: Option<&[Condition]>, now: Timestamp) -> Condition {
         let (status, reason, message) = match self {
             Self::Ready => ("True", "Accepted", "the configuration is accepted"),
@@ -69,7 +68,7 @@ pub fn not_ready_reason(conditions: Option<&[Condition]>) -> Option<&str> {
     Some(&failed.reason)
 }
 
-/// Only the condition `Ready`, with a bounded size. For objects whose authors are not trusted.
+/// Keeps only the `Ready` condition, and drops that too if it is oversized. Use this for untrusted objects.
 pub fn strip_conditions(conditions: Option<&[Condition]>) -> Option<Vec<Condition>> {
     let ready = ready_condition(conditions)?;
     let length = ready.status.len() + ready.reason.len() + ready.message.len();

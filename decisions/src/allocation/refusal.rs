@@ -1,6 +1,7 @@
-//! Why a Service gets no address, with messages for its author.
+//! The reasons why a Service gets no address, with user-facing messages.
 //!
-//! An author may see only the Services of one namespace, so those of others are never named: see [`RedactedServices`].
+//! A user may only have access to one namespace, so messages never name Services in other namespaces: see
+//! [`RedactedServices`].
 
 use std::net::IpAddr;
 
@@ -19,13 +20,13 @@ pub enum Refusal {
     #[error("unknown pool \"{group}\"{}", existing_groups_hint(existing))]
     UnknownGroup {
         group: String,
-        /// The names that exist.
+        /// The names of all valid groups.
         existing: Vec<String>,
     },
-    /// The requested group is there, but was rejected.
+    /// The requested group exists, but is invalid.
     #[error("no usable pool: ServiceGroup \"{group}\" assigns no addresses: {reason}")]
     Rejected { group: String, reason: String },
-    /// The group's addresses come from a provider, which has not answered yet.
+    /// The group's external provider hasn't replied yet.
     #[error("waiting for an address from the provider of pool \"{group}\"")]
     Awaited { group: String },
     /// The group's provider failed to assign an address.
@@ -46,18 +47,18 @@ pub enum Refusal {
         group: String,
         family: Family,
         service: ServiceKey,
-        /// How many are in use.
+        /// The number of addresses that Services hold.
         used: u64,
-        /// Holders of the first of them.
+        /// The first few Services that hold addresses in the group.
         holders: Box<RedactedServices>,
-        /// How many are reserved or quarantined.
+        /// The number of reserved or quarantined addresses.
         excluded: u64,
-        /// The first quarantined addresses: as many as are listed, and one more if there are more.
+        /// The first few quarantined addresses. One extra entry signals that the list is truncated.
         foreign_hosts: Box<[(IpAddr, ForeignHost)]>,
         /// Whether a Service in another namespace has an address with the same sharing key.
         lacks_consent: bool,
     },
-    /// The group has no range of a family.
+    /// The group has no range in the requested IP family.
     #[error(
         "pool \"{group}\" has no {family} range for {service}: add one to the ServiceGroup, or change \
          spec.ipFamilyPolicy or spec.ipFamilies"
@@ -67,22 +68,22 @@ pub enum Refusal {
         family: Family,
         service: ServiceKey,
     },
-    /// The group has pools of host parts, and no prefix for them.
+    /// The group has pools of IPv6 host parts, but no prefix has been detected.
     #[error(
         "ServiceGroup \"{0}\" is waiting for the nodes' IPv6 prefix: see the PROBLEM column of kubectl get \
         servicegroups"
     )]
     NoPrefix(String),
-    /// The group assigns no more addresses.
+    /// The group has `spec.disabled` set.
     #[error("ServiceGroup \"{0}\" is disabled: use another ServiceGroup, or remove spec.disabled from this one")]
     Disabled(String),
-    /// The Service names no group, and the group `default` is for others.
+    /// The Service names no group, and the `default` group's `serviceSelector` doesn't match it.
     #[error(
         "no ServiceGroup is open to this Service: the serviceSelector of \"{0}\" does not select it; name a group in \
          purelb.io/service-group"
     )]
     NotSelected(String),
-    /// None of the groups of a Service that names none can serve it.
+    /// Several groups were tried, and all of them refused.
     #[error(
         "no ServiceGroup can serve {service}: {}; name another one in purelb.io/service-group, or add a range to one \
          of these",
@@ -90,32 +91,32 @@ pub enum Refusal {
     )]
     AllGroupsFailed {
         service: ServiceKey,
-        /// The reason of each group, two at least.
+        /// One refusal per group.
         refusals: Vec<Self>,
     },
     /// The requested address is in no group.
     #[error("\"{ip}\" does not belong to any group{}", ranges_hint(pools, Family::of(*ip)))]
     NotInAnyGroup {
         ip: IpAddr,
-        /// Ranges of its family, each with its group.
+        /// The existing ranges in the same IP family, each with its group name.
         pools: Vec<String>,
     },
-    /// The requested address with the annotation is no address.
+    /// `purelb.io/addresses` contains an invalid IP address.
     #[error("invalid user-specified address: \"{0}\" in purelb.io/addresses: write IP addresses, separated by commas")]
     InvalidAddress(String),
-    /// The requested address with another load balancer's annotation is no address.
+    /// Another load balancer's static IP annotation contains an invalid IP address.
     #[error("invalid user-specified address: \"{text}\" in {key}: write IP addresses, separated by commas")]
     InvalidForeignAddress { key: &'static str, text: String },
-    /// The requested address with `spec.loadBalancerIP` is no address.
+    /// `spec.loadBalancerIP` is not a valid IP address.
     #[error("invalid spec.loadBalancerIP \"{0}\": write one IPv4 or IPv6 address")]
     InvalidLoadBalancerIp(String),
-    /// The requested address is of a family the Service does not have.
+    /// The requested address's family is not in `spec.ipFamilies`.
     #[error(
         "\"{ip}\" is an {} address, but spec.ipFamilies has no {0}: request another address, or add the family",
         Family::of(*ip)
     )]
     FamilyNotRequested { ip: IpAddr },
-    /// Others hold the address without sharing it.
+    /// Other Services hold the address, and the sharing keys are missing or differ.
     #[error(
         "{}{} (request another address; to share {ip}, use the same purelb.io/allow-shared-ip and different ports)",
         not_shared_prefix(service, *ip, *has_key),
@@ -141,10 +142,10 @@ pub enum Refusal {
     #[error("{ip} {reason} and cannot be assigned: request another address")]
     Reserved {
         ip: IpAddr,
-        /// Reason, to be read after the address.
+        /// A phrase that follows the address in the message, such as "is a loopback address".
         reason: String,
     },
-    /// The address is shared in another namespace.
+    /// A Service in another namespace holds the address, and the two don't allow each other's namespace.
     #[error(
         "can't change sharing key for \"{service}\", address also in use by a Service in another namespace (to share \
          {ip}, each Service must list the other's namespace in purelb.io/allow-shared-ip-namespaces). For this \
@@ -152,13 +153,13 @@ pub enum Refusal {
         service.namespace, service.name
     )]
     OtherNamespace { service: ServiceKey, ip: IpAddr },
-    /// The address is shared, and one of the two takes traffic on the nodes of its own endpoints only.
+    /// One of the Services has `externalTrafficPolicy: Local`, and the other has a different policy or different Pods.
     #[error(
         "{ip} cannot be shared with {holder}: if one Service has externalTrafficPolicy Local, all must have it and \
          select the same Pods. Use Cluster, or another key in purelb.io/allow-shared-ip"
     )]
     OtherEndpoints { ip: IpAddr, holder: RedactedServices },
-    /// The address is shared, but the port is not free.
+    /// Another Service already uses this port on the shared address.
     #[error(
         "port {port} on \"{ip}\" is already in use by {holder}: use another port, or another key in \
          purelb.io/allow-shared-ip"
@@ -176,11 +177,11 @@ pub enum Refusal {
     )]
     KeyBoundElsewhere {
         key: String,
-        /// Its address.
+        /// The address that the Services currently share.
         bound: IpAddr,
         requested: IpAddr,
     },
-    /// The group serves a confined namespace, and not the Service's.
+    /// The group is restricted to a confined namespace, and doesn't list the Service's namespace.
     #[error(
         "{}namespace denied: ServiceGroup \"{group}\" serves a confined namespace and does not serve \"{namespace}\": \
          {}",
@@ -202,7 +203,7 @@ pub enum Refusal {
     )]
     NamespaceConfined {
         namespace: String,
-        /// The groups that serve it.
+        /// The groups that list the namespace.
         allowed_groups: Vec<String>,
         enforced_by: Box<str>,
         group: String,
@@ -258,12 +259,12 @@ const fn exhausted_advice(lacks_consent: bool) -> &'static str {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Confinement {
     pub namespace: String,
-    /// The group that lists it and has `enforceNamespaces`.
+    /// The group that lists the namespace and sets `enforceNamespaces`.
     pub enforced_by: String,
 }
 
 impl Confinement {
-    /// Why `group`, which lists this namespace, is closed to unlisted ones, and a fix that harms no other namespace.
+    /// Explains why `group` is closed to namespaces that it doesn't list, and suggests a fix that is safe for them.
     pub fn explain_closure(&self, group: &str) -> String {
         let Self { namespace, enforced_by } = self;
         if enforced_by == group {
@@ -279,7 +280,7 @@ impl Confinement {
     }
 }
 
-/// The beginning of [`Refusal::NotShared`]. With a key, these are PureLB's words.
+/// The message prefix for [`Refusal::NotShared`]. If a sharing key is involved, the wording matches PureLB's.
 fn not_shared_prefix(service: &ServiceKey, ip: IpAddr, has_key: bool) -> String {
     if has_key {
         format!("can't change sharing key for \"{service}\", address also in use by ")
@@ -288,17 +289,17 @@ fn not_shared_prefix(service: &ServiceKey, ip: IpAddr, has_key: bool) -> String 
     }
 }
 
-/// Why a namespace has no group of its own: several serve it.
+/// Several groups serve a namespace, and there is no single default among them.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AmbiguousDefaultGroup {
-    /// None sets `namespaceDefault`.
+    /// None of the groups sets `namespaceDefault`.
     #[error(
         "namespace \"{namespace}\" is served by [{}] and none sets namespaceDefault; exactly one must",
         groups.join(" ")
     )]
     NoDefault {
         namespace: String,
-        /// The groups that serve it.
+        /// The groups that serve the namespace.
         groups: Vec<String>,
     },
     /// Several set `namespaceDefault`.
@@ -374,7 +375,7 @@ impl Refusal {
         }
     }
 
-    /// The group it is about, where it is about one.
+    /// The group that the refusal concerns, if any.
     pub fn group(&self) -> Option<&str> {
         match self {
             Self::UnknownGroup { group, .. }
@@ -395,7 +396,7 @@ impl Refusal {
         }
     }
 
-    /// The group's own reason in a few words, to be listed with those of others.
+    /// A short form of the message, for listing several groups' refusals together.
     pub fn summary(&self) -> String {
         match self {
             Self::Exhausted { group, .. } => format!("\"{group}\" is full"),
@@ -406,7 +407,7 @@ impl Refusal {
         }
     }
 
-    /// The groups with a provider that a Service waits for.
+    /// The external groups whose providers the Service is waiting for.
     pub fn awaited_groups(&self) -> Vec<&str> {
         match self {
             Self::Awaited { group } | Self::Provider { group, .. } => vec![group],
@@ -415,7 +416,7 @@ impl Refusal {
         }
     }
 
-    /// The refusal that represents several: that of a full group, or else the first.
+    /// Picks the refusal to report for several groups: the first exhausted group, or else the first refusal.
     fn most_relevant(refusals: &[Self]) -> Option<&Self> {
         let full = refusals.iter().find(|one| one.condition_reason() == "PoolExhausted");
         full.or(refusals.first())
@@ -451,10 +452,10 @@ impl Refusal {
     }
 }
 
-/// Longest reason of one group among several.
+/// Maximum length in bytes of one group's entry in a list of refusals.
 const MAX_SUMMARY_LEN: usize = 160;
 
-/// The reasons of several groups.
+/// Joins the summaries of several groups' refusals.
 pub fn summarize_refusals(refusals: &[Refusal]) -> String {
     let summaries: Vec<String> = refusals.iter().map(Refusal::summary).collect();
     join_limited(&summaries, ", ")

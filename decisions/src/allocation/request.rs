@@ -16,29 +16,31 @@ use crate::allocation::last_addresses::former_addresses;
 use crate::allocation::refusal::Refusal;
 use crate::lists::{parse_valid, unique};
 
-/// The group of Services that name none, in namespaces that no group serves.
+/// The fallback group for a Service that doesn't name a group and that no other group serves.
 pub(crate) const DEFAULT_GROUP: &str = "default";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddressRequest {
     pub service: ServiceKey,
-    /// The groups it names: one address of each. Empty: those for its namespace and its labels.
+    /// The groups that the Service names. It gets an address from each. If empty, groups are selected by namespace and
+    /// labels.
     pub groups: Vec<String>,
     pub labels: BTreeMap<String, String>,
-    /// Addresses that it requests explicitly.
+    /// The static IPs that the Service requests.
     pub pinned: Vec<IpAddr>,
-    /// The annotation that `pinned` comes from, if that is no static IP setting of Bellwether. Such addresses don't
-    /// override `groups`.
+    /// The annotation that `pinned` came from, unless it is one of Bellwether's own static IP settings. If this is set,
+    /// `pinned` doesn't override `groups`.
     pub pin_source: Option<&'static str>,
-    /// Addresses that it had before a restore, and prefers to other new ones.
+    /// The addresses that the Service had before it was restored from a backup. They are preferred over other free
+    /// addresses.
     pub former: Vec<IpAddr>,
-    /// One address of each, in this order. Empty: one of any family.
+    /// The requested IP families, in order. If empty, the Service gets one address in any family.
     pub families: Vec<Family>,
     /// `PreferDualStack`: fewer families than requested are accepted.
     pub may_degrade: bool,
     /// Overrides the group's `multiPool`, which assigns one address of every range.
     pub multi_pool: Option<bool>,
-    /// Whether its current addresses are decided again too.
+    /// Whether the Service's current addresses are reconsidered too (`purelb.io/re-evaluate`).
     pub re_evaluate: bool,
     pub claim: AddressClaim,
     /// Events about the form of the request, such as a deprecated field.
@@ -46,7 +48,7 @@ pub struct AddressRequest {
 }
 
 impl AddressRequest {
-    /// Whether the Service requests an address, as a whole or by its host part.
+    /// Whether the Service requests `ip`, either in full or by its IPv6 host part.
     pub fn is_pinned(&self, ip: IpAddr) -> bool {
         self.pinned.contains(&ip) || self.pinned.contains(&crds::prefix::host_part(ip))
     }
@@ -60,7 +62,7 @@ impl AddressRequest {
 /// Result of reading a Service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ParsedService {
-    /// The Service is another controller's, or takes no address now. Its addresses stay as they are.
+    /// The Service belongs to another controller or isn't eligible for an address. Its addresses stay unchanged.
     Unmanaged,
     /// The Service has this type instead of LoadBalancer. Its addresses are released.
     OtherType(String),
@@ -140,7 +142,7 @@ fn parse_request(service: &Service, spec: &ServiceSpec, key: ServiceKey) -> Resu
         events,
     };
 
-    // What the author requests takes precedence.
+    // An explicit static IP or re-evaluation takes precedence over former addresses.
     if !request.re_evaluate {
         let is_pinned = |family| request.pinned.iter().any(|pin| Family::of(*pin) == family);
         let mut former = former_addresses(service);
@@ -185,7 +187,7 @@ fn parse_family(name: &str) -> Option<Family> {
     }
 }
 
-/// The claim of a Service by Bellwether's own settings, even if its request is invalid.
+/// Parses a Service's claim, ignoring foreign annotations. Works even if the rest of the request is invalid.
 pub fn parse_claim(service: &Service) -> AddressClaim {
     SharingSettings::read(service).to_claim(service)
 }
@@ -245,13 +247,13 @@ pub fn named_groups(service: &Service) -> Vec<String> {
     unique(annotation_list(service, annotations::SERVICE_GROUP).map(str::to_owned))
 }
 
-/// Whether a Service has more ports than one that shares its address may have.
+/// Whether a Service exceeds the port limit for sharing an address.
 pub(crate) fn has_too_many_ports(service: &Service) -> bool {
     let ports = service.spec.as_ref().and_then(|spec| spec.ports.as_ref());
     ports.is_some_and(|ports| ports.len() > MAX_PORTS)
 }
 
-/// Which endpoints serve it. An address that a node announces on its interface is served by the Pods of all nodes.
+/// The Service's effective endpoint policy. A layer 2 VIP is served by Pods on all nodes, so it counts as `Cluster`.
 fn endpoint_policy(service: &Service) -> EndpointPolicy {
     let is_node = |(node, _): &(String, String)| node != FOREIGN_OWNER;
     if !is_traffic_local(service) || Announced::owners(service).values().any(is_node) {
@@ -269,7 +271,7 @@ fn parse_ports(spec: &ServiceSpec) -> PortSet {
     ports.collect()
 }
 
-/// Reads addresses of families that the Service has, each once.
+/// Parses a list of static IPs and removes duplicates. Fails if an IP is invalid or outside a non-empty `families`.
 pub(crate) fn parse_pinned(
     text: Option<&str>,
     families: &[Family],

@@ -24,15 +24,15 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use crate::Uptime;
 use crate::allocation::claim::AddressClaim;
 
-/// Why an address is reserved. The text follows the address in a message. It names Services of any namespace, unlike
-/// `ReservedReason::message_for`.
+/// Why an address is reserved. `Display` yields a phrase that follows the address in a message. Unlike
+/// `ReservedReason::message_for`, it names Services in any namespace.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReservedReason {
-    /// No host can have it: what it is, and the RFC.
+    /// An address that no host can use. Contains a description with the RFC number.
     Special(&'static str),
-    /// A control-plane node has reported that `lbnodeagent api-address` holds it.
+    /// A control-plane VIP, as reported by a control-plane node.
     ApiAddress,
-    /// No host should have it, but Linux allows it: what it is, and the RFC.
+    /// An address that hosts shouldn't use, although Linux allows it. Contains a description with the RFC number.
     Unusual(&'static str),
     /// The broadcast address of an IPv4 subnet (RFC 922).
     Broadcast(IpNet),
@@ -40,23 +40,23 @@ pub enum ReservedReason {
     SubnetRouterAnycast(IpNet),
     /// One of the last addresses of an IPv6 subnet, which are reserved for anycast (RFC 2526).
     Anycast(IpNet),
-    /// An address of this Node. Only its initial addresses are revoked from Services. Otherwise a compromised kubelet
-    /// could list one Service's address after the other.
+    /// An address of the named Node. Only the Node's initial addresses are revoked from Services. Otherwise a
+    /// compromised kubelet could take away any Service's address by listing it.
     Node(String, AddressFirstSeen),
-    /// One that the API server is reached at.
+    /// An API server endpoint.
     ApiServer,
     /// A cluster IP of this Service.
     ClusterIp(ServiceKey),
-    /// In a network that cluster IPs come from.
+    /// An address in a Service CIDR.
     ServiceNetwork(IpNet),
-    /// In the network of this Node's Pods.
+    /// An address in the named Node's Pod CIDR.
     PodNetwork(IpNet, String),
     /// In `spec.externalIPs` of this Service.
     ExternalIp(ServiceKey),
-    /// On an interface of this Node, now or [a moment ago](MOVE_GRACE_PERIOD). Neither its agent nor another load
-    /// balancer added it for a Service.
+    /// An address that is, or [recently was](MOVE_GRACE_PERIOD), on one of the named Node's interfaces. Excludes VIPs
+    /// that the agent or another load balancer added.
     Interface(String),
-    /// Like [`Self::ApiAddress`], but from a node without the control plane's label, which must not revoke addresses.
+    /// A control-plane VIP reported by a node without the control-plane label. Such a node can't revoke addresses.
     UnconfirmedApiAddress,
     /// A gateway of this Node, as its agent reports.
     Gateway(String),
@@ -96,7 +96,7 @@ impl fmt::Display for ReservedReason {
 }
 
 impl ReservedReason {
-    /// The text for the author of `service`, without names of Services in other namespaces.
+    /// Formats the reason for a message on `service`, hiding the names of Services in other namespaces.
     pub(crate) fn message_for(&self, service: &ServiceKey) -> String {
         match self {
             Self::ClusterIp(owner) if owner.namespace != service.namespace => {
@@ -139,7 +139,7 @@ const DISCOURAGED_NETWORKS: [(IpNet, &str); 3] = [
     (ipv4_net([240, 0, 0, 0], 4), "a class E address (RFC 1112)"),
 ];
 
-/// Networks that no host can use (RFC 6890 and those named).
+/// Networks that no host can use, according to RFC 6890 and the RFC in each description.
 const UNUSABLE_NETWORKS: [(IpNet, &str); 9] = [
     (
         ipv4_net([0, 0, 0, 0], 32),
@@ -169,8 +169,8 @@ const fn ipv6_net(first: u16, sixth: u16, last: u16, prefix: u8) -> IpNet {
 
 /// Kubelets list two or three addresses. The limit keeps a compromised one from claiming a pool.
 const MAX_NODE_ADDRESSES: usize = 8;
-/// API addresses that count for one node: one of each family, and a correction of each. The limit keeps a compromised
-/// node from claiming a pool.
+/// Allows one control-plane VIP per IP family, plus one correction each. The limit keeps a compromised node from
+/// claiming a pool.
 const MAX_API_ADDRESSES_PER_NODE: usize = 4;
 /// Pod networks with shorter prefixes than these (IPv4, IPv6) are a mistake or an attack.
 const MIN_POD_PREFIX_LEN: (u8, u8) = (12, 48);
@@ -182,11 +182,11 @@ pub const MOVE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Addresses and networks of a Node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeAddresses {
-    /// Its `InternalIP`s and `ExternalIP`s.
+    /// The Node's `InternalIP` and `ExternalIP` addresses.
     pub addresses: Vec<IpAddr>,
-    /// The networks its Pods are in.
+    /// The Node's Pod CIDRs.
     pub pod_networks: Vec<IpNet>,
-    /// By its role label, which a kubelet may not set.
+    /// Whether the Node has the control-plane role label, which a kubelet is not allowed to set.
     pub is_control_plane: bool,
 }
 
@@ -194,10 +194,10 @@ pub struct NodeAddresses {
 #[derive(Debug, Default)]
 pub struct ReservedAddresses {
     nodes: BTreeMap<String, NodeAddresses>,
-    /// The addresses that each of these Nodes had when it first had any.
+    /// The first non-empty address list seen for each Node.
     initial_addresses: BTreeMap<String, Vec<IpAddr>>,
     api_server: BTreeMap<String, Vec<IpAddr>>,
-    /// The API addresses that each node has ever reported.
+    /// The control-plane VIPs that each node has reported since the allocator started.
     api_addresses: BTreeMap<String, BTreeSet<IpAddr>>,
     service_networks: BTreeMap<String, Vec<IpNet>>,
     services: BTreeMap<ServiceKey, ServiceSpecAddresses>,
@@ -218,7 +218,7 @@ pub struct ReservedAddresses {
     interface_ips: BTreeMap<IpAddr, ReservedReason>,
     gateway_ips: BTreeMap<IpAddr, ReservedReason>,
     networks: ReservedNetworks,
-    /// All of these indexes except `service_ips`.
+    /// A snapshot of all the indexes above except `service_ips`, shared with IPAM queries.
     cluster_ranges: Arc<[AddressRange]>,
     is_stale: bool,
 }
@@ -248,7 +248,7 @@ impl ReservedNetworks {
         }
     }
 
-    /// The lowest reason among the networks that contain an address.
+    /// The highest-priority reason among the reserved networks that contain `ip`.
     fn reason_for(&self, ip: IpAddr) -> Option<&ReservedReason> {
         let enclosing = self
             .prefix_lengths
@@ -263,9 +263,8 @@ impl ReservedNetworks {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceSpecAddresses {
     pub cluster_ips: Vec<IpAddr>,
-    /// Its `spec.externalIPs`.
     pub external_ips: Vec<IpAddr>,
-    /// Its claim, if it has external IPs and a sharing key. Services that may share with it can get these addresses.
+    /// The Service's claim, if it has external IPs and a sharing key. Its sharing partners may be assigned those IPs.
     pub claim: Option<Box<AddressClaim>>,
 }
 
@@ -310,8 +309,8 @@ impl ReservedAddresses {
         self.is_stale = true;
     }
 
-    /// Lets Services keep their recorded addresses even if a Node lists them. At startup it is unknown which of the two
-    /// was first.
+    /// Lets Services keep their recorded addresses even if a Node lists them too. At startup, the allocator can't tell
+    /// whether the Service or the Node had an address first.
     pub fn exempt_assigned_vips(&mut self, recorded: &BTreeSet<IpAddr>) {
         for addresses in self.initial_addresses.values_mut() {
             let count = addresses.len();
@@ -325,8 +324,8 @@ impl ReservedAddresses {
         self.is_stale |= set_or_remove(&mut self.api_server, slice, addresses);
     }
 
-    /// Reserves an API address that a node reports, for the life of this process: its next holder may have no running
-    /// agent. Returns whether the address is new for this node.
+    /// Reserves a control-plane VIP that a node reports. The reservation lasts until the allocator exits, because the
+    /// VIP's next holder may have no running agent. Returns whether the address is new for this node.
     pub fn add_api_address(&mut self, node: &str, ip: IpAddr) -> bool {
         let reported = self.api_addresses.entry(node.to_owned()).or_default();
         let is_new = reported.len() < MAX_API_ADDRESSES_PER_NODE && reported.insert(ip);
@@ -376,7 +375,7 @@ impl ReservedAddresses {
         self.recently_removed.values().map(|(_, expires_at)| *expires_at).min()
     }
 
-    /// Records that a Service of another load balancer has an address, which explains it on a node's interface.
+    /// Records that `ip` is another load balancer's VIP, so that its presence on a node interface doesn't reserve it.
     pub(crate) fn mark_foreign_vip(&mut self, ip: IpAddr) {
         if self.interfaces.values().any(|addresses| addresses.contains(&ip)) {
             self.is_stale |= self.foreign_vips.insert(ip);
@@ -495,7 +494,7 @@ impl ReservedAddresses {
         addresses
     }
 
-    /// Leaves out those in reserved networks, such as link-local ones.
+    /// Lists the nodes' gateways, except those in reserved networks such as the link-local range.
     fn list_gateways(&self) -> Vec<(IpAddr, ReservedReason)> {
         let mut gateways = Vec::new();
         for (node, ips) in &self.gateways {
@@ -518,7 +517,7 @@ impl ReservedAddresses {
         networks
     }
 
-    /// Why an address must not be assigned to `service`; `None` if it may.
+    /// Returns why `ip` must not be assigned to `service`, or `None` if it isn't reserved.
     pub fn reason_to_refuse(&self, ip: IpAddr, service: &ServiceKey) -> Option<&ReservedReason> {
         self.reason_to_refuse_claim(ip, service, &AddressClaim::default())
     }
@@ -546,7 +545,7 @@ impl ReservedAddresses {
             .or_else(|| self.gateway_ips.get(&ip))
     }
 
-    /// Whether an address is a node's own, or special in its subnet.
+    /// Whether `ip` belongs to a node or the control plane, or is a subnet's broadcast or router anycast address.
     pub(crate) fn is_on_node(&self, ip: IpAddr) -> bool {
         self.single_addresses.contains_key(&ip) || self.interface_ips.contains_key(&ip)
     }
@@ -602,13 +601,13 @@ impl ReservedAddresses {
     }
 }
 
-/// Indexes reasons by address or network. Of several for one key, the lowest wins.
+/// Indexes reasons by address or network. If a key has several reasons, the first in `ReservedReason` order wins.
 fn index_by_priority<K: Ord>(mut reasons: Vec<(K, ReservedReason)>) -> BTreeMap<K, ReservedReason> {
     reasons.sort_by(|left, right| right.cmp(left));
     reasons.into_iter().collect()
 }
 
-/// The broadcast or router address of a subnet. Links between two routers have none (RFC 6164).
+/// A subnet's IPv4 broadcast or IPv6 Subnet-Router anycast address. Point-to-point subnets have none (RFC 6164).
 fn broadcast_or_anycast(subnet: IpNet) -> Option<(IpAddr, ReservedReason)> {
     match subnet {
         IpNet::V4(_) if subnet.prefix_len() <= 30 => Some((subnet.broadcast(), ReservedReason::Broadcast(subnet))),
@@ -619,7 +618,7 @@ fn broadcast_or_anycast(subnet: IpNet) -> Option<(IpAddr, ReservedReason)> {
     }
 }
 
-/// Addresses that RFC 2526 reserves in a subnet whose hosts have interface identifiers of 64 bits.
+/// The anycast block that RFC 2526 reserves in an IPv6 /64. `None` for other subnets.
 fn anycast_network(subnet: IpNet) -> Option<(IpNet, ReservedReason)> {
     let IpNet::V6(v6) = subnet else { return None };
     let first = u128::from(v6.network()) | 0xfdff_ffff_ffff_ff80;

@@ -1,7 +1,7 @@
-//! Subnets of pools that name none, and the IPv6 prefix that pools of host parts follow.
+//! Detects the subnet for pools that don't specify one, and the IPv6 prefix for pools of host parts.
 //!
-//! The result goes into the status of the group, and counts only when it is read from there. So no Service gets an
-//! address of a prefix that the next allocator does not know.
+//! The result is written to the group's status, and takes effect only once it is read back. This ensures that no
+//! Service gets an address in a prefix that a restarted allocator wouldn't know about.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,12 +21,12 @@ use crate::Uptime;
 use crate::allocation::reserved::ReservedAddresses;
 use crate::interface_pattern::{is_plain_name, parse_pattern};
 
-/// Time after which the report of a silent agent does not count.
+/// A node's report expires if its agent doesn't renew it within this time.
 const REPORT_TTL: Duration = Duration::from_secs(RENEW_SECONDS * 5 / 2);
 /// A Service keeps addresses in at most this many old prefixes.
 const MAX_ACTIVE_OLD_PREFIXES: usize = 3;
 
-/// Subnets, each with whether it is preferred, that is, not deprecated.
+/// Maps each subnet to true if it is preferred, or false if it is deprecated.
 type Subnets = BTreeMap<IpNet, bool>;
 
 /// A node's interfaces, by name.
@@ -54,7 +54,8 @@ impl NodeLink {
 #[derive(Debug, Default)]
 struct ReportedLinks {
     links: NodeLinks,
-    /// The links that have had a global prefix. If one loses it, the ISP is down or is changing the prefix.
+    /// The links that have had a global IPv6 prefix at some point. If such a link loses its prefix, the ISP is down or
+    /// is renumbering.
     global_links: BTreeSet<String>,
     reported_at: Uptime,
 }
@@ -116,12 +117,13 @@ pub struct NodeSubnetReports {
     nodes: BTreeMap<String, ReportedLinks>,
     /// Time of the last report of any node.
     last_report_at: Uptime,
-    /// End of the last time without any report. The API server may have been unreachable, so silence counts from here.
+    /// When reports last resumed after a gap from all nodes. The API server may have been unreachable during the gap,
+    /// so reports expire no earlier than `REPORT_TTL` after this time.
     resumed_at: Uptime,
 }
 
 impl NodeSubnetReports {
-    /// Records the links of a node, and forgets silent nodes. Returns whether anything has changed.
+    /// Records a node's links, and removes expired reports. Returns whether anything has changed.
     pub fn record_report(&mut self, now: Uptime, node: &str, links: NodeLinks) -> bool {
         if now.saturating_duration_since(self.last_report_at) > REPORT_TTL / 2 {
             self.resumed_at = now;
@@ -148,7 +150,7 @@ impl NodeSubnetReports {
         is_new || self.nodes.len() < node_count
     }
 
-    /// The votes of the selected nodes.
+    /// Counts how many of the selected nodes have each subnet.
     pub fn votes(
         &self,
         group: &Group,
@@ -177,7 +179,7 @@ impl NodeSubnetReports {
 #[derive(Debug, Default)]
 pub struct SubnetVotes {
     all_links: VoteCount,
-    /// Routers give each VLAN another prefix, so only the group's own link counts for prefixes.
+    /// Votes from the group's own link. Only these elect a prefix, because routers give each VLAN a different prefix.
     own_link: VoteCount,
 }
 
@@ -197,7 +199,7 @@ impl VoteCount {
     }
 }
 
-/// The subnets and prefixes of a group. The `stored` ones stay unless the nodes report others.
+/// Determines a group's subnets and prefixes. The `stored` values are kept unless the nodes report different ones.
 pub fn detect_subnets(group: &Group, stored: &Detected, votes: &SubnetVotes, now: Timestamp) -> Detected {
     let counts = &votes.all_links.by_subnet;
     let pools_without_subnet = group.pools().iter().filter(|pool| pool.is_subnet_detected);
@@ -235,7 +237,7 @@ pub fn detect_subnets(group: &Group, stored: &Detected, votes: &SubnetVotes, now
         .take(MOST_OLD);
 
     for (index, (net, until)) in old.enumerate() {
-        // No node can announce an address of a prefix that none has.
+        // End the grace period early if no node has the old prefix, because its addresses can't be announced.
         let is_gone = elected.is_some() && !counts.contains_key(&net.into());
         detected.old_prefixes.push(OldPrefix {
             prefix: net.to_string(),
@@ -249,11 +251,12 @@ pub fn detect_subnets(group: &Group, stored: &Detected, votes: &SubnetVotes, now
     detected
 }
 
-/// The prefix that more than half of the nodes prefer. Of several: a global one, then the one in use, then the lowest.
+/// Elects a prefix that more than half of the nodes prefer. If several qualify, a global prefix wins, then the prefix
+/// in use, then the lowest.
 fn elect_prefix(votes: &VoteCount, previous: Option<Ipv6Net>) -> Option<Ipv6Net> {
     let with_majority = votes.by_subnet.iter().filter(|(_, count)| 2 * **count > votes.nodes);
     let candidates = with_majority.filter_map(|(net, _)| followable_prefix(*net));
-    // While the provider is down, only the unique local prefix is left. Services wait for the next global one.
+    // During an ISP outage, only the unique local (ULA) prefix remains. Don't switch from a global prefix to it.
     candidates
         .filter(|net| prefix::is_global(*net) || !previous.is_some_and(prefix::is_global))
         .max_by_key(|net| (prefix::is_global(*net), Some(*net) == previous, Reverse(*net)))

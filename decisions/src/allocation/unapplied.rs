@@ -1,7 +1,7 @@
-//! Settings of a Service that its addresses do not follow, each with the next step.
+//! Finds settings that don't match a Service's addresses, and explains how to apply them.
 //!
-//! A Service keeps its addresses until it requests others. So an edit of its group, its labels, its sharing key or
-//! `purelb.io/multi-pool` can be without effect. The condition, an event and the plugin then have the same text.
+//! A Service keeps its addresses until it requests others, so changing its group, labels, sharing key or
+//! `purelb.io/multi-pool` may have no effect. The condition, the event and the kubectl plugin all use this text.
 
 use std::net::IpAddr;
 
@@ -25,7 +25,8 @@ use crate::lists::parse_valid;
 pub struct UnappliedSettings {
     /// Causes and next steps.
     pub message: String,
-    /// False if the Service requests nothing else, and only a new Service would get other addresses.
+    /// True if an explicit setting is unapplied. False if the only finding is that a new Service would get other
+    /// addresses.
     pub is_requested: bool,
 }
 
@@ -39,7 +40,7 @@ impl UnappliedSettings {
             grant,
         };
         let foreign = ForeignRequest::new(service, ledger).describe_unapplied(request, &grant.addresses);
-        // These compare with a new Service without foreign annotations.
+        // Skip these checks if a foreign annotation is unapplied, because they assume that there is none.
         let implied = match foreign {
             Some(_) => [None, None],
             None => [ctx.check_selected_groups(), ctx.check_surplus()],
@@ -108,7 +109,7 @@ impl ComparedService<'_> {
             return None;
         }
 
-        // The record names the group of an address that no group contains, and the annotation that of an adopted one.
+        // If no group contains an address, get its group from the record or, for an adopted address, the annotation.
         let adopted_from = || allocated_from(self.service).next().map(ToOwned::to_owned);
         let mut recorded = grant_record(self.service, self.grant)
             .addresses
@@ -138,7 +139,7 @@ impl ComparedService<'_> {
         })
     }
 
-    /// Finds an address of a group that a Service which names none would not use today.
+    /// For a Service that names no group, finds an address from a group that would no longer be selected.
     fn check_selected_groups(&self) -> Option<String> {
         let Self { ledger, request, .. } = self;
         if !request.groups.is_empty() || !request.pinned.is_empty() || ledger.group_names().nth(1).is_none() {
@@ -148,7 +149,7 @@ impl ComparedService<'_> {
         let rules = ledger.namespace_rules();
         let candidates = rules.candidate_groups(&request.service.namespace, &request.labels);
         let mut groups = candidates.ok()?.groups;
-        // Groups for its labels come before all others.
+        // Groups whose `serviceSelector` matches take precedence over all other groups.
         if matches!(groups.first(), Some((_, SelectionRule::Selector))) {
             groups.retain(|(_, rule)| *rule == SelectionRule::Selector);
         }
@@ -176,7 +177,8 @@ impl ComparedService<'_> {
         has_family && check_group(self.ledger, self.request, name).is_ok()
     }
 
-    /// Explains why `purelb.io/multi-pool: "true"` adds no addresses. With pinned addresses, a lint does that.
+    /// Explains why `purelb.io/multi-pool: "true"` adds no addresses. The `lint` module covers Services with static
+    /// IPs.
     fn check_multi_pool(&self) -> Option<String> {
         let Self { ledger, request, .. } = self;
         if request.multi_pool != Some(true) || !request.pinned.is_empty() {
@@ -242,7 +244,7 @@ impl ComparedService<'_> {
         ))
     }
 
-    /// Finds a shared address of a Service that prefers nodes.
+    /// Reports that the node affinity annotation has no effect because the Service shares an address.
     fn check_node_affinity(&self) -> Option<String> {
         annotation(self.service, annotations::NODE_AFFINITY)?;
         let ip = self
@@ -256,13 +258,13 @@ impl ComparedService<'_> {
         ))
     }
 
-    /// Finds an address of a pool that only `spec.externalIPs` names.
+    /// Finds a pool address that is listed in `spec.externalIPs`, but is neither assigned nor requested.
     fn check_external_ips(&self) -> Option<String> {
         let listed = parse_valid(self.service.spec.as_ref()?.external_ips.as_ref()?);
         let mut missing =
             listed.filter(|ip: &IpAddr| !self.grant.addresses.contains(ip) && !self.request.is_pinned(*ip));
         let (ip, group) = missing.find_map(|ip| {
-            // A node's own address works in this field.
+            // A node's own address is a valid external IP, and needs no announcement.
             let is_in_use = self.ledger.reserved().is_on_node(ip);
             Some((ip, self.ledger.pool_of(ip).filter(|_| !is_in_use)?.0))
         })?;

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use crds::ServiceKey;
 use crds::prefix::host_part;
 
-/// Further addresses of a Service are not tracked. That limits memory, and the search for a free address.
+/// Addresses beyond this limit aren't tracked, which bounds memory use and the search for a free address.
 const MAX_ADDRESSES_PER_SERVICE: usize = 16;
 
 /// What a Service wants and does not hold.
@@ -16,12 +16,13 @@ pub struct UnmetRequest {
     pub pinned: Vec<IpAddr>,
     pub former: Vec<IpAddr>,
     pub sharing_key: Option<String>,
-    /// The addresses that it holds, and releases once it gets the pinned ones.
+    /// The addresses that the Service will release once it gets its static IPs.
     pub outgoing: Vec<IpAddr>,
 }
 
-/// Other Services get such an address only if their group has no other. So a request does not depend on the moment at
-/// which its Service can be written, and a request that cannot be met blocks no address.
+/// The addresses that Services are waiting for. Other Services get such an address only if their group has no other
+/// free address. A request therefore doesn't depend on the order in which Services are updated, and a request that
+/// can't be met doesn't block an address.
 #[derive(Debug, Default)]
 pub struct UnmetRequests {
     by_service: HashMap<ServiceKey, UnmetRequest>,
@@ -58,7 +59,7 @@ impl UnmetRequests {
         self.by_service.get(service)
     }
 
-    /// The Services that request an address, as a whole or by its host part.
+    /// The Services that request `ip`, either in full or by its IPv6 host part.
     pub(crate) fn services_pinning(&self, ip: IpAddr) -> impl Iterator<Item = &ServiceKey> {
         [ip, host_part(ip)]
             .into_iter()

@@ -1,4 +1,4 @@
-//! Counts the traffic of each Service port on the node that serves it.
+//! Counts traffic per Service port, on the node that serves the traffic.
 //!
 //! A thread owns the kernel's table. The agent sends it [`TrafficInput`]s and gets nothing back, so counting can neither
 //! delay nor influence a decision. The results go only to `/metrics` and `/state`, through [`TrafficMetrics`].
@@ -22,13 +22,13 @@ pub use self::counter::{READ_INTERVAL, TrafficCounter};
 pub use self::metrics::TrafficMetrics;
 pub use self::ports::{Port, ServicePorts};
 
-/// Changes of Services are collected for this long, which limits the rate of writes and extra readings.
+/// Service changes are batched for this long, which limits the rate of nftables writes and extra counter reads.
 const INPUT_INTERVAL: Duration = Duration::from_secs(1);
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub enum TrafficInput {
-    /// A Service has changed. `None` if it's gone, or can't be counted.
+    /// A Service has changed. The ports are `None` if the Service was deleted or its traffic can't be counted.
     Service(ServiceKey, Option<ServicePorts>),
     Visibility(Visibility),
 }
@@ -39,7 +39,7 @@ pub enum Visibility {
     #[default]
     Starting,
     Disabled,
-    /// No LBNodeAgent applies.
+    /// No LBNodeAgent selects this node.
     Deselected,
     NoKubeProxy,
     /// kube-proxy runs, but an eBPF proxy beside it may take the packets first.
@@ -98,7 +98,7 @@ impl TrafficThread {
         let _ = self.inputs.send(inputs);
     }
 
-    /// Removes the table, because the next agent may be of a version that doesn't know it.
+    /// Stops the thread, which deletes the nftables table. The next agent may be a version that wouldn't clean it up.
     pub async fn stop(&mut self) {
         let _ = self.stop.send(());
         let _ = timeout(STOP_TIMEOUT, &mut self.stopped).await;

@@ -1,4 +1,5 @@
-//! Former addresses of a restored Service. It gets one only in place of another new address of the same group.
+//! Gives a Service that was restored from a backup its former addresses back. A former address is only a preference: it
+//! is used if the Service would otherwise get a new address from the same group.
 
 use std::net::IpAddr;
 
@@ -9,27 +10,29 @@ use crate::allocation::message_parts::RedactedServices;
 use crate::allocation::pool_allocator::SearchOrder;
 use crate::allocation::refusal::Refusal;
 
-/// The former addresses that a grant lacks.
+/// Former addresses that the Service did not get back.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MissingFormer {
-    /// The Service may still get these, because it waits for an address in their place.
+    /// Addresses that the Service may still get, because it has no replacement for them yet.
     pub pending: Vec<IpAddr>,
-    /// The Service does without these. Each has its cause, to be read after the address.
+    /// Addresses that the Service won't get back, each with a reason that completes the sentence "ADDRESS …".
     pub lost: Vec<(IpAddr, String)>,
 }
 
 impl AllocationContext<'_> {
-    /// The former addresses that the Service lacks, or that it got back and is now losing to a foreign host.
+    /// The Service's former addresses that it doesn't have, plus those that it got back but is losing to a foreign
+    /// host.
     pub(super) fn former_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let held = self.ledger.addresses_of(&self.request.service).iter();
         let quarantined = held.filter(|ip| self.ledger.foreign_hosts().is_quarantined_former(**ip));
         self.request.former.iter().chain(quarantined).copied()
     }
 
-    /// Pools fill from the bottom, so during a restore the lowest free address probably belongs to a Service that has
-    /// not been created yet. Taking it would displace that Service, which would displace the next one.
+    /// Searches from the top of the pool after a restore or an address conflict, and otherwise from the bottom.
     ///
-    /// Hosts are numbered from the bottom too, so the address after a foreign host's probably belongs to another one.
+    /// Pools fill from the bottom, so during a restore the lowest free address probably belongs to a Service that has
+    /// not been created yet. Taking it would displace that Service, which would displace the next one. Hosts are also
+    /// numbered from the bottom, so the address after a foreign host's is probably in use too.
     pub(super) fn search_order(&self) -> SearchOrder {
         let quarantined = self.ledger.foreign_hosts().by_address();
         let held = self.ledger.addresses_of(&self.request.service);
@@ -49,7 +52,7 @@ impl AllocationContext<'_> {
             .find(|ip| is_in_scope(*ip) && self.former_obstacle(*ip).is_none())
     }
 
-    /// Why the Service cannot get an address of one of its groups.
+    /// Explains why the Service can't have its former address `ip`. `None` if the address is available.
     fn former_obstacle(&self, ip: IpAddr) -> Option<String> {
         let Self { ledger, request, .. } = self;
         if let Some(host) = ledger.foreign_hosts().by_address().get(&ip) {
@@ -81,7 +84,7 @@ impl AllocationContext<'_> {
         missing
     }
 
-    /// Whether a grant has an address in place of a former one.
+    /// Whether `grant` contains a replacement for the `former` address.
     fn is_replaced(&self, former: IpAddr, grant: &AddressGrant) -> bool {
         let group = self.ledger.group_of(former);
         let mut in_family = grant

@@ -14,10 +14,11 @@ use crate::allocation::reserved::ReservedReason;
 /// Limits the size of a query, because any Service's author can list external IPs.
 const MAX_AVOIDED_EXTERNAL_IPS: usize = 256;
 
-/// Takes addresses that a group offers to a Service: the pinned one, or else all of a family.
+/// Takes the addresses that a group's provider offers to a Service: `pin` if set, and otherwise all in `family`.
 ///
 /// # Errors
-/// [`Refusal::Awaited`] if there is neither an offer nor an error of the provider yet; otherwise the error.
+/// Returns [`Refusal::Awaited`] if the provider hasn't replied yet. Also fails if the provider reported an error or
+/// offered an unusable address.
 pub fn take_offered(
     ledger: &Ledger,
     request: &AddressRequest,
@@ -28,7 +29,7 @@ pub fn take_offered(
     let service = &request.service;
     let mut offered = ledger.offers().offered_addresses(service, group).to_vec();
     offered.retain(|ip| match pin {
-        // A pinned address is probed on the network again.
+        // Accept a static IP even if it is quarantined. The node will probe it again.
         Some(pin) => pin == *ip,
         None => Family::of(*ip) == family && !ledger.foreign_hosts().by_address().contains_key(ip),
     });
@@ -53,7 +54,7 @@ fn provider_refusal(ledger: &Ledger, group: &str, error: IpamError) -> Refusal {
     }
 }
 
-/// The refusal of an offered address that a foreign host has; `None` if no host has it.
+/// Refuses an offered address that a host outside the cluster uses. `None` if no such host is known.
 pub fn foreign_host_refusal(ledger: &Ledger, group: &str, ip: IpAddr) -> Option<Refusal> {
     let host = ledger.foreign_hosts().by_address().get(&ip)?;
     let error = IpamError::UsedByForeignHost(ip, host.clone());
@@ -69,7 +70,7 @@ pub fn check_offer(
     ip: IpAddr,
 ) -> Result<(), Refusal> {
     let refuse = |error| provider_refusal(ledger, group, error);
-    // The address was checked when it was taken. A pool that was added later releases no address.
+    // An address that the Service holds was checked on assignment. Adding a pool later must not revoke it.
     let is_api_address = ledger.reserved().reason_to_revoke(ip, service) == Some(&ReservedReason::ApiAddress);
     if ledger.addresses_of(service).contains(&ip) && !is_api_address {
         return Ok(());
@@ -83,7 +84,7 @@ pub fn check_offer(
     }
 }
 
-/// The query to a group's provider for a Service that has `current`.
+/// Builds the query to a group's provider. `current` contains the Service's existing addresses.
 pub fn build_query(ledger: &Ledger, request: &AddressRequest, group: &str, current: &[IpAddr]) -> IpamQuery {
     let foreign_hosts = ledger.foreign_hosts().by_address();
     let offered: Vec<IpAddr> = ledger
@@ -122,7 +123,7 @@ pub fn build_query(ledger: &Ledger, request: &AddressRequest, group: &str, curre
         requested: if !explicit.is_empty() {
             RequestedAddresses::Explicit(explicit)
         } else if missing.is_empty() {
-            // The provider has assigned them already: it repeats its answer.
+            // Nothing is missing, so ask for all families. The provider repeats its earlier reply.
             RequestedAddresses::Families(families)
         } else {
             RequestedAddresses::Families(missing)
@@ -133,7 +134,8 @@ pub fn build_query(ledger: &Ledger, request: &AddressRequest, group: &str, curre
     }
 }
 
-/// Providers offer their first free address again and again, so one that is refused would block the whole group.
+/// Lists the addresses that the provider must skip. Providers keep offering their first free address, so a single
+/// address that the allocator refuses would block the whole group.
 fn avoided_addresses(ledger: &Ledger, request: &AddressRequest, group: &str) -> AvoidedAddresses {
     let AddressRequest { service, claim, .. } = request;
     let is_acceptable = |ip: &IpAddr| check_offer(ledger, service, claim, group, *ip).is_ok();

@@ -1,4 +1,5 @@
-//! Services follow a new IPv6 prefix: they get the same host part in it, and keep the old address for a while.
+//! Renumbers Services when the IPv6 prefix changes. A Service gets the same host part in the new prefix, and keeps its
+//! old address for a grace period.
 
 use std::net::IpAddr;
 
@@ -11,18 +12,18 @@ use crate::lists::unique;
 
 /// A request and the addresses of its Service, translated to the prefixes in use.
 pub(super) struct RenumberedRequest {
-    /// The request, with whole addresses in place of host parts.
+    /// The request, with host parts expanded to full addresses.
     pub(super) request: AddressRequest,
-    /// The addresses, with successors in place of old ones.
+    /// The Service's addresses, with those in old prefixes replaced by their equivalents in the new prefix.
     pub(super) current: Vec<IpAddr>,
-    /// Addresses of old prefixes, each with whether the Service keeps it for now.
+    /// Addresses in old prefixes, each with a flag that is true while the Service should keep it.
     old_addresses: Vec<(IpAddr, bool)>,
 }
 
 impl RenumberedRequest {
-    /// Translates a request; `None` if no prefix concerns it.
+    /// Returns `None` if the Service neither requests a host part nor holds an address in an old prefix.
     pub(super) fn new(ledger: &Ledger, request: &AddressRequest, held: &[IpAddr]) -> Option<Self> {
-        // A Service that requests a whole address does not follow.
+        // An address that the Service requests in full is never renumbered.
         let retired = |ip: &IpAddr| ledger.old_prefix_address(*ip).filter(|_| !request.pinned.contains(ip));
         if !request.pinned.iter().any(|ip| is_host_part(*ip)) && held.iter().all(|ip| retired(ip).is_none()) {
             return None;
@@ -31,7 +32,7 @@ impl RenumberedRequest {
         let staying: Vec<IpAddr> = held.iter().copied().filter(|ip| retired(ip).is_none()).collect();
         let mut current = staying.clone();
         let mut old_addresses = Vec::new();
-        // Pools that the Service has followed, each with the prefix that it came from: the latest one counts.
+        // Pairs of new pool and old prefix. Only the most recent old prefix is carried over into each pool.
         let mut followed = Vec::new();
         for (ip, retired) in held.iter().filter_map(|ip| Some((*ip, retired(ip)?))) {
             old_addresses.push((ip, retired.keeps_old && !request.re_evaluate));
@@ -44,7 +45,7 @@ impl RenumberedRequest {
             }
         }
 
-        // Without a group or a prefix, the Service keeps its address.
+        // If a host part can't be expanded because its group or prefix is gone, keep the existing address.
         let mut request = request.clone();
         request.pinned = unique(request.pinned.iter().map(|&pin| {
             let held_address = held.iter().copied().find(|ip| host_part(*ip) == pin);
@@ -58,7 +59,7 @@ impl RenumberedRequest {
         })
     }
 
-    /// Appends the old addresses that stay. Without a new address, they stay beyond their time.
+    /// Appends the old addresses that the Service keeps. They outlive the grace period if there is no new IPv6 address.
     pub(super) fn append_old_addresses(&self, mut addresses: Vec<IpAddr>) -> Vec<IpAddr> {
         if self.request.accepts(Family::V6) {
             let has_new = addresses.iter().any(IpAddr::is_ipv6);

@@ -1,5 +1,5 @@
-//! Which address a sharing key leads to. A key can have several addresses, because it never overrides a static IP or a
-//! named group.
+//! Selects the shared address for a Service with a sharing key. One key can be in use on several addresses, because it
+//! never overrides a static IP or a named group.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,7 @@ use super::{AddressResult, AllocationContext, CandidateGroup, check_group_enable
 use crate::allocation::refusal::Refusal;
 
 impl AllocationContext<'_> {
-    /// The address that the Service must take instead of a free one of `candidate`.
+    /// The shared address that the Service must join instead of taking a free address from `candidate`, if any.
     pub(super) fn address_to_share(&self, candidate: &CandidateGroup, family: Family) -> Option<IpAddr> {
         let Self { ledger, request, .. } = self;
         request.claim.sharing_key()?;
@@ -31,7 +31,7 @@ impl AllocationContext<'_> {
             return first_in(candidate).or_else(|| joinable.iter().copied().find(has_same_pin));
         }
 
-        // A Service that requests nothing follows its key into any group.
+        // A Service with neither a static IP nor a named group joins its key's address in any group.
         self.available_former(|ip| joinable.contains(&ip))
             .or_else(|| first_in(candidate))
             .or_else(|| self.usable_groups().find_map(first_in))

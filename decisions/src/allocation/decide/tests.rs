@@ -11,7 +11,7 @@ fn ledger_with_groups() -> Ledger {
     ledger
 }
 
-/// Decides and, on success, writes it into the ledger, as the controller does.
+/// Decides on addresses and records a successful result in the ledger, as the controller does.
 fn allocate(ledger: &mut Ledger, request: &AddressRequest) -> Result<Vec<IpAddr>, String> {
     let current = ledger.addresses_of(&request.service).to_vec();
     let grant = decide_addresses(ledger, request, &current).map_err(|refusal| refusal.to_string())?;
@@ -363,7 +363,7 @@ fn sharing_key_binds_services_to_one_address() {
     );
 }
 
-/// Three small pools that are open to all, and the default.
+/// A ledger with the single-address groups `a`, `b`, `c` and `default`. Each gets one of `rules` added to its spec.
 fn ledger_with_rules(rules: [&str; 4]) -> Ledger {
     let pool = |n: usize, rule: &str| {
         let separator = if rule.is_empty() { "" } else { ", " };
@@ -526,7 +526,7 @@ fn several_groups_assign_one_address_each() {
         "and keeps them"
     );
 
-    // One is full, and one does not exist.
+    // The second group is full in the first case, and doesn't exist in the second case.
     for (groups, missing) in [(["c", "a"], "pool \"a\" exhausted"), (["c", "x"], "unknown pool \"x\"")] {
         let grant = decide_addresses(&ledger, &named("s2", &groups), &[]).unwrap();
         assert_eq!(grant.addresses, ips(&["10.2.0.1"]));

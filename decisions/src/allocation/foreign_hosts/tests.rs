@@ -9,7 +9,7 @@ fn timestamp(minutes: i64) -> Timestamp {
     Timestamp::from_second(1_000_000 + minutes * 60).unwrap()
 }
 
-/// Expired entries, which the controller removes one by one.
+/// The addresses whose quarantine has expired. In production, the controller releases them one by one.
 fn expired_addresses(hosts: &QuarantineTable, now: Timestamp) -> Vec<IpAddr> {
     hosts
         .by_address()
@@ -101,7 +101,7 @@ fn host_and_subnet_limits_are_enforced() {
         [Ok(()), Ok(()), Ok(()), Ok(()), Err(QuarantineLimit::PerSubnet)]
     );
 
-    // A known conflict does not count against the budget.
+    // Reporting a known conflict again doesn't count against the limit.
     assert_eq!(quarantine(&mut hosts, 9, 0, 0, 0), Ok(()));
     assert_eq!(hosts.by_address().len(), 4);
     assert!(hosts.release(IpAddr::from([10, 0, 0, 0])));

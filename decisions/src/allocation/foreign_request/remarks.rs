@@ -28,7 +28,7 @@ impl ForeignAnnotation<'_> {
         format!("{} is {value:?} and has no effect, because {cause}", self.key)
     }
 
-    /// `command` makes the annotation count.
+    /// The warning for an annotation that `winner` overrides. `command` is a command that would make it take effect.
     fn is_overridden_by(self, winner: &str, command: Option<String>) -> String {
         let start = self.has_no_effect(&format!("{winner} takes precedence"));
         match command {
@@ -39,8 +39,8 @@ impl ForeignAnnotation<'_> {
 }
 
 impl ForeignRequest<'_> {
-    /// Warnings about annotations that are invalid or overridden. There are none while another controller serves the
-    /// Service, because that one reads them.
+    /// Warnings about invalid or overridden annotations. Empty while another controller serves the Service, because
+    /// that controller still uses the annotations.
     pub fn warnings(&self) -> Vec<String> {
         let annotations = [self.addresses, self.pool, self.sharing_key, self.namespaces];
         if annotations.iter().all(Option::is_none) || self.ledger.is_served_by_another(&self.key()) {
@@ -62,7 +62,7 @@ impl ForeignRequest<'_> {
         warnings.into_iter().chain(repeated).flatten().collect()
     }
 
-    /// The command that removes some annotations, and has the Service's addresses decided again.
+    /// The kubectl command that removes the `removed` annotations and triggers a re-evaluation.
     fn reevaluate_command(&self, removed: &[&str]) -> String {
         let present = removed.iter().filter(|key| annotation(self.service, key).is_some());
         let removals: Vec<String> = present.map(|key| format!("{key}- ")).collect();
@@ -125,7 +125,7 @@ impl ForeignRequest<'_> {
         let foreign = self.pool?;
         let named = named_groups(self.service);
         let Some(pool) = self.existing_pool() else {
-            // `move` writes the pool's new name into Bellwether's annotation.
+            // No warning if a group is named: `kubectl purelb move` writes a renamed pool into that annotation.
             let cause = format!("no ServiceGroup has that name: correct it, or use {SERVICE_GROUP}");
             return named.is_empty().then(|| foreign.has_no_effect(&cause));
         };
@@ -197,7 +197,7 @@ impl ForeignRequest<'_> {
         })
     }
 
-    /// The annotation, and why a re-evaluation would fail.
+    /// If the foreign static IP isn't applied, returns its annotation and any reason why re-evaluation would fail.
     fn unapplied_static_ip(
         &self,
         request: &AddressRequest,

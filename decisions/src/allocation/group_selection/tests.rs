@@ -1,7 +1,7 @@
 use super::*;
 use crate::fixtures::parse_groups;
 
-/// Groups by name, each with the rest of its spec.
+/// Builds the rules from pairs of group name and extra spec fields.
 fn namespace_rules(rules: &[(&str, &str)]) -> NamespaceRules {
     let specs: Vec<(&str, String)> = rules
         .iter()

@@ -16,7 +16,7 @@ fn numbered_address(number: u32) -> Vec<(IpAddr, Option<String>)> {
     vec![(ip(number), Some("default".to_owned()))]
 }
 
-/// Stores what the history writes.
+/// An in-memory stand-in for the history's `ConfigMap`s.
 #[derive(Default)]
 struct FakeConfigMapStore {
     stored: BTreeMap<(usize, usize), StoredSegment>,
@@ -115,7 +115,7 @@ fn unsaved_changes_are_detected_at_startup() {
     history.record_addresses(&service_key(2), &numbered_address(2), None, timestamp(5));
     server.save(&mut history);
 
-    // The first has lost its address meanwhile, a third has got one, and the second has another.
+    // While the allocator was down, web1 lost its address, web2 changed its address, and web3 got an address.
     let restarted = server.start_allocator([(service_key(3), 3, 20), (service_key(2), 4, 5)], 30);
     assert_eq!(
         history_lines(&restarted)[2..],
@@ -159,7 +159,7 @@ fn full_ring_keeps_latest_entries() {
     let sorted = history.entries().map(|entry| entry.time).collect::<Vec<_>>();
     assert!(sorted.is_sorted());
 
-    // Assignments that have left the history are not recorded again.
+    // Assignments that were evicted from the history are not recorded again.
     let held = (0..20_000).map(|number| (service_key(number), number, i64::from(number)));
     let mut restarted = server.start_allocator(held, 30_000);
     assert_eq!(history_lines(&restarted), lines);
@@ -196,7 +196,7 @@ fn busy_namespace_evicts_only_own_entries() {
     assert!(lines.len() > 2 * MAX_SEGMENT_ENTRIES, "{}", lines.len());
     assert!(history.entries().map(|entry| entry.time).is_sorted());
 
-    // The next allocator reads the same, and adds nothing.
+    // A restarted allocator loads the same history, and adds nothing.
     let mut restarted = server.start_allocator(
         [(service_key(1), 1, 0), (service_key(2), 3, 30_000), (busy, 2, 9_999)],
         40_000,

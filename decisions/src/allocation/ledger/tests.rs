@@ -86,7 +86,7 @@ fn legacy_sharing_stays_but_refuses_new_services() {
     };
     assert_eq!(contested(&ledger, &claim_b), (0, 0));
 
-    // A new port does not end the sharing, but a port of the other Service does.
+    // Changing to an unused port keeps the address shared. Changing to the other Service's port causes a conflict.
     for (port, expected) in [(82, (0, 0)), (80, (0, 1)), (83, (0, 0))] {
         let changed = AddressClaim {
             ports: claim("k", port).ports,
@@ -98,7 +98,7 @@ fn legacy_sharing_stays_but_refuses_new_services() {
 
     let (c, claim_c) = claim_in_namespace("c", &[]);
     assert!(ledger.check_claim(ip("10.0.0.1"), &c, &claim_c).is_err());
-    // A Service that left does not return.
+    // Once a Service has released the address, it can't share it again.
     ledger.release(&b);
     assert!(ledger.check_claim(ip("10.0.0.1"), &b, &claim_b).is_err());
 }
@@ -118,7 +118,7 @@ fn local_policy_shares_only_with_same_pods() {
         (ServiceKey::new(namespace, port.to_string()), claim)
     };
 
-    // All may share a local address, since the node that has it forwards connections to nodes with Pods.
+    // All cases may share a layer 2 VIP, because its owner forwards connections to nodes with Pods.
     for (name, selector, other, on_remote) in [
         ("neither", None, ("default", None), true),
         ("one", Some("app=a"), ("default", None), false),
@@ -210,7 +210,7 @@ fn changed_claim_loses_the_conflict() {
                 assert!(ledger.contested_addresses(&service_key("a"), &changed).is_empty());
             }
 
-            // The original claim ends the conflict.
+            // Restoring the original claim ends the conflict.
             ledger.hold_addresses(&service_key("a"), &[ip("10.0.0.1")], &original_claim("a"));
             assert!(
                 ledger
@@ -400,7 +400,7 @@ fn balancing_picks_first_least_used_pool() {
 }
 
 proptest! {
-    /// Whatever happens, the spaces agree with the holders, and holders with services.
+    /// After any sequence of operations, pool usage, address holders and per-Service addresses are consistent.
     #[test]
     fn usage_always_matches_holders(steps in prop::collection::vec((0u8..6, 0u8..8, 0u8..4), 0..120)) {
         let mut ledger = Ledger::default();

@@ -73,7 +73,7 @@ fn label_that_a_group_selects_on_is_accepted() {
     }
 }
 
-/// A name with one mistake, of every kind and in every place.
+/// Generates misspellings of `name`, with each kind of typo at each position.
 fn misspellings(name: &str) -> Vec<String> {
     let letters: Vec<char> = name.chars().collect();
     let mut variants = vec![
@@ -95,7 +95,7 @@ fn misspellings(name: &str) -> Vec<String> {
         }
     }
 
-    // The API server refuses names that begin or end otherwise; two equal letters change places without effect.
+    // Drop names that the API server would reject, and swaps of identical letters, which change nothing.
     let is_name = |text: &String| text.starts_with(char::is_alphanumeric) && text.ends_with(char::is_alphanumeric);
     variants.retain(|text| text != name && is_name(text));
     variants

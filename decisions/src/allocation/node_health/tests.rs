@@ -29,7 +29,7 @@ fn report_with_sessions(states: &[&str]) -> HealthReport {
     }
 }
 
-/// Feeds reports in at their seconds, and returns second, node and reason of each event.
+/// Applies each report at its time in seconds. Returns the time, node and reason of each resulting event.
 fn simulate_reports(reports: &[(u64, &str, HealthReport)], until: u64) -> Vec<(u64, String, &'static str)> {
     let mut monitor = NodeProblemTracker::default();
     let mut events = Vec::new();
@@ -39,7 +39,7 @@ fn simulate_reports(reports: &[(u64, &str, HealthReport)], until: u64) -> Vec<(u
         for (_, node, health) in reports.iter().filter(|(second, ..)| *second == now) {
             monitor.apply_report(secs(now), node, health.clone(), false);
         }
-        // As the allocator does: after each report, and at each deadline.
+        // Poll after each report and at each deadline, as the allocator does.
         if reports.iter().any(|(second, ..)| *second == now) || deadline.is_some_and(|deadline| deadline <= secs(now)) {
             events.extend(
                 monitor

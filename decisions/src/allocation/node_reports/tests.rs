@@ -47,7 +47,7 @@ fn apply_reports(reports: Vec<(&str, NodeReport)>) -> NodeReports {
     nodes
 }
 
-/// Text of the condition for an address of a Service whose conditions are these.
+/// The reason and message of the `Announced` condition for `address`, given the Service's existing `conditions`.
 fn announced_condition(
     nodes: &NodeReports,
     address: &str,
@@ -63,7 +63,7 @@ fn announced_condition(
     let reports = nodes.for_service(&service, &granted).unwrap();
     let [(_, announced), (_, owners), (_, conflict)] = reports.conditions(&service, Timestamp::now());
 
-    // Programs of earlier releases find the same facts in the messages.
+    // Earlier releases parse the condition messages, and must get the same owners and conflicts from them.
     let read_facts = |conditions: [&Option<Condition>; 3]| {
         let mut service = Service::default();
         let conditions = conditions.into_iter().flatten().cloned();

@@ -194,7 +194,7 @@ fn custom_class_records_serving_installation() {
     let with_class = written(&with_class);
     assert_eq!(class::served_from(&with_class), Some("purelb"));
 
-    // Its type was changed twice, to get rid of the class.
+    // A user can remove the class by changing the Service's type and changing it back.
     let without = written(&patched_service(
         &with_class,
         &json!({"spec": {"loadBalancerClass": null}}),
@@ -232,7 +232,7 @@ fn cleanup_removes_only_managed_fields() {
 
     for (class, type_, left) in [
         (None, "ClusterIP", Vec::new()),
-        // Its status is the other controller's.
+        // The ingress status now belongs to the other controller, so it is kept.
         (Some("example.org/lb"), "LoadBalancer", ingress(&full)),
     ] {
         let full = patched_service(&full, &json!({"spec": {"type": type_, "loadBalancerClass": class}}));
@@ -246,7 +246,7 @@ fn cleanup_removes_only_managed_fields() {
         assert_eq!(ingress(&cleaned), left);
         assert_eq!(cleanup_patch(&cleaned, &classes), None);
 
-        // Each of them alone is taken off, too.
+        // Each managed annotation is also removed if it is the only leftover.
         for key in annotations::WRITTEN_BY_US {
             let marked = patched_service(&cleaned, &json!({"metadata": {"annotations": {key: "x"}}}));
             let cleaned = patched_service(&marked, &cleanup_patch(&marked, &classes).unwrap());

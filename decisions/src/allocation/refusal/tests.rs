@@ -19,7 +19,7 @@ const GROUP_SPECS: [(&str, &str); 3] = [
     ("ext", "external: {provider: Acme, announce: remote}"),
 ];
 
-/// Request, address and holders.
+/// A request, the address that it competes for, and that address's holders.
 type RefusalCase<'a> = (AddressRequest, &'a str, Vec<(&'a ServiceKey, AddressClaim)>);
 
 /// The kind of a refusal that mentions other Services; `None` for all others. The match has no wildcard, so each
@@ -34,7 +34,7 @@ const fn kind_if_naming_services(refusal: &Refusal) -> Option<&'static str> {
         Refusal::PortInUse { .. } => Some("port"),
         Refusal::Reserved { .. } => Some("reserved"),
         Refusal::Provider { .. } => Some("provider"),
-        // The reason of each group is a refusal itself.
+        // `AllGroupsFailed` only wraps other refusals, which are tested individually.
         Refusal::AllGroupsFailed { .. }
         | Refusal::Disabled(_)
         | Refusal::NoPrefix(_)
@@ -164,7 +164,7 @@ fn provoke_refusals(namespace: &str) -> Vec<Refusal> {
     found
 }
 
-/// `default/web` and another Service request each other's addresses.
+/// Returns the refusal for when `default/web` and `other` request each other's addresses.
 fn provoke_deadlock(other: &ServiceKey) -> Refusal {
     let mut ledger = Ledger::default();
     ledger.set_groups(parse_groups(&GROUP_SPECS));
@@ -184,7 +184,7 @@ fn provoke_deadlock(other: &ServiceKey) -> Refusal {
     decide_addresses(&ledger, &request, &[ip("10.0.0.2")]).unwrap_err()
 }
 
-/// Everything that an author reads of a refusal.
+/// All user-visible text that a refusal produces.
 fn user_messages(refusal: &Refusal) -> String {
     let service: Service = serde_json::from_str(r#"{"metadata": {"namespace": "default", "name": "web"}}"#).unwrap();
     let warnings = [
@@ -240,7 +240,7 @@ fn refusals_hide_names_of_other_namespaces() {
 
     assert_eq!(seen, BTreeSet::from(kinds), "not all were tried");
 
-    // Services of its own namespace are named.
+    // Services in the requester's own namespace are named.
     let named = provoke_refusals("default");
     assert!(named.len() > kinds.len());
     for refusal in named {

@@ -226,12 +226,12 @@ fn interface_address_reserved_unless_foreign_vip() {
         "nothing is taken away for it"
     );
 
-    // This also holds while the Service migrates, and no load balancer has the address.
+    // The other load balancer's VIP stays unreserved during a migration, while no Service holds it.
     assert_eq!(reason_for(&reserved, kube_vip), None);
     let range: AddressRange = "10.0.0.90-10.0.0.110".parse().unwrap();
     assert_eq!(reserved.in_range(&range).len(), 1);
 
-    // keepalived moves it. It stays reserved, whichever node reports first.
+    // keepalived moves the address to another node. It stays reserved, whichever node reports first.
     reserved.set_interfaces(Uptime::from_secs(1), "n1", Vec::new());
     reserved.refresh();
     assert_eq!(
@@ -252,7 +252,7 @@ fn interface_address_reserved_unless_foreign_vip() {
         Some("is on an interface of Node n2")
     );
 
-    // A new address is checked again.
+    // If the former foreign VIP reappears on an interface, it is reserved like any other address.
     reserved.set_interfaces(Uptime::from_secs(2), "n1", vec![kube_vip]);
     reserved.refresh();
     assert!(reason_for(&reserved, kube_vip).is_some());

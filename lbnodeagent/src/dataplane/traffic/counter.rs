@@ -1,4 +1,4 @@
-//! Keeps the kernel's table up to date, and assigns its counts to Services.
+//! Keeps the nftables counter table up to date, and attributes its counts to Services.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -29,7 +29,7 @@ pub struct TrafficCounter {
     metrics: TrafficMetrics,
     services: PortIndex,
     visibility: Visibility,
-    /// A reply shows that packets pass the hooks.
+    /// Set once reply bytes have been counted, which proves that Service traffic passes the netfilter hooks.
     has_seen_reply: bool,
     counting: Option<Counting>,
     refusal: Option<Refusal>,
@@ -58,7 +58,8 @@ impl TrafficCounter {
                 TrafficInput::Visibility(visibility) => self.set_visibility(visibility),
                 TrafficInput::Service(key, service) if self.services.get(&key) == service.as_ref() => {}
                 TrafficInput::Service(key, service) => {
-                    // Traffic so far belongs to the previous user of a port.
+                    // Read the counters before the first change, so that past traffic goes to a port's previous
+                    // Service.
                     if !std::mem::replace(&mut has_changes, true) {
                         self.try_with_tables(Self::read_counters);
                     }
@@ -88,7 +89,7 @@ impl TrafficCounter {
         }
     }
 
-    /// Runs `work` if there are tables. If it fails, their state is unknown, and the same step replaces them.
+    /// Runs `work` if counting is active. After a failure the tables' state is unknown, so `step` recreates them.
     fn try_with_tables(&mut self, work: impl FnOnce(&mut Self, &mut Counting) -> io::Result<()>) {
         let Some(mut counting) = self.counting.take() else {
             return;

@@ -1,4 +1,4 @@
-//! The totals and the last minute of each Service port with recent traffic. Pure: time is a parameter.
+//! Keeps totals and one minute of history for each recently active Service port. Does no I/O and reads no clock.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -22,12 +22,12 @@ struct PortHistory {
     idle_for: Duration,
 }
 
-/// A port's last minute over one IP family.
+/// A port's traffic during the last minute, in one IP family.
 #[derive(Debug, Default)]
 struct RecentTraffic {
     /// Traffic of the interval that hasn't ended yet.
     current: TrafficCounts,
-    /// The newest first.
+    /// Completed intervals, newest first.
     intervals: VecDeque<TrafficCounts>,
 }
 
@@ -40,7 +40,7 @@ impl RecentTraffic {
     }
 }
 
-/// `None` without traffic in the last minute.
+/// Sums a port's traffic over `families`. Returns `None` if there was no traffic in the last minute.
 fn sum_traffic(service: &ServiceKey, port: Port, families: &[&RecentTraffic]) -> Option<PortTraffic> {
     let intervals = families.iter().map(|recent| &recent.intervals);
     let last_minute: TrafficCounts = intervals.clone().flatten().copied().sum();
@@ -57,10 +57,10 @@ fn sum_traffic(service: &ServiceKey, port: Port, families: &[&RecentTraffic]) ->
 pub(super) struct TrafficHistory {
     pub(super) node: String,
     pub(super) unavailable: Option<String>,
-    /// Whether the kernel lacks room for some ports.
+    /// Whether some ports aren't counted because an nftables set has reached its size limit.
     pub(super) is_table_full: bool,
     ports: BTreeMap<(ServiceKey, Port), PortHistory>,
-    /// The newest first.
+    /// The durations of the completed intervals, newest first.
     interval_lengths: VecDeque<Duration>,
 }
 
@@ -101,7 +101,7 @@ impl TrafficHistory {
         }
     }
 
-    /// Forgets all other ports of a Service.
+    /// Drops the history of the Service's ports that aren't in `ports`.
     pub(super) fn retain_ports(&mut self, service: &ServiceKey, ports: &[Port]) {
         self.ports
             .retain(|(key, port), _| key != service || ports.contains(port));

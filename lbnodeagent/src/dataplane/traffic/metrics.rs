@@ -64,7 +64,7 @@ impl TrafficMetrics {
         self.lock().to_state()
     }
 
-    /// The state, and the same reading split by IP family.
+    /// Returns the traffic state together with a per-family breakdown, both from the same snapshot.
     pub fn to_state_by_family(&self) -> (Traffic, Vec<FamilyTraffic>) {
         let history = self.lock();
         (history.to_state(), history.by_family())

@@ -63,7 +63,7 @@ const POSTROUTING_HOOK: ChainHook = ChainHook("filter", NF_INET_POST_ROUTING, 12
 
 type CountField = fn(&mut TrafficCounts) -> &mut u64;
 
-/// Attempts are read first, so that a reading includes their answers.
+/// Attempts are read first, so that the SYN-ACKs and resets read afterwards include the replies to those attempts.
 const COUNTER_SETS: [(&str, CounterUnit, CountField); 5] = [
     ("attempts", CounterUnit::Packets, |counts| &mut counts.attempts),
     ("answered", CounterUnit::Packets, |counts| &mut counts.answered),
@@ -72,20 +72,20 @@ const COUNTER_SETS: [(&str, CounterUnit, CountField); 5] = [
     ("received", CounterUnit::Bytes, |counts| &mut counts.received_bytes),
 ];
 
-/// The tables as this process has written them.
+/// This process's view of the IPv4 and IPv6 counter tables.
 #[derive(Debug)]
 pub(super) struct TrafficTables {
     ports: BTreeSet<VipPort>,
     families: BTreeSet<Family>,
     fingerprint: TableFingerprint,
-    /// The last reading.
+    /// The counter values from the last read.
     counts: BTreeMap<VipPort, TrafficCounts>,
-    /// The ports with traffic since [`Self::remove_idle_counters`].
+    /// The ports that have had traffic since the last call to [`Self::remove_idle_counters`].
     active_ports: BTreeSet<VipPort>,
 }
 
 impl TrafficTables {
-    /// Starts without tables, and removes any that exist.
+    /// Deletes any existing tables, and returns an empty state.
     pub(super) fn reset() -> io::Result<Self> {
         delete_tables()?;
         Ok(Self {
@@ -97,7 +97,7 @@ impl TrafficTables {
         })
     }
 
-    /// Counts these ports from now on. A family gets its table with its first port.
+    /// Replaces the set of counted ports. An IP family's table is created when its first port is added.
     pub(super) fn set_ports(&mut self, ports: BTreeSet<VipPort>) -> io::Result<()> {
         if ports == self.ports {
             return Ok(());
@@ -121,7 +121,7 @@ impl TrafficTables {
 
     /// The traffic since the last call.
     pub(super) fn read_increase(&mut self) -> io::Result<BTreeMap<VipPort, TrafficCounts>> {
-        // A dump can miss an element while its set grows. The previous count then stays.
+        // A netlink dump can miss elements while a set grows, so start from the previous counts.
         let mut counts = self.counts.clone();
         for table in TABLES.iter().filter(|table| self.families.contains(&table.family)) {
             for (set, unit, field) in COUNTER_SETS {
@@ -132,7 +132,7 @@ impl TrafficTables {
                 })?;
             }
         }
-        // A saved ruleset brings its old counts back.
+        // If another program has restored a saved ruleset, the counters contain stale values.
         if TableFingerprint::read(TABLE_NAME, PREROUTING_CHAIN)? != self.fingerprint {
             return Err(io::Error::other("another program has changed the table"));
         }
@@ -160,7 +160,7 @@ impl TrafficTables {
     }
 }
 
-/// Leaves the ruleset untouched if there is no table.
+/// Deletes the counter tables. Leaves the ruleset untouched if they don't exist.
 pub(super) fn delete_tables() -> io::Result<()> {
     let mut batch = NftBatch::new();
     for table in TABLES {
@@ -209,7 +209,7 @@ fn create_table(table: NftTable, batch: &mut NftBatch) {
     }
     rules! { table, batch, NEW_FLOW_CHAIN;
         is_ct_confirmed(), accept_packet();
-        // After a failover, open connections are new to this node.
+        // Don't count established connections as attempts. After a failover, conntrack sees them as new.
         is_tcp_without_syn(), accept_packet();
         count_request("attempts");
     }

@@ -7,9 +7,10 @@ use crds::ServiceKey;
 use decisions::placement::endpoint_slice::{TCP, UDP};
 use decisions::placement::plan::ManagedService;
 
-/// Ports of each Service that are counted, whatever other Services use.
+/// This many ports per Service are always counted, regardless of how many ports other Services have.
 const GUARANTEED_PORTS: usize = 16;
-/// Further ports of all VIPs together. The kernel charges each to the agent's memory limit.
+/// The total limit for VIP and port pairs beyond the guaranteed ports. The kernel charges each set element to the
+/// agent's memory limit.
 const MAX_EXTRA_PORTS: usize = 16_384;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,7 +29,7 @@ impl Port {
     }
 }
 
-/// The key of the kernel's counters.
+/// The key that identifies a counter in the nftables sets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct VipPort {
     pub(super) vip: IpAddr,
@@ -77,7 +78,7 @@ impl PortIndex {
         };
     }
 
-    /// Whether [`Self::counted_ports`] leaves some out.
+    /// Whether [`Self::counted_ports`] omits ports because of `MAX_EXTRA_PORTS`.
     pub(super) fn is_truncated(&self) -> bool {
         self.0.values().map(ServicePorts::extra_ports).sum::<usize>() > MAX_EXTRA_PORTS
     }
