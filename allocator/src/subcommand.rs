@@ -49,7 +49,7 @@ impl AllocatorCommand {
     /// Runs the command if it needs no API server.
     ///
     /// # Errors
-    /// When an address does not answer.
+    /// When an address does not respond.
     pub async fn run_without_api_server(&self) -> Option<anyhow::Result<()>> {
         match self {
             Self::Connect { to } => Some(probe_addresses(to).await),

@@ -46,7 +46,7 @@ fn start_allocator(server: SocketAddr, health_port: u16) -> Child {
         .unwrap()
 }
 
-/// Answers the next request, whose head must contain `expected`.
+/// Responds to the next request, whose head must contain `expected`.
 async fn respond(server: &TcpListener, expected: &str, code: u16) {
     let (stream, _) = server.accept().await.unwrap();
     let mut stream = BufReader::new(stream);
@@ -68,7 +68,7 @@ async fn respond(server: &TcpListener, expected: &str, code: u16) {
     stream.write_all(response.as_bytes()).await.unwrap();
 }
 
-/// Starts an allocator, and answers its requests in this order.
+/// Starts an allocator, and responds to its requests in this order.
 async fn run_script(script: &[(&str, u16)]) -> (Child, TcpListener) {
     let server = reserve_port().listen(8).unwrap();
     let allocator = start_allocator(server.local_addr().unwrap(), 0);

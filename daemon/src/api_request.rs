@@ -21,7 +21,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
 /// Why a write, a listing or a watch failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApiError {
-    /// The API server was not reached, or did not answer.
+    /// The API server was not reached, or did not respond.
     #[error("the API server does not answer: {0}")]
     Unreachable(String),
     #[error("the API server refuses with {code}: {message}")]
@@ -79,7 +79,8 @@ impl ApiError {
         }
     }
 
-    /// Whether no API server is running. A proxy in front of it, or k3s while it starts, answers 502 or 503 instead.
+    /// Whether no API server is running. A proxy in front of it, or k3s while it starts, responds with 502 or 503
+    /// instead.
     pub(crate) fn is_server_down(&self) -> bool {
         matches!(self.code(), None | Some(502 | 503)) && self.is_outage()
     }
@@ -117,7 +118,7 @@ pub(crate) async fn read_rejection(response: Response<Body>) -> Result<ApiError,
 /// [`crate::CommonFlags::connect_without_retries`].
 ///
 /// # Errors
-/// When the API server rejects the request, or does not answer within 40 seconds.
+/// When the API server rejects the request, or does not respond within 40 seconds.
 pub async fn send_request<T: DeserializeOwned>(
     client: &Client,
     request: Result<::http::Request<Vec<u8>>, kube::core::request::Error>,

@@ -5,8 +5,8 @@
 //! [`MAX_UNREACHABLE_BACKOFF`] for an unreachable one, which attempts do not burden. `Retry-After` (RFC 9110) is
 //! honored.
 //!
-//! Each HTTP status has its own failure count, because a starting server may answer 403, 429 and 410 in turn. Only a
-//! rejection that repeats causes a long delay.
+//! Each HTTP status has its own failure count, because a starting server may respond with 403, 429 and 410 in turn.
+//! Only a rejection that repeats causes a long delay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -190,7 +190,7 @@ impl<K: Ord + Clone> WriteLimiter<K> {
         };
 
         if !error.is_outage() {
-            // The API server answers.
+            // The API server responds.
             self.backoff.record_success();
             let (backoff, until) = self.rejected.entry(key.clone()).or_default();
             let retry = backoff.record_failure(error);

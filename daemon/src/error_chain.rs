@@ -33,7 +33,7 @@ pub fn describe_causes(error: &(dyn Error + 'static)) -> String {
     parts.join(": ")
 }
 
-/// A gateway in front of the API server may answer with an empty body or a whole web page.
+/// A gateway in front of the API server may respond with an empty body or a whole web page.
 fn describe_status(status: &Status) -> String {
     if status.message.is_empty() || status.message.starts_with('<') {
         return format!("the server answered with HTTP status {}", status.code);

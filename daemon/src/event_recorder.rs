@@ -192,7 +192,7 @@ mod tests {
     use k8s_openapi::api::core::v1::ConfigMap;
     use kube::client::Body;
 
-    /// Answers 429 until `is_healthy` is set.
+    /// Responds with 429 until `is_healthy` is set.
     #[derive(Default)]
     struct FakeApiServer {
         is_unreachable: AtomicBool,

@@ -5,7 +5,7 @@
 //! - `/state`, with the same access: the program's state as JSON ([`crate::state_request`]). `kubectl purelb` reads it
 //!   through the API server, which connects from a control-plane node, a tunnel's Pod or a host outside the cluster. So
 //!   the port is not limited to certain addresses.
-//! - `/healthz`: 200 while the process answers.
+//! - `/healthz`: 200 while the process responds.
 //! - `/readyz`: 200 or 503, by [`Readiness::set`]. The body names what is missing.
 
 use std::io::ErrorKind;
@@ -90,7 +90,7 @@ impl Readiness {
 pub struct ApiClientMetrics {
     /// Watch events received.
     pub updates: Counter,
-    /// Requests that the API server rejected or did not answer.
+    /// Requests that the API server rejected or did not respond to.
     pub update_errors: Counter,
     /// Events that were never written.
     pub events_dropped: Counter,
@@ -119,8 +119,8 @@ impl ApiClientMetrics {
 }
 
 /// Starts the HTTP servers, which run until the process ends. `node_ip` is for a process in the host's network; with
-/// `None` they listen on all addresses. `client` authorizes readers of metrics. The main loop must answer the returned
-/// state requests.
+/// `None` they listen on all addresses. `client` authorizes readers of metrics. The main loop must respond to the
+/// returned state requests.
 ///
 /// # Errors
 /// When a port is taken or an address is not this host's, naming both.

@@ -1,4 +1,4 @@
-//! A GET request that shows whether a server answers.
+//! A GET request that shows whether a server responds.
 
 use std::io;
 use std::net::SocketAddr;

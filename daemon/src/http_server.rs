@@ -37,8 +37,8 @@ const RECEIVE_BUFFER_BYTES: u32 = 16 * 1024;
 
 pub type HttpResponse = Response<UnsyncBoxBody<Bytes, Infallible>>;
 
-/// Answers requests. A response of unknown length is exempt from the server's limits, so the handler must limit their
-/// number.
+/// Responds to requests. A response of unknown length is exempt from the server's limits, so the handler must limit
+/// their number.
 pub trait HttpHandler: Send + Sync + 'static {
     const MAX_CONNECTIONS: usize;
     const CONNECTION_TIMEOUT: Duration;

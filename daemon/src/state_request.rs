@@ -1,4 +1,4 @@
-//! Requests for `/state`, which arrive by HTTP and which only the program's main loop can answer.
+//! Requests for `/state`, which arrive by HTTP and to which only the program's main loop can respond.
 //!
 //! The state is built on demand, for one request at a time, and cached for [`CACHE_TTL`]. So a client that polls costs
 //! the loop at most one reply a second.

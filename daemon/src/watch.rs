@@ -372,7 +372,8 @@ mod tests {
         }
     }
 
-    /// A client of a server that answers with `respond(is_watch, request_number)`, and its numbers of listings and watches.
+    /// A client of a server that responds with `respond(is_watch, request_number)`, and its numbers of listings and
+    /// watches.
     fn fake_server(
         respond: impl Fn(bool, usize) -> FakeResponse + Send + Sync + 'static,
     ) -> (Client, Arc<[AtomicUsize; 2]>) {
@@ -402,7 +403,7 @@ mod tests {
             "default",
         );
 
-        // Long enough for a busy machine to answer itself.
+        // Long enough for a busy machine to respond to itself.
         let timeouts = ClientTimeouts {
             response: Duration::from_secs(1),
             watch_idle: Duration::from_secs(1),

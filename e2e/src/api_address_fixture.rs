@@ -217,7 +217,7 @@ impl<'a> ApiAddressFixture<'a> {
                 let is_ready = self.metric(&node.ns, "server_ready").await? == 1;
                 ensure!(is_ready, "lbnodeagent api-address reports that it is not");
 
-                // A list is answered only when the watch cache has caught up with etcd.
+                // A list gets a response only when the watch cache has caught up with etcd.
                 let services: Api<Service> = Api::all(direct_client(self.lab, node).await?);
                 tokio::time::timeout(REQUEST_TIMEOUT, services.list(&ListParams::default())).await??;
                 Ok(())

@@ -151,7 +151,7 @@ impl SpeakerConfig {
 }
 
 impl Lab {
-    /// Starts a routing daemon in a namespace and returns when it answers.
+    /// Starts a routing daemon in a namespace and returns when it responds.
     pub async fn start_speaker(&self, daemon: SpeakerKind, ns: &str, config: &SpeakerConfig) -> Result<BgpSpeaker> {
         self.start_speaker_from(self.node(ns).is_ok(), daemon, ns, config).await
     }

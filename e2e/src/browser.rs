@@ -176,7 +176,7 @@ impl Browser {
 
     /// The page's errors, warnings, exceptions and policy violations so far.
     pub async fn console_errors(&mut self) -> Result<Vec<String>> {
-        // All earlier messages have arrived with this answer.
+        // All earlier messages have arrived with this response.
         self.evaluate("1").await?;
         Ok(self.console_errors.clone())
     }

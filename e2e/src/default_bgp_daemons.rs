@@ -35,7 +35,7 @@ pub struct NodeBird {
 impl Lab {
     /// Starts FRR on the router as AS 64512, with these nodes as its neighbors in AS 64515, by IPv4 and IPv6.
     ///
-    /// Returns when bgpd answers; sessions come up when BIRD runs on the nodes.
+    /// Returns when bgpd responds; sessions come up when BIRD runs on the nodes.
     pub async fn start_frr(&self, neighbors: &[&str]) -> Result<FrrRouter> {
         let nodes = neighbors
             .iter()

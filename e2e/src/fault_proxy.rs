@@ -13,7 +13,7 @@ use tokio::sync::watch;
 pub enum CutPoint {
     /// The request did not arrive.
     Before,
-    /// The request arrived; the answer did not.
+    /// The request arrived; the response did not.
     After,
 }
 

@@ -99,7 +99,7 @@ pub struct GuestVm {
 }
 
 impl Lab {
-    /// Registers the guest's Node, boots it and returns when its shell answers.
+    /// Registers the guest's Node, boots it and returns when its shell responds.
     pub async fn start_guest(&self, uplink: GuestUplink) -> Result<GuestVm> {
         let directory = artifact_paths::guest_image_dir()?;
         self.register_guest().await?;

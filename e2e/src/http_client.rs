@@ -23,7 +23,7 @@ pub struct HttpResponse {
     pub body: String,
     /// The client's address as the backend saw it; none from other servers.
     pub client: Option<SocketAddr>,
-    /// The Pod that answered.
+    /// The Pod that responded.
     pub pod: String,
     /// The name of the node the Pod runs on.
     pub node: String,
@@ -62,7 +62,7 @@ fn socket_for(server: SocketAddr) -> std::io::Result<TcpSocket> {
     }
 }
 
-/// Sends one request over a fresh connection and reads the answer.
+/// Sends one request over a fresh connection and reads the response.
 pub(crate) async fn request_once(stream: TcpStream, uri: &Uri, started: Instant) -> Result<HttpResponse> {
     HttpConnection::handshake(stream)
         .await?

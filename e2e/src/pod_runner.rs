@@ -283,7 +283,7 @@ fn may_run_on(pod: &Pod, node: &LabNode) -> bool {
     matches_selector && matches_affinity
 }
 
-/// Wires a Pod up, starts its program and reports it ready once that answers.
+/// Wires a Pod up, starts its program and reports it ready once that responds.
 async fn start_pod(lab: &Lab, pod: &Pod, slot: &PodNetworkSlot) -> Result<Process> {
     let name = format!("{}/{}", pod.namespace().unwrap_or_default(), pod.name_any());
     let addresses = match lab.options().pods {
@@ -482,7 +482,7 @@ impl Lab {
         .await
     }
 
-    /// Makes a running Pod ready or unready, as its readiness probe would; it goes on answering.
+    /// Makes a running Pod ready or unready, as its readiness probe would; it goes on responding.
     pub async fn set_pod_ready(&self, namespace: &str, pod: &str, ready: bool) -> Result<()> {
         let api: Api<Pod> = Api::namespaced(self.client(), namespace);
         let (status, now) = (if ready { "True" } else { "False" }, Timestamp::now().to_string());

@@ -1,4 +1,4 @@
-//! Waits for the kube-proxies of all nodes. One answer shows one working path, but forwarding uses every node.
+//! Waits for the kube-proxies of all nodes. One response shows one working path, but forwarding uses every node.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -22,7 +22,7 @@ impl Lab {
         .await
     }
 
-    /// Waits until all kube-proxies send an address to Pods, if one of them does. Call it once the address answers.
+    /// Waits until all kube-proxies send an address to Pods, if one of them does. Call it once the address responds.
     pub async fn wait_for_proxies(&self, ip: IpAddr) -> Result<()> {
         wait_until(&format!("each kube-proxy serves {ip}"), SYNC_TIMEOUT, async || {
             let rules = self.read_proxy_rules().await?;

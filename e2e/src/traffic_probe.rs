@@ -22,7 +22,7 @@ use crate::http_client;
 use crate::lab::Lab;
 use crate::sandbox::NamespaceHandles;
 
-/// A request that was not answered for this long is lost.
+/// A request that got no response for this long is lost.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Bytes a socket holds until they are read: ten seconds' worth.
@@ -55,7 +55,7 @@ struct ProbeSamples {
     started: Instant,
     stopped: Option<Instant>,
     sent: usize,
-    /// When answers came, and what they said.
+    /// When responses came, and what they said.
     answers: Vec<(Instant, String)>,
     /// When requests were sent that got none.
     losses: Vec<Instant>,
@@ -65,15 +65,15 @@ struct ProbeSamples {
 pub struct ProbeReport {
     pub sent: usize,
     pub answered: usize,
-    /// Requests that got no answer within a second.
+    /// Requests that got no response within a second.
     pub lost: usize,
-    /// The longest time without any answer, counting from the probe's start and to its end.
+    /// The longest time without any response, counting from the probe's start and to its end.
     pub longest_outage: Duration,
     /// Time from the probe's start to the start of the longest outage.
     pub outage_start: Duration,
     /// How long after the probe's start the requests were sent that are known to be lost.
     pub lost_at: Vec<Duration>,
-    /// How often each node's backends answered.
+    /// How often each node's backends responded.
     pub nodes: BTreeMap<String, usize>,
 }
 
@@ -138,7 +138,7 @@ impl TrafficProbe {
         lock_log(&self.log).report()
     }
 
-    /// Stops sending, waits for the answers under way, at most a second, and reports.
+    /// Stops sending, waits for the responses under way, at most a second, and reports.
     pub async fn stop(mut self) -> Result<ProbeReport> {
         self.stop.take();
         if let Some(thread) = self.thread.take() {
@@ -336,7 +336,7 @@ async fn open_connection(server: SocketAddr) -> Result<http_client::HttpConnecti
     http_client::HttpConnection::handshake(stream).await
 }
 
-/// Sends one request over a connection that is there, and returns the node that answered.
+/// Sends one request over a connection that is there, and returns the node that responded.
 async fn request_on_connection(target: ProbeSettings, session: SharedConnection) -> Result<String> {
     let uri: Uri = format!("http://{}/", target.server).parse()?;
     let mut slot = session.lock_owned().await;
@@ -351,7 +351,7 @@ async fn request_on_connection(target: ProbeSettings, session: SharedConnection)
     request.await?
 }
 
-/// Sends one request and returns the node that answered.
+/// Sends one request and returns the node that responded.
 async fn request_once(target: ProbeSettings) -> Result<String> {
     match target.protocol {
         ProbeMode::Http | ProbeMode::Sessions => {
@@ -378,7 +378,7 @@ mod tests {
 
     use super::*;
 
-    /// Report of a probe that ran for `end` ms, sent a request each 10 ms and was answered at these times.
+    /// Report of a probe that ran for `end` ms, sent a request each 10 ms and got responses at these times.
     fn report_for(end: u64, answers: &[u64]) -> ProbeReport {
         let started = Instant::now();
         let instant_at = |milliseconds: u64| started + Duration::from_millis(milliseconds);

@@ -35,7 +35,7 @@ fn objects_yaml() -> String {
     ])
 }
 
-/// Runs a test on a cluster with one local and one routed dual-stack Service. The local one has answered once.
+/// Runs a test on a cluster with one local and one routed dual-stack Service. The local one has responded once.
 fn with_services(test: impl AsyncFnOnce(&Lab, ProductProcesses) -> Result<()> + Send) -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;

@@ -85,7 +85,7 @@ async fn check_access_from_nodes(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Clients outside `loadBalancerSourceRanges` get no answer.
+/// Clients outside `loadBalancerSourceRanges` get no reply.
 async fn check_source_ranges(lab: &Lab) -> Result<()> {
     let allow = async |range: &str| {
         let patch = format!(r#"{{"spec": {{"loadBalancerSourceRanges": ["{range}"]}}}}"#);

@@ -167,7 +167,7 @@ fn address_on_peer_node_is_no_conflict() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
         lab.install().await?;
 
-        // As with IPVS and without strict ARP: every node answers for it.
+        // As with IPVS and without strict ARP: every node replies for it.
         let ipvs_setup = "ip link add kube-ipvs0 up type veth peer name peer; ip link set peer up; \
                        ip address add 10.31.200.1/32 dev kube-ipvs0";
         for node in lab.nodes() {
@@ -434,7 +434,7 @@ fn foreign_claim_is_reported_and_vip_defended() -> Result<()> {
 
         // The first probes are over: the next one would come in ten minutes.
         tokio::time::sleep(Duration::from_secs(8)).await;
-        // Like a second cluster with the same pool, the host sends gratuitous ARP and answers no probe.
+        // Like a second cluster with the same pool, the host sends gratuitous ARP and replies to no probe.
         let foreign_mac = [2, 0, 0, 0, 0x77, 1];
         let claim = lbnodeagent::vips::neighbor::gratuitous_arp_request(foreign_mac, vip.parse()?);
         let tcpdump = lab.start_process("client", "wire", ["tcpdump", "-lnnei", "eth0", "arp"], &[])?;
@@ -532,7 +532,7 @@ fn next_free_addresses_are_probed_in_advance() -> Result<()> {
             "a named address is asked about before it is announced"
         );
 
-        // The host does not announce the address. It only answers probes.
+        // The host does not announce the address. It only replies to probes.
         let taken = format!("10.31.200.{}", host + 1);
         lab.exec(
             "client",

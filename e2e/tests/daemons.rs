@@ -43,7 +43,7 @@ fn bird_and_frr_images_route_and_answer_agents() -> Result<()> {
 
             upstream.stop().await?;
             // The agent queries the daemon through a shared socket. While the daemon restarts, the agent may report
-            // that it does not answer, but must not blame the socket's permissions.
+            // that it does not respond, but must not blame the socket's permissions.
             wait_until(&format!("the agent asks {name}"), 2 * VERY_LONG_TIMEOUT, async || {
                 let events = lab
                     .kubectl(["get", "events", "-n", "web", "-o", "custom-columns=:message"])

@@ -280,7 +280,7 @@ fn check_bypass(proxy: ProxyMode) -> Result<()> {
             );
         }
 
-        // An agent that is killed is no dead node: its kernel answers.
+        // An agent that is killed is no dead node: its kernel replies.
         agents.get("w12").context("an agent")?.kill().await?;
         assert_stays("nothing is bypassed", Duration::from_secs(4), async || {
             check_no_bypass_table(&lab).await

@@ -69,7 +69,7 @@ fn takeover_delay_keeps_connections_of_paused_owner() -> Result<()> {
     })
 }
 
-/// A client with traffic also learns the new owner from its own ARP requests, and from those of the answering node.
+/// A client with traffic also learns the new owner from its own ARP requests, and from those of the replying node.
 #[test]
 fn takeover_updates_neighbor_entry_of_idle_router() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {

@@ -73,7 +73,7 @@ async fn route_nodes_through_provider(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Moves the floating IP as the provider's API would, and expects an answer to every request.
+/// Moves the floating IP as the provider's API would, and expects a response to every request.
 async fn serve_through(lab: &Lab, node: &str) -> Result<()> {
     let next_hop = lab.node(node)?.ipv4.to_string();
     lab.exec("router", ["ip", "route", "replace", FLOATING_IP, "via", &next_hop])

@@ -1,5 +1,5 @@
 //! Healthy nodes with unusual set-ups. In each row of [`set_ups`], every address must stay on its owner alone and
-//! answer every request, and no LBNode may report a problem.
+//! respond to every request, and no LBNode may report a problem.
 //!
 //! The rows of a cluster run one after the other. Each has new agents, because an agent remembers what it has seen.
 
@@ -119,7 +119,8 @@ const VIPS: [(&str, &str); 5] = [
 const SETTLE_TIME: Duration = Duration::from_millis(1500);
 /// Longer than any check needs to demote a node.
 const QUIET_TIME: Duration = Duration::from_secs(6);
-/// For each client and address. They end over ten seconds after the start, when unanswered heartbeats are reported.
+/// For each client and address. They end over ten seconds after the start, when heartbeats without a reply are
+/// reported.
 const REQUEST_COUNT: usize = 20;
 const REQUEST_INTERVAL: Duration = Duration::from_millis(150);
 /// On a busy machine, a standby may have an address for a moment.
@@ -228,7 +229,7 @@ impl SetUp {
         while_undisturbed(lab, stay_quiet(lab)).await.context("quiet time")?;
         while_undisturbed(lab, send_traffic(lab)).await.context("traffic")?;
 
-        // The other nodes now depend on the answers of the owner's kernel.
+        // The other nodes now depend on the replies from the owner's kernel.
         let owner_agent = self.agent_nodes.iter().zip(agents).find(|(node, _)| **node == "w11");
         owner_agent.context("w11 has no agent")?.1.kill().await?;
         tokio::time::sleep(AGENT_ABSENCE).await;

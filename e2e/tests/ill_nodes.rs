@@ -215,7 +215,7 @@ fn owner_refutes_claim_of_node_that_never_answered() -> Result<()> {
         site.product.agents.get("w11").context("no agent")?.kill().await?;
         site.wait_until_served(VIP, ProbeMode::Http, LONG_TIMEOUT).await?;
 
-        // The announcements of the takeover must not be the only answers.
+        // The announcements of the takeover must not be the only replies.
         assert_stays("the owner answers each claim", Duration::from_secs(10), async || {
             tokio::time::sleep(Duration::from_secs(1)).await;
             check_owner_refutes_claim(&lab).await

@@ -101,7 +101,7 @@ metadata:
 spec: {selector: {app: web}, ports: [{port: 80}]}
 ";
 
-/// Each Service with its address and the port it answers at.
+/// Each Service with its address and the port it responds at.
 const IMPORTED_SERVICES: [(&str, &str, u16); 6] = [
     ("any", "10.31.188.66", 80),
     ("asks", "10.31.188.65", 81),

@@ -182,7 +182,7 @@ async fn count_takeovers(fixture: &KubeadmFixture<'_>, machines: &[&Machine<'_>]
     Ok(total)
 }
 
-/// Runs a step while a client sends requests to the address. Fails if the client gets no answer for [`MAX_OUTAGE`].
+/// Runs a step while a client sends requests to the address. Fails if the client gets no response for [`MAX_OUTAGE`].
 async fn measure_step(client: &Client, name: &'static str, step: impl Future<Output = Result<()>>) -> Result<()> {
     let started = Instant::now();
     let (mut last_answer, mut outage) = (started, Duration::ZERO);
@@ -214,7 +214,7 @@ async fn measure_step(client: &Client, name: &'static str, step: impl Future<Out
     Ok(())
 }
 
-/// Sends a request that the API server can answer only with a quorum of etcd.
+/// Sends a request to which the API server can respond only with a quorum of etcd.
 async fn request_namespace(client: &Client) -> Result<()> {
     let namespaces: Api<Namespace> = Api::all(client.clone());
     tokio::time::timeout(REQUEST_TIMEOUT, namespaces.get("default")).await??;

@@ -233,7 +233,7 @@ fn allocation_resumes_after_api_power_loss() -> Result<()> {
     })
 }
 
-/// An optional admission webhook that never answers. The API server waits for it during each write of a Service's
+/// An optional admission webhook that never responds. The API server waits for it during each write of a Service's
 /// status.
 const SILENT_WEBHOOK: &str = "
 apiVersion: admissionregistration.k8s.io/v1
@@ -277,7 +277,7 @@ fn allocation_survives_slow_webhooks() -> Result<()> {
     })
 }
 
-/// The API server answers 500 if it cannot call a required webhook.
+/// The API server responds with 500 if it cannot call a required webhook.
 #[test]
 fn broken_webhook_delays_only_its_namespace() -> Result<()> {
     Lab::run(dedicated_one_node(), async |lab| {
@@ -483,7 +483,7 @@ fn lost_family_or_subnet_moves_only_its_vips() -> Result<()> {
     })
 }
 
-/// A host that has a dead node's IP address answers pings for it, but has neither its MAC address nor the VIP.
+/// A host that has a dead node's IP address replies to pings for it, but has neither its MAC address nor the VIP.
 #[test]
 fn host_with_dead_nodes_ip_cannot_block_failover() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {

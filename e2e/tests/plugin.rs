@@ -329,7 +329,7 @@ async fn check_drain_matches_preview(lab: &Lab, vip: &str) -> Result<()> {
     Ok(())
 }
 
-/// All clusters of a kubeconfig, of which one does not answer.
+/// All clusters of a kubeconfig, of which one does not respond.
 async fn check_all_contexts(lab: &Lab) -> Result<()> {
     let path = "/run/lab/many.yaml";
     std::fs::copy(lab.host_path(lab.admin_kubeconfig()), lab.host_path(path))?;

@@ -85,7 +85,7 @@ fn is_udp_answered(lab: &Lab, server: SocketAddr) -> Result<bool> {
     Ok(query_udp(lab, "client", server)?.is_some())
 }
 
-/// The answer to a datagram, if there is one.
+/// The reply to a datagram, if there is one.
 fn query_udp(lab: &Lab, ns: &str, server: SocketAddr) -> Result<Option<String>> {
     lab.in_netns(ns, || {
         let socket = UdpSocket::bind(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
@@ -145,7 +145,7 @@ fn vip_opens_only_service_ports() -> Result<()> {
             lab.exec("client", ["ping", "-c", "1", "-w", "10", vip]).await?;
         }
 
-        // The node gets answers to connections that it opens from a Service's address.
+        // The node gets replies to connections that it opens from a Service's address.
         let daemon = [&backend.to_string_lossy(), "client/daemon", "client", "8080"];
         let _server = lab.start_process("client", "server", daemon, &[])?;
         let request = [

@@ -39,13 +39,13 @@
 //!   `ipvs_without_strict_arp_is_reported`.
 //! - Only UDP port 7935 closed: event `NodeProblem` of the LBNode of the probing node, column `PROBLEM`, after 21 s.
 //!   See `blocked_heartbeat_port_is_reported`.
-//! - kube-proxy dead, or not working, where it answered at its health port, or left its rules in the kernel: event
+//! - kube-proxy dead, or not working, where it responded at its health port, or left its rules in the kernel: event
 //!   `NodeProblem` of the LBNode, column `PROBLEM`, after 46 s. See `dead_kube_proxy_is_reported`.
 //!
 //! Two times are not measured here: the alert waits for two minutes, and `AgentSilent` for two and a half.
 //!
 //! Two problems cannot be detected:
-//! - The replacement of kube-proxy is dead on a node where nothing has answered at its health port since the agent
+//! - The replacement of kube-proxy is dead on a node where nothing has responded at its health port since the agent
 //!   started: it may have no such port.
 //! - Port 7935 is closed between nodes of which none watches the other. Each node has two watchers.
 

@@ -29,7 +29,7 @@
 //! - Send gossip with another key: `member_with_wrong_key_cannot_join`, `gossip_survives_malformed_traffic`.
 //! - Flood the ports with datagrams: `udp_flood_neither_moves_nor_blocks_vips`.
 //! - Repeat a recorded query of the watch: `captured_probe_is_answered_once_to_nodes`.
-//! - Answer for every new address: `foreign_host_quarantines_limited_pool_share`.
+//! - Reply for every new address: `foreign_host_quarantines_limited_pool_share`.
 //! - Take the address of a dead node: `host_with_dead_nodes_ip_cannot_block_failover`.
 //! - Flood nodes with queries for connections: `untracked_flood_is_rate_limited`.
 //! - Send queries for connections from a foreign host: `packets_of_peers_are_served_or_returned`.

@@ -43,7 +43,7 @@ async fn check_only_w11_holds(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the local addresses answer a client that has to resolve them again.
+/// Waits until the local addresses respond to a client that has to resolve them again.
 async fn wait_for_local_vips(lab: &Lab) -> Result<()> {
     lab.exec("client", "ip neighbour flush all".split(' ')).await?;
     for ip in LOCAL_VIPS {

@@ -32,7 +32,7 @@ async fn check_http(lab: &Lab, ip: &str) -> Result<()> {
     lab.http_get("client", &http_url(ip)).await.map(drop)
 }
 
-/// Waits until a Service has exactly these addresses, and all of them answer.
+/// Waits until a Service has exactly these addresses, and all of them respond.
 async fn wait_until_served(lab: &Lab, name: &str, ips: &[&str]) -> Result<()> {
     wait_until(&format!("{name} answers at {ips:?}"), 2 * LONG_TIMEOUT, async || {
         let path = "{.status.loadBalancer.ingress[*].ip}";
@@ -155,7 +155,8 @@ fn services_follow_new_prefix_with_overlap() -> Result<()> {
     })
 }
 
-/// Answers router solicitations with `2001:db8:NET::/64`, as the router. Sends nothing unsolicited, and never returns.
+/// Replies to router solicitations with `2001:db8:NET::/64`, as the router. Sends nothing unsolicited, and never
+/// returns.
 async fn answer_solicitations(lab: &Lab, net: &Cell<u16>) -> Result<()> {
     lab.exec("router", "ip address replace fe80::fe/64 dev eth0 nodad".split(' '))
         .await?;

@@ -325,7 +325,7 @@ fn page_works_in_browser_and_shows_failover() -> Result<()> {
         console_errors.retain(|error| !error.contains("what=nothing"));
         ensure!(console_errors.is_empty(), "the page complains: {console_errors:#?}");
 
-        // The page reports that the server no longer answers.
+        // The page reports that the server no longer responds.
         server.stop().await?;
         page.wait_for("document.querySelector('#live.lost')?.textContent.includes('lost')")
             .await?;

@@ -1,7 +1,7 @@
 //! Upgrades from the last release and back, while programs of both versions run side by side.
 //!
 //! The lab replaces one program after the other, as a rollout does, and changes Services in between. After each
-//! replacement every Service must have its address, one node alone must answer for each local address, and all open
+//! replacement every Service must have its address, one node alone must reply for each local address, and all open
 //! connections must continue.
 
 mod local_vips;
@@ -78,7 +78,7 @@ async fn start_program(lab: &Lab, version: &ProductVersion, program: &str) -> Re
         return lab.start_allocator_version(version).await;
     }
     let agent = lab.start_agent_version(version, program).await?;
-    // A DaemonSet continues with the next node once the agent is ready. The first release answers on this port only.
+    // A DaemonSet continues with the next node once the agent is ready. The first release responds on this port only.
     let url = format!("http://{}:7472/readyz", lab.node(program)?.ipv4);
     wait_until(&format!("{program} is ready"), LONG_TIMEOUT, async || {
         let ready = lab.http_get(program, &url).await?;
@@ -234,7 +234,7 @@ impl<'a> RolloutFixture<'a> {
         self.check_arp_replies(&local).await
     }
 
-    /// Checks that the owner of each address, and no other node, answers for it.
+    /// Checks that the owner of each address, and no other node, replies for it.
     async fn check_arp_replies(&self, owners: &[(IpAddr, &str)]) -> Result<()> {
         let addresses: Vec<String> = owners.iter().map(|(address, _)| address.to_string()).collect();
         let script = format!(

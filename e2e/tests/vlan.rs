@@ -58,7 +58,7 @@ fn answers_leave_by_the_gateway_with_node_addresses() -> Result<()> {
         start_site(&lab, &vlan_group(None)).await?;
         change_node_addresses(&lab, "add").await?;
 
-        // Without a gateway only the VLAN's own hosts get answers, and the plugin says so.
+        // Without a gateway only the VLAN's own hosts get replies, and the plugin says so.
         let forwarding = KubectlQuery::field(&lab, NAMESPACE, "lbnodes", "{.items[*].status.forwarding.reason}");
         forwarding.wait_for_value("On On On", LONG_TIMEOUT).await?;
         wait_for_answers(&lab, &["visitor"], &VIPS).await?;
@@ -84,7 +84,7 @@ fn answers_leave_by_the_gateway_with_node_addresses() -> Result<()> {
         wait_for_answers_with_each_rp_filter(&lab, &CLIENTS, &VIPS).await?;
         wait_for_plugin(&lab, &["check"], &["PLB311"], false).await?;
 
-        // Connections that the owner forwards are answered by the gateway too.
+        // Connections that the owner forwards get their replies through the gateway too.
         wait_for_forwarding(&lab).await?;
 
         // The node's own connections keep their routes, also those to its address in the VLAN.

@@ -128,8 +128,8 @@ async fn check_dual_stack(lab: &Lab, guest: &GuestVm, frr: &BgpSpeaker) -> Resul
     println!("{output}");
     ensure!(output.matches("inet6").count() == 2, "{output}");
 
-    // kube-proxy puts the other node's VIP on kube-ipvs0, but only the owner answers for it. strictARP does not cover
-    // neighbor discovery, where Linux answers only for addresses of the receiving interface.
+    // kube-proxy puts the other node's VIP on kube-ipvs0, but only the owner replies for it. strictARP does not cover
+    // neighbor discovery, where Linux replies only for addresses of the receiving interface.
     wait_for_guest_address(guest, "kube-ipvs0", &format!("{}/128", PEER_VIP_PAIR[1])).await?;
     for (pair, mac) in [
         (GUEST_VIP_PAIR, guest_vm::MAC.to_owned()),
@@ -188,7 +188,7 @@ async fn received_prefixes(frr: &BgpSpeaker, family: &str) -> Result<Vec<String>
     Ok(names)
 }
 
-/// Waits until only this MAC address answers for a VIP. A stall of the emulator can move the VIP for a second.
+/// Waits until only this MAC address replies for a VIP. A stall of the emulator can move the VIP for a second.
 async fn wait_for_sole_arp_reply(lab: &Lab, vip: &str, mac: &str) -> Result<()> {
     wait_until(
         &format!("only {mac} answers for {vip}"),
@@ -205,7 +205,7 @@ async fn wait_for_sole_arp_reply(lab: &Lab, vip: &str, mac: &str) -> Result<()> 
     .await
 }
 
-/// A host port 80 on the guest answers on the guest's own addresses, and on none of a Service.
+/// A host port 80 on the guest responds on the guest's own addresses, and on none of a Service.
 async fn check_host_port_leaves_services_alone(lab: &Lab, guest: &GuestVm) -> Result<()> {
     guest.run(&start_pod_for_host_port(lab, "/opt/portmap").await?).await?;
 
@@ -213,7 +213,7 @@ async fn check_host_port_leaves_services_alone(lab: &Lab, guest: &GuestVm) -> Re
         ("iptables", guest_vm::IPV4.to_string()),
         ("ip6tables", guest_vm::IPV6.to_string()),
     ] {
-        // The guest has no Pods, so the answers must return to it from another node.
+        // The guest has no Pods, so the replies must return to it from another node.
         let rule = format!("POSTROUTING -m conntrack --ctstate DNAT --ctorigdst {address} -j MASQUERADE");
         guest.run(&format!("{program} -t nat -A {rule}")).await?;
         wait_for_only_pod(lab, "client", &address, "default/ingress").await?;

@@ -25,10 +25,10 @@
 //! | T26 | `kubectl describe service` | `AnnouncingNonLocal` of each node, no `announcing` annotation |
 //! | T27 | `kube-lb0` on each node | both addresses, /32 |
 //! | T28 | routes of the router | two next hops for each, none for M, no local address |
-//! | T29 | requests from outside | answers, over both nodes |
+//! | T29 | requests from outside | responses, over both nodes |
 //! | T30 | aggregation `default` | 10.189.0.0/16 replaces the two routes |
 //! | T31 | a Service is deleted | its address and route disappear everywhere |
-//! | T32 | the agent on W11 stops | .64 moves to W12 and .66 to M, and both answer |
+//! | T32 | the agent on W11 stops | .64 moves to W12 and .66 to M, and both respond |
 //! | T33 | `externalTrafficPolicy: Local` | only nodes with an endpoint have the address |
 //! | T34 | BIRD on W12 stops | only that next hop disappears |
 //!

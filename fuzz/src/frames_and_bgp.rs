@@ -1,4 +1,4 @@
-//! Frames from the segment, and answers of the routing daemon, which contain texts of its neighbours.
+//! Frames from the segment, and responses from the routing daemon, which contain texts of its neighbours.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -61,12 +61,12 @@ pub(crate) fn fuzz_frame(bytes: &[u8]) {
     );
 }
 
-/// Answers of BIRD at its control socket.
+/// Responses from BIRD at its control socket.
 pub(crate) fn fuzz_bird_reply(bytes: &[u8]) {
     check_daemon_reply(DaemonKind::Bird, bytes);
 }
 
-/// Answers of FRR at the socket of its bgpd.
+/// Responses from FRR at the socket of its bgpd.
 pub(crate) fn fuzz_frr_reply(bytes: &[u8]) {
     check_daemon_reply(DaemonKind::Frr, bytes);
 }

@@ -74,7 +74,7 @@ fn query_from_byte(selector: u8) -> IpamQuery {
     }
 }
 
-/// Properties of every answer of a provider.
+/// Properties of every response from a provider.
 fn check_response(query: &IpamQuery, texts: &[String]) {
     match query.validate_response(texts) {
         Ok(response) => {

@@ -16,7 +16,7 @@ pub use generated::*;
 /// Where a provider listens unless its ServiceGroup says otherwise.
 pub const SOCKET: &str = "/var/run/purelb/ipam.sock";
 
-/// No answer of [`generated::AllocateResponse`] has more addresses than this; neither has a Service.
+/// No response of type [`generated::AllocateResponse`] has more addresses than this; neither has a Service.
 pub const MOST_ADDRESSES: usize = 16;
 
 #[cfg(test)]

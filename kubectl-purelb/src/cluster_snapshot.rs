@@ -121,7 +121,7 @@ pub struct ForeignBalancer {
 pub struct KubeProxyConfig {
     /// `iptables`, `ipvs`, `nftables`, or empty.
     pub mode: String,
-    /// Whether nodes answer ARP only for addresses of the receiving interface.
+    /// Whether nodes reply to ARP only for addresses of the receiving interface.
     pub strict_arp: bool,
 }
 

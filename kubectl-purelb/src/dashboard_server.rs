@@ -309,7 +309,7 @@ pub async fn listen_on_loopback(port: u16) -> Result<TcpListener> {
     listener.with_context(|| format!("listening on 127.0.0.1:{port}: --port takes another, --port 0 any that is free"))
 }
 
-/// Answers for as long as the process lives.
+/// Responds for as long as the process lives.
 pub async fn serve_dashboard(listener: TcpListener, access: AccessRules, cache: Arc<SnapshotCache>) -> Infallible {
     let server = Arc::new(DashboardServer {
         access,

@@ -58,7 +58,7 @@ pub(crate) struct SnapshotOptions {
 /// Reads a cluster. Without `install_namespace`, the namespace of the programs is detected.
 ///
 /// # Errors
-/// If the API server does not answer, or Services or ServiceGroups may not be read.
+/// If the API server does not respond, or Services or ServiceGroups may not be read.
 pub(crate) async fn read_snapshot(
     client: &Client,
     install_namespace: Option<&str>,

@@ -1,7 +1,7 @@
-//! `check --traffic`: two Pods test whether the addresses answer inside the cluster.
+//! `check --traffic`: two Pods test whether the addresses respond inside the cluster.
 //!
 //! One Pod has an address of its own, the other uses the host network. Both run the allocator's image, which is in the
-//! cluster already, without a ServiceAccount token. They connect, report the addresses that did not answer, and exit.
+//! cluster already, without a ServiceAccount token. They connect, report the addresses that did not respond, and exit.
 //!
 //! They belong to Jobs, which the cluster ends after a minute and deletes, even if the plugin dies. The user needs only
 //! the rights to create and delete Jobs and to list Pods in the install namespace.
@@ -41,7 +41,7 @@ enum ProbeOrigin {
 /// Results of the connection test.
 #[derive(Debug, Default)]
 pub struct TrafficReport {
-    /// Addresses that did not answer.
+    /// Addresses that did not respond.
     pub findings: Vec<Finding>,
     pub passed: Vec<String>,
     /// Checks that could not run, with the reasons.
@@ -252,7 +252,7 @@ async fn wait_for_result(pods: &Api<Parsed<Pod>>, job: &str) -> Result<(String, 
     }
 }
 
-/// Parses the targets that did not answer from the output of the allocator's `connect`. The first line may be cut off.
+/// Parses the targets that did not respond from the output of the allocator's `connect`. The first line may be cut off.
 fn parse_failures(message: &str) -> Vec<(SocketAddr, String)> {
     message
         .lines()

@@ -19,7 +19,7 @@ use crate::state_fetcher::{STATE_TIMEOUT, fetch_states, is_running_program};
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(4);
 /// Limits the load on the API server of a large cluster.
 const INTERVAL_PER_AGENT: Duration = Duration::from_millis(100);
-/// While no agent answers, for example because the user lacks the permission.
+/// While no agent responds, for example because the user lacks the permission.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a snapshot waits for new responses before it uses the previous ones.
 const RESPONSE_WAIT: Duration = Duration::from_millis(500);

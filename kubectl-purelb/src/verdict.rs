@@ -11,9 +11,9 @@ use crate::render::TextColor;
 pub(crate) const MIN_ATTEMPTS: u64 = 20;
 /// A rollout can refuse a few connections.
 const MIN_REFUSED_PERCENT: u64 = 10;
-/// Handshakes that are in progress during a reading look unanswered.
+/// Handshakes that are in progress during a reading seem to have no reply.
 const MAX_NOISE_PERCENT: u64 = 2;
-/// With fewer answers per minute, an interval without any is normal.
+/// With fewer replies per minute, an interval without any is normal.
 const MIN_STEADY_ANSWERS: u64 = 24;
 /// How often Linux repeats an unacknowledged SYN-ACK.
 const SYNACK_RETRIES: u64 = 5;
@@ -92,11 +92,11 @@ pub(crate) struct PortVerdict<'a> {
     pub(crate) is_recent: bool,
     /// The family that was judged, if the Service's other one does better or has no clients.
     pub(crate) family: Option<Family>,
-    /// The other family, if it is answered.
+    /// The other family, if it gets replies.
     pub(crate) working_family: Option<Family>,
     /// The attempts since the last failure, which are too few to prove a recovery.
     pub(crate) latest_answered: u64,
-    /// The attempts since the last answer.
+    /// The attempts since the last reply.
     pub(crate) latest_failed: u64,
     pub(crate) failed: u64,
     /// The failing nodes, if others do better.
@@ -105,7 +105,7 @@ pub(crate) struct PortVerdict<'a> {
     pub(crate) is_conclusive: bool,
     /// The attempts that count towards [`MIN_ATTEMPTS`].
     pub(crate) evidence: u64,
-    /// One of the Service's ports that is answered.
+    /// One of the Service's ports that gets replies.
     pub(crate) working_port: Option<(u16, &'a str)>,
 }
 
@@ -140,7 +140,7 @@ impl PortVerdict<'_> {
             && self.failed_percent().abs_diff(other.failed_percent()) < MIN_FAMILY_DIFFERENCE_PERCENT
     }
 
-    /// Adds how the latest attempts ended. `histories` has each node's attempts and answers, the newest first.
+    /// Adds how the latest attempts ended. `histories` has each node's attempts and replies, the newest first.
     fn add_latest_attempts(&mut self, histories: &[&[(u64, u64)]]) {
         if self.protocol != "TCP" || !matches!(self.verdict, Verdict::Refused | Verdict::NoReply) {
             return;
@@ -313,7 +313,7 @@ fn judge_period<'a>(nodes: &[NodeCounters<'a>], setup: &ServiceSetup<'_>, is_rec
         return result;
     }
 
-    // Each node is judged by itself, because one node's repeated answers would hide another's missing ones.
+    // Each node is judged by itself, because one node's repeated replies would hide another's missing ones.
     let mut failures = [Verdict::Refused, Verdict::NoReply, Verdict::Unacknowledged].map(|kind| (0_u64, kind));
     for (_, counts, _) in nodes.clone() {
         for ((sum, _), count) in failures.iter_mut().zip(count_failures(counts, setup.lacks_endpoints)) {

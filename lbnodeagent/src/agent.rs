@@ -112,7 +112,7 @@ pub enum AgentInput {
     ConflictProbeDone(Vec<LinkAddress>, io::Result<BTreeMap<IpAddr, AnsweringHost>>),
     /// Another host has announced a VIP of this node.
     AddressClaimed(LinkAddress, Mac),
-    /// The result of [`Effect::ProbeIsolatedVips`]: the host that answers for each address.
+    /// The result of [`Effect::ProbeIsolatedVips`]: the host that replies for each address.
     IsolationProbeDone(BTreeMap<IpAddr, Mac>),
     /// The result of [`Effect::SolicitRouters`].
     PrefixesAdvertised(BTreeSet<LinkPrefix>),
@@ -148,7 +148,7 @@ pub struct Agent {
     peers: PeerTracker,
     /// Checks whether this node can serve.
     health: HealthController,
-    /// Withholds takeovers on links on which no host answers.
+    /// Withholds takeovers on links on which no host replies.
     takeovers: TakeoverGuard,
     /// Elects the owner of each VIP, and computes this node's addresses and announcements.
     vips: VipPlanner,
@@ -158,7 +158,7 @@ pub struct Agent {
     port_filter: PortFilterController,
     /// Routes new connections around Pods of dead nodes.
     bypass: PodBypassController,
-    /// Routes answers back over the link of their range.
+    /// Routes replies back over the link of their range.
     replies: ReplyRoutingController,
     /// Emits events, and paces the updates of the LBNode.
     reporter: NodeReporter,
@@ -613,7 +613,7 @@ impl Agent {
         self.participation.amend_meta(add_forwarding, &mut self.effects);
     }
 
-    /// Excludes nodes that do not answer from forwarding.
+    /// Excludes from forwarding the nodes that do not reply.
     fn mark_dead_peers(&mut self) {
         let is_dead = |node: &str| self.bypass.seems_dead(&self.ctx, node);
         self.forwarding.mark_dead(&self.ctx, is_dead, &mut self.effects);

@@ -2,7 +2,7 @@
 //!
 //! [`agent`] decides, and [`runtime`] connects it to the kernel, the other nodes and the API server. Both build on
 //! [`report`], [`dataplane`], [`liveness`] and [`vips`], of which each uses only those after it. [`bgp`] configures and
-//! queries the routing daemon. [`api_address`] is a program of its own, which holds the address of the API servers.
+//! queries the routing daemon. [`api_address`] is a program of its own, which holds the control-plane VIP.
 
 /// Registers metrics from rows of name, metric and help text.
 macro_rules! register_metrics {

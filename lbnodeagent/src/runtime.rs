@@ -225,7 +225,7 @@ async fn shut_down(agent: &mut Agent, host: &mut LinuxHost<'_>) {
     host.traffic.stop().await;
 }
 
-/// Answers a request for `/state`, after adding the traffic and the timings of the failure detector.
+/// Responds to a request for `/state`, after adding the traffic and the timings of the failure detector.
 async fn respond_with_state(
     request: StateRequest,
     mut response: AgentResponse,
@@ -254,8 +254,8 @@ fn process_generation() -> u64 {
     since_epoch.map_or(1, |since_epoch| since_epoch.as_secs().max(1))
 }
 
-/// The interfaces on which the kernel answers ARP for the addresses of all other interfaces. The greater `arp_ignore`
-/// applies: that of the interface or that of `all` (ip-sysctl).
+/// The interfaces on which the kernel replies to ARP for the addresses of all other interfaces. The greater
+/// `arp_ignore` applies: that of the interface or that of `all` (ip-sysctl).
 /// Empty unless kube-proxy is in IPVS mode: a node can have hundreds of interfaces, and every full sync calls this.
 fn arp_flux_interfaces() -> BTreeSet<String> {
     if if_nametoindex(IPVS_INTERFACE).is_err() {
@@ -549,7 +549,7 @@ impl LinuxHost<'_> {
     }
 }
 
-/// A probe of the segment that fails counts as unanswered.
+/// A probe of the segment that fails counts as having no reply.
 fn unanswered_if_failed<T: Default>(result: io::Result<T>) -> T {
     let result = result.inspect_err(|error| tracing::warn!(%error, "cannot probe the segment"));
     result.unwrap_or_default()

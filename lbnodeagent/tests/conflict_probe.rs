@@ -101,7 +101,7 @@ fn former_owner_does_not_hide_a_foreign_host() {
         let link = find_link("eth0").await;
         let announcer = NeighborAnnouncer::open().unwrap();
 
-        // Both interfaces answer for the address.
+        // Both interfaces reply for the address.
         let (lower, higher) = ([2, 0, 0, 0, 0, 1], [2, 0, 0, 0, 0, 2]);
         hosts.ip(&format!("link set far0 address {}", format_mac(lower)));
         hosts.ip(&format!(

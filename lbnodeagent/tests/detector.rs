@@ -1,4 +1,4 @@
-//! The failure detector on real sockets: which probes are answered, and when.
+//! The failure detector on real sockets: which probes get a reply, and when.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)] // Tests may, their helpers too.
 
@@ -25,7 +25,7 @@ use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Many times what an answer over loopback takes.
+/// Many times what a reply over loopback takes.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 fn node_address(n: u8) -> SocketAddr {
@@ -49,7 +49,7 @@ fn probe_target(n: u8) -> ProbeTarget {
     }
 }
 
-/// Sends a packet, and returns whether it is answered.
+/// Sends a packet, and returns whether it gets a reply.
 async fn is_answered(socket: &UdpSocket, packet: &[u8], to: u8) -> bool {
     socket.send_to(packet, node_address(to)).await.unwrap();
     timeout(ANSWER_TIMEOUT, socket.recv(&mut [0; 100])).await.is_ok()
@@ -310,7 +310,7 @@ fn drop_replies_to_arp_probes() {
     assert!(Command::new("nft").arg(rules).status().unwrap().success());
 }
 
-/// A switch with ARP suppression keeps answering ordinary requests for a dead node.
+/// A switch with ARP suppression keeps replying to ordinary requests for a dead node.
 #[test]
 fn dead_peer_behind_arp_suppression_is_silent() {
     in_namespace(async || {

@@ -201,7 +201,7 @@ fn member_leaves_at_once_and_can_rejoin() {
     });
 }
 
-/// A member on a thread of its own that can be frozen: its sockets stay open and nothing answers, as on a node that is
+/// A member on a thread of its own that can be frozen: its sockets stay open and nothing replies, as on a node that is
 /// cut off.
 struct FreezableMember {
     freeze: Option<Sender<Duration>>,
@@ -400,7 +400,7 @@ fn only_failed_decryptions_are_counted() {
         };
         let (_first, _) = start_member(2).await;
 
-        // Streams that end early, as after a cable was pulled. memberlist answers after it has logged them.
+        // Streams that end early, as after a cable was pulled. memberlist replies after it has logged them.
         for bytes in [&[][..], &[15, 1, 0, 0, 0, 100], b"GET / HTTP/1.0"] {
             let mut stream = TcpStream::connect(node_address(2)).await.unwrap();
             stream.write_all(bytes).await.unwrap();
@@ -495,7 +495,7 @@ fn member_with_wrong_key_cannot_join() {
         assert_eq!(outsider_rx.borrow().len(), 1);
         assert_eq!(first.borrow_and_update().len(), 1);
 
-        // This peer is distinguished from an absent one, and from peers that listen but do not answer: overloaded, or
+        // This peer is distinguished from an absent one, and from peers that listen but do not reply: overloaded, or
         // about to stop.
         let _starved = TcpListener::bind(node_address(6)).await.unwrap();
         let stopping = TcpListener::bind(node_address(7)).await.unwrap();
@@ -740,7 +740,7 @@ fn frame_length_of_4_gib_allocates_nothing() {
         let (victim, mut members_rx) = start_member(2).await;
         let before = memory_usage();
 
-        // In an incoming stream, and in the answer to a join.
+        // In an incoming stream, and in the reply to a join.
         let mut oversized = TcpStream::connect(node_address(2)).await.unwrap();
         oversized.write_all(&frame_header(u32::MAX - 63)).await.unwrap();
         let bad_listener = TcpListener::bind(node_address(3)).await.unwrap();
@@ -892,7 +892,7 @@ fn member_survives_address_change() {
         })
         .await;
 
-        // Longer than it takes to detect a member that does not answer.
+        // Longer than it takes to detect a member that does not reply.
         for members_rx in [&mut first_rx, &mut second_rx] {
             let gone = timeout(Duration::from_secs(4), members_rx.wait_for(|members| members.len() < 2)).await;
             assert!(gone.is_err(), "gone: {:?}", gone.unwrap().unwrap());

@@ -14,7 +14,7 @@
 //! Every scenario checks three rules all the time (`harness/rules.rs`): no VIP serves less than without the ranking by
 //! health, two nodes that hear each other do not share a VIP, and a node sends at most ten ARP frames a second.
 //!
-//! Agents probe for conflicts in every scenario, and half of the probes end as if the answering node was cut off. No
+//! Agents probe for conflicts in every scenario, and half of the probes end as if the replying node was cut off. No
 //! host outside the cluster has a VIP, so no node may ever report a conflict (`harness/invariants.rs`).
 //!
 //! Every run of `simulate` is repeated without the ranking by health, and must end with one holder there too. With half

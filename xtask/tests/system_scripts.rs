@@ -442,7 +442,7 @@ fn failed_build_leaves_no_tool() {
     assert!(!passed && cached_files(&tools).is_empty(), "{output}");
 }
 
-/// The files of a release, and a curl that logs requests and answers them with `script`.
+/// The files of a release, and a curl that logs requests and responds to them with `script`.
 fn fake_release_api(name: &str, script: &str) -> (FakeTools, String) {
     let tools = FakeTools::new(name);
     let release = tools.directory.join("release");

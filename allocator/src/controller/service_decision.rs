@@ -40,7 +40,7 @@ pub(super) enum ServiceDecision<'a> {
     Assign(Box<AssignmentResult<'a>>),
 }
 
-/// A request that the provider of a group has to answer first.
+/// A request that the provider of a group has to respond to first.
 pub(super) struct ProviderRequest<'a> {
     pub(super) request: &'a AddressRequest,
     pub(super) group: String,

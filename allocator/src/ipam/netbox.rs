@@ -422,7 +422,7 @@ pub fn parse_response<T: DeserializeOwned>(url: &str, status: StatusCode, body: 
         return serde_json::from_slice(body).map_err(unreadable_error);
     }
 
-    // A proxy may answer with HTML.
+    // A proxy may respond with HTML.
     let fields: Option<Map<String, Value>> = serde_json::from_slice(body).ok();
     let detail = fields.as_ref().and_then(error_detail);
     let text = detail.map_or_else(|| format!("HTTP {status}"), |detail| format!("HTTP {status}: {detail}"));

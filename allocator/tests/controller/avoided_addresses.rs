@@ -18,7 +18,7 @@ fn cluster_with_provider() -> FakeCluster {
     cluster
 }
 
-/// Writes a Service, and returns its query, which the provider answers with `offer`.
+/// Writes a Service, and returns its query, to which the provider responds with `offer`.
 fn query_for(cluster: &mut FakeCluster, name: &str, manifest: Value, offer: &str) -> IpamQuery {
     cluster.put_service(&service_key(name), manifest);
     let until = cluster.uptime() + MINUTE / 60;

@@ -217,7 +217,7 @@ fn each_edit_takes_effect_or_is_answered() {
             .filter_map(|(edit, outcome)| check_edit(&mut cluster, edit, outcome));
         failures.extend(failed.map(|failure| format!("[{settings}] {failure}")));
 
-        // The next allocator repeats no answer.
+        // The next allocator repeats no response.
         cluster.restart();
         let events = event_lines(&cluster.run_for(MINUTE));
         failures.extend(events.into_iter().filter(|event| event.contains("AddressKept")));

@@ -253,7 +253,8 @@ fn deleted_service_cancels_its_timers() {
     assert!(cluster.controller.is_idle());
 }
 
-/// Runs the cluster with a provider that answers its nth allocation with `respond(n)`. Returns the described effects.
+/// Runs the cluster with a provider that responds to its nth allocation with `respond(n)`. Returns the described
+/// effects.
 fn run_with_provider(
     cluster: &mut FakeCluster,
     time: Duration,

@@ -1,8 +1,8 @@
 //! Program in a Pod of the lab: a web server that returns the client's address, and an echo for datagrams.
 //!
-//! `e2e-backend NAMESPACE/POD NODE PORT…` answers on every port, by IPv4 and IPv6:
+//! `e2e-backend NAMESPACE/POD NODE PORT…` responds on every port, by IPv4 and IPv6:
 //! - HTTP/1.1 with keep-alive: the body is the client's `address:port` and a newline; the headers `x-client`, `x-pod`,
-//!   `x-node` name the client, the Pod and its node; the path `/headers` answers with the request's headers instead,
+//!   `x-node` name the client, the Pod and its node; the path `/headers` responds with the request's headers instead,
 //!   `/megabytes/N` with so many of the letter `x`, 64 at most, `/length` with the length of the request's body;
 //! - UDP: `CLIENT POD NODE`, a space and the datagram itself.
 

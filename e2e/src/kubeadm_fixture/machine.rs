@@ -95,7 +95,7 @@ impl<'a> Machine<'a> {
     /// Removes all containers. Their control groups would outlive the lab.
     pub(super) async fn remove_containers(&self) -> Result<()> {
         self.power_off().await?;
-        // containerd deletes the containers of dead shims before it answers.
+        // containerd deletes the containers of dead shims before it responds.
         self.start_containerd().await
     }
 

@@ -1,6 +1,6 @@
 //! A small model of Calico's Felix: the links of Pods, tunnels between nodes, and masquerading.
 //!
-//! With [`PodNetwork::Calico`](super::PodNetwork), a Pod's veth ends in `cali…`, where the node answers ARP for the
+//! With [`PodNetwork::Calico`](super::PodNetwork), a Pod's veth ends in `cali…`, where the node replies to ARP for the
 //! gateway 169.254.1.1 (proxy ARP). Every node has a /26 and a /122 block. Without encapsulation, BIRD installs the
 //! routes to other nodes' blocks, and the test starts it on each node. With tunnels, the routes exist from the start,
 //! as Felix would add them.

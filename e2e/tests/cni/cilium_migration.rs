@@ -130,7 +130,7 @@ async fn delete_cilium_objects(lab: &Lab) -> Result<()> {
     lab.kubectl_script(command).await.map(drop)
 }
 
-/// Waits until each Service has its address, and answers a client that has to resolve it again.
+/// Waits until each Service has its address, and responds to a client that has to resolve it again.
 async fn wait_for_services(lab: &Lab, network: &str) -> Result<()> {
     lab.exec("client", ["ip", "neighbor", "flush", "all"]).await?;
     let services = ServiceClient::new(lab, "default", Duration::from_mins(2));

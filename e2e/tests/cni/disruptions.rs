@@ -197,7 +197,7 @@ async fn check_agent_replacement(site: &mut CniSite<'_>, name: &str, signal: Sig
 /// Needs agents with a takeover delay.
 pub(super) async fn check_pause(site: &mut CniSite<'_>) -> Result<()> {
     // The switch floods frames for an unplugged node. A network card would ignore them, but a veth hands them to
-    // Cilium, which answers.
+    // Cilium, which replies.
     for node in e2e::NODES.into_iter().filter(|node| *node != OWNER) {
         let argv = ["bridge", "link", "set", "dev", node, "flood", "off"];
         site.lab.exec("root", argv).await?;

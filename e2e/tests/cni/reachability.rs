@@ -1,4 +1,4 @@
-//! Steps in an undisturbed cluster: Services answer on their ports, and on no others.
+//! Steps in an undisturbed cluster: Services respond on their ports, and on no others.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -193,7 +193,7 @@ async fn check_demo_service(lab: &Lab, client_ns: &str, name: &str) -> Result<()
     wait_for_burst(lab, client_ns, &ip).await.map(drop)
 }
 
-/// A pool on a second network, with a gateway. Cilium in kube-proxy's place routes answers itself, and agents say so.
+/// A pool on a second network, with a gateway. Cilium in kube-proxy's place routes replies itself, and agents say so.
 pub(super) async fn check_vlan(site: &mut CniSite<'_>) -> Result<()> {
     let lab = site.lab;
     vlan::add_vlan(lab).await?;
@@ -222,7 +222,7 @@ pub(super) async fn check_vlan(site: &mut CniSite<'_>) -> Result<()> {
     outcome
 }
 
-/// All clients get answers, first without addresses of the nodes in the VLAN, then with them.
+/// All clients get responses, first without addresses of the nodes in the VLAN, then with them.
 async fn check_vlan_answers(lab: &Lab) -> Result<()> {
     vlan::wait_for_answers(lab, &vlan::CLIENTS, &vlan::VIPS).await?;
 

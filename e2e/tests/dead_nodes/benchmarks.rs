@@ -38,7 +38,7 @@ async fn run_round(lab: &Lab) -> Result<(OutageStats, BrokenConnectionCounts)> {
     };
 
     lab.unplug("w12").await?;
-    // Send requests to the dead Pod, which does not answer yet.
+    // Send requests to the dead Pod, which does not respond yet.
     for session in &mut to_dead {
         session.send_request()?;
     }

@@ -149,7 +149,7 @@ fn check_hung_pod(proxy: ProxyMode, hang: Duration) -> Result<()> {
             ..Load::new(Clients::Single("client"), balanced.local, 40)
         });
 
-        // kube-proxy gives this client the other nodes' Pods, which answer.
+        // kube-proxy gives this client the other nodes' Pods, which respond.
         loads.push(Load::new(Clients::Single("w12"), balanced.local, 5));
 
         let pod = PausedPod::new(&lab, "w12").await?;

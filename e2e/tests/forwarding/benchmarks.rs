@@ -20,7 +20,7 @@ const SESSION_COUNT: usize = 300;
 /// Long enough for the address to move and for clients to retransmit.
 const UNPLUG_DURATION: Duration = Duration::from_secs(6);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections that are answered one after the other before a measurement begins.
+/// Connections that get a response one after the other before a measurement begins.
 const WARMUP_CONNECTIONS: usize = 50;
 /// The rate at which each node can send, in Mbit/s.
 const LINK_MEGABITS: u8 = 100;

@@ -169,7 +169,7 @@ fn owner_death_after_syn_flood_keeps_connections() -> Result<()> {
         site.wait_for_state("On").await?;
         site.wait_for_pods(last, &["m", "w11", "w12"]).await?;
 
-        // The flood's handshakes never complete, since its host drops all answers.
+        // The flood's handshakes never complete, since its host drops all replies.
         lab.exec(
             "outside",
             [

@@ -78,7 +78,7 @@ async fn open_session(lab: Lab, source: Option<SocketAddr>, server: SocketAddr) 
     Ok(spawn_blocking(|| HttpSession::from_stream(stream, LONG_TIMEOUT)).await??)
 }
 
-/// Opens connections from `outside`, whose answers arrive after `delay`.
+/// Opens connections from `outside`, whose replies arrive after `delay`.
 async fn open_slowly(lab: &Lab, server: SocketAddr, delay: Duration) -> Result<Vec<HttpSession>> {
     stall_link(lab, true).await?;
     let open = |_| tokio::spawn(open_session(lab.clone(), None, server));
@@ -103,7 +103,7 @@ async fn add_permanent_neighbors(lab: &Lab) -> Result<()> {
     lab.exec("router", ["sh", "-ec", script]).await.map(drop)
 }
 
-/// w11 has answered these connections too, and its Pod keeps them half-open for a minute.
+/// w11 has replied to these connections too, and its Pod keeps them half-open for a minute.
 #[test]
 fn slow_client_can_reuse_its_ports() -> Result<()> {
     Lab::run(LabOptions::default(), async |lab| {
@@ -144,7 +144,7 @@ fn slow_client_is_not_reset() -> Result<()> {
             let sysctl = format!("sysctl -qw net.netfilter.nf_conntrack_tcp_be_liberal={is_liberal}");
             site.run_on_nodes(&sysctl).await?;
             for server in services.cluster {
-                // w11 would serve a client itself that has repeated a SYN, or has accepted its answer first.
+                // w11 would serve a client itself that has repeated a SYN, or has accepted its reply first.
                 let forget_client = "for set in fallbacks counted; do for family in ip ip6; do
                     nft flush set $family purelb-flows $set || true; done; done";
                 site.run_on_nodes(forget_client).await?;

@@ -46,7 +46,7 @@ impl ServicesByPolicy {
         Ok(services)
     }
 
-    /// Every connection and datagram is answered.
+    /// Every connection and datagram gets a reply.
     pub(super) fn check_served(&self, site: &ForwardingFixture<'_>) -> Result<()> {
         for server in self.cluster {
             site.open_burst(server)?;
@@ -226,7 +226,7 @@ fn survives_host_firewall_and_stops_on_failures() -> Result<()> {
         services.check_served(&site).context("the tables were lost")?;
         site.wait_for_state("On").await?;
 
-        // w12 cannot answer the clients outside, which no probe shows. They repeat their SYNs.
+        // w12 cannot reply to the clients outside, which no probe shows. They repeat their SYNs.
         site.client_ns = "outside";
         lab.exec("w12", ["ip", "route", "add", "blackhole", "172.31.0.0/24"])
             .await?;

@@ -75,7 +75,7 @@ impl ForwardingFixture<'_> {
         status.wait_for_text(&expected, LONG_TIMEOUT).await
     }
 
-    /// Opens connections all at once. Fails unless each is answered.
+    /// Opens connections all at once. Fails unless each gets a response.
     pub(crate) fn open_burst(&self, server: SocketAddr) -> Result<Vec<HttpSession>> {
         let open = || {
             std::thread::scope(|scope| {
@@ -137,7 +137,7 @@ fn query_pod(socket: &UdpSocket) -> Result<String> {
         .to_owned())
 }
 
-/// The Pod that answers each UDP session. No datagram is repeated.
+/// The Pod that replies to each UDP session. No datagram is repeated.
 pub(super) fn answering_pods(sockets: &[UdpSocket]) -> Result<Vec<String>> {
     tokio::task::block_in_place(|| sockets.iter().map(query_pod).collect())
 }

@@ -55,7 +55,7 @@ async fn check_sample_roles(lab: &Lab, vip: &str) -> Result<()> {
     lab.kubectl(bind.split(' ')).await?;
     let verbs = "status,check,vips,pools,nodes,ip,events,history,bgp sessions";
     for verb in verbs.split(',').chain([explain.as_str()]) {
-        // An agent that gets little processor time beside other labs may not answer in time.
+        // An agent that gets little processor time beside other labs may not respond in time.
         wait_until("all may be asked", Duration::from_mins(1), async || {
             let failures = failed_reads(lab, verb).await?;
             ensure!(failures.is_empty(), "{verb}: {failures}");

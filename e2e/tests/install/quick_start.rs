@@ -1,4 +1,4 @@
-//! The commands of the quick start, from the installation to a Service that answers. Prints the duration of each.
+//! The commands of the quick start, from the installation to a Service that responds. Prints the duration of each.
 
 use std::time::Instant;
 

@@ -79,7 +79,7 @@ impl ForwardProxy {
     }
 }
 
-/// Answers a `CONNECT` request, and returns its target and credentials.
+/// Responds to a `CONNECT` request, and returns its target and credentials.
 async fn accept_connect(client: &mut impl Stream) -> Result<String> {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
@@ -93,7 +93,7 @@ async fn accept_connect(client: &mut impl Stream) -> Result<String> {
     Ok(format!("{target}{}", credentials.unwrap_or_default()))
 }
 
-/// Answers a SOCKS5 handshake (RFC 1928 and 1929), and returns its target and credentials.
+/// Responds to a SOCKS5 handshake (RFC 1928 and 1929), and returns its target and credentials.
 async fn accept_socks(client: &mut TcpStream) -> Result<String> {
     let _version = client.read_u8().await?;
     let mut credentials = String::new();

@@ -27,7 +27,7 @@ pub(super) struct Clients {
 pub(super) struct Disruption {
     opened: usize,
     pub(super) broken: usize,
-    /// The longest time for which a VIP answered no new connection.
+    /// The longest time for which a VIP responded to no new connection.
     outage: Duration,
 }
 

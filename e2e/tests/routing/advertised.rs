@@ -138,7 +138,7 @@ async fn check_events_not_repeated(lab: &Lab) -> Result<()> {
     );
     for ns in ["w11", "w12"] {
         let name = &lab.node(ns)?.name;
-        // Six without a session, six back (one of them twice as filtered and by its aggregate), six without an answer.
+        // Six without a session, six back (one of them twice as filtered and by its aggregate), six without a response.
         ensure!(count_events(name) <= 3 * VIP_COUNT + 1, "{times:#?}");
     }
     Ok(())

@@ -94,7 +94,7 @@ async fn wait_for_core_routes(first: &Lab, sites: &[AnycastSite]) -> Result<()> 
     .await
 }
 
-/// The Pods that answer requests from many source ports.
+/// The Pods that respond to requests from many source ports.
 async fn answering_pods(first: &Lab) -> Result<BTreeSet<String>> {
     let mut pods = BTreeSet::new();
     for vip in [VIP.to_owned(), format!("[{VIP6}]")] {

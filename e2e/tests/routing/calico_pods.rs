@@ -1,7 +1,7 @@
 //! Calico routes Pods, and the agents announce VIPs: on one segment, in VXLAN between racks, and in IP-in-IP.
 //!
 //! The lab wires the nodes as Calico does. Each node's BIRD uses `topologies/calico/pods.conf`. On each network, local
-//! and routed VIPs answer with both traffic policies, move, fail over and carry large responses. Calico's state on the
+//! and routed VIPs respond with both traffic policies, move, fail over and carry large responses. Calico's state on the
 //! nodes must not change, except for the VIPs.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -212,7 +212,7 @@ struct CalicoFixture {
     birds: BTreeMap<String, BgpSpeaker>,
     /// Where the Pods are: namespaces and addresses.
     pods: Vec<(String, [IpAddr; 2])>,
-    /// The hosts that answered ARP for each Pod on the client's segment before the agents started.
+    /// The hosts that replied to ARP for each Pod on the client's segment before the agents started.
     arp_responders: BTreeMap<IpAddr, BTreeSet<String>>,
     /// Kernels and sessions at that time.
     before: [CalicoStateSnapshot; 2],
@@ -220,8 +220,8 @@ struct CalicoFixture {
 }
 
 impl CalicoFixture {
-    /// Starts Services and Pods, waits for Calico's routes, and then starts the product. `proxy_arp_host` answers ARP
-    /// on its uplink for every address that it routes elsewhere.
+    /// Starts Services and Pods, waits for Calico's routes, and then starts the product. `proxy_arp_host` replies to
+    /// ARP on its uplink for every address that it routes elsewhere.
     async fn start(
         lab: &Lab,
         birds: BTreeMap<String, BgpSpeaker>,
@@ -368,7 +368,7 @@ impl CalicoFixture {
         Ok(())
     }
 
-    /// Only the owner answers ARP for a local VIP. The same hosts as before answer for Pods.
+    /// Only the owner replies to ARP for a local VIP. The same hosts as before reply for Pods.
     async fn check_arp_unchanged(&self, vip: &str, owner: &str) -> Result<()> {
         let lab = self.lab();
         let mac = lab.node(owner)?.mac();
@@ -391,7 +391,7 @@ impl CalicoFixture {
             .await?;
         }
 
-        // Its own node answers each request of a Pod.
+        // Its own node responds to each request of a Pod.
         for (pod, _) in &self.pods {
             let output = self.lab().exec(pod, ["ip", "neigh"]).await?;
             ensure!(
@@ -608,7 +608,7 @@ impl CalicoFixture {
         Ok(())
     }
 
-    /// One session of each node carries its Pods and its VIPs, both answer, and Calico's state on the nodes is
+    /// One session of each node carries its Pods and its VIPs, both respond, and Calico's state on the nodes is
     /// unchanged.
     async fn check_coexistence(&self) -> Result<()> {
         let baseline = self.cluster.baseline_routes();
@@ -680,7 +680,7 @@ impl CalicoFixture {
     }
 }
 
-/// The MAC addresses that answer the client's ARP request for an address.
+/// The MAC addresses that reply to the client's ARP request for an address.
 async fn resolve_by_arp(lab: &Lab, address: &str) -> Result<BTreeSet<String>> {
     let argv = ["arping", "-b", "-c", "3", "-w", "1", "-I", "eth0", address];
     let output = lab.try_exec("client", argv).await?.stdout.to_lowercase();

@@ -22,10 +22,10 @@ const CONNECTIONS_PER_KIND: usize = 60;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Seconds until clients of a dead node get a reset. The node may come back earlier.
 const RESET_AFTER_SECONDS: &str = "4";
-/// An unanswered datagram is sent again after this time, with backoff, as QUIC does (RFC 9002 section 6.2).
+/// A datagram without a reply is sent again after this time, with backoff, as QUIC does (RFC 9002 section 6.2).
 const INITIAL_RETRANSMIT_DELAY: Duration = Duration::from_millis(300);
 /// Makes the router hash addresses and ports itself. A packet that has only crossed veth pairs may carry its sender's
-/// hash, which the sender changes when no answer comes.
+/// hash, which the sender changes when no reply comes.
 pub(crate) const MULTIPATH_HASH_SCRIPT: &str = "for family in ipv4 ipv6; do
     echo 3 >/proc/sys/net/$family/fib_multipath_hash_policy
     echo 0x37 >/proc/sys/net/$family/fib_multipath_hash_fields
@@ -35,9 +35,9 @@ done";
 pub(crate) struct FlowCounts {
     pub(crate) alive: usize,
     pub(crate) reset: usize,
-    /// No answer came.
+    /// No reply came.
     pub(crate) silent: usize,
-    /// UDP flows that another Pod answers.
+    /// UDP flows to which another Pod replies.
     pub(crate) moved: usize,
 }
 
@@ -62,7 +62,7 @@ impl fmt::Display for FlowCounts {
     }
 }
 
-/// A UDP socket of the host `outside`, and the Pod that answered its first datagram.
+/// A UDP socket of the host `outside`, and the Pod that replied to its first datagram.
 struct UdpFlow {
     socket: UdpSocket,
     pod: String,
@@ -196,7 +196,7 @@ fn exchange_datagram(socket: &UdpSocket, header_byte: u8) -> io::Result<String> 
             match e2e::retry_interrupted(|| socket.recv(&mut response)) {
                 Ok(length) => {
                     let response = response.get(..length).unwrap_or_default();
-                    // Other answers belong to earlier requests.
+                    // Other replies belong to earlier requests.
                     if response.ends_with(&request) {
                         let text = String::from_utf8_lossy(response);
                         return Ok(text.split(' ').nth(1).unwrap_or_default().to_owned());
@@ -627,10 +627,10 @@ fn dead_node_resets_only_its_connections() -> Result<()> {
     })
 }
 
-/// How long a large answer may take.
+/// How long a large response may take.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Requests a path over an open connection, and reads the whole answer. Returns its length.
+/// Requests a path over an open connection, and reads the whole response. Returns its length.
 fn download(stream: &mut TcpStream, path: &str) -> Result<usize> {
     write!(stream, "GET {path} HTTP/1.1\r\nhost: test\r\n\r\n")?;
     let mut reader = BufReader::new(stream);

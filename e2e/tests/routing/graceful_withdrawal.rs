@@ -45,7 +45,7 @@ fn start_udp_probe(lab: &Lab) -> Result<TrafficProbe> {
 /// Sends a request every millisecond, each from its own port, so that they spread over the nodes. Starts once nothing
 /// is lost, since kube-proxy may learn late of Pods that have moved.
 ///
-/// With `only_nodes`, only the Pods of these nodes may answer by then. That shows that their kube-proxies apply the
+/// With `only_nodes`, only the Pods of these nodes may respond by then. That shows that their kube-proxies apply the
 /// traffic policy Local, and that no conntrack entry leads to another node's Pod. With such an entry, a source port
 /// that is reused within a second of that Pod's end would be lost.
 async fn start_client(lab: &Lab, only_nodes: Option<[&str; 2]>) -> Result<TrafficProbe> {

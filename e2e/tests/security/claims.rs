@@ -1,5 +1,5 @@
 //! No address is taken from its holder: not by requests for reserved addresses, changed claims, sharing keys of other
-//! namespaces, or a host that answers for every address.
+//! namespaces, or a host that replies for every address.
 
 use std::time::Duration;
 

@@ -126,7 +126,7 @@ fn frame_header(tag: u8, length: u32) -> Vec<u8> {
     [&[tag, 1][..], &length.to_be_bytes()].concat()
 }
 
-/// Checks that a program runs and answers a request in time, as the kubelet would.
+/// Checks that a program runs and responds to a request in time, as the kubelet would.
 async fn check_http_ok(lab: &Lab, process: &Process, ns: &str, url: &str) -> Result<()> {
     process.ensure_running()?;
     let response = tokio::time::timeout(PROBE_TIMEOUT * 3, lab.http_get(ns, url)).await;

@@ -24,7 +24,7 @@ fn bind_source_port() -> std::io::Result<UdpSocket> {
 }
 
 /// Sends a datagram to each target. Returns how many have come as far as connection tracking on the owner, and how many
-/// it has received or routed. Answers would not show the ways that lead only in.
+/// it has received or routed. Replies would not show the ways that lead only in.
 async fn count_passing(lab: &Lab, client: &str, targets: &[IpAddr], port: u16) -> Result<(usize, usize)> {
     let chains = [("prerouting", -250), ("input", 0), ("postrouting", 0)].map(|(hook, priority)| {
         format!("chain {hook} {{ type filter hook {hook} priority {priority}; udp sport {SOURCE_PORT} counter; }}; ")

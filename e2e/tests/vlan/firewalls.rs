@@ -77,7 +77,7 @@ async fn start_firewalld(lab: &Lab, node: &str) -> Result<()> {
     Ok(())
 }
 
-/// Services of the nodes' network and of a VLAN answer, the latter without and with node addresses.
+/// Services of the nodes' network and of a VLAN respond, the latter without and with node addresses.
 async fn check_services(lab: &Lab) -> Result<()> {
     for node in lab.nodes() {
         let _listener = lab.in_netns(&node.ns, || TcpListener::bind("[::]:2222"))??;

@@ -16,7 +16,7 @@ impl ClusterView<'_> {
         needs_endpoints && !has_endpoints && self.cluster.was_read("endpointslices")
     }
 
-    /// Why no Pod can answer, whatever the counters say, and the next step.
+    /// Why no Pod can reply, whatever the counters say, and the next step.
     pub(crate) fn endpoint_fault(&self, key: &ServiceKey) -> Option<(&'static str, String)> {
         if self.lacks_endpoints(key) {
             let has_unready = self.api_cache.endpoints(key).any(|slice| !slice.draining.is_empty());

@@ -324,7 +324,7 @@ pub(super) fn pending_reason(key: &ServiceKey, managed: &ServiceView<'_>, ledger
             reason: "Incomplete".to_owned(),
             ..pending_from_refusal(&shortfall, failed)
         }),
-        // Only the allocator knows the provider's answer.
+        // Only the allocator knows the provider's response.
         Err(Refusal::Awaited { .. }) => failed.map(pending_from_condition),
         Err(refusal) => Some(pending_from_refusal(&refusal, failed)),
     }

@@ -185,7 +185,7 @@ fn check_reply_path(view: &ClusterView<'_>, pool: &Pool, object: &str) -> Option
 }
 
 /// Finds a node that announces an address of a pool without a gateway, and has an address in a VLAN with one. The VLAN's
-/// hosts send through their router, and the node answers them directly.
+/// hosts send through their router, and the node replies to them directly.
 fn check_vlan_clients(view: &ClusterView<'_>, pool: &Pool, object: &str) -> Option<Finding> {
     let pools = view.valid_groups().flat_map(|(_, group)| group.pools());
     let vlans: Vec<&Pool> = pools

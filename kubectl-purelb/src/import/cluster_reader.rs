@@ -40,7 +40,7 @@ const STANDARD_KINDS: [(&str, &[&str], &[&str], &str); 6] = [
 /// Reads the objects that `import` converts.
 ///
 /// # Errors
-/// If the API server does not answer, or Services may not be read.
+/// If the API server does not respond, or Services may not be read.
 pub(crate) async fn fetch_import_objects(client: &Client) -> Result<FetchedObjects> {
     server_time(client).await?;
     let mut sources = FetchedObjects::default();

@@ -117,7 +117,7 @@ impl ForeignPool {
 /// How the addresses of a pool reach the network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum PoolMode {
-    /// One node answers for each.
+    /// One node replies for each.
     #[default]
     Local,
     /// Routers learn them, as prefixes of these lengths.

@@ -53,7 +53,7 @@ const FIELDS_WITHOUT_EFFECT: &[(&str, &[&str])] = &[
         "kube-vip",
         &[
             "*=false",
-            // The address of the API server.
+            // The control-plane VIP.
             "address",
             "backend_health_check_interval",
             "cp_detect",

@@ -45,7 +45,7 @@ fn dual_stack_cluster(prefix: &str) -> ClusterSnapshot {
     cluster
 }
 
-/// Gives port 80 on node a these attempts, answers and refusals in each family's intervals, the newest first.
+/// Gives port 80 on node a these attempts, replies and refusals in each family's intervals, the newest first.
 fn add_family_traffic(cluster: &mut ClusterSnapshot, families: &[(Family, &[[u64; 3]])]) {
     let to_counts = |&[attempts, answered, refused]: &[u64; 3]| TrafficCounts {
         attempts,

@@ -1,7 +1,7 @@
 //! Foreign hosts that use addresses of Services. A VIP is probed before its first announcement, and periodically
 //! afterwards.
 //!
-//! A node on which no agent runs is foreign too: it may hold the address of the API server, and nobody reports that.
+//! A node on which no agent runs is foreign too: it may hold the control-plane VIP, and nobody reports that.
 
 mod known_hosts;
 
@@ -36,7 +36,7 @@ const DEFENSE_ANNOUNCEMENT: AnnounceSchedule = AnnounceSchedule {
 /// Time from a change until the addresses that Services will get next are probed.
 const UPCOMING_PROBE_DELAY: Duration = Duration::from_millis(100);
 
-/// So many claims of a failed node are answered in a row. Otherwise two nodes that consider each other dead would
+/// So many claims of a failed node get a reply in a row. Otherwise two nodes that consider each other dead would
 /// announce in turn for ever. They need about three seconds for these.
 const MAX_DEFENSES: u32 = 30;
 /// After this time without a defense, the count starts again.
@@ -56,7 +56,7 @@ pub(super) struct ConflictTracker {
     duplicates: BTreeMap<LinkAddress, DuplicateHost>,
     /// The running probes that only identify the sender of a claim.
     claim_checks: BTreeSet<LinkAddress>,
-    /// For each running probe, the nodes at its start. An agent that answers and then leaves the gossip is no longer
+    /// For each running probe, the nodes at its start. An agent that replies and then leaves the gossip is no longer
     /// known when the probe ends.
     nodes_at_probe_start: BTreeMap<LinkAddress, Arc<KnownNodes>>,
 }
@@ -64,11 +64,11 @@ pub(super) struct ConflictTracker {
 #[derive(Clone, Copy, Debug)]
 struct DuplicateHost {
     mac: Mac,
-    /// Some hosts only send gratuitous ARP, so an unanswered probe doesn't show that they are gone.
+    /// Some hosts only send gratuitous ARP, so a probe without a reply doesn't show that they are gone.
     answers_probes: bool,
 }
 
-/// The kind of host that has answered a probe.
+/// The kind of host that has replied to a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum HostKind {
     /// A node with an agent. It has not released the VIP yet, or reports itself why it has the address.
@@ -77,7 +77,7 @@ enum HostKind {
     Foreign,
 }
 
-/// The nodes at one moment, as the answers to a probe name them.
+/// The nodes at one moment, as the replies to a probe name them.
 #[derive(Debug, Default)]
 struct KnownNodes {
     /// The addresses of the nodes on which an agent runs, or was killed a moment ago.
@@ -126,8 +126,8 @@ impl KnownNodes {
         nodes
     }
 
-    /// Identifies the host that answers for `ip`. A published Ethernet address is enough: the node may be cut off
-    /// before it can answer for one of its own addresses.
+    /// Identifies the host that replies for `ip`. A published Ethernet address is enough: the node may be cut off
+    /// before it can reply for one of its own addresses.
     fn identify(&self, ip: IpAddr, host: &AnsweringHost) -> HostKind {
         let by_address = match host.node_address {
             Some(address) if self.agent_addresses.contains(&address) => HostKind::Agent,
@@ -141,7 +141,7 @@ impl KnownNodes {
     }
 }
 
-/// The answers to claims of failed nodes to one VIP.
+/// The replies to claims of failed nodes to one VIP.
 #[derive(Debug, Default)]
 struct RecentDefenses {
     count: u32,
@@ -174,7 +174,7 @@ impl ConflictTracker {
             .collect()
     }
 
-    /// Records which host has answered for an announced VIP, before the detector has that result. A node must answer
+    /// Records which host has replied for an announced VIP, before the detector has that result. A node must reply to
     /// two probes in a row: after a split brain has healed, it has the VIP for a moment until it rejoins the gossip.
     fn record_duplicate(&mut self, address: LinkAddress, answer: Option<(Mac, HostKind)>) {
         let is_claim = self.claim_checks.remove(&address);
@@ -186,7 +186,7 @@ impl ConflictTracker {
                 self.duplicates.insert(address, DuplicateHost { mac, answers_probes });
             }
         } else if has_answered_before {
-            // The detector remembers an IPv6 host for another minute, because its answers count as claims too.
+            // The detector remembers an IPv6 host for another minute, because its replies count as claims too.
             self.duplicates.remove(&address);
         }
     }
@@ -331,7 +331,7 @@ impl ConflictTracker {
     }
 }
 
-/// The hosts whose answers are conflicts. A node counts as one with an agent if it had one at either end of the probe.
+/// The hosts whose replies are conflicts. A node counts as one with an agent if it had one at either end of the probe.
 fn conflicting_hosts(
     ctx: &Context,
     last_sync: Option<&FullSyncResult>,
@@ -348,7 +348,7 @@ fn conflicting_hosts(
         let kind = nodes.identify(ip, &host).min(kind_at_start);
         let is_conflict = match kind {
             HostKind::Agent => false,
-            // With IPVS and without strict ARP, every node answers for all Services. They have the same kube-proxy.
+            // With IPVS and without strict ARP, every node replies for all Services. They have the same kube-proxy.
             HostKind::AgentlessNode => ip.is_ipv6() || ctx.peer_view.arp_flux_interfaces.is_empty(),
             HostKind::Foreign => true,
         };

@@ -36,7 +36,7 @@ impl PodBypassController {
         self.detector.dead_names(self.bypass.dead_nodes())
     }
 
-    /// Whether neither the agent nor the kernel of a node answers at the moment.
+    /// Whether neither the agent nor the kernel of a node replies at the moment.
     pub(super) fn seems_dead(&self, ctx: &Context, node: &str) -> bool {
         self.detector.seems_dead(node, &ctx.job_results.suspect_answers)
     }

@@ -69,9 +69,9 @@ pub struct PeerView {
     pub peer_states: PeerStates,
     /// The penalties that the targets' heartbeats carry.
     pub peer_penalties: BTreeMap<ProbeTarget, u8>,
-    /// The last answers of the targets that are silent now.
+    /// The last replies of the targets that are silent now.
     pub last_seen: BTreeMap<ProbeTarget, Uptime>,
-    /// In IPVS mode: the interfaces on which the kernel answers ARP for the addresses of all others (ip-sysctl,
+    /// In IPVS mode: the interfaces on which the kernel replies to ARP for the addresses of all others (ip-sysctl,
     /// `arp_ignore`).
     pub arp_flux_interfaces: BTreeSet<String>,
 }
@@ -89,9 +89,9 @@ pub(super) struct JobResults {
     pub(super) silent_gateways: BTreeSet<LinkAddress>,
     /// The problem of this node's kube-proxy.
     pub(super) proxy_fault: Option<KubeProxyFault>,
-    /// The last answer at its health port.
+    /// The last response at its health port.
     pub(super) proxy_answer: Option<ProxyProbeResult>,
-    /// Links on which `arp_ignore` keeps the kernel from answering for VIPs with a host prefix.
+    /// Links on which `arp_ignore` keeps the kernel from replying for VIPs with a host prefix.
     pub(super) links_ignoring_arp: BTreeSet<u32>,
     /// Whether kube-proxy's rules are in this node's kernel. `None` if that is unknown.
     pub(super) has_proxy_rules: Option<bool>,

@@ -52,7 +52,7 @@ pub enum Effect {
     /// Probe whether foreign hosts use these addresses. The result is an
     /// [`AgentInput::ConflictProbeDone`](super::AgentInput::ConflictProbeDone).
     ProbeConflicts(Vec<LinkAddress>, ConflictProbeParams),
-    /// Probe which hosts answer for the VIPs of this isolated node. The result is an
+    /// Probe which hosts reply for the VIPs of this isolated node. The result is an
     /// [`AgentInput::IsolationProbeDone`](super::AgentInput::IsolationProbeDone).
     ProbeIsolatedVips(ConflictProbeParams),
     /// Solicit the routers that may advertise these prefixes. The result is an
@@ -67,13 +67,13 @@ pub enum Effect {
     /// Send a message to the gossip port at this address. It arrives as an
     /// [`AgentInput::HolderMessage`](super::AgentInput::HolderMessage).
     SendHolderMessage(IpAddr, HolderMessage),
-    /// Have the failure detector answer the probes of other nodes.
+    /// Have the failure detector reply to the probes of other nodes.
     AnswerProbes,
     /// Have the failure detector probe these nodes.
     SetProbeTargets(ProbeAssignment),
     /// Have the heartbeats carry the penalties of this node in its subnets.
     SetOwnPenalties(BTreeMap<IpNet, u8>),
-    /// Alert these members if a node does not answer.
+    /// Alert these members if a node does not reply.
     SetAlertRecipients(Vec<IpAddr>),
     /// Have the failure detector drop its state of a node, which is wrong.
     ResetPeerState(ProbeTarget),

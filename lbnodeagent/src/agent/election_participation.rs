@@ -75,13 +75,13 @@ pub(super) struct ElectionParticipation {
     /// Whether this node knows the members well enough to take part.
     pub(super) has_joined: bool,
     is_ready: bool,
-    /// Whether the failure detector answers probes. `None` before the first step.
+    /// Whether the failure detector replies to probes. `None` before the first step.
     is_answering: Option<bool>,
     /// Why this node cannot pass connections on, and when that is reported.
     not_ready: Option<(NotReadyReason, Uptime)>,
     /// Whether this node could pass connections on at any time since this process started, or before.
     has_served: bool,
-    /// The last healthy answer of this node's proxy. A replacement of kube-proxy needs no rules, also while it
+    /// The last healthy response of this node's proxy. A replacement of kube-proxy needs no rules, also while it
     /// restarts.
     healthy_answer: Option<ProxyProbeResult>,
     participating_since: Option<Uptime>,
@@ -153,7 +153,7 @@ impl ElectionParticipation {
     ///   addresses. If no other node takes part either, it starts after a minute, to announce at least all other
     ///   addresses.
     /// - If another agent runs and does not let this one join, as with another key, the node waits for as long as that
-    ///   lasts. An agent that accepts connections and does not answer may be short of CPU time, and still hold its
+    ///   lasts. An agent that accepts connections and does not reply may be short of CPU time, and still hold its
     ///   VIPs.
     pub(super) fn try_join(&mut self, ctx: &Context, effects: &mut EffectQueue) -> bool {
         if self.is_ready {
@@ -162,7 +162,7 @@ impl ElectionParticipation {
 
         let uptime = ctx.now.uptime;
         let members = ctx.peer_view.live_members.len();
-        // No answer reaches an agent that gossips from a VIP. It must go on, to remove that address.
+        // No reply reaches an agent that gossips from a VIP. It must go on, to remove that address.
         let is_host_vip = ctx.cluster.managed_services().has_vip(ctx.settings.host);
         let refusal = ctx.peer_view.join_refusal;
         let refusal = refusal.filter(|refusal| !(is_host_vip && *refusal == JoinRefusal::NoResponse));
@@ -217,8 +217,8 @@ impl ElectionParticipation {
         self.is_answering.is_none()
     }
 
-    /// Peers release VIPs to an agent that answers their probes. So it answers only if it takes part, or if its node still
-    /// has the VIPs of the previous process.
+    /// Peers release VIPs to an agent that replies to their probes. So it replies only if it takes part, or if its node
+    /// still has the VIPs of the previous process.
     pub(super) fn set_answering(&mut self, is_answering: bool, effects: &mut EffectQueue) {
         if self.is_answering.replace(is_answering) != Some(true) && is_answering {
             effects.push(Effect::AnswerProbes);
@@ -359,7 +359,8 @@ impl ElectionParticipation {
         (lacks_proxy && ctx.other_members().any(|peer| peer.meta.is_proxy_healthy)).then_some(NotReadyReason::Proxy)
     }
 
-    /// The program that passes connections on. Cilium also runs beside kube-proxy, which then has rules or has answered.
+    /// The program that passes connections on. Cilium also runs beside kube-proxy, which then has rules or has
+    /// responded.
     pub(super) fn service_proxy(&self, ctx: &Context, kernel: &KernelSnapshot) -> ServiceProxy {
         let is_replaced = match self.healthy_answer {
             Some(answer) => answer == ProxyProbeResult::Replacement,
@@ -487,7 +488,7 @@ mod tests {
     #[test]
     fn waits_for_proxy_only_if_peers_have_one() {
         use ProxyProbeResult::{Healthy, NoResponse, Replacement, Unhealthy};
-        // Each node: whether it has kube-proxy's rules, the answer of its health port, and whether it has Cilium's
+        // Each node: whether it has kube-proxy's rules, the response of its health port, and whether it has Cilium's
         // interface.
         let evaluate = |(has_rules, answer, has_cilium), peer: NodeMeta| {
             let mut ctx = Context::for_test();

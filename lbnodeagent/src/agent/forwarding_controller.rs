@@ -136,7 +136,7 @@ impl ForwardingController {
         self.forwarder.peers.adopt(ctx.now.uptime, &previous, ctx.peers.keys())
     }
 
-    /// Keeps new connections away from demoted nodes, and from links on which a peer does not answer.
+    /// Keeps new connections away from demoted nodes, and from links on which a peer does not reply.
     pub(super) fn update_health(&mut self, ctx: &Context, candidates: &BTreeMap<String, CandidateNode>) {
         let is_demoted = |node: &CandidateNode| node.health.values().any(|health| health.penalty() > 0);
         let demoted: BTreeMap<_, _> = candidates

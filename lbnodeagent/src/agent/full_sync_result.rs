@@ -30,7 +30,7 @@ impl FullSyncResult {
         AnnounceTarget::new(self.kernel.link(link)?, ip)
     }
 
-    /// A probe for these addresses that every answer of another host counts against, also that of a node.
+    /// A probe for these addresses that every reply from another host counts against, also that of a node.
     pub(super) fn conflict_probe(&self, addresses: &[LinkAddress]) -> ConflictProbeParams {
         let targets = addresses.iter().filter_map(|address| self.announce_target(*address));
         let nodes = self.nodes.candidates.values();

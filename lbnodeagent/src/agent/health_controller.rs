@@ -115,7 +115,7 @@ impl HealthController {
         Some(round)
     }
 
-    /// Evaluates a round. Returns the earliest time from which a gateway that answers again may have missed frames.
+    /// Evaluates a round. Returns the earliest time from which a gateway that replies again may have missed frames.
     pub(super) fn record_round(
         &mut self,
         ctx: &Context,
@@ -206,7 +206,7 @@ impl HealthController {
 
     /// The interval varies, so that a router that limits ARP does not drop the requests of one node only.
     fn round_interval(&self, ctx: &Context) -> Duration {
-        // The first answers are read before a starting agent takes part in elections.
+        // The first replies are read before a starting agent takes part in elections.
         if self.checked().any(|(_, monitor)| monitor.rounds() == 1) {
             return REQUEST_INTERVAL / 4;
         }
@@ -230,7 +230,7 @@ impl HealthController {
         self.subnets.values().any(|monitor| monitor.setup.link == link)
     }
 
-    /// A gateway on one of these links that should answer. Without the ranking no requests show that, so any counts.
+    /// A gateway on one of these links that should reply. Without the ranking no requests show that, so any counts.
     pub(super) fn gateway_to_ask(&self, ctx: &Context, links: &BTreeSet<u32>) -> Option<NeighborRequest> {
         let select = if ctx.settings.rank_by_health {
             SubnetMonitor::known_gateway

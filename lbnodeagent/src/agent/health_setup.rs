@@ -172,7 +172,7 @@ pub(super) fn subnet_facts(ctx: &Context, subnet: IpNet, setup: &SubnetSetup) ->
     });
     facts.has_peer_traffic |= ctx.hears_peer_on(setup.link);
 
-    // Beacons are needed if a node cannot be probed, and a node gets no answers from a gateway.
+    // Beacons are needed if a node cannot be probed, and a node gets no replies from a gateway.
     let mut metas = ctx.peer_view.live_members.values().map(|member| &member.meta);
     let mut health = metas
         .clone()
@@ -189,7 +189,7 @@ pub(super) fn subnet_facts(ctx: &Context, subnet: IpNet, setup: &SubnetSetup) ->
     facts
 }
 
-/// A few peers whose agents answer in a subnet.
+/// A few peers whose agents reply in a subnet.
 pub(super) fn answering_peers(ctx: &Context, subnet: IpNet) -> Vec<EchoPeer> {
     let answering = ctx
         .peer_view

@@ -27,15 +27,15 @@ pub trait HostOperations {
     fn ensure_dummy(&mut self, name: &str) -> Result<DummyLink, KernelError>;
     async fn write_table(&mut self, change: TableChange) -> WriteOutcome;
     async fn change_addresses(&mut self, changes: Vec<AddressChange>) -> Vec<AddressChangeResult>;
-    /// Reads the answers since the last round of health checks, and the state of the kernel.
+    /// Reads the replies since the last round of health checks, and the state of the kernel.
     fn read_health(&mut self, round: &HealthRound) -> HealthReadings;
     fn send_health_requests(&mut self, round: &HealthRound);
-    /// Sends the requests of a round, and returns whether one is answered within this time.
+    /// Sends the requests of a round, and returns whether one gets a reply within this time.
     async fn ask_hosts(&mut self, round: &HealthRound, wait: Duration) -> bool;
 
     /// Whether another agent follows on this node when this one has stopped.
     async fn expects_restart(&mut self) -> bool;
-    /// Whether the agents' DaemonSet is replacing its Pods. `None` if the API server doesn't answer.
+    /// Whether the agents' DaemonSet is replacing its Pods. `None` if the API server doesn't respond.
     async fn is_rolling_out(&mut self) -> Option<bool>;
     async fn execute(&mut self, effect: Effect);
 }

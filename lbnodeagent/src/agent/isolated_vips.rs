@@ -1,4 +1,4 @@
-//! The local VIPs of an isolated node: it releases those for which another host answers, and announces the others.
+//! The local VIPs of an isolated node: it releases those for which another host replies, and announces the others.
 //!
 //! A node that reaches neither the API server nor another node may be the broken one, or the last one of a small
 //! cluster. Only the segment shows which: the node probes it for each VIP, again and again.
@@ -21,18 +21,18 @@ use crate::vips::neighbor::frame::Mac;
 /// Added to the interval for each VIP, which limits the probes to 100 frames a second on average.
 const PROBE_INTERVAL_PER_VIP: Duration = Duration::from_millis(30);
 
-/// Hosts that answer for the VIPs of an isolated node.
+/// Hosts that reply for the VIPs of an isolated node.
 #[derive(Debug, Default)]
 pub(super) struct IsolatedVipProber {
     /// Families in which this node is isolated.
     families: BTreeSet<Family>,
     /// VIPs of these families that this node may announce.
     pub(super) uncontested: BTreeSet<IpAddr>,
-    /// For each VIP, whether a host has answered its last probe.
+    /// For each VIP, whether a host has replied to its last probe.
     contested: BTreeMap<IpAddr, bool>,
     /// Ethernet addresses of the other nodes. The candidates are forgotten after some minutes.
     node_macs: BTreeSet<Mac>,
-    /// Whether other hosts' answers are ignored: with `detectConflicts: false` a router may answer for all addresses.
+    /// Whether other hosts' replies are ignored: with `detectConflicts: false` a router may reply for all addresses.
     counts_nodes_only: bool,
     /// The VIPs of the probe in progress.
     pending_targets: Option<Vec<AnnounceTarget>>,
@@ -41,7 +41,7 @@ pub(super) struct IsolatedVipProber {
 }
 
 impl IsolatedVipProber {
-    /// Updates the families in which this node is isolated. It keeps the VIPs of `plan` until a probe is answered.
+    /// Updates the families in which this node is isolated. It keeps the VIPs of `plan` until a probe gets a reply.
     pub(super) fn set_isolated_families(
         &mut self,
         families: &BTreeSet<Family>,
@@ -111,7 +111,7 @@ impl IsolatedVipProber {
         effects.push(Effect::ProbeIsolatedVips(probe));
     }
 
-    /// `hosts` has the host that answers for each VIP.
+    /// `hosts` has the host that replies for each VIP.
     pub(super) fn handle_probe_result(
         &mut self,
         now: Uptime,
@@ -162,7 +162,7 @@ mod tests {
     const HIGHER_MAC: Mac = [2, 0, 0, 0, 0, 9];
     const ROUTER_MAC: Mac = [4; 6];
 
-    /// Whether an isolated node keeps the VIP: at first, and after each probe with these answers.
+    /// Whether an isolated node keeps the VIP: at first, and after each probe with these replies.
     fn ownership_after(is_owner: bool, detects_conflicts: bool, answers: &[Option<Mac>]) -> Vec<bool> {
         let placed = InterfaceVip {
             address: VipAddress::local(2, VIP, 24),

@@ -31,7 +31,7 @@ pub enum Job {
     /// Check that the tables still have these fingerprints. With probes, also run them, read the forwarding table's
     /// counters and renew its lease.
     CheckTables(Vec<(OwnedTable, TableFingerprint)>, Option<Vec<HopProbe>>),
-    /// Check that these gateways answer ARP or neighbour solicitations. The number counts the runs.
+    /// Check that these gateways reply to ARP or neighbour solicitations. The number counts the runs.
     CheckGateways(BTreeSet<LinkAddress>, usize),
     ProbeApiServer,
     /// Probe this health port of kube-proxy.
@@ -48,7 +48,7 @@ pub enum Job {
 pub enum JobResult {
     /// Whether the LBNode was written.
     LbNode(Result<(), ApiError>),
-    /// Whether a suspect has answered.
+    /// Whether a suspect has replied.
     Suspect(String, SuspectNode, bool),
     TableWritten(OwnedTable, WriteOutcome),
     TablesChecked {
@@ -59,7 +59,7 @@ pub enum JobResult {
         has_proxy_rules: Option<bool>,
     },
     UnresolvedGateways(BTreeSet<LinkAddress>),
-    /// Whether the API server has answered.
+    /// Whether the API server has responded.
     ApiServer(bool),
     Proxy(ProxyProbeResult),
     LinksIgnoringArp(BTreeSet<u32>),

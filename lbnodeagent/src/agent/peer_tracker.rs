@@ -35,7 +35,7 @@ pub(super) struct PeerTracker {
     observed_states: PeerStates,
     departed: MemberHistory,
     link_damper: LinkDamper,
-    /// Members that answer gossip but not the failure detector.
+    /// Members that reply to gossip but not to the failure detector.
     pub(super) blocked_peers: BlockedPortDetector,
     isolation: IsolationTracker,
     /// While no gossip arrives, the members may be outdated.
@@ -48,7 +48,7 @@ pub(super) struct PeerTracker {
     owner_targets: ProbeTargets,
     /// All targets of the failure detector.
     pub(super) assignment: ProbeAssignment,
-    /// Members that the failure detector alerts if a node does not answer.
+    /// Members that the failure detector alerts if a node does not reply.
     alert_recipients: Vec<IpAddr>,
     /// This node's penalties from its health checks.
     pub(super) own_penalties: BTreeMap<IpNet, u8>,
@@ -140,8 +140,8 @@ impl PeerTracker {
         self.departed.agent_without_ranking(&ctx.peer_view.peer_states)
     }
 
-    /// Whether this node has lost the nodes' network, or is on the smaller side of its split, while peers answer on
-    /// other links. `gossip_link` is the link of that network, and whether a host answers there.
+    /// Whether this node has lost the nodes' network, or is on the smaller side of its split, while peers reply on
+    /// other links. `gossip_link` is the link of that network, and whether a host replies there.
     pub(super) fn is_detached(ctx: &Context, gossip_link: Option<(u32, bool)>) -> bool {
         let Some((link, is_working)) = gossip_link else {
             return false;
@@ -306,7 +306,7 @@ impl PeerTracker {
             || self.assignment.keys().any(|target| in_family(target.address));
 
         let has_gossip = is_gossip_family && ctx.peer_view.live_members.len() > 1 && !self.gossip_rx.is_silent();
-        // Only answers of agents count. Any host can answer ARP: that proves only that the cable works.
+        // Only replies from agents count. Any host can reply to ARP: that proves only that the cable works.
         let has_answers = ctx
             .peer_view
             .peer_states

@@ -1,4 +1,4 @@
-//! The routes for answers that this node needs, and their problems.
+//! The routes for replies that this node needs, and their problems.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

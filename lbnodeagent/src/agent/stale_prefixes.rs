@@ -1,7 +1,7 @@
 //! IPv6 prefixes that no router advertises, although the node's addresses in them are preferred (RFC 8978).
 //!
 //! A router that restarts with a new prefix may not deprecate the old one, and the kernel then keeps it for hours or
-//! days. So a node with two prefixes on a link solicits the routers. A second router answers; a former prefix does not.
+//! days. So a node with two prefixes on a link solicits the routers. A second router replies; a former prefix does not.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -83,7 +83,7 @@ impl StalePrefixDetector {
         effects.push(Effect::SolicitRouters(self.solicited.clone()));
     }
 
-    /// Records the prefixes that routers have advertised. If no router answers on a link, nothing changes there.
+    /// Records the prefixes that routers have advertised. If no router replies on a link, nothing changes there.
     pub(super) fn handle_advertisements(
         &mut self,
         now: Uptime,

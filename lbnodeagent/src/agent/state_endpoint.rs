@@ -1,4 +1,4 @@
-//! The agent's answer at `/state`, collected from all its parts.
+//! The agent's response at `/state`, collected from all its parts.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;

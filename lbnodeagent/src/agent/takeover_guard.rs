@@ -1,5 +1,5 @@
 //! Evidence before a takeover. If a peer falls silent, this node's own link may be the cause, so it asks other hosts
-//! there. If none answers, the link is *cut off*, and the node takes no VIPs on it.
+//! there. If none replies, the link is *cut off*, and the node takes no VIPs on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ use crate::vips::kernel::KernelSnapshot;
 pub(super) struct TakeoverGuard {
     unresponsive: BTreeSet<ProbeTarget>,
     cut_off: BTreeMap<u32, CutOffLink>,
-    /// When a gateway was last asked, and whether a host has answered then.
+    /// When a gateway was last asked, and whether a host has replied then.
     gateway_result: Option<(Uptime, bool)>,
 }
 
@@ -28,13 +28,13 @@ struct CutOffLink {
     since: Uptime,
     /// `None` until a frame arrives.
     blocked_until: Option<Uptime>,
-    /// Set when a host has answered.
+    /// Set when a host has replied.
     ends_at: Option<Uptime>,
     has_had_round: bool,
 }
 
 impl TakeoverGuard {
-    /// Checks the links on which peers have just fallen silent, and releases those on which all answer again.
+    /// Checks the links on which peers have just fallen silent, and releases those on which all reply again.
     pub(super) async fn check_links(
         &mut self,
         ctx: &Context,
@@ -52,7 +52,7 @@ impl TakeoverGuard {
             unresponsive.map(|(target, _)| target.clone()).collect(),
         );
 
-        // Peers release VIPs to a node that answers them, so it must not wait once it has found them all again.
+        // Peers release VIPs to a node that replies to them, so it must not wait once it has found them all again.
         let has_silent_peer = |link: u32| self.unresponsive.iter().any(|target| target.link == link);
         self.cut_off
             .retain(|link, _| has_silent_peer(*link) || !ctx.hears_peer_on(*link));
@@ -74,7 +74,7 @@ impl TakeoverGuard {
             return self.cut_off.retain(|link, _| !links.contains(link));
         }
 
-        // One answer is enough for all links: the peers have failed on them together.
+        // One reply is enough for all links: the peers have failed on them together.
         let mut round = peer_requests(ctx, &links);
         let gateway = health
             .gateway_to_ask(ctx, &links)
@@ -124,7 +124,7 @@ impl TakeoverGuard {
     pub(super) fn record_round(&mut self, ctx: &Context, readings: &HealthReadings, effects: &mut EffectQueue) {
         let now = ctx.now.uptime;
         for (link, state) in &mut self.cut_off {
-            // The first round may still read answers from before the failure.
+            // The first round may still read replies from before the failure.
             if !std::mem::replace(&mut state.has_had_round, true) {
                 continue;
             }
@@ -164,14 +164,14 @@ impl TakeoverGuard {
         blocked.map(|(link, _)| *link).collect()
     }
 
-    /// The link of the nodes' network, and whether a host answers there. `None` without other Nodes.
+    /// The link of the nodes' network, and whether a host replies there. `None` without other Nodes.
     pub(super) fn gossip_link(&self, ctx: &Context, kernel: &KernelSnapshot) -> Option<(u32, bool)> {
         let link = ctx.gossip_link(kernel).filter(|_| !ctx.peers.is_empty())?;
         Some((link.index, link.is_usable() && !self.cut_off.contains_key(&link.index)))
     }
 }
 
-/// A probe for each of a few members on these links. Those that answer the failure detector come first.
+/// A probe for each of a few members on these links. Those that reply to the failure detector come first.
 fn peer_requests(ctx: &Context, links: &BTreeSet<u32>) -> HealthRound {
     let is_running = |node: &str| {
         ctx.peer_view

@@ -90,8 +90,8 @@ fn election_reason(ctx: &Context, previous_owner: &str, vip: IpAddr) -> Election
     }
 }
 
-/// Whether a node is silent, or has left the gossip and answers no probe. A node that failed before this agent started
-/// has never answered it, and so never counts as silent.
+/// Whether a node is silent, or has left the gossip and replies to no probe. A node that failed before this agent
+/// started has never replied to it, and so never counts as silent.
 pub(super) fn is_unreachable(ctx: &Context, name: &str, candidate: &CandidateNode, address: LinkAddress) -> bool {
     let is_answering = ctx
         .peer_view

@@ -251,7 +251,7 @@ impl VipPlanner {
         reserved
     }
 
-    /// Whether this node must yield VIPs for which other nodes answer on a link without node addresses, where no
+    /// Whether this node must yield VIPs for which other nodes reply on a link without node addresses, where no
     /// heartbeats arrive. That is so if it has lost the nodes' network, or is on the smaller side of a split with a rival.
     pub(super) fn may_share_unnumbered_vips(
         &mut self,

@@ -28,7 +28,7 @@ use crate::vips::neighbor::{Mac, NeighborAnnouncer, format_mac};
 const CLAIM_RETENTION: Duration = Duration::from_mins(1);
 /// A holder that no node follows gives the address up after this time, unless the foreign host turns out to be a peer.
 const GIVE_UP_DELAY: Duration = Duration::from_secs(1);
-/// Least time between two defenses, so that two holders do not answer each other endlessly.
+/// Least time between two defenses, so that two holders do not reply to each other endlessly.
 const DEFEND_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_CLAIMS_PER_STEP: usize = 1024;
 /// A repeated probe waits for a random part of this: nodes without beacons take each other's probes for claims.

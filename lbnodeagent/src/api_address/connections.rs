@@ -183,7 +183,7 @@ fn select_clients(connections: impl IntoIterator<Item = ClientConnection>) -> Ve
     numbered.iter().map(|(_, connection)| *connection).collect()
 }
 
-/// Sends a SYN-ACK on each connection of the address's family, and returns how many were sent. A client answers with an
+/// Sends a SYN-ACK on each connection of the address's family, and returns how many were sent. A client replies with an
 /// ACK (RFC 5961 section 4), to which this node's kernel replies with a valid reset.
 pub(super) fn wake_clients(address: IpAddr, connections: &[ClientConnection]) -> io::Result<u64> {
     let source = SocketAddr::new(address, 0);

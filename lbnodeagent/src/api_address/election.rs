@@ -29,7 +29,7 @@ const RANK_DELAY: Duration = Duration::from_millis(200);
 const UNREADY_GRACE: Duration = Duration::from_secs(3);
 /// For this long after a holder's last beacon, a takeover needs no check for foreign hosts.
 const FAILOVER_WINDOW: Duration = Duration::from_secs(10);
-/// A holder without beacons counts for this long, if its kernel still answers for the address. It is longer than
+/// A holder without beacons counts for this long, if its kernel still replies for the address. It is longer than
 /// [`FAILOVER_WINDOW`], so that a node whose firewall drops beacons checks before it takes the address.
 const ORPHAN_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long a check that found no foreign host is valid.
@@ -40,7 +40,7 @@ const CONFLICT_CHECK_VALIDITY: Duration = Duration::from_secs(3);
 pub enum ServerHealth {
     /// The server shuts down, or its port or another required one is closed.
     Down,
-    /// The server answers slowly, or with an error.
+    /// The server responds slowly, or with an error.
     #[default]
     Unready,
     /// The server runs, but the client certificate does not get its readiness. Such a node still replaces a failed

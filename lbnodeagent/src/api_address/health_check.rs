@@ -14,10 +14,10 @@ use super::flags::{AddressList, ApiAddressFlags};
 use super::readiness_client::{CertificateFault, ReadinessClient, is_port_closed};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// A server is unready while an answer takes longer. This is short, so that a pause of etcd shows on all nodes early.
+/// A server is unready while a response takes longer. This is short, so that a pause of etcd shows on all nodes early.
 const SLOW_ANSWER: Duration = Duration::from_millis(500);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Every server answers 403 until it has loaded its roles. One that does so for longer forbids the request.
+/// Every server responds with 403 until it has loaded its roles. One that does so for longer forbids the request.
 const MAX_STARTUP_TIME: Duration = Duration::from_mins(1);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -91,7 +91,7 @@ impl HealthCheck {
     }
 
     fn select_server(&mut self) {
-        // Listing sockets takes time, and a server that answers on loopback needs no search.
+        // Listing sockets takes time, and a server that responds on loopback needs no search.
         let server = self.client.server();
         if server.ip().is_loopback() && self.report_tx.borrow().health != ServerHealth::Down {
             return;

@@ -114,7 +114,7 @@ impl HolderMonitor {
             self.targets = targets;
         }
 
-        // On a busy node beacons are late, too, but the detector's thread answers.
+        // On a busy node beacons are late, too, but the detector's thread replies.
         let states = &self.peer_states;
         let is_process_gone = states.borrow().values().any(|state| *state == PeerState::Node);
         let orphan = election.orphaned_holder(now).filter(|_| is_process_gone);

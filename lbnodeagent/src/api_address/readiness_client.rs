@@ -33,7 +33,7 @@ pub(super) enum CertificateFault {
 pub(super) struct ReadinessClient {
     server: SocketAddr,
     certificate_and_key: Option<(PathBuf, PathBuf)>,
-    /// The client of the last answer. It has the certificate unless there is a `fault`.
+    /// The client of the last response. It has the certificate unless there is a `fault`.
     kept: Option<Client>,
     pub(super) fault: Option<CertificateFault>,
     retry_at: Instant,
@@ -68,7 +68,7 @@ impl ReadinessClient {
         self.certificate_and_key.as_ref().map(|(path, _)| path.as_path())
     }
 
-    /// While the certificate is unusable the request is anonymous, which most servers answer as well.
+    /// While the certificate is unusable the request is anonymous, to which most servers respond as well.
     pub(super) async fn query(&mut self) -> anyhow::Result<Answer> {
         let has_certificate = self.certificate_and_key.is_some();
         let is_retry_due = self.fault.is_some() && Instant::now() >= self.retry_at;
@@ -107,7 +107,7 @@ impl ReadinessClient {
                 Ok(answer)
             }
             Err(error) if is_port_closed(&error) => Err(error),
-            // A proxy may refuse the certificate in the handshake. Then only the anonymous request has an answer.
+            // A proxy may refuse the certificate in the handshake. Then only the anonymous request gets a response.
             _ => {
                 self.kept = None;
                 let answer = self.query_anonymously().await?;
@@ -133,7 +133,7 @@ impl ReadinessClient {
         daemon::connect(config)
     }
 
-    /// Keeps the client if it gets an answer.
+    /// Keeps the client if it gets a response.
     async fn send(&mut self, client: Client) -> anyhow::Result<Answer> {
         let request = Request::get("/readyz").body(Body::empty())?;
         let (head, body) = client.send(request).await?.into_parts();

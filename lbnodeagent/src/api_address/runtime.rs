@@ -359,7 +359,7 @@ impl<'p, 'a> Participant<'p, 'a> {
 
         if self.takeover_probe.is_none() {
             let neighbors = if peer_macs.is_empty() {
-                // The last holder has failed, so no answer is expected of it.
+                // The last holder has failed, so no reply is expected from it.
                 let clients = self
                     .process
                     .wake_schedule

@@ -2,13 +2,13 @@
 //!
 //! A standby that is cut off sees the same as one whose holder has died, and takes the address. If its link returned
 //! just before an announcement, the clients of the healthy holder would send to it and be reset. So a new holder first
-//! needs evidence that its link works, and then a probe for the address that no host answers.
+//! needs evidence that its link works, and then a probe for the address to which no host replies.
 
 use std::time::Duration;
 
 use decisions::Uptime;
 
-/// Time for an answer to the probe. It delays each failover, and kernels on one link answer within a millisecond.
+/// Time for a reply to the probe. It delays each failover, and kernels on one link reply within a millisecond.
 const ANSWER_WAIT: Duration = Duration::from_millis(10);
 /// A link counts as interrupted if the first evidence takes longer.
 const EVIDENCE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -21,7 +21,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 pub struct LinkEvidence {
     /// Another host is reachable, or the node knows none that must be.
     pub is_connected: bool,
-    /// Another host has answered for the address.
+    /// Another host has replied for the address.
     pub is_contested: bool,
 }
 
@@ -54,7 +54,7 @@ impl TakeoverCheck {
     pub fn poll(&mut self, now: Uptime, evidence: LinkEvidence) -> CheckAction {
         self.is_contested |= evidence.is_contested;
         if let Some(connected_at) = self.connected_at {
-            // An answer only delays: a host that sends no beacons must be made to defend the address, or to lose it.
+            // A reply only delays: a host that sends no beacons must be made to defend the address, or to lose it.
             let expects_rival = self.is_contested || connected_at > self.started_at + EVIDENCE_TIMEOUT;
             let wait = if expects_rival { BEACON_WAIT } else { ANSWER_WAIT };
             return if now >= connected_at + wait {

@@ -1,4 +1,4 @@
-//! Sends the probes of a [`TakeoverCheck`], and reads their answers.
+//! Sends the probes of a [`TakeoverCheck`], and reads their replies.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -26,7 +26,7 @@ pub(super) struct TakeoverProbe {
     segment: Segment,
     /// The address in whose family the nodes communicate.
     address: IpAddr,
-    /// Hosts of the link whose answers show that it works.
+    /// Hosts of the link whose replies show that it works.
     neighbors: BTreeSet<IpAddr>,
     listeners: Vec<ClaimListener>,
 }
@@ -63,21 +63,21 @@ impl TakeoverProbe {
         if action == CheckAction::Probe {
             let neighbors = self.neighbors.iter().filter(|_| !evidence.is_connected);
             for ip in neighbors.chain([&self.address]) {
-                // A frame that cannot be sent counts as unanswered.
+                // A frame that cannot be sent counts as having no reply.
                 let _ = announcer.try_send(self.segment.link, &self.request_frame(*ip));
             }
         }
         action == CheckAction::Confirm
     }
 
-    /// A request for the MAC of `ip`. Neither it nor its answer changes what clients have cached for the address.
+    /// A request for the MAC of `ip`. Neither it nor its reply changes what clients have cached for the address.
     fn request_frame(&self, ip: IpAddr) -> Vec<u8> {
         let mac = self.segment.mac;
         match (ip, self.segment.own_address.addr()) {
-            // Not all routers answer a request without a sender.
+            // Not all routers reply to a request without a sender.
             (IpAddr::V4(ip), IpAddr::V4(own)) => arp_request(mac, own, ip, None).to_vec(),
             (IpAddr::V4(ip), IpAddr::V6(_)) => arp_probe(mac, ip, None).to_vec(),
-            // Duplicate address detection is answered to all hosts, which would announce the address.
+            // A reply to duplicate address detection goes to all hosts, which would announce the address.
             (IpAddr::V6(target), IpAddr::V6(own)) if ip == self.address => {
                 unicast_solicitation(mac, own, target, [0xff; 6]).to_vec()
             }

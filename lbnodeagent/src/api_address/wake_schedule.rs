@@ -1,7 +1,7 @@
 //! When the holder announces the address, and when it wakes the clients of former holders.
 //!
 //! A client that only receives, such as a watch, does not notice that its connection has ended. So each holder lists
-//! its connections for the other nodes, and its successor sends one segment to each of them. The client answers, and
+//! its connections for the other nodes, and its successor sends one segment to each of them. The client replies, and
 //! the successor's kernel resets the connection.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +21,7 @@ const LIST_RETENTION: Duration = Duration::from_secs(3);
 pub(super) const CLIENT_LIST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The wait after each round of announcements. The last round comes after the address of a killed process has expired.
-/// Linux answers an unexpected segment at most twice a second.
+/// Linux replies to an unexpected segment at most twice a second.
 const ROUND_WAITS: [Duration; 4] = [
     Duration::from_millis(600),
     Duration::from_millis(1400),
@@ -44,7 +44,7 @@ const MAX_SEGMENT_CREDIT: Duration = Duration::from_mins(5);
 /// The work of one poll.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct WakeWork {
-    /// Announce the address first, so that the clients' answers arrive here.
+    /// Announce the address first, so that the clients' replies arrive here.
     pub should_announce: bool,
     pub connections: Vec<ClientConnection>,
 }

@@ -102,7 +102,7 @@ async fn retry_while_denied<T, F: Future<Output = io::Result<T>>>(mut connect: i
 /// Queries a daemon for its sessions over this connection.
 ///
 /// # Errors
-/// With a message for users, if the daemon does not answer or rejects a command.
+/// With a message for users, if the daemon does not respond or rejects a command.
 pub async fn query_sessions(kind: DaemonKind, socket: impl AsyncRead + AsyncWrite + Unpin) -> SessionQueryResult {
     match kind {
         DaemonKind::Bird => query_bird(BirdClient::new(socket).await?).await,

@@ -224,7 +224,7 @@ pub(crate) fn count_prefixes_sent(sessions: &[SessionState]) -> SentPrefixCounts
 #[derive(Clone, Debug, PartialEq, Eq, IntoStaticStr, VariantNames)]
 #[strum(serialize_all = "kebab-case")]
 pub enum UnadvertisedCause {
-    /// The daemon does not answer, for this reason.
+    /// The daemon does not respond, for this reason.
     NoAnswer(String),
     /// No session for the address's family is established. Holds the state of each neighbor.
     NoSession(BTreeMap<String, String>),

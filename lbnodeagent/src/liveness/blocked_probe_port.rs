@@ -1,6 +1,6 @@
-//! Agents that answer gossip but not the failure detector, as behind a firewall that drops its port.
+//! Agents that reply to gossip but not to the failure detector, as behind a firewall that drops its port.
 //!
-//! Gossip uses the same network. So a member that answers gossip at the probed address is alive, and the failure
+//! Gossip uses the same network. So a member that replies to gossip at the probed address is alive, and the failure
 //! detector is overruled. If that persists, it is reported as a problem. Pure: time is a parameter.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +15,7 @@ use crate::liveness::detector::{DETECTOR_PORT, PeerState, PeerStates, ProbeTarge
 use crate::liveness::members::LiveMembers;
 use crate::liveness::timers::OVERRULE_DELAY;
 
-/// How long a member must be silent before that is reported, and must answer again before the report ends.
+/// How long a member must be silent before that is reported, and must reply again before the report ends.
 const REPORT_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ struct BlockedTarget {
     since: Uptime,
     is_reported: bool,
     has_kernel_answer: bool,
-    /// Since when its agent answers.
+    /// Since when its agent replies.
     recovered_at: Option<Uptime>,
 }
 
@@ -92,7 +92,7 @@ impl BlockedPortDetector {
         review
     }
 
-    /// Updates which nodes do not answer, and which do again. Returns the time until a report begins or ends.
+    /// Updates which nodes do not reply, and which do again. Returns the time until a report begins or ends.
     fn update_blocked(
         &mut self,
         now: Uptime,

@@ -1,9 +1,9 @@
 //! Candidates for VIPs: the members of the gossip, and nodes that have left it a short time ago.
 //!
-//! A node that gossip considers dead is not forgotten at once. It may be alive and answer the failure detector: a node
-//! that returns from isolation considers all others dead. Or its agent was killed, while its kernel still answers for
-//! its VIPs. Such nodes stay as *departed* candidates, and the results of the failure detector decide whether they take
-//! part in an election. A node that announced its shutdown is not kept. Pure: time is a parameter.
+//! A node that gossip considers dead is not forgotten at once. It may be alive and reply to the failure detector: a
+//! node that returns from isolation considers all others dead. Or its agent was killed, while its kernel still replies
+//! for its VIPs. Such nodes stay as *departed* candidates, and the results of the failure detector decide whether they
+//! take part in an election. A node that announced its shutdown is not kept. Pure: time is a parameter.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -134,7 +134,7 @@ impl MemberHistory {
         candidates.collect()
     }
 
-    /// Another agent that does not rank by health, and is a member or answers.
+    /// Another agent that does not rank by health, and is a member or replies.
     pub(crate) fn agent_without_ranking(&self, peer_states: &PeerStates) -> Option<&str> {
         let answers = |name: &str| has_peer_state(peer_states, name, PeerState::Agent);
         let (name, _) = self

@@ -2,11 +2,11 @@
 //!
 //! A node becomes a suspect if the failure detector receives nothing from it, or if it leaves the gossip. An orderly
 //! leave counts too, since a shutdown begins with one. Suspects are probed at their own address, where the kernel
-//! answers even without an agent.
+//! replies even without an agent.
 //!
 //! Until the first result, a suspect of the failure detector counts as dead, since the detector probes the kernel as
-//! well. A suspect of gossip does not, since gossip only sees agents. A dead node that answers again may have rebooted
-//! and have no Pods yet. It stays dead until its agent is back, or its kernel has answered for `RECOVERY_DELAY`.
+//! well. A suspect of gossip does not, since gossip only sees agents. A dead node that replies again may have rebooted
+//! and have no Pods yet. It stays dead until its agent is back, or its kernel has replied for `RECOVERY_DELAY`.
 
 pub mod prober;
 #[cfg(test)]
@@ -24,7 +24,7 @@ use decisions::placement::peer_state::OFF_LINK_INDEX;
 use crate::liveness::detector::{PeerState, PeerStates};
 use crate::liveness::members::LiveMembers;
 
-/// How long a dead node must answer probes before it counts as alive without its agent.
+/// How long a dead node must reply to probes before it counts as alive without its agent.
 const RECOVERY_DELAY: Duration = Duration::from_secs(30);
 const MIN_RECHECK_DELAY: Duration = Duration::from_millis(100);
 
@@ -48,7 +48,7 @@ pub struct SuspectNode {
 
 /// Nodes that may be dead, by name.
 pub type SuspectNodes = BTreeMap<String, SuspectNode>;
-/// The start of each suspicion, and whether the suspect has answered its last probe.
+/// The start of each suspicion, and whether the suspect has replied to its last probe.
 pub type SuspectProbeResults = BTreeMap<String, (Uptime, bool)>;
 
 #[derive(Debug, Default)]
@@ -58,7 +58,7 @@ pub struct DeadNodeDetector {
     suspects: SuspectNodes,
     /// Suspects of the failure detector.
     silent: BTreeSet<String>,
-    /// Suspects that did not answer a probe, and since when they answer again.
+    /// Suspects that did not reply to a probe, and since when they reply again.
     recovering: BTreeMap<String, Option<Uptime>>,
 }
 
@@ -171,7 +171,7 @@ impl DeadNodeDetector {
     }
 }
 
-/// Whether a suspect has answered its last probe. The result of an earlier suspicion does not count.
+/// Whether a suspect has replied to its last probe. The result of an earlier suspicion does not count.
 fn probe_result(results: &SuspectProbeResults, name: &str, suspect: &SuspectNode) -> Option<bool> {
     let (since, has_answered) = results.get(name)?;
     (*since == suspect.since).then_some(*has_answered)

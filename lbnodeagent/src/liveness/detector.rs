@@ -10,18 +10,18 @@
 //! - The target's agent sends a heartbeat every [`HEARTBEAT_INTERVAL`], or at the requested interval. Without a failure
 //!   the only other traffic is an occasional ARP probe: see `arp_probe_check`.
 //! - If a heartbeat is late, the target is *suspect*, and its agent is probed every 10 ms. From the second probe on its
-//!   kernel is probed too, by ARP or neighbour solicitation. A kernel answers at once even if its CPUs are busy or the
+//!   kernel is probed too, by ARP or neighbour solicitation. A kernel replies at once even if its CPUs are busy or the
 //!   agent was killed. Its VIPs work then, so nothing has to move.
-//! - A kernel gets at most three probes a second in each family, or eight while heartbeats get lost. Its answer counts
+//! - A kernel gets at most three probes a second in each family, or eight while heartbeats get lost. Its reply counts
 //!   for a second.
 //! - Other packets of a suspect delay its timeout by up to a second: its heartbeats may wait in a full queue.
-//! - If neither answers within the timeout, the target is silent. The timeout is 100 ms. It grows with the mean, the
-//!   deviation and the worst of the gaps between answers, and by 50 ms while heartbeats get lost.
+//! - If neither replies within the timeout, the target is silent. The timeout is 100 ms. It grows with the mean, the
+//!   deviation and the worst of the gaps between replies, and by 50 ms while heartbeats get lost.
 //! - If this node lags because its CPUs are busy, it probes less often and decides later.
 //! - Time in which this node did not run is subtracted from every silence. It is measured against
 //!   [`FailureDetector::next_deadline`].
-//! - Only three answers of the agent in a row end a silence: the kernel of a rebooted node answers before the node has
-//!   any VIP.
+//! - Only three replies from the agent in a row end a silence: the kernel of a rebooted node replies before the node
+//!   has any VIP.
 //!
 //! With [`ProbeMode::OnAlert`]:
 //!
@@ -29,7 +29,7 @@
 //! - Nodes that probe a target continuously send an *alert* to all other members shortly before its timeout, and a
 //!   second one at the timeout.
 //! - Each receiver of an alert probes agent and kernel itself, at all addresses of the node. It waits for
-//!   30 ms, or longer if its own targets answer irregularly. Successors start at once, other nodes
+//!   30 ms, or longer if its own targets reply irregularly. Successors start at once, other nodes
 //!   after their [`ProbeConfig::alert_delay`].
 //! - While a node is silent at one address, it is probed slowly at its other addresses.
 

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 const DAEMON_SET_NAME: &str = "lbnodeagent";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether the agents' DaemonSet and their namespace stay. Without an answer they count as staying: nobody can
+/// Whether the agents' DaemonSet and their namespace stay. Without a response they count as staying: nobody can
 /// uninstall without the API server.
 pub(crate) async fn is_restart_expected(client: &Client, namespace: &str) -> bool {
     let (is_set_deleted, is_terminating) = tokio::join!(
@@ -22,7 +22,7 @@ pub(crate) async fn is_restart_expected(client: &Client, namespace: &str) -> boo
 }
 
 /// Whether the agents' DaemonSet is replacing its Pods, as in an upgrade or a rollback. `None` if the API server
-/// doesn't answer.
+/// doesn't respond.
 pub(crate) async fn is_rolling_out(client: &Client, namespace: &str) -> Option<bool> {
     let resource = ApiResource::erase::<DaemonSet>(&());
     let sets = Api::<DynamicObject>::namespaced_with(client.clone(), namespace, &resource);

@@ -1,4 +1,4 @@
-//! Checks of this node's ability to serve. They run in rounds: each reads the answers to the last one, and asks again.
+//! Checks of this node's ability to serve. They run in rounds: each reads the replies to the last one, and asks again.
 //!
 //! A node gossips the checks that it passes. It demotes itself while it fails a check that another node, the *witness*,
 //! passes. So a fault that all nodes share moves nothing, and all agents elect by the same facts.

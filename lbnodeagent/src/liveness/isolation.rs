@@ -26,7 +26,7 @@ pub struct ContactEvidence {
     pub is_gossip_family: bool,
     /// Packets of another node arrive by this family: gossip or probes.
     pub has_peer_traffic: bool,
-    /// The API server answers, possibly by this family.
+    /// The API server responds, possibly by this family.
     pub is_api_reachable: bool,
 }
 
@@ -51,7 +51,7 @@ pub enum IsolationAction {
     Keep,
     /// Keep them, and check again after this time.
     KeepFor(Duration),
-    /// Release those for which another host answers.
+    /// Release those for which another host replies.
     Release,
 }
 
@@ -77,7 +77,7 @@ impl IsolationTracker {
     }
 }
 
-/// Whether the API server answers.
+/// Whether the API server responds.
 pub(crate) async fn probe_api_server(client: &Client) -> bool {
     let response = timeout(API_PROBE_TIMEOUT, client.apiserver_version()).await;
     // An error response comes from an API server too.

@@ -1,9 +1,9 @@
 //! Damping: links, and subnets of a link, carry no VIPs for a moment after they have come back.
 //!
 //! When a cable is plugged in again, the node's neighbour entries are still those of the failure (the kernel repeats an
-//! unanswered ARP request only after a second), the switch may not forward yet, and gossip has not reported the owners
-//! of VIPs yet. Another node holds them meanwhile, so waiting costs nothing: a VIP that moved back at once was answered
-//! up to a second late. Damping also helps with links that flap. Pure: time is a parameter.
+//! ARP request that got no reply only after a second), the switch may not forward yet, and gossip has not reported the
+//! owners of VIPs yet. Another node holds them meanwhile, so waiting costs nothing: a VIP that moved back at once got
+//! replies up to a second late. Damping also helps with links that flap. Pure: time is a parameter.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -133,18 +133,18 @@ pub enum GossipError {
 /// Why a peer could not be joined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JoinFailure {
-    /// This node has no route to the address, or its host answered that no program listens on the port.
+    /// This node has no route to the address, or its host replied that no program listens on the port.
     Unreachable,
-    /// The peer answered, but the two have no key in common.
+    /// The peer replied, but the two have no key in common.
     KeyMismatch,
-    /// The peer did not answer in time, or closed the connection: it may be gone, about to stop, or short of CPU time.
+    /// The peer did not reply in time, or closed the connection: it may be gone, about to stop, or short of CPU time.
     NoResponse,
 }
 
 /// Why a node that is running does not let this one join.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum JoinRefusal {
-    /// The peer accepts connections and does not answer.
+    /// The peer accepts connections and does not reply.
     NoResponse,
     /// The peer has another key.
     WrongKey,
@@ -327,7 +327,7 @@ impl Membership {
             Error::NotRunning => return Err(GossipError::Left),
             Error::Transport(SocketError(error)) => match error.kind() {
                 ErrorKind::ConnectionRefused | ErrorKind::NetworkUnreachable => JoinFailure::Unreachable,
-                // An agent that cannot read a stream answers with an error, encrypted with its own key.
+                // An agent that cannot read a stream replies with an error, encrypted with its own key.
                 ErrorKind::InvalidData => JoinFailure::KeyMismatch,
                 _ => JoinFailure::NoResponse,
             },

@@ -179,7 +179,8 @@ impl PauseFilter {
         self.usable_links = usable.map(|link| link.index).collect();
     }
 
-    /// Whether a peer may be paused, or this node may be cut off for a moment. Unanswered requests prove nothing then.
+    /// Whether a peer may be paused, or this node may be cut off for a moment. Requests without a reply prove nothing
+    /// then.
     pub(crate) fn is_waiting_for_peer(&self) -> bool {
         !self.silent.withheld.is_empty() || !self.vanished.withheld.is_empty()
     }

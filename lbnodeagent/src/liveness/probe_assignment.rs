@@ -77,7 +77,7 @@ pub fn add_owner_targets(ring_assignment: &ProbeAssignment, owner_targets: &Prob
     assignment
 }
 
-/// A node that gossip considers dead causes no alert while it answers, so it is probed slowly.
+/// A node that gossip considers dead causes no alert while it replies, so it is probed slowly.
 const fn probe_mode(candidate: &CandidateNode, is_next: bool) -> ProbeMode {
     match candidate.state {
         _ if is_next => ProbeMode::Continuous,

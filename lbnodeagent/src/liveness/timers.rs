@@ -10,7 +10,7 @@ use decisions::placement::conflict::RETAINED_ADDRESS_SECONDS;
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval of probes to a silent node, to notice its return.
 pub(crate) const SILENT_PROBE_INTERVAL: Duration = Duration::from_millis(250);
-/// How long an answer of the kernel counts for a node that probes continuously.
+/// How long a reply from the kernel counts for a node that probes continuously.
 pub(crate) const KERNEL_ANSWER_TTL: Duration = Duration::from_secs(1);
 /// If a node has been silent and a member for this long, the failure detector is wrong. A node that receives nothing also
 /// rejoins the gossip, but only for a moment.
@@ -18,15 +18,15 @@ pub(crate) const OVERRULE_DELAY: Duration = Duration::from_secs(5);
 
 // ---- Nodes that have left the gossip -------------------------------------------------------------
 
-/// How long a departed node remains a candidate without an answer: longer than the failure detector needs for a result.
+/// How long a departed node remains a candidate without a reply: longer than the failure detector needs for a result.
 pub(crate) const FIRST_PROBE_GRACE: Duration = Duration::from_secs(1);
-/// How long a node whose agent is gone keeps its VIPs while its kernel answers: an agent that was killed is back in
+/// How long a node whose agent is gone keeps its VIPs while its kernel replies: an agent that was killed is back in
 /// seconds.
 pub(crate) const AGENT_RESTART_GRACE: Duration = Duration::from_secs(30);
 /// The same if the agent has left its VIPs for the next one. They expire a little earlier, and probes notice that.
 pub(crate) const AGENT_REPLACEMENT_GRACE: Duration = Duration::from_secs(RETAINED_ADDRESS_SECONDS as u64 + 10);
-/// How long a node that has left the gossip is retained, unless its agent answers the failure detector. Gossip uses one
-/// address of each node, so a node may be reachable by the other family only.
+/// How long a node that has left the gossip is retained, unless its agent replies to the failure detector. Gossip uses
+/// one address of each node, so a node may be reachable by the other family only.
 pub(crate) const DEPARTED_RETENTION: Duration = Duration::from_mins(10);
 
 // ---- Taking and releasing a VIP ------------------------------------------------------------------
@@ -74,7 +74,7 @@ pub(crate) const LOSS_PROPAGATION_TIME: Duration = Duration::from_secs(10);
 
 // ---- Lists of held VIPs, for `preempt: false` ----------------------------------------------------
 
-/// Time until an unanswered request is repeated.
+/// Time until a request without a reply is repeated.
 pub(crate) const LIST_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Shortest time between requests to a peer while nothing changes.
 pub(crate) const LIST_POLL_INTERVAL: Duration = Duration::from_secs(2);

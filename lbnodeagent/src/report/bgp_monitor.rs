@@ -36,7 +36,8 @@ pub struct DaemonSnapshot {
     configuration_problem: Option<String>,
     sessions: SessionQueryResult,
     vips: BTreeSet<IpAddr>,
-    /// The VIPs, each with the cause if it is not advertised. `None` without an answer: most such nodes have no daemon.
+    /// The VIPs, each with the cause if it is not advertised. `None` without a response: most such nodes have no
+    /// daemon.
     causes: Option<BTreeMap<IpAddr, Option<UnadvertisedCause>>>,
 }
 

@@ -97,15 +97,15 @@ pub struct StatusInput<'a> {
     pub identity_problem: Option<(ProblemReason, String)>,
     /// The failed checks of its health.
     pub health_problem: Option<String>,
-    /// Names members that answer gossip but not the failure detector.
+    /// Names members that reply to gossip but not to the failure detector.
     pub closed_port_problem: Option<String>,
     /// Why VIPs open ports of the node.
     pub open_ports_problem: Option<String>,
-    /// Why answers do not leave by the link or the gateway of a range.
+    /// Why replies do not leave by the link or the gateway of a range.
     pub reply_routing_problem: Option<String>,
     /// Why the cached Services or EndpointSlices may be outdated.
     pub watch_problem: Option<String>,
-    /// The kernel answers ARP on each interface for the addresses of all others (`arp_ignore` is 0).
+    /// The kernel replies to ARP on each interface for the addresses of all others (`arp_ignore` is 0).
     pub answers_arp_for_all: bool,
     /// How it announces; `None` where no LBNodeAgent applies.
     pub config: Option<&'a NodeConfig>,
@@ -432,7 +432,7 @@ fn missing_interface_problem(input: &StatusInput<'_>) -> Option<String> {
     })
 }
 
-/// Why this node answers for addresses that other nodes announce.
+/// Why this node replies for addresses that other nodes announce.
 fn ipvs_arp_problem(input: &StatusInput<'_>) -> Option<String> {
     let is_ipvs = input.kernel.link_by_name(IPVS_INTERFACE).is_some();
     (is_ipvs && input.answers_arp_for_all).then(|| {
@@ -525,7 +525,7 @@ mod tests {
         status_on_kernel(&kernel(), true, config, placements, failed)
     }
 
-    /// The same on a node with this kernel, which may answer ARP for the addresses of all interfaces.
+    /// The same on a node with this kernel, which may reply to ARP for the addresses of all interfaces.
     fn status_on_kernel(
         kernel: &KernelSnapshot,
         answers_arp_for_all: bool,

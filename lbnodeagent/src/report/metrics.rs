@@ -68,7 +68,7 @@ type Label<V = &'static str> = [(&'static str, V); 1];
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, EnumIter, IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
 pub enum TakeoverCause {
-    /// The owner stopped answering the failure detector.
+    /// The owner stopped replying to the failure detector.
     Silent,
     /// Gossip declared the owner dead.
     Departed,

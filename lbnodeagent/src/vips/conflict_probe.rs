@@ -16,13 +16,13 @@ use crate::vips::neighbor::frame::{Mac, arp_probe, dad_solicitation};
 use crate::vips::neighbor::{AnnounceTarget, NeighborAnnouncer};
 
 /// The wait after each probe of an address: a second in all. RFC 5227 waits up to seven, for rooms of computers that
-/// are switched on at once. Here one node probes, and hosts answer in milliseconds.
+/// are switched on at once. Here one node probes, and hosts reply in milliseconds.
 const PROBE_WAITS: [Duration; 3] = [
     Duration::from_millis(250),
     Duration::from_millis(250),
     Duration::from_millis(500),
 ];
-/// The wait after each probe that tests whether an answering host is a node.
+/// The wait after each probe that tests whether a replying host is a node.
 const NODE_CHECK_WAITS: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(200)];
 /// With the pause after each burst, at most 6,400 frames are sent in a second.
 const MAX_BURST_FRAMES: usize = 64;
@@ -38,9 +38,9 @@ pub struct ConflictProbeParams {
     pub targets: Vec<AnnounceTarget>,
     /// Unsolicited claims to some of the targets. If there are any, only these hosts are identified.
     pub claims: BTreeMap<IpAddr, Mac>,
-    /// Answers from these Ethernet addresses are not foreign.
+    /// Replies from these Ethernet addresses are not foreign.
     pub local_macs: BTreeSet<Mac>,
-    /// The answers of these nodes count only if no other host answers. They are not asked for `node_addresses`.
+    /// The replies from these nodes count only if no other host replies. They are not asked for `node_addresses`.
     pub peer_macs: BTreeSet<Mac>,
     /// Addresses of the other nodes. A host that has one of them is that node.
     pub node_addresses: BTreeSet<IpAddr>,
@@ -48,7 +48,7 @@ pub struct ConflictProbeParams {
     pub known_hosts: BTreeMap<Mac, Option<IpAddr>>,
 }
 
-/// A host that answers for a probed address.
+/// A host that replies for a probed address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AnsweringHost {
     pub mac: Mac,
@@ -74,7 +74,7 @@ pub async fn find_foreign_hosts(
 /// Returns the addresses that other hosts use, with those hosts.
 ///
 /// # Errors
-/// Without `NET_RAW`. A probe that could not be sent, as while a link is down, counts as unanswered.
+/// Without `NET_RAW`. A probe that could not be sent, as while a link is down, counts as having no reply.
 pub async fn find_hosts(
     announcer: &NeighborAnnouncer,
     probe: &ConflictProbeParams,
@@ -120,8 +120,8 @@ pub async fn find_hosts(
     Ok(hosts.collect())
 }
 
-/// Probes the targets, and returns a host for each that is answered. A target gets no further probe once a host other
-/// than a peer has answered.
+/// Probes the targets, and returns a host for each that gets a reply. A target gets no further probe once a host other
+/// than a peer has replied.
 async fn probe_targets(
     announcer: &NeighborAnnouncer,
     probe: &ConflictProbeParams,

@@ -1,7 +1,7 @@
 //! An agent whose host address is a VIP, because the kubelet had taken one when it started the agent.
 //!
 //! The gossip announces that address, so members lose the agent when the VIP leaves the node. The agent would still
-//! answer their probes, and keep its share of the elections. So it stops, and the kubelet gives it another address.
+//! reply to their probes, and keep its share of the elections. So it stops, and the kubelet gives it another address.
 
 use std::net::IpAddr;
 

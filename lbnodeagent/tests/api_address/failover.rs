@@ -321,7 +321,7 @@ fn health_ranks_nodes_and_never_vetoes() {
     nodes[1].wait_for_metric("server_ready", 1);
     assert_eq!(holders(&nodes, VIP_V4), [0]);
 
-    // Only a client with the certificate sees this answer.
+    // Only a client with the certificate sees this response.
     first_server.set_answer(SHUTTING_DOWN);
     nodes[0].wait_for_log("health=Down cause=\"/readyz answers 500");
     nodes[1].wait_for_metric("held", 1);

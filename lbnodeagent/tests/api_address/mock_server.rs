@@ -1,4 +1,4 @@
-//! An HTTPS server that answers like the API server's `/readyz`.
+//! An HTTPS server that responds like the API server's `/readyz`.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -29,7 +29,7 @@ pub(crate) struct MockServer {
 }
 
 impl MockServer {
-    /// With `client_certificate`, it answers 401 to clients that do not present it.
+    /// With `client_certificate`, it responds with 401 to clients that do not present it.
     pub(crate) fn start(host: &Host, port: u16, client_certificate: Option<&CertificateDer<'static>>) -> Self {
         Self::start_on(host, (Ipv6Addr::UNSPECIFIED, port).into(), client_certificate)
     }

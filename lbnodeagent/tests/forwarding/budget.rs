@@ -26,7 +26,7 @@ fn table_with_dead_peers() -> DesiredTable {
     })
 }
 
-/// The nodes don't know that they have bridges, so they all answer the flooded queries.
+/// The nodes don't know that they have bridges, so they all reply to the flooded queries.
 #[test]
 fn storm_of_bridged_nodes_is_limited() {
     if !has_bridge_netfilter() {

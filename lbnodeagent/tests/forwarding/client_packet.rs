@@ -72,7 +72,7 @@ pub(super) fn dns_query(family: Family, port: u16) -> ClientPacket {
     }
 }
 
-/// A router reports that an answer to this packet was too large for it.
+/// A router reports that a reply to this packet was too large for it.
 pub(super) fn icmp_too_big(original: ClientPacket) -> ClientPacket {
     let (protocol, kind) = match original.family {
         Family::V4 => (1, 3),

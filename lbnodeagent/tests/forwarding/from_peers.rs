@@ -1,4 +1,4 @@
-//! A node serves, answers or returns the packets of its peers.
+//! A node serves, replies to or returns the packets of its peers.
 
 use super::*;
 
@@ -59,7 +59,7 @@ fn packets_of_peers_are_served_or_returned() {
                 );
             }
 
-            // A UDP flow is claimed even if it was never answered. QUIC that begins with a short header began
+            // A UDP flow is claimed even if it never got a reply. QUIC that begins with a short header began
             // elsewhere.
             assert_eq!(
                 node.exchange(quic_datagram(family, 2004, 0xc3).sent_by(PEER_MACS[1], 0))

@@ -124,7 +124,7 @@ fn late_fin_does_not_circle() {
     });
 }
 
-/// The SYN circles until node 1 answers it too. The client doesn't accept that answer.
+/// The SYN circles until node 1 replies to it too. The client doesn't accept that reply.
 #[test]
 fn reset_of_a_contested_flow_does_not_multiply() {
     in_namespace(async || {

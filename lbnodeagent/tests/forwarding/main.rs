@@ -65,7 +65,7 @@ const PEER_MACS: [Mac; 2] = [[2, 0, 0, 0, 0, 1], [2, 0, 0, 0, 0, 2]];
 
 const VIPS: [&str; 2] = ["10.200.0.1", "fd00:200::1"];
 
-/// Messages of peers, in the DSCP: a query and its answers, and a returned packet. A forwarded packet with
+/// Messages of peers, in the DSCP: a query and its replies, and a returned packet. A forwarded packet with
 /// `DSCP_NOT_HERE` is not returned.
 const DSCP_QUERY: u8 = 0x23;
 const DSCP_HERE: u8 = 0x27;

@@ -1,4 +1,4 @@
-//! A client repeats its SYN, and two nodes may answer it.
+//! A client repeats its SYN, and two nodes may reply to it.
 
 use super::*;
 
@@ -123,7 +123,7 @@ fn local_answer_is_accepted_with_any_sequence_number() {
             let syn = tcp_syn(Family::V4, 1001).of_client(client);
             node.count_next_hops([syn; 2]).await;
             assert_eq!(node.answer_sequence(syn).await, sequence);
-            // The socket has sent another number, so it answers with a reset.
+            // The socket has sent another number, so it replies with a reset.
             assert_eq!(
                 node.next_hop(syn.accepting(sequence)).await,
                 ROUTER_MAC,

@@ -18,7 +18,7 @@ enum ReceiverState {
     /// The receiver remembers the flow after the first search.
     Normal,
     FullFlowTable,
-    /// The server is the previous owner, and answers no queries.
+    /// The server is the previous owner, and replies to no queries.
     ServerWithoutTable,
 }
 

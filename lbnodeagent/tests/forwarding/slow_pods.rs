@@ -1,10 +1,10 @@
-//! A Pod that does not answer is no evidence against forwarding, but a network that loses packets still is.
+//! A Pod that does not reply is no evidence against forwarding, but a network that loses packets still is.
 
 use std::net::{SocketAddr, TcpStream};
 
 use super::*;
 
-/// Longer than an answer shows that a VIP's Pods are responsive.
+/// Longer than a reply shows that a VIP's Pods are responsive.
 const ANSWER_MEMORY: Duration = Duration::from_millis(3_200);
 const RECEIPT: (Mac, u8, u8) = (PEER_MACS[0], DSCP_HERE, SYN);
 const ANSWER: (Mac, u8, u8) = (ROUTER_MAC, 0, SYN | ACK);

@@ -99,7 +99,7 @@ fn table_without_later_sets_keeps_its_flows() {
     });
 }
 
-/// The largest segment, by both families: more messages than a socket's buffer has room for answers.
+/// The largest segment, by both families: more messages than a socket's buffer has room for replies.
 #[test]
 fn kernel_accepts_max_peers_and_ports() {
     in_namespace(async || {

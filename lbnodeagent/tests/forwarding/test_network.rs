@@ -64,7 +64,7 @@ pub(super) struct TestNetwork {
     pub(super) dead_nodes: BTreeSet<u8>,
     pub(super) max_frames: usize,
     pub(super) hop_delay: Duration,
-    /// The sequence number with which Pods answer a SYN. They hang without one.
+    /// The sequence number with which Pods reply to a SYN. They hang without one.
     pub(super) pod_sequence: Option<u32>,
     pub(super) pods_echo_datagrams: bool,
 }

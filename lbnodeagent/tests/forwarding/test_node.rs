@@ -140,7 +140,7 @@ impl TestNode {
         shares
     }
 
-    /// Sends the node a SYN that it must answer itself, and returns the sequence number of its SYN-ACK.
+    /// Sends the node a SYN to which it must itself reply, and returns the sequence number of its SYN-ACK.
     pub(super) async fn answer_sequence(&self, syn: ClientPacket) -> u32 {
         let tap = FrameCapture::open();
         assert_eq!(self.next_hop(syn).await, ROUTER_MAC);

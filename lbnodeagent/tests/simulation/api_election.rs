@@ -29,10 +29,10 @@ struct SimulatedNode {
     /// When the kernel removes the address.
     expires_at: Uptime,
     last_beacon: (NodeStatus, Uptime),
-    /// The probed holder, and its last answer.
+    /// The probed holder, and its last reply.
     probed: Option<(usize, Uptime)>,
     check_started_at: Option<Uptime>,
-    /// The check, and the answers to its last probe.
+    /// The check, and the replies to its last probe.
     takeover_check: Option<(TakeoverCheck, LinkEvidence)>,
 }
 
@@ -177,7 +177,7 @@ impl Cluster {
         self.nodes[node].probed = (!is_silent).then_some((holder, answered_at));
     }
 
-    /// Takes a second. The answers of peers do not count.
+    /// Takes a second. The replies from peers do not count.
     fn check_conflict(&mut self, node: usize, election: &mut Election) {
         let started_at = self.nodes[node].check_started_at.take().unwrap_or(self.now);
         if !election.needs_conflict_check(self.now) {

@@ -93,7 +93,7 @@ impl LargeSegment {
         ring
     }
 
-    /// Probers at [`WARMUP_END`], and the probes and answers per node in its last second.
+    /// Probers at [`WARMUP_END`], and the probes and replies per node in its last second.
     fn warmed_up_probers(&self) -> (Vec<SimProber>, usize) {
         // Only nodes near it in the ring, since each assignment visits all nodes.
         let names: Vec<&str> = self.ring().into_iter().skip(1).rev().take(MAX_SAMPLED_NODES).collect();
@@ -134,7 +134,7 @@ struct SimProber {
 }
 
 impl SimProber {
-    /// Sends the due packets. Live nodes answer the probes.
+    /// Sends the due packets. Live nodes reply to the probes.
     fn poll(&mut self, now: Uptime, is_alive: impl Fn(&str) -> bool) -> (Vec<OutgoingMessage>, Vec<u64>) {
         let sent = self.detector.poll(now);
         for message in &sent {
@@ -179,7 +179,7 @@ impl SimProber {
     }
 }
 
-/// Returns a prober at [`WARMUP_END`], and the number of probes and answers in its last second.
+/// Returns a prober at [`WARMUP_END`], and the number of probes and replies in its last second.
 fn warm_up(assignment: &ProbeAssignment) -> (SimProber, usize) {
     let (mut prober, mut now, mut packets) = (SimProber::default(), Uptime::ZERO, 0);
     prober.detector.set_targets(now, assignment);
@@ -208,7 +208,7 @@ fn detection_times(
 ) -> Vec<Duration> {
     let death = WARMUP_END + rng.between(MS, 50 * MS);
     let mut queue = BinaryHeap::new();
-    // Each entry has a node, and the answer or the alert that arrives there.
+    // Each entry has a node, and the reply or the alert that arrives there.
     let mut count = 0_u64;
     let mut push =
         |queue: &mut BinaryHeap<_>, at: Uptime, to: usize, packet: (Option<u64>, Option<([u8; 16], Duration)>)| {
@@ -295,7 +295,7 @@ fn detection_cost_is_independent_of_size() {
 
         times.sort_unstable();
         let (median, worst) = (times[times.len() / 2], times[times.len() - 1]);
-        // Its probes and their answers, and as many in the other direction.
+        // Its probes and their replies, and as many in the other direction.
         let packets = 2 * sent;
 
         println!(

@@ -29,7 +29,7 @@ fn options(times: &[Uptime]) -> SimOptions {
     }
 }
 
-/// The new owners probe five seconds after the failover. The former owner returns just before, and answers.
+/// The new owners probe five seconds after the failover. The former owner returns just before, and replies.
 #[test]
 fn former_owner_that_is_cut_during_a_probe_is_no_foreign_host() {
     let sweep = |seed: u64| {
@@ -67,7 +67,7 @@ fn nodes_that_have_not_met_share_vips_only_until_they_gossip() {
     });
 }
 
-/// Here the peer answers the node's first probe, before the Service lists an owner.
+/// Here the peer replies to the node's first probe, before the Service lists an owner.
 #[test]
 fn conflict_with_a_peer_that_the_node_has_not_met_ends() {
     simulate_seeds(&[1_798_988_988], early_cut, |sim| {
@@ -77,7 +77,7 @@ fn conflict_with_a_peer_that_the_node_has_not_met_ends() {
 }
 
 /// After the first cut the node ranks last and releases its VIPs. Its demotion ends during the second cut, so its peers
-/// give the VIPs back as soon as it answers.
+/// give the VIPs back as soon as it replies.
 fn second_long_cut(_seed: u64) -> SimOptions {
     options(&[6000, 7200, 8500, 22_000].map(Uptime::from_millis))
 }

@@ -409,7 +409,7 @@ fn endless_announcements_exceed_the_budget() {
     }
 }
 
-/// The kernel of a node without an agent takes a few milliseconds to answer, so a watcher sends an alert.
+/// The kernel of a node without an agent takes a few milliseconds to reply, so a watcher sends an alert.
 #[test]
 fn late_kernel_reply_makes_each_peer_probe_once() {
     simulate_seeds(

@@ -66,7 +66,7 @@ fn frozen_node_keeps_its_vips() {
     simulate(6, |seed| options(seed, &script), assert_nothing_happened);
 }
 
-/// Its agent runs, and gets no answers from peers and gateway. The second cut gets the whole delay again.
+/// Its agent runs, and gets no replies from peers and gateway. The second cut gets the whole delay again.
 #[test]
 fn node_that_is_cut_twice_keeps_its_vips() {
     let script = [cut(0, Duration::ZERO), cut(0, PAUSE + 3 * SECOND)].concat();
@@ -172,7 +172,7 @@ fn stopping_agent_hands_over_without_the_delay() {
     );
 }
 
-/// Its kernel answers and its agent does not, as behind a closed port.
+/// Its kernel replies and its agent does not, as behind a closed port.
 #[test]
 fn killed_agent_causes_no_report_of_a_closed_port() {
     let script = [(Duration::ZERO, SimEvent::Kill(0))];

@@ -104,7 +104,7 @@ fn describe_losses(report: &ProbeReport) -> String {
     }
 }
 
-/// A probe of the VIP from the client, once it has been answered often enough.
+/// A probe of the VIP from the client, once it has received enough responses.
 async fn start_probe(lab: &Lab) -> Result<TrafficProbe> {
     let probe = TrafficProbe::start(
         lab,
@@ -118,7 +118,7 @@ async fn start_probe(lab: &Lab) -> Result<TrafficProbe> {
     Ok(probe)
 }
 
-/// Stops a probe once it has been answered often enough again, and returns its result.
+/// Stops a probe once it has received enough responses again, and returns its result.
 async fn stop_probe(probe: TrafficProbe) -> Result<ProbeReport> {
     wait_for_responses(&probe, probe.report().answered + MIN_RESPONSES).await?;
     probe.stop().await

@@ -141,7 +141,7 @@ pub(crate) async fn owner_node<'a>(lab: &'a Lab, vip: &DemoVip) -> Result<&'a La
     lab.node(name)
 }
 
-/// Answer of a VIP to curl.
+/// Response from a VIP to curl.
 pub(crate) struct CurlResponse {
     /// The client's address and port as the web server saw it.
     pub(crate) body: String,

@@ -1,4 +1,4 @@
-//! The part of `explain` that says whether traffic has arrived, and whether it was answered.
+//! The part of `explain` that says whether traffic has arrived, and whether it got replies.
 
 use std::cmp::Reverse;
 

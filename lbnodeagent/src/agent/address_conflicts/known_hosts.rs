@@ -1,4 +1,4 @@
-//! Remembers the hosts that have answered conflict probes.
+//! Remembers the hosts that have replied to conflict probes.
 //!
 //! Identifying a host takes two frames for each node address, which is too many to repeat with every probe. But frames
 //! get lost and hosts join the cluster, so known hosts are still asked for one node address after another, slowly.
@@ -36,7 +36,8 @@ struct KnownHost {
 }
 
 impl KnownHosts {
-    /// Returns the known hosts among those that are `expected` to answer a probe, each with the address to ask it for.
+    /// Returns the known hosts among those that are `expected` to reply to a probe, each with the address to ask it
+    /// for.
     pub(super) fn plan_questions(
         &mut self,
         now: Uptime,
@@ -69,7 +70,7 @@ impl KnownHosts {
         questions
     }
 
-    /// Records the hosts that have answered a probe, and adds the node addresses that earlier probes have found.
+    /// Records the hosts that have replied to a probe, and adds the node addresses that earlier probes have found.
     pub(super) fn merge_answers(&mut self, now: Uptime, answers: &mut BTreeMap<IpAddr, AnsweringHost>) {
         for (ip, answer) in answers {
             let host = self.hosts.entry(answer.mac).or_insert(KnownHost {

@@ -156,7 +156,7 @@ pub async fn run(arguments: impl Iterator<Item = std::ffi::OsString>) -> anyhow:
     }
 }
 
-/// Whether a newer Pod follows this one. Without answers of the API server, none is expected.
+/// Whether a newer Pod follows this one. Without responses from the API server, none is expected.
 ///
 /// A node that shuts down stops its Pods too, also outdated ones. The kubelet reports the shutdown concurrently, so
 /// the Node is read twice. The deletion of the namespace stops outdated Pods as well.
@@ -192,7 +192,7 @@ async fn is_being_updated(client: Client, namespace: &str, daemon_set: Option<&s
         return false;
     }
 
-    // If this request fails, the first answer stands.
+    // If this request fails, the first response stands.
     sleep(SHUTDOWN_REPORT_WAIT).await;
     !matches!(timeout(POLL_INTERVAL / 2, read_node_stays()).await, Ok(Ok(false)))
 }

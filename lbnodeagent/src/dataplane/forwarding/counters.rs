@@ -16,7 +16,7 @@ pub enum FlowCounter {
     Queried,
     /// Replies from peers that they track a searched flow.
     Learned,
-    /// Packets that this node returned, and queries that it answered.
+    /// Packets that this node returned, and queries that it replied to.
     Answered,
     /// Packets whose connection no node tracks.
     #[strum(serialize = "given")]

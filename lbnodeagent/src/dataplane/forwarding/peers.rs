@@ -265,7 +265,7 @@ impl PeerList {
                 // Pods.
                 let is_known = |subnet: &IpNet| entry.peer.addresses.values().any(|ip| *ip == subnet.addr());
                 if peer.subnets.iter().any(is_known) {
-                    // A peer that reaches this node through a router can't answer queries.
+                    // A peer that reaches this node through a router can't reply to queries.
                     let is_on_its_link =
                         |local: &IpNet| peer.subnets.iter().any(|subnet| subnet.contains(&local.addr()));
                     if entry.peer.subnets != peer.subnets

@@ -262,7 +262,7 @@ pub(crate) fn is_tcp_reset() -> NftExpr {
     has_tcp_flags(TCP_RST, CmpOp::Equal, TCP_RST)
 }
 
-/// Matches a reset that answers a SYN. Its sequence number is 0 (RFC 9293, section 3.5.2).
+/// Matches a reset that replies to a SYN. Its sequence number is 0 (RFC 9293, section 3.5.2).
 pub(crate) fn is_tcp_refusal() -> NftExpr {
     sequence([
         is_tcp_reset(),

@@ -1,4 +1,4 @@
-//! Probes suspects with TCP connections, which their kernels answer even without an agent.
+//! Probes suspects with TCP connections, to which their kernels reply even without an agent.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -12,15 +12,15 @@ use tokio::time::timeout;
 use super::{SuspectNode, SuspectNodes, SuspectProbeResults};
 use crate::job_timer::JobTimer;
 
-/// How long a suspect has to answer each probe. Its kernel needs a fraction of a millisecond, but a probe may get lost,
-/// and on busy machines packets wait for half a second. A wrong result would end connections.
+/// How long a suspect has to reply to each probe. Its kernel needs a fraction of a millisecond, but a probe may get
+/// lost, and on busy machines packets wait for half a second. A wrong result would end connections.
 const CONNECT_TIMEOUTS: [Duration; 3] = [
     Duration::from_millis(250),
     Duration::from_millis(250),
     Duration::from_millis(500),
 ];
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// A suspect that still answers after this time runs without an agent, and is probed less often.
+/// A suspect that still replies after this time runs without an agent, and is probed less often.
 const SLOW_PROBE_AFTER: Duration = Duration::from_mins(2);
 const SLOW_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -80,7 +80,7 @@ impl SuspectProber {
     }
 }
 
-/// Whether a host answers; a refused connection is an answer.
+/// Whether a host replies; a refused connection is a reply.
 pub async fn probe_host(address: SocketAddr) -> bool {
     for connect_timeout in CONNECT_TIMEOUTS {
         match timeout(connect_timeout, TcpStream::connect(address)).await {

@@ -1,32 +1,32 @@
-//! Timeouts that adapt to how regularly a target answers.
+//! Timeouts that adapt to how regularly a target replies.
 
 use std::time::Duration;
 
 /// A heartbeat may be late by its interval divided by this, before the target is suspect.
 const HEARTBEAT_SLACK_DIVISOR: u32 = 5;
-/// Time for five unanswered probes, counting the one before the suspicion.
+/// Time for five probes without a reply, counting the one before the suspicion.
 const SUSPICION_TIME: Duration = Duration::from_millis(40);
-/// Limit for what irregular answers add to the timeout. Beyond that, gossip is as fast.
+/// Limit for what irregular replies add to the timeout. Beyond that, gossip is as fast.
 pub(super) const MAX_EXTRA_TIMEOUT: Duration = Duration::from_millis(300);
-/// After a false alarm, the timeout stays at its limit until so many answers in a row were on time: a minute's worth. A
-/// full queue delays all answers alike, so the gaps alone would not show that the load lasts.
+/// After a false alarm, the timeout stays at its limit until so many replies in a row were on time: a minute's worth. A
+/// full queue delays all replies alike, so the gaps alone would not show that the load lasts.
 const ANSWERS_AFTER_FALSE_ALARM: u32 = 1200;
 
-/// Statistics of the gaps between answers, in seconds.
+/// Statistics of the gaps between replies, in seconds.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct AnswerGapStats {
     mean: f64,
     deviation: f64,
     /// The largest, slowly forgotten.
     worst: f64,
-    /// The answers that must still be on time until a false alarm is forgotten.
+    /// The replies that must still be on time until a false alarm is forgotten.
     answers_to_forget: u32,
     /// Derived from the statistics above, like `timeout`.
     usual_max: Duration,
     timeout: Duration,
 }
 
-/// The timeout for a target whose answers are perfectly regular.
+/// The timeout for a target whose replies are perfectly regular.
 pub(super) fn min_timeout(interval: Duration) -> Duration {
     min_suspicion_delay(interval) + SUSPICION_TIME
 }
@@ -55,13 +55,13 @@ impl AnswerGapStats {
             };
         }
 
-        // RFC 6298 section 2.3, slower: a second's worth of answers rather than a window's.
+        // RFC 6298 section 2.3, slower: a second's worth of replies rather than a window's.
         self.deviation += ((gap - self.mean).abs() - self.deviation) / 32.0;
         self.mean += (gap - self.mean) / 32.0;
-        // Half is forgotten after some 350 answers, 18 s.
+        // Half is forgotten after some 350 replies, 18 s.
         self.worst = gap.max(self.worst * (1.0 - 1.0 / 512.0));
 
-        // Read far more often than an answer comes in.
+        // Read far more often than a reply comes in.
         let seconds = |seconds: f64| Duration::try_from_secs_f64(seconds).unwrap_or_default();
         self.usual_max = seconds(self.mean + 4.0 * self.deviation);
         self.timeout = seconds((self.mean + 6.0 * self.deviation).max(1.5 * self.worst));

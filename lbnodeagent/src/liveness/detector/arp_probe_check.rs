@@ -1,8 +1,9 @@
 //! Finds out whether a link passes ARP probes, which are requests from 0.0.0.0 (RFC 5227).
 //!
-//! A switch with ARP suppression answers ordinary requests from its cache, even for a dead node, but passes probes on.
-//! A switch with ARP inspection may drop probes. Once a peer's agent is silent, these two cases look alike. So probes
-//! are tried in advance on healthy peers, and repeatedly, because switches get reconfigured. Pure: time is a parameter.
+//! A switch with ARP suppression replies to ordinary requests from its cache, even for a dead node, but passes probes
+//! on. A switch with ARP inspection may drop probes. Once a peer's agent is silent, these two cases look alike. So
+//! probes are tried in advance on healthy peers, and repeatedly, because switches get reconfigured. Pure: time is a
+//! parameter.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,7 +20,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Time between probes on a link that drops them. Its switch may log each one.
 const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_mins(1);
-/// Unanswered probes in a row after which a link counts as dropping them.
+/// Consecutive probes without a reply after which a link counts as dropping them.
 const MAX_MISSES: u32 = 2;
 
 /// A link, and a probe for a peer on it.

@@ -13,7 +13,7 @@ pub struct DetectorCounters {
 }
 
 impl DetectorCounters {
-    /// Probes to agents, answers to theirs, probes to kernels, alerts about missing nodes, and dropped packets (bad
+    /// Probes to agents, replies to theirs, probes to kernels, alerts about missing nodes, and dropped packets (bad
     /// signature, unknown node or replay).
     const PACKET_KINDS: [&str; 5] = ["probe", "answer", "kernel", "call", "refused"];
 

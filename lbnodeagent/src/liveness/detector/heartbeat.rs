@@ -1,7 +1,7 @@
-//! Heartbeats that this node sends to nodes that probe it: one probe a second requests twenty answers.
+//! Heartbeats that this node sends to nodes that probe it: one probe a second requests twenty replies.
 //!
-//! Each answer has its own number, which the probe has reserved, so a replayed answer is worthless. If the next probe is
-//! late, the last answer is repeated for half a second: that probe may wait in a full queue.
+//! Each reply has its own number, which the probe has reserved, so a replayed reply is worthless. If the next probe is
+//! late, the last reply is repeated for half a second: that probe may wait in a full queue.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,21 +11,21 @@ use decisions::Uptime;
 use super::packet;
 pub use crate::liveness::timers::HEARTBEAT_INTERVAL;
 
-/// How long one probe is answered for.
+/// How long one probe gets replies.
 const HEARTBEAT_LEASE: Duration = Duration::from_secs(1);
-/// A probe that would get fewer answers than this asks for one only.
+/// A probe that would get fewer replies than this asks for one only.
 const MIN_HEARTBEATS_PER_PROBE: u32 = 4;
-/// Several times the number of nodes that probe this one. Further probes are answered once.
+/// Several times the number of nodes that probe this one. Further probes get one reply.
 const MAX_SUBSCRIPTIONS: usize = 64;
 
-/// Number of answers to a probe with this interval, and of the sequence numbers that it reserves; one if it is answered
-/// once.
+/// Number of replies to a probe with this interval, and of the sequence numbers that it reserves; one if it gets a
+/// single reply.
 pub(super) fn answer_count(answer_interval: Duration) -> u32 {
     let answers = HEARTBEAT_LEASE.as_millis().checked_div(answer_interval.as_millis());
     answers.map_or(1, |answers| u32::try_from(answers).unwrap_or(1).max(1))
 }
 
-/// The answer interval to request for this heartbeat interval. Zero requests one answer.
+/// The reply interval to request for this heartbeat interval. Zero requests one reply.
 pub(super) fn requested_interval(interval: Duration) -> Duration {
     let answer_interval = packet::truncate_time(interval);
     if answer_count(answer_interval) < MIN_HEARTBEATS_PER_PROBE {
@@ -37,13 +37,13 @@ pub(super) fn requested_interval(interval: Duration) -> Duration {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct IncomingProbe {
-    /// Source of the probe, to which answers go.
+    /// Source of the probe, to which replies go.
     pub source: SocketAddr,
     /// The process that sent it.
     pub session: u64,
-    /// The number of the first answer.
+    /// The number of the first reply.
     pub sequence: u64,
-    /// Interval of the answers; zero: one answer.
+    /// Interval of the replies; zero: one reply.
     pub answer_interval: Duration,
 }
 
@@ -53,7 +53,7 @@ pub(super) struct HeartbeatSender(Vec<HeartbeatSubscription>);
 #[derive(Clone, Copy, Debug)]
 struct HeartbeatSubscription {
     probe: IncomingProbe,
-    /// The answers still to send, with the repeats of the last one.
+    /// The replies still to send, with the repeats of the last one.
     remaining: u32,
     repeats: u32,
     next_at: Uptime,
@@ -77,7 +77,7 @@ impl HeartbeatSender {
         } else {
             1
         };
-        // All heartbeats are sent at the same time, since waking up costs more than an answer.
+        // All heartbeats are sent at the same time, since waking up costs more than a reply.
         let next_at = if count > 1 {
             next_tick(now, probe.answer_interval)
         } else {
@@ -95,7 +95,7 @@ impl HeartbeatSender {
         self.0.iter().map(|subscription| subscription.next_at).min()
     }
 
-    /// Answers to send now: each probe with the sequence number of this answer.
+    /// Replies to send now: each probe with the sequence number of this reply.
     pub(super) fn poll(&mut self, now: Uptime) -> Vec<IncomingProbe> {
         let mut answered = Vec::new();
         for subscription in self.0.iter_mut().filter(|subscription| subscription.next_at <= now) {
@@ -132,7 +132,7 @@ mod tests {
         }
     }
 
-    /// Returns the time and the sequence number of all remaining answers.
+    /// Returns the time and the sequence number of all remaining replies.
     fn drain(mut heartbeats: HeartbeatSender) -> Vec<(Uptime, u64)> {
         let mut answered = Vec::new();
         while let Some(now) = heartbeats.next_deadline() {

@@ -27,7 +27,7 @@ pub(super) struct KernelProbeBudget {
 }
 
 impl KernelProbeBudget {
-    /// The unanswered probes that are enough evidence of a failure.
+    /// The probes without a reply that are enough evidence of a failure.
     pub(super) fn probes_needed(&self, now: Uptime) -> usize {
         let is_lossy = self.loss_seen_at.is_some_and(|at| now < at + LOSS_MEMORY);
         if is_lossy { MAX_PROBES_WITH_LOSS } else { MAX_PROBES }

@@ -1,7 +1,7 @@
 //! Packets of the failure detector: 52 bytes over UDP, authenticated with the gossip keys.
 //!
 //! This module owns the encoding and its keys, without sockets and time. Without a key nobody can create a packet, and
-//! a captured one is worthless: an answer counts only for a pending probe of this very process, and a probe or an alert
+//! a captured one is worthless: a reply counts only for a pending probe of this very process, and a probe or an alert
 //! is accepted once.
 
 use std::time::Duration;
@@ -17,7 +17,7 @@ pub const DETECTOR_PORT: u16 = 7935;
 /// Length of a packet in bytes.
 ///
 /// Version (1), kind (1), flags (1, bit 0: has taken over), the time of a probe or an alert in `TIME_UNIT` or the
-/// penalty of an answer (1), session (8), sequence (8), the probed or missing node as the first 16 bytes of its name's
+/// penalty of a reply (1), session (8), sequence (8), the probed or missing node as the first 16 bytes of its name's
 /// SHA-256, and the first 16 bytes of the HMAC-SHA-256 of all that. Integers are big endian. Padding may follow.
 pub const PACKET_LEN: usize = 52;
 const BODY_LEN: usize = 36;
@@ -30,11 +30,11 @@ const KEY_DERIVATION_LABEL: &[u8] = b"purelb.io standby watch 1";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PacketKind {
-    /// A probe, and the interval of its answers; zero: one answer. See [`truncate_time`].
+    /// A probe, and the interval of its replies; zero: one reply. See [`truncate_time`].
     Probe(Duration),
-    /// An answer, with the sender's penalty in the subnet.
+    /// A reply, with the sender's penalty in the subnet.
     Answer(u8),
-    /// An alert: a node has not answered for this long. See [`truncate_time`].
+    /// An alert: a node has not replied for this long. See [`truncate_time`].
     Alert(Duration),
 }
 
@@ -67,7 +67,7 @@ pub fn truncate_time(time: Duration) -> Duration {
     TIME_UNIT * u32::from(to_time_units(time))
 }
 
-/// A probe, an answer, or an alert.
+/// A probe, a reply, or an alert.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DetectorPacket {
     pub kind: PacketKind,

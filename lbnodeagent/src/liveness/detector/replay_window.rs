@@ -1,4 +1,4 @@
-//! Replay protection: each probe is answered once.
+//! Replay protection: each probe gets one reply.
 //!
 //! A process numbers its probes upwards. For each process this module keeps the highest number and which of the
 //! [`WINDOW_SIZE`] numbers below it have arrived, so that packets may overtake each other, as over two links (like RFC

@@ -23,7 +23,7 @@ use crate::vips::neighbor::frame::Mac;
 /// Limit per family for all targets together, except suspect ones. With more than twenty targets the intervals grow and
 /// detection becomes slower, but the traffic does not grow.
 const MAX_ANSWERS_PER_SECOND: u32 = 400;
-/// Least time for a node to answer after an alert: enough for three probes of either kind.
+/// Least time for a node to reply after an alert: enough for three probes of either kind.
 const ALERT_CHECK_TIMEOUT: Duration = Duration::from_millis(30);
 /// Interval of probes to nodes with [`ProbeMode::Slow`].
 const SLOW_PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -42,7 +42,7 @@ pub struct FailureDetector {
     active: BTreeSet<usize>,
     /// By the node's id in packets.
     indexes_by_node: HashMap<[u8; 16], Vec<usize>>,
-    /// By sequence number: the index of the monitor, and when the answer is due.
+    /// By sequence number: the index of the monitor, and when the reply is due.
     pending_answers: BTreeMap<u64, (usize, Uptime)>,
     /// Heartbeats for nodes that probe this one.
     heartbeats: HeartbeatSender,
@@ -50,7 +50,7 @@ pub struct FailureDetector {
     own_penalties: BTreeMap<IpNet, u8>,
     kernel_probes: KernelProbeBudget,
     pub(super) arp_probe_check: ArpProbeCheck,
-    /// Sequence number of the last requested answer.
+    /// Sequence number of the last requested reply.
     sequence: u64,
     /// When [`FailureDetector::poll`] should be called next.
     poll_deadline: Option<Uptime>,
@@ -63,7 +63,7 @@ pub struct FailureDetector {
 }
 
 impl FailureDetector {
-    /// `is_paced` avoids all bursts of kernel probes, and of their answers.
+    /// `is_paced` avoids all bursts of kernel probes, and of their replies.
     pub fn new(is_paced: bool) -> Self {
         let mut detector = Self::default();
         detector.kernel_probes.is_paced = is_paced;
@@ -74,7 +74,7 @@ impl FailureDetector {
         self.own_penalties = penalties;
     }
 
-    /// The penalty for an answer to a peer at this address.
+    /// The penalty for a reply to a peer at this address.
     pub fn own_penalty(&self, peer: IpAddr) -> u8 {
         self.own_penalties
             .iter()
@@ -139,7 +139,7 @@ impl FailureDetector {
         self.update_alert_timeout();
     }
 
-    /// Extends the timeout after alerts if the continuous targets answer irregularly.
+    /// Extends the timeout after alerts if the continuous targets reply irregularly.
     fn update_alert_timeout(&mut self) {
         let answering = self
             .active
@@ -165,7 +165,7 @@ impl FailureDetector {
         }
     }
 
-    /// Handles an authenticated alert: a node has not answered the sender for this long.
+    /// Handles an authenticated alert: a node has not replied to the sender for this long.
     pub fn handle_alert(&mut self, now: Uptime, node: &[u8; 16], silence: Duration) {
         self.discount_lag(now);
         self.update_alert_timeout();
@@ -185,16 +185,16 @@ impl FailureDetector {
         }
     }
 
-    /// Handles an authenticated probe of another agent. The next poll answers it, and later ones send the requested
+    /// Handles an authenticated probe of another agent. The next poll replies to it, and later ones send the requested
     /// heartbeats.
     pub fn handle_probe(&mut self, now: Uptime, probe: IncomingProbe) {
         self.heartbeats.subscribe(now, probe);
     }
 
-    /// Handles an authenticated answer to a probe of this process.
+    /// Handles an authenticated reply to a probe of this process.
     pub fn handle_agent_answer(&mut self, now: Uptime, sequence: u64, penalty: u8) {
         self.discount_lag(now);
-        // Each answer counts once, except the last heartbeat while the next ones are outstanding.
+        // Each reply counts once, except the last heartbeat while the next ones are outstanding.
         let pending = self.pending_answers.remove(&sequence);
         let Some((index, at)) = pending.or_else(|| self.find_repeated_heartbeat(sequence)) else {
             return;
@@ -216,7 +216,7 @@ impl FailureDetector {
             monitor.handle_agent_answer(now, self.timing.interval);
             self.revision += u64::from(std::mem::replace(&mut monitor.penalty, penalty) != penalty);
             if sequence == monitor.last_heartbeat {
-                // The next probe is sent before another answer would be due, so that there is no gap.
+                // The next probe is sent before another reply would be due, so that there is no gap.
                 monitor.next_probe_at = monitor.next_probe_at.min(now + self.timing.interval / 2);
             }
         }
@@ -231,8 +231,8 @@ impl FailureDetector {
         })
     }
 
-    /// Handles an ARP reply or a neighbour advertisement. An answer also counts for the node's other addresses of the
-    /// family, except those with an unanswered probe.
+    /// Handles an ARP reply or a neighbour advertisement. A reply also counts for the node's other addresses of the
+    /// family, except those with a probe that got no reply.
     pub fn handle_kernel_answer(&mut self, now: Uptime, link: u32, ip: IpAddr, mac: Mac) {
         self.discount_lag(now);
         let answered = self.find_probed(now, link, mac, |probed_ip| probed_ip == ip);
@@ -296,7 +296,7 @@ impl FailureDetector {
             .take_while(move |(other, _)| target.is_some_and(|target| target.node == other.node))
     }
 
-    /// An answer moves the next deadline back. It never moves forward: lag would then be discounted again for each
+    /// A reply moves the next deadline back. It never moves forward: lag would then be discounted again for each
     /// packet, and a flood of packets would keep a dead node alive.
     fn postpone_deadline(&mut self) {
         self.poll_deadline = self.poll_deadline.max(self.next_deadline());
@@ -323,7 +323,7 @@ impl FailureDetector {
         }
     }
 
-    /// Returns the messages to send now. Pass all received packets in first, or unread answers count as silence.
+    /// Returns the messages to send now. Pass all received packets in first, or unread replies count as silence.
     pub fn poll(&mut self, now: Uptime) -> Vec<OutgoingMessage> {
         let is_due = self.poll_deadline.is_some_and(|at| at <= now);
         self.discount_lag(now);
@@ -461,8 +461,8 @@ impl FailureDetector {
         let (link, mut neighbor_probe) = (target.link, monitor.config.neighbor_probe?);
 
         // Some switches drop a request from 0.0.0.0. Strict `rp_filter` drops an ordinary one, if the peer's route to
-        // this node leaves by another card. So an unanswered probe is repeated in the other form. Where
-        // requests from 0.0.0.0 are known to pass, only they are used: a switch may answer ordinary ones itself.
+        // this node leaves by another card. So a probe without a reply is repeated in the other form. Where
+        // requests from 0.0.0.0 are known to pass, only they are used: a switch may reply to ordinary ones itself.
         let omits_sender =
             self.arp_probe_check.passes_probes(link) || monitor.unanswered_kernel_probes.is_multiple_of(2);
         if neighbor_probe.ip.is_ipv4() && omits_sender {
@@ -528,7 +528,7 @@ impl FailureDetector {
     }
 
     /// When to call [`FailureDetector::poll`] next if no packet arrives. `None` while there is nothing to probe or
-    /// answer.
+    /// reply to.
     pub fn next_deadline(&self) -> Option<Uptime> {
         self.active
             .iter()
@@ -551,7 +551,7 @@ impl FailureDetector {
             .collect()
     }
 
-    /// The penalties that targets have sent with their last answers. Those of 0 are left out.
+    /// The penalties that targets have sent with their last replies. Those of 0 are left out.
     pub fn peer_penalties(&self) -> BTreeMap<ProbeTarget, u8> {
         let demoted = self
             .monitors
@@ -562,7 +562,7 @@ impl FailureDetector {
             .collect()
     }
 
-    /// Last answers of silent nodes.
+    /// Last replies of silent nodes.
     pub fn last_seen(&self) -> impl Iterator<Item = (ProbeTarget, Uptime)> {
         let silent = self
             .monitors

@@ -1,4 +1,4 @@
-//! The state of one probe target: when to probe it, and what its answers mean.
+//! The state of one probe target: when to probe it, and what its replies mean.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -18,19 +18,19 @@ const ALERT_LEAD_TIME: Duration = Duration::from_millis(25);
 /// Delay between neighbours in the ring when they check a node after an alert, unless they take over VIPs of it. A
 /// thousand simultaneous probes to a dead node would go to every port of a switch, and delay the takeover.
 pub const ALERT_STAGGER: Duration = Duration::from_millis(5);
-/// Least time between an answer and the next alert.
+/// Least time between a reply and the next alert.
 const ALERT_COOLDOWN: Duration = Duration::from_millis(100);
-/// If the gossip drops a node within this time after an unanswered alert, its kernel is probed at once.
+/// If the gossip drops a node within this time after an alert that got no reply, its kernel is probed at once.
 const ALERT_MEMORY: Duration = Duration::from_secs(5);
 /// Interval at which a recovered node is notified that its VIPs were taken over.
 const TAKEOVER_NOTICE_INTERVAL: Duration = Duration::from_millis(100);
-/// Answers in a row that end a silence.
+/// Replies in a row that end a silence.
 const RECOVERY_ANSWERS: u32 = 3;
 /// A silence that ends within this time was a false alarm: no real failure ends that fast.
 pub(super) const FALSE_ALARM_WINDOW: Duration = Duration::from_secs(1);
-/// Answers to older probes are ignored.
+/// Replies to older probes are ignored.
 pub(super) const MAX_ANSWER_AGE: Duration = Duration::from_secs(1);
-/// The other nodes probe a kernel one after the other, at this distance. It has to answer all of them.
+/// The other nodes probe a kernel one after the other, at this distance. It has to reply to all of them.
 pub(super) const KERNEL_PROBE_STAGGER: Duration = Duration::from_millis(400);
 
 /// How often a node is probed.
@@ -66,9 +66,9 @@ pub enum OutgoingMessage {
         /// Name of the node; others ignore the probe.
         node: String,
         address: IpAddr,
-        /// Sequence number of the answer; each further answer has the next one.
+        /// Sequence number of the reply; each further reply has the next one.
         sequence: u64,
-        /// Interval of the answers; zero: one answer.
+        /// Interval of the replies; zero: one reply.
         answer_interval: Duration,
         /// This node has announced VIPs of the other one meanwhile.
         has_taken_over: bool,
@@ -85,11 +85,11 @@ pub enum OutgoingMessage {
         session: u64,
         sequence: u64,
     },
-    /// Alert to all other members: a node does not answer.
+    /// Alert to all other members: a node does not reply.
     Alert {
         node: String,
         sequence: u64,
-        /// Time since its last answer.
+        /// Time since its last reply.
         silence: Duration,
     },
 }
@@ -101,7 +101,7 @@ pub(super) struct ProbeIntervals {
     pub(super) base_interval: Duration,
     pub(super) interval: Duration,
     pub(super) slow_interval: Duration,
-    /// Time that a target has to answer after an alert.
+    /// Time that a target has to reply after an alert.
     pub(super) alert_timeout: Duration,
     /// Time for the further probes that a lossy network needs.
     pub(super) loss_margin: Duration,
@@ -112,22 +112,22 @@ pub(super) struct TargetMonitor {
     pub(super) config: ProbeConfig,
     /// The node is silent at another of its addresses.
     pub(super) is_partly_silent: bool,
-    /// The target answered before its mode became continuous.
+    /// The target replied before its mode became continuous.
     has_answered_before: bool,
-    /// Start of the check after an alert, until the target answers or times out. May be in the future.
+    /// Start of the check after an alert, until the target replies or times out. May be in the future.
     check_started_at: Option<Uptime>,
     /// How long the target had been silent for the alert's sender by then.
     silence_at_check: Duration,
-    /// When the target last answered after an alert.
+    /// When the target last replied after an alert.
     alert_refuted_at: Option<Uptime>,
-    /// The last alert about the target, unless its agent or kernel has answered since.
+    /// The last alert about the target, unless its agent or kernel has replied since.
     pub(super) unanswered_alert_at: Option<Uptime>,
-    /// Alerts sent since the target's last answer.
+    /// Alerts sent since the target's last reply.
     alerts_sent: u8,
     pub(super) kernel_probed_at: Option<Uptime>,
-    /// Probes to its kernel, at any address of the family, since its last answer.
+    /// Probes to its kernel, at any address of the family, since its last reply.
     pub(super) unanswered_kernel_probes: usize,
-    /// The penalty in the target's last answer.
+    /// The penalty in the target's last reply.
     pub(super) penalty: u8,
     /// If the node is unresponsive at many addresses, they are probed in turns: the position of this one, and their number.
     pub(super) turn: Option<(u64, u64)>,
@@ -137,19 +137,19 @@ pub(super) struct TargetMonitor {
     /// This and the next two times move forward by the time in which this node did not run.
     pub(super) started_at: Uptime,
     agent_seen_at: Option<Uptime>,
-    /// In the future while an answer of the kernel counts.
+    /// In the future while a reply from the kernel counts.
     pub(super) kernel_seen_at: Option<Uptime>,
     probed_at: Option<Uptime>,
     /// Sequence number of the last requested heartbeat.
     pub(super) last_heartbeat: u64,
-    /// The same for the request before, and the time of the new one, until a newer answer comes. The target repeats that
+    /// The same for the request before, and the time of the new one, until a newer reply comes. The target repeats that
     /// heartbeat while the new request is delayed.
     pub(super) repeated_heartbeat: Option<(u64, Uptime)>,
     pub(super) next_probe_at: Uptime,
     pub(super) gaps: AnswerGapStats,
     answer_streak: u32,
     takeover_notice_until: Uptime,
-    /// The last answer before the target became silent.
+    /// The last reply before the target became silent.
     pub(super) silent_since: Uptime,
 }
 
@@ -198,11 +198,11 @@ impl TargetMonitor {
             self.next_probe_at = now;
         }
 
-        // Answers from before the change of mode are outdated.
+        // Replies from before the change of mode are outdated.
         let is_answering = self.state.is_answering();
         if previous_mode != ProbeMode::Continuous && config.mode == ProbeMode::Continuous && is_answering {
             if previous_mode == ProbeMode::OnAlert && !self.is_partly_silent {
-                // The target counts as alive only after an answer. Otherwise an isolated node would count one peer
+                // The target counts as alive only after a reply. Otherwise an isolated node would count one peer
                 // after the other as alive.
                 self.reset(now);
                 self.has_answered_before = true;
@@ -214,7 +214,7 @@ impl TargetMonitor {
             }
         }
         if previous_mode == ProbeMode::OnAlert && config.mode == ProbeMode::Slow && is_answering {
-            // A node that hasn't answered since an alert is probably dead. It still counts as alive if the check ran
+            // A node that hasn't replied since an alert is probably dead. It still counts as alive if the check ran
             // out of kernel probes, or if the alert came during the cooldown.
             if is_paced || !is_recent(self.unanswered_alert_at, now, ALERT_MEMORY) {
                 self.await_turn(now);
@@ -236,7 +236,7 @@ impl TargetMonitor {
         }
     }
 
-    /// Drops the state and the times of all answers.
+    /// Drops the state and the times of all replies.
     pub(super) fn reset(&mut self, now: Uptime) {
         self.state = PeerState::Unknown;
         self.has_answered_before = false;
@@ -309,7 +309,7 @@ impl TargetMonitor {
             u8::from(silence + ALERT_LEAD_TIME >= self.timeout(timing))
         };
 
-        // Each alert is sent once until the target answers, even if discounted lag shortens the silence.
+        // Each alert is sent once until the target replies, even if discounted lag shortens the silence.
         let is_due = alerts_due > self.alerts_sent;
         self.alerts_sent = self.alerts_sent.max(alerts_due);
         is_due.then_some(silence)
@@ -318,10 +318,10 @@ impl TargetMonitor {
     pub(super) fn handle_agent_answer(&mut self, now: Uptime, interval: Duration) {
         let is_unresponsive = self.is_unresponsive();
         let gap = self.agent_seen_at.map(|at| now.saturating_duration_since(at));
-        // The gap of a false alarm counts too, and extends the timeout. Answers between two heartbeats do not count.
+        // The gap of a false alarm counts too, and extends the timeout. Replies between two heartbeats do not count.
         let samples = interval * 3 / 4..FALSE_ALARM_WINDOW;
         if let Some(gap) = gap.filter(|gap| self.config.mode == ProbeMode::Continuous && samples.contains(gap)) {
-            // If the kernel answered meanwhile, the timeout was long enough. The agent may just have been restarted.
+            // If the kernel replied meanwhile, the timeout was long enough. The agent may just have been restarted.
             let limit = (self.state == PeerState::Node).then(|| self.gaps.silence_timeout(interval));
             self.gaps.record(gap.min(limit.unwrap_or(gap)));
             // The longest timeout would not have prevented an alarm after a longer gap.
@@ -364,7 +364,7 @@ impl TargetMonitor {
         self.config.neighbor_probe.is_some() && suspect_at.is_some_and(|at| now >= at + SUSPECT_PROBE_INTERVAL / 2)
     }
 
-    /// Whether the last probe of the kernel is recent, and has no answer yet.
+    /// Whether the last probe of the kernel is recent, and has no reply yet.
     pub(super) fn awaits_kernel(&self, now: Uptime) -> bool {
         is_recent(self.kernel_probed_at, now, MAX_ANSWER_AGE) && self.kernel_probed_at >= self.kernel_seen_at
     }
@@ -452,7 +452,7 @@ impl TargetMonitor {
         };
     }
 
-    /// Whether it is probed continuously, and answers.
+    /// Whether it is probed continuously, and replies.
     pub(super) fn is_healthy(&self) -> bool {
         self.is_continuous() && self.check_started_at.is_none() && self.state == PeerState::Agent
     }
@@ -488,7 +488,8 @@ impl TargetMonitor {
         self.next_probe_at <= now
     }
 
-    /// Adds the probe of the agent to `messages`, and schedules the next one. Returns the interval of the requested answers.
+    /// Adds the probe of the agent to `messages`, and schedules the next one. Returns the interval of the requested
+    /// replies.
     pub(super) fn send_probe(
         &mut self,
         now: Uptime,
@@ -497,7 +498,7 @@ impl TargetMonitor {
         target: &ProbeTarget,
         messages: &mut Vec<OutgoingMessage>,
     ) -> Duration {
-        // A slow probe without an answer starts a check, like an alert.
+        // A slow probe without a reply starts a check, like an alert.
         let seen_at = match self.state {
             PeerState::Agent => self.agent_seen_at,
             _ => self.kernel_seen_at,

@@ -1,5 +1,5 @@
 //! The failure detector with real time and sockets. It has its own thread, so that other work in this process cannot
-//! delay its probes and answers.
+//! delay its probes and replies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
@@ -50,12 +50,12 @@ pub struct DetectorConfig {
     pub node: String,
     pub keys: GossipKeys,
     pub counters: DetectorCounters,
-    /// Addresses that get answers.
+    /// Addresses that get replies.
     pub allowlist: PeerAllowlist,
     pub sources: SourceSelector,
     /// Addresses to listen on. IPv6 ones are left out if the kernel has no IPv6.
     pub bind: Vec<SocketAddr>,
-    /// Whether probes get no answer until [`DetectorHandle::unmute`].
+    /// Whether probes get no reply until [`DetectorHandle::unmute`].
     pub is_muted: bool,
     /// See [`FailureDetector::new`].
     pub is_paced: bool,
@@ -116,7 +116,7 @@ type DetectorCommand = Box<dyn FnOnce(&mut DetectorThread, Uptime) + Send>;
 pub type TargetTimings = BTreeMap<(String, IpAddr), (Instant, Duration)>;
 
 impl DetectorHandle {
-    /// Opens the sockets, in the network namespace of the calling thread, and starts to answer.
+    /// Opens the sockets, in the network namespace of the calling thread, and starts to reply.
     pub fn start(config: &DetectorConfig) -> Result<Self, DetectorError> {
         let mut udp_sockets = Vec::new();
         for bind in &config.bind {
@@ -187,7 +187,7 @@ impl DetectorHandle {
         self.send_command(move |thread, now| thread.detector.set_targets(now, &assignment));
     }
 
-    /// Sets the addresses that get an alert if a node does not answer: those of all other members.
+    /// Sets the addresses that get an alert if a node does not reply: those of all other members.
     pub fn set_alert_recipients(&self, members: Vec<IpAddr>) {
         self.send_command(|thread, _| thread.alert_recipients = members);
     }
@@ -241,7 +241,7 @@ impl DetectorHandle {
         recent.map(|(family, _)| *family).collect()
     }
 
-    /// The last answer of a target that is silent now.
+    /// The last reply of a target that is silent now.
     pub(crate) fn last_seen_at(&self, target: &ProbeTarget) -> Option<Instant> {
         self.findings.last_seen.borrow().get(target).copied()
     }
@@ -490,7 +490,7 @@ impl DetectorThread {
         self.config.counters.count_packet(kind_label);
     }
 
-    /// Peers accept an answer from any address, by its session.
+    /// Peers accept a reply from any address, by its session.
     fn send_answer(&self, bytes: &[u8], to: SocketAddr) {
         if let Some(socket) = self.socket_for(to) {
             let _ = socket.send_to(bytes, to);

@@ -1,4 +1,4 @@
-//! Which of the last requests a host has answered.
+//! Which of the last requests a host has replied to.
 
 /// A bit for each request, the lowest for the latest. Windows are shorter than 64 requests.
 #[derive(Clone, Copy, Debug, Default)]
@@ -25,7 +25,7 @@ impl AnswerHistory {
         self.missed.trailing_ones()
     }
 
-    /// How often a miss has followed an answer. An outage is one gap, however long it lasts.
+    /// How often a miss has followed a reply. An outage is one gap, however long it lasts.
     pub(super) const fn gaps(self, window: u32) -> u32 {
         count_latest(self.missed & self.answered >> 1, window)
     }

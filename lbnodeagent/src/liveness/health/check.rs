@@ -10,7 +10,7 @@ use super::answer_history::AnswerHistory;
 const MIN_HOLD_DOWN: Duration = Duration::from_secs(3);
 /// After twice this time without a failure, the hold-down is the shortest again.
 const MAX_HOLD_DOWN: Duration = Duration::from_mins(1);
-/// How long a demotion lasts without a witness. A witness that has lost one answer is back sooner.
+/// How long a demotion lasts without a witness. A witness that has lost one reply is back sooner.
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Samples in a row that make a witness.
 const PASSING_SAMPLES: u32 = 4;

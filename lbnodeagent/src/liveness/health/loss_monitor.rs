@@ -14,7 +14,7 @@ const MAX_LOST: u32 = 10;
 /// A lossy link has a changing choice of peers.
 const MAX_PEERS: usize = 4;
 
-/// A peer whose agent answers in the subnet.
+/// A peer whose agent replies in the subnet.
 #[derive(Clone, Debug)]
 pub(crate) struct EchoPeer {
     pub(crate) node: String,
@@ -74,7 +74,7 @@ impl LossMonitor {
         self.sent.clone()
     }
 
-    /// A round without any answer counts as an outage, and not as loss.
+    /// A round without any reply counts as an outage, and not as loss.
     pub(super) fn record_round(&mut self, echoes: &BTreeMap<IpAddr, EchoCount>) {
         self.has_missed &= self.sent.is_empty();
         for EchoRequest { ip, count: sent, .. } in std::mem::take(&mut self.sent) {

@@ -18,7 +18,7 @@ pub struct NeighborRequest {
     pub own_mac: Mac,
 }
 
-/// Probes to the failure detector of a peer, each of which it answers once.
+/// Probes to the failure detector of a peer, to each of which it replies once.
 #[derive(Clone, Debug)]
 pub struct EchoRequest {
     pub node: String,
@@ -54,9 +54,9 @@ pub struct HealthRound {
 
 #[derive(Debug, Default)]
 pub struct HealthReadings {
-    /// The hosts that have answered since the last round.
+    /// The hosts that have replied since the last round.
     pub answers: BTreeSet<LinkAddress>,
-    /// The answered probes of the last round, by peer.
+    /// The probes of the last round that got a reply, by peer.
     pub echoes: BTreeMap<IpAddr, EchoCount>,
     /// The links with frames of any host, if the last round listened to all.
     pub active_links: BTreeSet<u32>,

@@ -10,13 +10,13 @@ use super::check::Check;
 use super::loss_monitor::{EchoPeer, LossMonitor, LossVerdict};
 use super::round::{EchoRequest, HealthReadings, NeighborRequest};
 
-/// Least time between two ARP requests of a node, for all its subnets together. An answer may take as long.
+/// Least time between two ARP requests of a node, for all its subnets together. A reply may take as long.
 pub(crate) const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 /// Misses in a row after which a gateway is silent. A router that limits ARP rarely drops so many.
 const MAX_GATEWAY_MISSES: u32 = 7;
 /// The same for a report without a witness. Each earlier gap adds four.
 const REPORTED_GATEWAY_MISSES: u32 = 12;
-/// Answers to the last 32 requests that make a gateway steady. After a long outage they take at least 12 s, in which
+/// Replies to the last 32 requests that make a gateway steady. After a long outage they take at least 12 s, in which
 /// every suspect node is probed again.
 const STEADY_GATEWAY_ANSWERS: u32 = 24;
 /// Bytes a second with which a link may be full: most of 10 Mbit/s.
@@ -45,17 +45,17 @@ pub(crate) struct SubnetSetup {
 pub(crate) struct SubnetFacts {
     /// The checks that another node passes, as bits.
     pub(crate) witnessed: u8,
-    /// The other members in the subnet, and those of them whose gateway answers.
+    /// The other members in the subnet, and those of them whose gateway replies.
     pub(crate) peer_count: usize,
     pub(crate) gateway_witnesses: usize,
     /// The targets of the failure detector that are silent, on all links.
     pub(crate) silent_targets: usize,
-    /// An agent answers in this subnet, but its gossip does not arrive.
+    /// An agent replies in this subnet, but its gossip does not arrive.
     pub(crate) is_gossip_split: bool,
     /// Heartbeats or gossip arrive in this subnet.
     pub(crate) has_peer_traffic: bool,
     pub(crate) needs_beacon: bool,
-    /// A gateway that has stopped answering gets further requests.
+    /// A gateway that has stopped replying gets further requests.
     pub(crate) retries_gateway: bool,
     /// No route leads to a router.
     pub(crate) lacks_route: bool,
@@ -81,11 +81,11 @@ pub(crate) struct SubnetMonitor {
     checks: [Check; HealthCheck::VARIANTS.len()],
     loses_long_frames: bool,
     losses: LossMonitor,
-    /// Since when a request to the gateway waits for its answer.
+    /// Since when a request to the gateway waits for its reply.
     gateway_asked_at: Option<Uptime>,
     /// Counts the misses. Each selects the next gateway.
     gateway_index: usize,
-    /// The last answer of the gateway.
+    /// The last reply from the gateway.
     gateway_seen_at: Uptime,
     /// Until this round, a peer may demote itself by this node's result, or VIPs may come here. So that must be fresh.
     in_doubt_until: u64,
@@ -103,7 +103,7 @@ pub(crate) struct SubnetMonitor {
 pub(crate) struct WaitingRequest {
     pub(crate) request: NeighborRequest,
     pub(crate) waited_rounds: u64,
-    /// Its answer may change a result.
+    /// Its reply may change a result.
     pub(crate) is_urgent: bool,
 }
 
@@ -125,7 +125,7 @@ impl SubnetMonitor {
         &self.checks[check as usize]
     }
 
-    /// The gateway, if it has answered before.
+    /// The gateway, if it has replied before.
     pub(crate) fn known_gateway(&self) -> Option<NeighborRequest> {
         self.gateway()
             .filter(|_| self.check(HealthCheck::Gateway).samples.answers(32) > 0)
@@ -192,12 +192,12 @@ impl SubnetMonitor {
         self.losses.is_unsettled()
     }
 
-    /// Discards a round: its request to the gateway counts as neither answered nor missed.
+    /// Discards a round: its request to the gateway counts as neither replied to nor missed.
     pub(crate) const fn skip_round(&mut self) {
         self.gateway_asked_at = None;
     }
 
-    /// Evaluates a round. If the gateway has missed requests and answers again, returns the time of its answer before.
+    /// Evaluates a round. If the gateway has missed requests and replies again, returns the time of its reply before.
     pub(crate) fn record_round(
         &mut self,
         now: Uptime,
@@ -262,7 +262,7 @@ impl SubnetMonitor {
         }
     }
 
-    /// While the gateway answers every request, losses are those of the peers.
+    /// While the gateway replies to every request, losses are those of the peers.
     fn sample_loss(&self) -> Option<bool> {
         let gateway = self.check(HealthCheck::Gateway);
         match self.losses.short_verdict(gateway.is_unreliable()) {

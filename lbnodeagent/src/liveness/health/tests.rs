@@ -80,7 +80,7 @@ fn loss_of_long_frames_is_only_reported() {
     assert_eq!((monitor.failed_check(), monitor.health().penalty()), (None, 0));
 }
 
-/// Whether the gateway is steady after these runs of answered or missed requests.
+/// Whether the gateway is steady after these runs of requests with or without a reply.
 fn is_steady_after(runs: &[(bool, usize)]) -> bool {
     let gateway = NeighborRequest {
         link: 2,

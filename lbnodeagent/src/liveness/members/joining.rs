@@ -83,7 +83,7 @@ impl Membership {
         missing.collect()
     }
 
-    /// Joins a peer through the first of its addresses that answers. Also returns why an agent that runs there does not
+    /// Joins a peer through the first of its addresses that replies. Also returns why an agent that runs there does not
     /// let this node join.
     ///
     /// If the peer is silent in one family, the other family is not tried. Gossip would go on in the first one, find

@@ -77,7 +77,7 @@ pub struct NodeMeta {
     /// The agent has just started. It takes part in elections only among other starting agents, and no running node
     /// releases a VIP for it yet.
     pub is_starting: bool,
-    /// The node's kernel has the forwarding table, and answers the connection lookups of peers.
+    /// The node's kernel has the forwarding table, and replies to the connection lookups of peers.
     pub has_forwarding_table: bool,
     /// The rules of kube-proxy are in the node's kernel, and no other proxy has replaced it.
     pub has_proxy_rules: bool,
@@ -92,8 +92,8 @@ pub struct NodeMeta {
     /// them, and serves those that others forward. While one does not, Services with policy Local need a Pod on the
     /// node that has their address.
     pub reaches_pods: bool,
-    /// The node's table answers probes, and its agent elects by `has_forwarding_failed`. While one does not, no agent
-    /// does.
+    /// The node's table replies to probes, and its agent elects by `has_forwarding_failed`. While one does not, no
+    /// agent does.
     pub answers_probes: bool,
     /// Forwarding fails on this node, or has failed not long ago. Without a setting, addresses with the policy Local
     /// follow their Pods.
@@ -106,7 +106,7 @@ pub struct NodeMeta {
     pub advertises_nothing: bool,
     /// The agent has queried its routing daemon, and that advertises all its routed addresses.
     pub advertises_all: bool,
-    /// Its failure detector answers probes with padding.
+    /// Its failure detector replies to probes with padding.
     pub accepts_long_probes: bool,
     /// The agent reports the VIPs that it holds, and honors `preempt: false`. While one does not, no agent honors it.
     pub reports_held_vips: bool,

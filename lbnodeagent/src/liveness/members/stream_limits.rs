@@ -4,7 +4,7 @@
 //! memberlist allocates a buffer of the length that a stream's first bytes state, before it knows whether the sender
 //! has the key. So the first bytes are read here. A stream is closed if it is not encrypted as agents do it, or longer
 //! than [`MAX_FRAME_LEN`], and nothing passes behind the one frame that a stream has each way. The same goes for
-//! answers to this node's own calls.
+//! replies to this node's own calls.
 //!
 //! All streams together hold at most 2 × `MAX_OPEN_STREAMS` × [`MAX_FRAME_LEN`], 64 MiB, and for no longer than
 //! memberlist's time-out. Half of that is for streams that were announced: only agents can do that, since it takes the

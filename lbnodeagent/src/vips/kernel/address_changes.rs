@@ -97,7 +97,7 @@ impl KernelClient {
     /// [`AddAddressOutcome`].
     ///
     /// IPv4 gets a broadcast address as `ip address add … brd +` gives it (none from /31 on). IPv6 skips duplicate
-    /// address detection: on a take-over the previous owner may still answer, and the VIP must not wait for it.
+    /// address detection: on a take-over the previous owner may still reply, and the VIP must not wait for it.
     async fn apply_additions(&self, changes: &[AddressChange]) -> Vec<AddressChangeResult> {
         let vips = changes.iter().filter_map(|change| match change {
             AddressChange::Add(vip) => Some(*vip),
@@ -221,7 +221,7 @@ impl KernelClient {
 
     /// Adds addresses, or updates them `in_place`. Returns the results in their order.
     fn request_additions(&self, vips: &[VipAddress], in_place: bool) -> Vec<Result<(), KernelError>> {
-        // The cache comes first, since the kernel sends its notifications before it answers.
+        // The cache comes first, since the kernel sends its notifications before it responds.
         let cached: Vec<_> = vips.iter().map(|vip| self.cache.add(vip)).collect();
 
         let flags = if in_place { REPLACE_FLAGS } else { CREATE_FLAGS };

@@ -17,7 +17,7 @@ const MAX_BATCH_SIZE: usize = 64;
 /// The kernel puts no more into one datagram of a dump.
 const DUMP_BUFFER_BYTES: usize = 64 << 10;
 
-/// A socket and its next sequence number. The kernel answers within the system call that sends a request.
+/// A socket and its next sequence number. The kernel responds within the system call that sends a request.
 #[derive(Debug)]
 pub(crate) struct BatchSocket(Mutex<(Socket, u32)>);
 

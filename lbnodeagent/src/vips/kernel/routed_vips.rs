@@ -67,7 +67,7 @@ impl KernelClient {
         !prefixes.is_empty()
     }
 
-    /// Sets `arp_announce` to 1 on the links with an IPv4 address of the node, unless it is higher. With 0, the answer
+    /// Sets `arp_announce` to 1 on the links with an IPv4 address of the node, unless it is higher. With 0, the reply
     /// to a client causes an ARP request from the routed address. Strict hosts ignore it, and switches report a conflict.
     fn restrict_arp_senders(&self, kernel: &KernelSnapshot) {
         self.has_restricted_arp.store(true, Ordering::Relaxed);

@@ -141,7 +141,7 @@ impl ClaimListener {
         Self::with_filters(is_v4, &GRATUITOUS_ARP_FILTER, &UNSOLICITED_NA_FILTER)
     }
 
-    /// Listens only for answers to this host, and for beacons.
+    /// Listens only for replies to this host, and for beacons.
     pub(crate) fn open_answers(is_v4: bool) -> io::Result<Self> {
         Self::with_filters(is_v4, &ARP_ANSWER_FILTER, &SOLICITED_NA_FILTER)
     }

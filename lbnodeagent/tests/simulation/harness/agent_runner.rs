@@ -114,8 +114,8 @@ impl Simulation {
         }
     }
 
-    /// Ends a conflict probe. Nodes that have answered at its start or answer now are identified by a second question.
-    /// That question is lost in every other probe, as if the cable was cut right after the first answer.
+    /// Ends a conflict probe. Nodes that have replied at its start or reply now are identified by a second question.
+    /// That question is lost in every other probe, as if the cable was cut right after the first reply.
     pub(crate) fn deliver_probe_result(&mut self, node: usize, number: u64) {
         let (generation, mut result) = self.probe_results.remove(&number).unwrap();
         if generation != self.nodes[node].generation {
@@ -203,7 +203,7 @@ impl Simulation {
         }
     }
 
-    /// Runs a node's agent. Its host answers at once, and its jobs end afterwards.
+    /// Runs a node's agent. Its host replies at once, and its jobs end afterwards.
     pub(crate) fn with_host(&mut self, node: usize, run: impl AsyncFnOnce(&mut Agent, &mut SimHost<'_>)) {
         let process = self.nodes[node].process.as_mut().unwrap();
         let (mut agent, started) = (process.agent.take().unwrap(), process.started);

@@ -63,7 +63,7 @@ impl Simulation {
         !self.nodes[node].has_illness(Illness::PacketLoss) || !self.rng.with_percent_chance(30)
     }
 
-    /// Sends the requests of a round. Returns their answers.
+    /// Sends the requests of a round. Returns their replies.
     pub(crate) fn send_requests(&mut self, node: usize, round: &HealthRound) -> HealthReadings {
         let mut readings = HealthReadings::default();
         for request in &round.requests {

@@ -100,7 +100,7 @@ impl Simulation {
             .any(|(peer, meta)| mac == mac_text(*peer) && meta.macs.is_empty() && meta.unnumbered_macs.is_empty())
     }
 
-    /// A node must not announce a VIP for which a stranger answers, even if that is a peer that it has yet to meet.
+    /// A node must not announce a VIP for which a stranger replies, even if that is a peer that it has yet to meet.
     fn is_answer_of_unmet_peer(&self, reporter: usize, conflict: &Found) -> bool {
         let answers = &self.rules.answers_of_unmet_peers;
         let mut named = (0..self.nodes.len()).filter(|peer| conflict.mac == mac_text(*peer));

@@ -122,7 +122,7 @@ impl Simulation {
             } if session == sim_node.generation => {
                 sim_node.detector.handle_agent_answer(now, sequence, penalty);
             }
-            // An answer for the previous process.
+            // A reply for the previous process.
             SimAnswer::Agent { .. } => {}
         }
         self.poll_detector(to);
@@ -295,7 +295,7 @@ impl Simulation {
         }
     }
 
-    /// Sends the frames of a conflict probe. Returns the other nodes that answer.
+    /// Sends the frames of a conflict probe. Returns the other nodes that reply.
     pub(crate) fn probe_conflicts(&mut self, by: usize, probe: &ConflictProbeParams) -> BTreeMap<IpAddr, usize> {
         let mut holders = BTreeMap::new();
         for ip in probe.targets.iter().map(|target| target.ip) {
@@ -307,7 +307,7 @@ impl Simulation {
         holders
     }
 
-    /// Another node that answers a probe for this address now.
+    /// Another node that replies to a probe for this address now.
     pub(crate) fn find_holder(&self, by: usize, ip: IpAddr) -> Option<usize> {
         let answers = |at: &usize| {
             *at != by && self.nodes[*at].holds(ip) && self.are_connected(by, *at, link_of(ip), Family::of(ip))

@@ -41,7 +41,7 @@ pub(crate) struct SimNode {
     pub(crate) illnesses: BTreeSet<Illness>,
     pub(crate) api_faults: BTreeSet<ApiFault>,
     pub(crate) is_drained: bool,
-    /// The hosts that have answered its last round of health checks.
+    /// The hosts that have replied to its last round of health checks.
     pub(crate) health_answers: HealthReadings,
     pub(crate) answers_probes: bool,
     /// Families of which it has lost its addresses.

@@ -14,9 +14,9 @@ use super::{SECOND, Simulation};
 
 /// ARP frames that a node may send in any second, and as many of neighbour discovery.
 const MAX_FRAMES: usize = 10;
-/// A node whose agent has stalled answers the probes of its peers. So many probes of its own may come on top.
+/// A node whose agent has stalled replies to the probes of its peers. So many probes of its own may come on top.
 const MAX_KERNEL_PROBES: usize = 3;
-/// Two nodes that hear each other again need three answers, a step, and the overlap of a planned move.
+/// Two nodes that hear each other again need three replies, a step, and the overlap of a planned move.
 const MAX_SHARED_TIME: Duration = Duration::from_secs(3);
 /// With `preempt: false`, nodes that exchange heartbeats but no gossip first wait this long for each other's lists.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -53,7 +53,7 @@ pub(crate) struct RuleMonitor {
     unserved: Vec<IpAddr>,
     /// Nodes, each with a peer that it lost from the gossip while that peer's agent was still starting.
     pub(crate) unmet_peers: BTreeSet<(usize, usize)>,
-    /// Nodes, each with a VIP for which such a peer has answered its conflict probe, and the peer.
+    /// Nodes, each with a VIP for which such a peer has replied to its conflict probe, and the peer.
     pub(crate) answers_of_unmet_peers: BTreeSet<(usize, IpAddr, usize)>,
     /// The number of conflicts in each LBNode that has ever listed one.
     pub(crate) reported_conflicts: BTreeMap<usize, usize>,
@@ -101,7 +101,7 @@ impl Simulation {
         self.options.loss_percent > 0 || self.nodes.iter().any(|node| node.has_illness(Illness::PacketLoss))
     }
 
-    /// Whether clients behind the router get answers from a VIP.
+    /// Whether clients behind the router get replies from a VIP.
     pub(crate) fn is_served(&self, vip: IpAddr) -> bool {
         self.neighbor_cache
             .get(&vip)

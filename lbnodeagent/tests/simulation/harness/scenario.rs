@@ -41,7 +41,7 @@ pub(crate) enum Scenario {
     RecreatedService,
     /// [`BURST_VIPS`] VIPs per family are added 5 ms apart, and later a single one.
     GrowingService,
-    /// A live node stops answering probes.
+    /// A live node stops replying to probes.
     FirewalledNode,
     /// A node reboots, and its kube-proxy starts long after its agent.
     LateProxy,

@@ -18,7 +18,8 @@ pub(crate) const ROUTER: usize = usize::MAX;
 
 pub(crate) const ROUTED_VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 200, 0, 1));
 
-/// When a router reboots. The gateways of all subnets have answered by then, so none can have missed a first announcement.
+/// When a router reboots. The gateways of all subnets have replied by then, so none can have missed a first
+/// announcement.
 const REBOOT_AT: Uptime = Uptime::from_secs(9);
 
 /// A link, and two hosts that do not reach each other there, the lower number first.
@@ -107,7 +108,7 @@ pub(crate) enum CutPlan {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RouterFault {
     None,
-    /// The router answers at most this number of ARP requests a second.
+    /// The router replies to at most this number of ARP requests a second.
     Limit(u32),
     /// The router drops this percentage of ARP requests.
     Loss(u64),
@@ -173,7 +174,7 @@ impl Simulation {
         !self.is_cut(link_of(ip), node, ROUTER) && !self.nodes[node].has_illness(Illness::NoRouter)
     }
 
-    /// Whether the router answers an ARP request that it has received.
+    /// Whether the router replies to an ARP request that it has received.
     pub(crate) fn router_answers(&mut self, family: Family) -> bool {
         match self.topology().router {
             _ if self.now < FAULT_WINDOW.1 => true,

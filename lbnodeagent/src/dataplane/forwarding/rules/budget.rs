@@ -26,8 +26,8 @@ const SMALL_BUDGET: PacketRate = PacketRate {
     per_second: 200,
     burst: 64,
 };
-/// Applies to all messages. The rate is the sum of the packets that a node returns and the queries that it answers for
-/// all flows, so it slows no healthy flow down.
+/// Applies to all messages. The rate is the sum of the packets that a node returns and the queries that it replies to
+/// for all flows, so it slows no healthy flow down.
 const LARGE_BUDGET: PacketRate = PacketRate {
     per_second: 2 * MAX_RETURNED_PACKETS,
     burst: 4_096,

@@ -142,7 +142,7 @@ impl ContinuousFixture {
                             .handle_kernel_answer(self.now, *link, neighbor_probe.ip, neighbor_probe.mac);
                     }
                     OutgoingMessage::KernelProbe { link, neighbor_probe } => {
-                        // A foreign host claims the address, and the target answers for another address and on another
+                        // A foreign host claims the address, and the target replies for another address and on another
                         // link.
                         let NeighborProbeParams { ip, mac, own_ip, .. } = *neighbor_probe;
                         for (link, ip, mac) in [(*link, ip, [6; 6]), (*link, own_ip, mac), (link + 1, ip, mac)] {
@@ -656,7 +656,7 @@ fn families_fail_independently() {
                 detector.handle_agent_answer(now, sequence, 0);
             }
         }
-        // An answer without a probe.
+        // A reply without a probe.
         detector.handle_kernel_answer(now, 2, v6_probe.ip, v6_probe.mac);
         now = agents.next_deadline(&detector);
     }
@@ -700,7 +700,7 @@ struct OnAlertFixture {
     detector: FailureDetector,
     agents: FakeAgents,
     now: Uptime,
-    /// Whether the agent and the kernel answer at each address.
+    /// Whether the agent and the kernel reply at each address.
     answers: BTreeMap<IpAddr, (bool, bool)>,
     sent: Vec<(Uptime, OutgoingMessage)>,
     /// `None` for a successor.
@@ -1069,7 +1069,7 @@ fn alerts_are_sent_before_and_at_timeout() {
 #[test]
 fn jitter_extends_alert_timeout() {
     let mut fixture = OnAlertFixture::new(ProbeMode::OnAlert);
-    // The continuous target sometimes answers late.
+    // The continuous target sometimes replies late.
     for _ in 0..200 {
         fixture.set_answering(&[CONTINUOUS_PEER], (false, true));
         fixture.run(90 * MS);
@@ -1085,7 +1085,7 @@ fn jitter_extends_alert_timeout() {
     assert_eq!(fixture.state(OWNER_V4), PeerState::Silent);
 }
 
-/// Suspicion starts as long after the last answer as that came after its probe. A wakeup before the next probe is
+/// Suspicion starts as long after the last reply as that came after its probe. A wakeup before the next probe is
 /// allowed would find nothing to do, and would count as lag.
 #[test]
 fn latency_causes_no_delay_or_idle_polls() {
