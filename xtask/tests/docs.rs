@@ -390,7 +390,7 @@ fn dependency_table_matches_manifests() {
     let mut listed = BTreeSet::new();
     for row in rows {
         let cells: Vec<_> = row.trim_matches('|').split(" | ").map(str::trim).collect();
-        assert!(cells.len() == 5 && cells.iter().all(|cell| !cell.is_empty()), "{row}");
+        assert!(cells.len() == 3 && cells.iter().all(|cell| !cell.is_empty()), "{row}");
         listed.extend(cells.first().unwrap().split('`').skip(1).step_by(2).map(str::to_owned));
     }
     assert_eq!(listed, external, "docs/dependencies.md, and [workspace.dependencies]");
