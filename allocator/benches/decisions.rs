@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::net::IpAddr;
 
-use crds::pool::{address, number};
+use crds::pool::{ip_from_u128, ip_to_u128};
 use crds::{Family, ServiceGroupSpec, ServiceKey};
 use criterion::{Criterion, criterion_group, criterion_main};
 use decisions::allocation::decide::decide_addresses;
@@ -42,7 +42,7 @@ fn fragmented_ledger(pool: &str, first: IpAddr) -> Ledger {
     let mut ledger = Ledger::default();
     ledger.set_groups(BTreeMap::from([("default".to_owned(), spec.parse().expect("a group"))]));
     for i in 0..ALLOCATED_ADDRESSES {
-        let ip = address(family, number(first) + 2 * u128::from(i)).expect("an address");
+        let ip = ip_from_u128(family, ip_to_u128(first) + 2 * u128::from(i)).expect("an address");
         ledger.hold_addresses(&ServiceKey::new("held", i.to_string()), &[ip], &AddressClaim::default());
     }
     ledger
@@ -61,7 +61,9 @@ fn bench_decisions(criterion: &mut Criterion) {
         });
 
         let pinned = AddressRequest {
-            pinned: vec![address(family, number(first) + u128::from(ALLOCATED_ADDRESSES) - 1).expect("an address")],
+            pinned: vec![
+                ip_from_u128(family, ip_to_u128(first) + u128::from(ALLOCATED_ADDRESSES) - 1).expect("an address"),
+            ],
             ..request_for_family(family)
         };
         group.bench_function("an address asked for", |bencher| {

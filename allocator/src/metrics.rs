@@ -174,7 +174,7 @@ impl AllocatorMetrics {
         let mut in_use = 0.0;
         for family in [IpFamily::V4, IpFamily::V6] {
             let has_range = group.pools().iter().any(|pool| pool.range.family() == family);
-            if !has_range && !group.is_elsewhere() {
+            if !has_range && !group.is_external() {
                 continue;
             }
 

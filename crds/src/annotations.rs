@@ -3,8 +3,11 @@
 
 use smol_str::SmolStr;
 
-use crate::event::line;
+use crate::event::sanitize_line;
 use crate::selector;
+
+#[doc(hidden)]
+pub use crate::deprecated::annotations::*;
 
 /// Program that assigned the addresses: [`BRAND`] for the allocator. Written by the allocator.
 pub const ALLOCATED_BY: &str = "purelb.io/allocated-by";
@@ -12,9 +15,9 @@ pub const ALLOCATED_BY: &str = "purelb.io/allocated-by";
 pub const ALLOCATED_FROM: &str = "purelb.io/allocated-from";
 /// `local` or `remote`, for `purelb.io/v2` groups only. Written by the allocator.
 pub const POOL_TYPE: &str = "purelb.io/pool-type";
-/// Node and interface that announce the IPv4 addresses. Written by the allocator. See [`announcing`].
+/// Node and interface that announce the IPv4 addresses. Written by the allocator. See [`announcing_key`].
 pub const ANNOUNCING_IPV4: &str = "purelb.io/announcing-IPv4";
-/// Node and interface that announce the IPv6 addresses. Written by the allocator. See [`announcing`].
+/// Node and interface that announce the IPv6 addresses. Written by the allocator. See [`announcing_key`].
 pub const ANNOUNCING_IPV6: &str = "purelb.io/announcing-IPv6";
 /// Comma-separated ServiceGroups to allocate from. The Service gets one address from each.
 pub const SERVICE_GROUP: &str = "purelb.io/service-group";
@@ -61,7 +64,7 @@ pub const LOAD_BALANCER_CLASSES: [&str; 2] = ["purelb.io/purelb", "purelb.io/pur
 /// If the Service has a single address from a v1 group, the annotation's value is `<node>,<interface>`. With a v2 group
 /// or several addresses, the value is a list of `<node>,<interface>,<ip>` entries, separated by spaces and sorted by
 /// address.
-pub const fn announcing(ip: std::net::IpAddr) -> &'static str {
+pub const fn announcing_key(ip: std::net::IpAddr) -> &'static str {
     match ip {
         std::net::IpAddr::V4(_) => ANNOUNCING_IPV4,
         std::net::IpAddr::V6(_) => ANNOUNCING_IPV6,
@@ -69,7 +72,7 @@ pub const fn announcing(ip: std::net::IpAddr) -> &'static str {
 }
 
 /// The annotations that users set on their Services.
-pub const WRITTEN_BY_AUTHORS: [&str; 9] = [
+pub const USER_KEYS: [&str; 9] = [
     SERVICE_GROUP,
     ADDRESSES,
     ALLOW_SHARED_IP,
@@ -85,7 +88,7 @@ pub const WRITTEN_BY_AUTHORS: [&str; 9] = [
 ///
 /// Anyone who can edit a Service can forge these annotations. They are only a hint that a Service may have been served
 /// before, for Services that have no allocation record in their status.
-pub const WRITTEN_BY_US: [&str; 7] = [
+pub const MANAGED_KEYS: [&str; 7] = [
     ALLOCATED_BY,
     ALLOCATED_FROM,
     POOL_TYPE,
@@ -95,9 +98,9 @@ pub const WRITTEN_BY_US: [&str; 7] = [
     ADDRESS_CONFLICT,
 ];
 /// The prefix of Bellwether's own annotation keys.
-pub const OURS: &str = "purelb.io/";
+pub const KEY_PREFIX: &str = "purelb.io/";
 /// Other load balancers' annotations, as (key, load balancer's name, equivalent Bellwether key or setting).
-pub const FOREIGN: [(&str, &str, &str); 17] = [
+pub const FOREIGN_KEYS: [(&str, &str, &str); 17] = [
     ("metallb.io/address-pool", "MetalLB", SERVICE_GROUP),
     ("metallb.io/loadBalancerIPs", "MetalLB", ADDRESSES),
     ("metallb.io/allow-shared-ip", "MetalLB", ALLOW_SHARED_IP),
@@ -129,34 +132,35 @@ pub const FOREIGN: [(&str, &str, &str); 17] = [
     ("projectcalico.org/ipv6pools", "Calico", SERVICE_GROUP),
 ];
 
-/// The load balancers whose keys in [`FOREIGN`] the allocator accepts as aliases for Bellwether's keys.
+/// The load balancers whose keys in [`FOREIGN_KEYS`] the allocator accepts as aliases for Bellwether's keys.
 const COMPATIBLE_OWNERS: [&str; 2] = ["MetalLB", "Cilium"];
 
 /// Returns `key` as a static string if it is another load balancer's key that the allocator accepts as an alias.
-pub fn compatible(key: &str) -> Option<&'static str> {
-    let (key, owner, _) = FOREIGN.iter().find(|(foreign, ..)| *foreign == key)?;
+pub fn compatible_key(key: &str) -> Option<&'static str> {
+    let (key, owner, _) = FOREIGN_KEYS.iter().find(|(foreign, ..)| *foreign == key)?;
     COMPATIBLE_OWNERS.contains(owner).then_some(key)
 }
 
-/// Returns the [`compatible`] keys that are aliases for the Bellwether key `equivalent`, highest precedence first.
+/// Returns the [compatible](compatible_key) keys that are aliases for the Bellwether key `equivalent`, highest
+/// precedence first.
 pub fn compatible_keys(equivalent: &'static str) -> impl Iterator<Item = &'static str> {
-    FOREIGN
+    FOREIGN_KEYS
         .iter()
         .filter(move |(_, owner, ours)| *ours == equivalent && COMPATIBLE_OWNERS.contains(owner))
         .map(|(key, ..)| *key)
 }
 
 /// Maximum length in bytes of an annotation value that a user sets. Longer values are truncated when they are read.
-pub const LONGEST: usize = 1024;
+pub const MAX_USER_VALUE_BYTES: usize = 1024;
 /// Maximum length in bytes of an annotation value that the allocator writes. The limit is higher than for users'
 /// values, because a Service can have addresses from many pools.
-pub const LONGEST_WRITTEN: usize = 8 * 1024;
+pub const MAX_MANAGED_VALUE_BYTES: usize = 8 * 1024;
 
 /// Returns `key` as a static string if it is one of Bellwether's own annotation keys.
-pub fn known(key: &str) -> Option<&'static str> {
-    WRITTEN_BY_AUTHORS
+pub fn known_key(key: &str) -> Option<&'static str> {
+    USER_KEYS
         .into_iter()
-        .chain(WRITTEN_BY_US)
+        .chain(MANAGED_KEYS)
         .chain([LAST_ADDRESSES])
         .find(|known| *known == key)
 }
@@ -169,14 +173,14 @@ pub fn node_labels(value: &str) -> Vec<(SmolStr, SmolStr)> {
         let (name, value) = part.split_once('=')?;
         let name = name.trim();
         let value = value.trim();
-        (selector::is_name(name) && selector::is_value(value)).then(|| (name.into(), value.into()))
+        (selector::is_label_name(name) && selector::is_label_value(value)).then(|| (name.into(), value.into()))
     });
     labels.collect::<Option<_>>().unwrap_or_default()
 }
 
 /// What the user probably intended with an annotation key that isn't one of Bellwether's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unread {
+pub enum IgnoredAnnotation {
     /// The key is, or resembles, another load balancer's key.
     Foreign {
         /// Name of the load balancer.
@@ -197,14 +201,14 @@ const MIN_SIMILARITY: f64 = 0.8;
 /// Longer keys get no suggestion, which limits the cost of computing edit distances.
 const MAX_COMPARED_KEY_BYTES: usize = 96;
 
-/// Guesses what the user intended with an annotation key. Returns `None` if the key is [`known`] or looks unrelated to
-/// load balancing.
+/// Guesses what the user intended with an annotation key. Returns `None` if the key is [known](known_key) or looks
+/// unrelated to load balancing.
 ///
-/// The key is compared with [`FOREIGN`] and [`WRITTEN_BY_AUTHORS`], ignoring case and separators and allowing up to two
+/// The key is compared with [`FOREIGN_KEYS`] and [`USER_KEYS`], ignoring case and separators and allowing up to two
 /// typos in the name. A Bellwether key is also recognised if its prefix is misspelt or missing. An unknown key with the
 /// prefix `purelb.io/` always counts as misspelt.
-pub fn unread(key: &str) -> Option<Unread> {
-    if known(key).is_some() {
+pub fn diagnose_ignored_key(key: &str) -> Option<IgnoredAnnotation> {
+    if known_key(key).is_some() {
         return None;
     }
 
@@ -212,14 +216,14 @@ pub fn unread(key: &str) -> Option<Unread> {
         Some((prefix, name)) => (Some(prefix.to_lowercase()), name),
         None => (None, key),
     };
-    let has_purelb_prefix = prefix.as_deref() == OURS.strip_suffix('/');
+    let has_purelb_prefix = prefix.as_deref() == KEY_PREFIX.strip_suffix('/');
     if key.len() > MAX_COMPARED_KEY_BYTES {
-        return has_purelb_prefix.then_some(Unread::Misspelt { meant: None });
+        return has_purelb_prefix.then_some(IgnoredAnnotation::Misspelt { meant: None });
     }
 
     let foreign = similar_foreign_keys(name).find(|(foreign_prefix, ..)| Some(*foreign_prefix) == prefix.as_deref());
     if let Some((_, whose, ours)) = foreign {
-        return Some(Unread::Foreign { whose, ours });
+        return Some(IgnoredAnnotation::Foreign { whose, ours });
     }
 
     let meant = match prefix {
@@ -228,27 +232,27 @@ pub fn unread(key: &str) -> Option<Unread> {
         Some(_) => None,
         None => suggest_key_without_prefix(name),
     };
-    (has_purelb_prefix || meant.is_some()).then_some(Unread::Misspelt { meant })
+    (has_purelb_prefix || meant.is_some()).then_some(IgnoredAnnotation::Misspelt { meant })
 }
 
-/// Returns the [`FOREIGN`] entries whose key, without its prefix, resembles `name`. Each item is (key prefix, load
+/// Returns the [`FOREIGN_KEYS`] entries whose key, without its prefix, resembles `name`. Each item is (key prefix, load
 /// balancer's name, equivalent Bellwether key or setting).
 fn similar_foreign_keys(name: &str) -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
-    FOREIGN.into_iter().filter_map(move |(key, owner, equivalent)| {
+    FOREIGN_KEYS.into_iter().filter_map(move |(key, owner, equivalent)| {
         let (prefix, foreign_name) = key.rsplit_once('/')?;
         is_similar_name(name, foreign_name).then_some((prefix, owner, equivalent))
     })
 }
 
 fn similar_key(name: &str) -> Option<&'static str> {
-    WRITTEN_BY_AUTHORS
+    USER_KEYS
         .into_iter()
         .find(|key| is_similar_name(name, strip_purelb_prefix(key)))
 }
 
 fn resembles_purelb(prefix: &str) -> bool {
     let prefix = normalize_name(prefix);
-    prefix.contains("purelb") || strsim::osa_distance(&prefix, &normalize_name(OURS)) <= 2
+    prefix.contains("purelb") || strsim::osa_distance(&prefix, &normalize_name(KEY_PREFIX)) <= 2
 }
 
 /// Suggests a known key for the unknown key `purelb.io/<name>`. If `name` is borrowed from another load balancer, such
@@ -256,13 +260,13 @@ fn resembles_purelb(prefix: &str) -> bool {
 fn suggest_key(name: &str) -> Option<&'static str> {
     let mut equivalents = similar_foreign_keys(name).map(|(.., equivalent)| equivalent);
     similar_key(name)
-        .or_else(|| equivalents.find(|key| key.starts_with(OURS)))
+        .or_else(|| equivalents.find(|key| key.starts_with(KEY_PREFIX)))
         .or_else(|| nearest_key(name))
 }
 
 fn nearest_key(name: &str) -> Option<&'static str> {
     let name = normalize_name(name);
-    let scores = WRITTEN_BY_AUTHORS.map(|key| {
+    let scores = USER_KEYS.map(|key| {
         let known = normalize_name(strip_purelb_prefix(key));
         (strsim::jaro_winkler(&known, &name), key)
     });
@@ -277,7 +281,7 @@ fn suggest_key_without_prefix(name: &str) -> Option<&'static str> {
     }
 
     // A key without a prefix could belong to anyone, so only an exact match counts.
-    WRITTEN_BY_AUTHORS
+    USER_KEYS
         .into_iter()
         .find(|key| name == normalize_name(strip_purelb_prefix(key)))
 }
@@ -299,19 +303,19 @@ pub fn normalize_name(text: &str) -> String {
 }
 
 fn strip_purelb_prefix(key: &str) -> &str {
-    key.strip_prefix(OURS).unwrap_or(key)
+    key.strip_prefix(KEY_PREFIX).unwrap_or(key)
 }
 
 /// [Sanitises](line()) an untrusted annotation value and truncates it to the limit for `key`. A truncated value gets a
 /// trailing ellipsis and so still exceeds the limit, which lets [`is_too_long`] detect the truncation.
-pub fn cut(key: &str, value: &str) -> String {
-    let limit = if WRITTEN_BY_US.contains(&key) || key == LAST_ADDRESSES {
-        LONGEST_WRITTEN
+pub fn truncate_value(key: &str, value: &str) -> String {
+    let limit = if MANAGED_KEYS.contains(&key) || key == LAST_ADDRESSES {
+        MAX_MANAGED_VALUE_BYTES
     } else {
-        LONGEST
+        MAX_USER_VALUE_BYTES
     };
 
-    let value = line(value);
+    let value = sanitize_line(value);
     if value.len() <= limit {
         return value.into_owned();
     }
@@ -319,9 +323,10 @@ pub fn cut(key: &str, value: &str) -> String {
     format!("{start}…")
 }
 
-/// Whether a user's annotation value exceeds [`LONGEST`] bytes. The result is the same before and after [`cut`].
+/// Whether a user's annotation value exceeds [`MAX_USER_VALUE_BYTES`] bytes. The result is the same before and after
+/// [`truncate_value`].
 pub const fn is_too_long(value: &str) -> bool {
-    value.len() > LONGEST
+    value.len() > MAX_USER_VALUE_BYTES
 }
 
 #[cfg(test)]
@@ -336,16 +341,12 @@ mod tests {
             .filter(|line| line.starts_with("pub const "))
             .filter_map(|line| line.split_once("= \"")?.1.split_once('"'))
             .map(|(key, _)| key)
-            .filter(|key| key.len() > OURS.len() && key.starts_with(OURS))
+            .filter(|key| key.len() > KEY_PREFIX.len() && key.starts_with(KEY_PREFIX))
             .collect();
 
-        assert_eq!(
-            keys.len(),
-            WRITTEN_BY_AUTHORS.len() + WRITTEN_BY_US.len() + 1,
-            "{keys:?}"
-        );
+        assert_eq!(keys.len(), USER_KEYS.len() + MANAGED_KEYS.len() + 1, "{keys:?}");
         for key in keys {
-            assert_eq!(known(key), Some(key), "nothing reads it");
+            assert_eq!(known_key(key), Some(key), "nothing reads it");
         }
     }
 
@@ -383,27 +384,30 @@ mod tests {
             ("\u{202e}pool\u{2066}", " pool "),
             ("größe 池", "größe 池"),
         ] {
-            assert_eq!(cut(SERVICE_GROUP, value), expected);
+            assert_eq!(truncate_value(SERVICE_GROUP, value), expected);
         }
     }
 
     #[test]
     fn truncated_value_is_detected() {
-        let addresses = format!("10.0.0.1{}10.0.0.123", " ".repeat(LONGEST - 17));
-        let truncated = cut(ADDRESSES, &addresses);
+        let addresses = format!("10.0.0.1{}10.0.0.123", " ".repeat(MAX_USER_VALUE_BYTES - 17));
+        let truncated = truncate_value(ADDRESSES, &addresses);
         assert!(
             is_too_long(&truncated) && truncated.ends_with("10.0.0.12…"),
             "{truncated}"
         );
-        assert_eq!(cut(ADDRESSES, "10.0.0.1"), "10.0.0.1");
-        assert!(!is_too_long(&cut(ADDRESSES, &"x".repeat(LONGEST))));
+        assert_eq!(truncate_value(ADDRESSES, "10.0.0.1"), "10.0.0.1");
+        assert!(!is_too_long(&truncate_value(
+            ADDRESSES,
+            &"x".repeat(MAX_USER_VALUE_BYTES)
+        )));
 
         for letter in ["x", "é", "…", "🦀"] {
             for before in 0..4 {
-                let value = "x".repeat(before) + &letter.repeat(LONGEST);
-                let truncated = cut(SERVICE_GROUP, &value);
+                let value = "x".repeat(before) + &letter.repeat(MAX_USER_VALUE_BYTES);
+                let truncated = truncate_value(SERVICE_GROUP, &value);
                 assert_eq!(is_too_long(&truncated), is_too_long(&value), "{letter} after {before}");
-                assert!(truncated.len() < LONGEST + 8);
+                assert!(truncated.len() < MAX_USER_VALUE_BYTES + 8);
             }
         }
     }

@@ -15,6 +15,9 @@ use serde_with::skip_serializing_none;
 
 use crate::pool::{Family, Pool};
 
+#[doc(hidden)]
+pub use crate::deprecated::bgp::*;
+
 /// The nodes' BGP sessions, for the routing daemon that Bellwether installs (BIRD or FRR). The daemon advertises the
 /// addresses on the dummy interface and accepts no routes.
 #[skip_serializing_none]
@@ -91,7 +94,7 @@ pub struct BgpNeighbor {
     /// The router's AS number, or `external` to accept any AS except the node's own.
     #[serde(rename = "as")]
     #[schemars(schema_with = "as_schema")]
-    pub asn: As,
+    pub asn: RemoteAs,
     /// The nodes' AS number in this session. Default: `bgp.as`.
     #[serde(rename = "localAS")]
     #[schemars(range(min = 1, max = 4_294_967_295_u32))]
@@ -136,7 +139,7 @@ impl BgpNeighbor {
     /// `interface`.
     ///
     /// Write `BgpNeighbor { address, ..BgpNeighbor::new(asn) }`, so that your code compiles when fields are added.
-    pub const fn new(asn: As) -> Self {
+    pub const fn new(asn: RemoteAs) -> Self {
         Self {
             name: None,
             address: None,
@@ -298,7 +301,7 @@ pub struct SecretKey {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, strum::Display)]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
-pub enum As {
+pub enum RemoteAs {
     /// Any AS except the node's own.
     External,
     /// A specific AS number.
@@ -307,28 +310,28 @@ pub enum As {
     Number(u32),
 }
 
-impl<'de> Deserialize<'de> for As {
+impl<'de> Deserialize<'de> for RemoteAs {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct AsVisitor;
         impl de::Visitor<'_> for AsVisitor {
-            type Value = As;
+            type Value = RemoteAs;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an AS number or external")
             }
 
-            fn visit_u64<E: de::Error>(self, number: u64) -> Result<As, E> {
+            fn visit_u64<E: de::Error>(self, number: u64) -> Result<RemoteAs, E> {
                 let number = u32::try_from(number).map_err(|_| E::custom("an AS number has 32 bits"))?;
-                Ok(As::Number(number))
+                Ok(RemoteAs::Number(number))
             }
 
-            fn visit_i64<E: de::Error>(self, number: i64) -> Result<As, E> {
+            fn visit_i64<E: de::Error>(self, number: i64) -> Result<RemoteAs, E> {
                 self.visit_u64(u64::try_from(number).map_err(|_| E::custom("an AS number is positive"))?)
             }
 
-            fn visit_str<E: de::Error>(self, text: &str) -> Result<As, E> {
+            fn visit_str<E: de::Error>(self, text: &str) -> Result<RemoteAs, E> {
                 match text {
-                    "external" => Ok(As::External),
+                    "external" => Ok(RemoteAs::External),
                     _ => Err(E::custom("write an AS number or external")),
                 }
             }
@@ -365,11 +368,11 @@ mod tests {
 
     #[test]
     fn neighbor_as_is_number_or_external() {
-        let parse = |value: Value| serde_json::from_value::<As>(value).ok();
+        let parse = |value: Value| serde_json::from_value::<RemoteAs>(value).ok();
         for (value, expected) in [
-            (json!(64512), Some(As::Number(64512))),
-            (json!(4_294_967_295_u32), Some(As::Number(u32::MAX))),
-            (json!("external"), Some(As::External)),
+            (json!(64512), Some(RemoteAs::Number(64512))),
+            (json!(4_294_967_295_u32), Some(RemoteAs::Number(u32::MAX))),
+            (json!("external"), Some(RemoteAs::External)),
             (json!("internal"), None),
             (json!(-1), None),
             (json!(4_294_967_296_u64), None),

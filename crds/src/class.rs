@@ -15,7 +15,10 @@ use k8s_openapi::jiff::Timestamp;
 use crate::annotations::LOAD_BALANCER_CLASSES;
 use crate::record;
 use crate::selector;
-use crate::service::{is_load_balancer, is_of_another_class};
+use crate::service::{has_foreign_class, is_load_balancer};
+
+#[doc(hidden)]
+pub use crate::deprecated::class::*;
 
 /// Type of the Service condition that records which installation serves the Service's custom class.
 pub const SERVED: &str = "purelb.io/Served";
@@ -87,7 +90,7 @@ impl Classes {
 
     /// Whether `service` is a LoadBalancer Service that names a class that this installation doesn't serve. Always
     /// false for a Service without a class.
-    pub fn is_another(&self, service: &Service) -> bool {
+    pub fn excludes(&self, service: &Service) -> bool {
         is_load_balancer(service) && of(service).is_some_and(|class| !self.serves(Some(class)))
     }
 }
@@ -100,7 +103,7 @@ fn is_valid_class(name: &str) -> bool {
         !part.is_empty() && part.chars().all(is_allowed) && !part.starts_with('-') && !part.ends_with('-')
     };
     let prefix = name.split_once('/').map(|(prefix, _)| prefix);
-    selector::is_name(name) && prefix.is_none_or(|prefix| prefix.split('.').all(is_dns_label))
+    selector::is_label_name(name) && prefix.is_none_or(|prefix| prefix.split('.').all(is_dns_label))
 }
 
 /// Returns the Service's `spec.loadBalancerClass`.
@@ -111,10 +114,10 @@ pub fn of(service: &Service) -> Option<&str> {
 /// Builds the [`SERVED`] condition, which records that the installation in `namespace` serves `service`. Returns `None`
 /// unless `service` is a LoadBalancer Service with a custom class.
 pub fn condition(service: &Service, namespace: &str, now: Timestamp) -> Option<Condition> {
-    let class = of(service).filter(|_| is_of_another_class(service))?;
+    let class = of(service).filter(|_| has_foreign_class(service))?;
     let message = format!("{class}{NAMESPACE_SEPARATOR}{namespace}");
     let existing = record::conditions(service);
-    Some(record::replacing(
+    Some(record::updated_condition(
         existing,
         SERVED,
         true,
@@ -129,7 +132,7 @@ pub fn condition(service: &Service, namespace: &str, now: Timestamp) -> Option<C
 ///
 /// If the Service's type is no longer LoadBalancer, the class isn't compared, and the result identifies the
 /// installation that served the Service last.
-pub fn served_from(service: &Service) -> Option<&str> {
+pub fn serving_namespace(service: &Service) -> Option<&str> {
     let served = record::condition(service, SERVED).filter(|served| served.status == "True")?;
     let (class, namespace) = served.message.split_once(NAMESPACE_SEPARATOR)?;
     (!is_load_balancer(service) || of(service) == Some(class)).then_some(namespace)
@@ -137,8 +140,8 @@ pub fn served_from(service: &Service) -> Option<&str> {
 
 /// Whether the agents in `namespace` must ignore `service`, because it has a custom class and no [`SERVED`] condition
 /// assigns it to their installation.
-pub fn is_left_alone(service: &Service, namespace: &str) -> bool {
-    is_of_another_class(service) && served_from(service) != Some(namespace)
+pub fn is_ignored_by_agents(service: &Service, namespace: &str) -> bool {
+    has_foreign_class(service) && serving_namespace(service) != Some(namespace)
 }
 
 #[cfg(test)]
@@ -201,9 +204,9 @@ mod tests {
             let served = [&Classes::default(), &custom, &custom_only].map(|classes| classes.serves(class));
             assert_eq!(served, [by_default, by_custom, by_custom_only], "{class:?}");
             // A Service without a class is never excluded, because the installation may become the default later.
-            let is_another = custom.is_another(&service("LoadBalancer", class));
+            let is_another = custom.excludes(&service("LoadBalancer", class));
             assert_eq!(is_another, class.is_some() && !by_custom, "{class:?}");
-            assert!(!custom.is_another(&service("ClusterIP", class)));
+            assert!(!custom.excludes(&service("ClusterIP", class)));
         }
     }
 
@@ -220,10 +223,10 @@ mod tests {
         for class in [None, Some("purelb.io/purelb"), Some("purelb.io/purelbv2")] {
             let service = service("LoadBalancer", class);
             assert_eq!(condition(&service, "purelb", Timestamp::UNIX_EPOCH), None);
-            assert!(!is_left_alone(&service, "purelb"), "{class:?}");
+            assert!(!is_ignored_by_agents(&service, "purelb"), "{class:?}");
             // A stale condition, left from when the Service had a custom class, has no effect.
             assert!(
-                !is_left_alone(&with_served(&service, "a", "second"), "purelb"),
+                !is_ignored_by_agents(&with_served(&service, "a", "second"), "purelb"),
                 "{class:?}"
             );
         }
@@ -236,15 +239,15 @@ mod tests {
             (with_served(&balancer, "example.org/l", "purelb"), None),
             (with_served(&balancer, "example.org/lb2", "purelb"), None),
         ] {
-            assert_eq!(served_from(&marked), served_by);
+            assert_eq!(serving_namespace(&marked), served_by);
             assert_eq!(
-                is_left_alone(&marked, "purelb"),
+                is_ignored_by_agents(&marked, "purelb"),
                 served_by != Some("purelb"),
                 "{served_by:?}"
             );
         }
 
         let former = with_served(&service("ClusterIP", None), "example.org/lb", "second");
-        assert_eq!(served_from(&former), Some("second"));
+        assert_eq!(serving_namespace(&former), Some("second"));
     }
 }

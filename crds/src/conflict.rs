@@ -15,6 +15,9 @@ use k8s_openapi::jiff::Timestamp;
 use crate::legacy_text;
 use crate::record::{self, Owners};
 
+#[doc(hidden)]
+pub use crate::deprecated::conflict::*;
+
 /// Type of the Service condition that is `True` while a VIP isn't announced because another host uses it.
 pub const CONDITION: &str = "purelb.io/AddressConflict";
 /// The `reason` field of the [`CONDITION`] condition.
@@ -41,22 +44,22 @@ impl fmt::Debug for Mac {
 /// The error for a string that isn't a MAC address: six pairs of hexadecimal digits, separated by colons.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("no Ethernet address")]
-pub struct NoMac;
+pub struct ParseMacError;
 
 impl FromStr for Mac {
-    type Err = NoMac;
+    type Err = ParseMacError;
 
-    fn from_str(text: &str) -> Result<Self, NoMac> {
+    fn from_str(text: &str) -> Result<Self, ParseMacError> {
         let mut bytes = [0; 6];
         let mut parts = text.split(':');
         for byte in &mut bytes {
-            let part = parts.next().ok_or(NoMac)?;
+            let part = parts.next().ok_or(ParseMacError)?;
             if part.len() != 2 || !part.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-                return Err(NoMac);
+                return Err(ParseMacError);
             }
-            *byte = u8::from_str_radix(part, 16).map_err(|_| NoMac)?;
+            *byte = u8::from_str_radix(part, 16).map_err(|_| ParseMacError)?;
         }
-        parts.next().is_none().then_some(Self(bytes)).ok_or(NoMac)
+        parts.next().is_none().then_some(Self(bytes)).ok_or(ParseMacError)
     }
 }
 
@@ -89,7 +92,7 @@ pub fn read(service: &Service) -> BTreeMap<IpAddr, Conflict> {
 }
 
 /// Formats the value of the `purelb.io/address-conflict` annotation. Returns `None` if there are no conflicts.
-pub fn write(conflicts: &BTreeMap<IpAddr, Conflict>) -> Option<String> {
+pub fn annotation_value(conflicts: &BTreeMap<IpAddr, Conflict>) -> Option<String> {
     let entries: Vec<String> = conflicts
         .iter()
         .map(|(ip, Conflict { mac, node })| format!("{ip},{mac},{node}"))
@@ -100,14 +103,15 @@ pub fn write(conflicts: &BTreeMap<IpAddr, Conflict>) -> Option<String> {
 /// Builds the condition that reports `conflicts`, or returns `None` if there are none. If the condition is already
 /// `True` on `service`, its transition time is kept.
 pub fn condition(service: &Service, conflicts: &BTreeMap<IpAddr, Conflict>, now: Timestamp) -> Option<Condition> {
-    let sentences: Vec<String> = conflicts.iter().map(|(ip, conflict)| conflict.sentence(*ip)).collect();
+    let sentences: Vec<String> = conflicts.iter().map(|(ip, conflict)| conflict.message(*ip)).collect();
     let existing = record::conditions(service);
-    (!sentences.is_empty()).then(|| record::replacing(existing, CONDITION, true, REASON, sentences.join("; "), now))
+    (!sentences.is_empty())
+        .then(|| record::updated_condition(existing, CONDITION, true, REASON, sentences.join("; "), now))
 }
 
 impl Conflict {
     /// Describes the conflict over `ip` and how to fix it. The wording must stay parsable by [`legacy_text`].
-    pub fn sentence(&self, ip: IpAddr) -> String {
+    pub fn message(&self, ip: IpAddr) -> String {
         let Self { mac, node } = self;
         format!(
             "{ip} is not announced: node {node} finds that the host {mac} has it already. \
@@ -176,12 +180,12 @@ mod tests {
         );
 
         assert_eq!(
-            write(&conflicts).as_deref(),
+            annotation_value(&conflicts).as_deref(),
             Some("10.0.0.1,02:00:00:00:00:01,w11 fd00::1,02:00:00:00:00:02,w12.example.org")
         );
         assert_eq!(
             (
-                write(&BTreeMap::new()),
+                annotation_value(&BTreeMap::new()),
                 condition(&before, &BTreeMap::new(), Timestamp::now())
             ),
             (None, None)

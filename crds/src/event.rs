@@ -8,6 +8,9 @@ use k8s_openapi::api::events::v1::Event;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
 use k8s_openapi::jiff::Timestamp;
 
+#[doc(hidden)]
+pub use crate::deprecated::event::*;
+
 /// The `reportingController` of the allocator's events. `kubectl describe` shows it in the `From` column.
 pub const ALLOCATOR: &str = "purelb-allocator";
 /// `reportingController` of the node agents' events.
@@ -15,7 +18,7 @@ pub const LBNODEAGENT: &str = "purelb-lbnodeagent";
 
 /// Maximum length of a message in bytes. The API server rejects events with longer messages. Condition messages use the
 /// limit too, because they can quote arbitrary text from a Service.
-pub const LONGEST: usize = 1024;
+pub const MAX_MESSAGE_BYTES: usize = 1024;
 
 const MAX_OBJECT_NAME_BYTES: usize = 253;
 
@@ -128,7 +131,7 @@ pub struct Notice {
     pub kind: Kind,
     /// Machine-readable reason.
     pub reason: Reason,
-    /// Human-readable message. [`Notice::event`] truncates it to the API server's limit of [`LONGEST`] bytes.
+    /// Human-readable message. [`Notice::event`] truncates it to the API server's limit of [`MAX_MESSAGE_BYTES`] bytes.
     pub message: String,
 }
 
@@ -168,12 +171,12 @@ impl Notice {
             },
             action: Some(self.reason.name().into()),
             reason: Some(self.reason.name().into()),
-            note: Some(cut(&self.message, LONGEST)),
+            note: Some(truncate(&self.message, MAX_MESSAGE_BYTES)),
             type_: Some(self.kind.name().into()),
             event_time: Some(MicroTime(now)),
             regarding: Some(regarding),
             reporting_controller: Some(controller.into()),
-            reporting_instance: Some(cut(instance, 128)),
+            reporting_instance: Some(truncate(instance, 128)),
             ..Event::default()
         }
     }
@@ -189,9 +192,9 @@ fn event_name(object: &str, now: Timestamp) -> String {
     format!("{}.{time}", object.trim_end_matches(['-', '.']))
 }
 
-/// [Sanitises](line()) `text` and truncates it at a character boundary to at most `bytes` bytes.
-pub fn cut(text: &str, bytes: usize) -> String {
-    let text = line(text);
+/// [Sanitises](sanitize_line()) `text` and truncates it at a character boundary to at most `bytes` bytes.
+pub fn truncate(text: &str, bytes: usize) -> String {
+    let text = sanitize_line(text);
     text.get(..text.floor_char_boundary(bytes))
         .unwrap_or_default()
         .to_owned()
@@ -199,7 +202,7 @@ pub fn cut(text: &str, bytes: usize) -> String {
 
 /// Makes untrusted text safe to print. Replaces line breaks, terminal control characters and Unicode's `Bidi_Control`
 /// (UAX 9) with spaces, since they could disguise the text.
-pub fn line(text: &str) -> Cow<'_, str> {
+pub fn sanitize_line(text: &str) -> Cow<'_, str> {
     let is_unsafe = |letter: char| {
         letter.is_control()
             || matches!(letter, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')

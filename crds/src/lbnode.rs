@@ -3,8 +3,8 @@
 //! An LBNode is named after its node and lives in the installation's namespace. The node's agent writes it. The
 //! allocator reads it, and adds a problem if the agent is down.
 //!
-//! Failover doesn't depend on LBNodes. Their size is bounded: an agent lists at most [`MOST_VIPS`] VIPs per list and
-//! [`MOST_MOVES`] VIP moves, and truncates each message to [`MOST_TEXT`] bytes.
+//! Failover doesn't depend on LBNodes. Their size is bounded: an agent lists at most [`MAX_VIPS`] VIPs per list and
+//! [`MAX_MOVES`] VIP moves, and truncates each message to [`MAX_TEXT_BYTES`] bytes.
 #![allow(clippy::duplicated_attributes, reason = "two columns may have one type")]
 #![allow(unreachable_pub, reason = "KubeSchema repeats each struct inside a block of its own")]
 
@@ -20,22 +20,25 @@ pub use crate::legacy_text::QUERIES_OFF_CAUSE;
 use crate::legacy_text::{self, PROBLEM_SEPARATOR};
 use crate::problem::NodeProblem;
 
+#[doc(hidden)]
+pub use crate::deprecated::lbnode::*;
+
 /// Maximum number of VIPs in each of an LBNode's lists, such as `announcing` or `conflicts`.
-pub const MOST_VIPS: usize = 10_000;
+pub const MAX_VIPS: usize = 10_000;
 /// Maximum number of recent VIP moves in [`LBNodeStatus::moves`].
-pub const MOST_MOVES: usize = 50;
+pub const MAX_MOVES: usize = 50;
 /// Maximum number of entries in [`LBNodeStatus::dead_nodes`].
-pub const MOST_DEAD: usize = 1000;
+pub const MAX_DEAD_NODES: usize = 1000;
 /// Maximum number of entries in [`LBNodeStatus::addresses`], the node's addresses that the agent didn't add.
-pub const MOST_ADDRESSES: usize = 64;
+pub const MAX_HOST_ADDRESSES: usize = 64;
 /// Maximum number of entries in [`LBNodeStatus::gateways`].
 pub const MAX_GATEWAYS: usize = 8;
 /// Maximum number of entries in [`LBNodeStatus::outdated_peers`].
 pub const MAX_OUTDATED_PEERS: usize = 8;
 /// Maximum length in bytes of a single message or name in an LBNode.
-pub const MOST_TEXT: usize = 512;
+pub const MAX_TEXT_BYTES: usize = 512;
 /// Maximum length in bytes of [`LBNodeStatus::problem`], which joins all of a node's problem messages.
-pub const MOST_PROBLEM: usize = 1000;
+pub const MAX_PROBLEM_BYTES: usize = 1000;
 /// Maximum number of problems that are read from an LBNode. Further problems are ignored.
 const MAX_PROBLEMS: usize = 32;
 /// Interval in seconds at which an agent rewrites its LBNode even if nothing has changed, so that the allocator can
@@ -172,26 +175,26 @@ pub struct LBNodeStatus {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<String>,
     /// The control-plane VIP, while `lbnodeagent api-address` holds it on this node. It is not assigned to Services.
-    pub api_address: Option<Announcing>,
+    pub api_address: Option<AnnouncingInterface>,
     /// Number of local (layer 2) VIPs that the node announces.
     pub local: u32,
     /// Number of routed (BGP) VIPs on the dummy interface.
     pub routed: u32,
     /// Local addresses that the node announces, by interface.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub announcing: Vec<Announcing>,
+    pub announcing: Vec<AnnouncingInterface>,
     /// Addresses that the node does not announce because another host has them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub conflicts: Vec<Found>,
+    pub conflicts: Vec<AddressConflict>,
     /// VIPs that the node announces although another host has them too.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub duplicates: Vec<Found>,
+    pub duplicates: Vec<AddressConflict>,
     /// Addresses that this node cannot announce. If no node can announce an address, one node lists it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub unannounced: Vec<Unannounced>,
+    pub unannounced: Vec<UnannouncedAddress>,
     /// Routed addresses that the routing daemon does not advertise.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub unadvertised: Vec<Unannounced>,
+    pub unadvertised: Vec<UnannouncedAddress>,
     /// Routing daemon of the node, if the agent can query it.
     pub routing_daemon: Option<RoutingDaemon>,
     /// State of direct server return (DSR) on this node.
@@ -201,7 +204,7 @@ pub struct LBNodeStatus {
     pub pod_affinity: Option<String>,
     /// Recent VIP moves to this node, newest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub moves: Vec<Move>,
+    pub moves: Vec<VipMove>,
 }
 
 impl LBNodeStatus {
@@ -222,7 +225,7 @@ impl LBNodeStatus {
 
     /// Returns the control-plane VIPs that the node holds, skipping entries that aren't IP addresses. Only the first
     /// two entries are read, because a node holds at most one such VIP per IP family.
-    pub fn api_addresses(&self) -> impl Iterator<Item = (IpAddr, &Held)> {
+    pub fn api_addresses(&self) -> impl Iterator<Item = (IpAddr, &AnnouncedAddress)> {
         self.api_address
             .iter()
             .flat_map(|held| &held.addresses)
@@ -231,11 +234,11 @@ impl LBNodeStatus {
     }
 }
 
-/// Joins problem messages into the text for [`LBNodeStatus::problem`], truncated to [`MOST_PROBLEM`] bytes. Returns
-/// `None` if there are no messages.
+/// Joins problem messages into the text for [`LBNodeStatus::problem`], truncated to [`MAX_PROBLEM_BYTES`] bytes.
+/// Returns `None` if there are no messages.
 pub fn join_problems(problems: impl IntoIterator<Item = String>) -> Option<String> {
     let joined = problems.into_iter().collect::<Vec<_>>().join(PROBLEM_SEPARATOR);
-    let end = joined.floor_char_boundary(MOST_PROBLEM);
+    let end = joined.floor_char_boundary(MAX_PROBLEM_BYTES);
     joined
         .get(..end)
         .filter(|joined| !joined.is_empty())
@@ -323,14 +326,14 @@ impl ForwardingStatus {
         Self {
             active: false,
             reason: format!("{reason:?}"),
-            message: crate::event::cut(&format!("forwarding is off: {cause}"), MOST_TEXT),
+            message: crate::event::truncate(&format!("forwarding is off: {cause}"), MAX_TEXT_BYTES),
             queries_disabled: false,
         }
     }
 
     /// Whether DSR is off because probes or forwarded connections fail. A ServiceGroup with `directServerReturn: true`
     /// overrides these checks and still uses DSR.
-    pub fn needs_evidence(&self) -> bool {
+    pub fn is_overridable(&self) -> bool {
         matches!(
             self.reason.as_str(),
             "PacketsDropped" | "StatefulFirewall" | "DscpRewritten" | "ConnectionsFail"
@@ -369,17 +372,17 @@ pub struct Interface {
 /// Addresses announced on an interface.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Announcing {
+pub struct AnnouncingInterface {
     /// The interface.
     pub interface: String,
     /// The addresses.
-    pub addresses: Vec<Held>,
+    pub addresses: Vec<AnnouncedAddress>,
 }
 
 /// An announced address.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Held {
+pub struct AnnouncedAddress {
     /// The address.
     pub ip: String,
     /// When this node started announcing the address.
@@ -391,7 +394,7 @@ pub struct Held {
 /// An address in use by a host outside the cluster.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Found {
+pub struct AddressConflict {
     /// The address.
     pub ip: String,
     /// MAC address of the conflicting host, such as 02:00:00:00:00:01.
@@ -403,7 +406,7 @@ pub struct Found {
 /// An address that is not announced, or not advertised to routers.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Unannounced {
+pub struct UnannouncedAddress {
     /// The address.
     pub ip: String,
     /// Machine-readable reason.
@@ -412,9 +415,9 @@ pub struct Unannounced {
     pub message: String,
 }
 
-/// Why a VIP isn't announced or isn't reachable. This is the typed form of [`Unannounced::reason`].
+/// Why a VIP isn't announced or isn't reachable. This is the typed form of [`UnannouncedAddress::reason`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Silence {
+pub enum AnnouncementProblem {
     /// The VIP is local (layer 2), but no eligible node is in its subnet.
     NoSubnet,
     /// The VIP may only be announced with an endpoint, and has none that qualifies. This applies to Services with
@@ -432,7 +435,7 @@ pub enum Silence {
     Misrouted,
 }
 
-impl Silence {
+impl AnnouncementProblem {
     const ALL: [Self; 7] = [
         Self::NoSubnet,
         Self::NoEndpoint,
@@ -443,8 +446,8 @@ impl Silence {
         Self::Misrouted,
     ];
 
-    /// Returns the string that represents this reason in [`Unannounced::reason`].
-    pub const fn word(self) -> &'static str {
+    /// Returns the string that represents this reason in [`UnannouncedAddress::reason`].
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::NoSubnet => "NoSubnet",
             Self::NoEndpoint => "NoEndpoint",
@@ -456,13 +459,13 @@ impl Silence {
         }
     }
 
-    /// Parses the value of [`Unannounced::reason`].
-    pub fn of(word: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|reason| reason.word() == word)
+    /// Parses the value of [`UnannouncedAddress::reason`].
+    pub fn from_name(word: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|reason| reason.as_str() == word)
     }
 
     /// Whether the reason applies to the whole cluster rather than to one node. Only one node reports such a reason.
-    pub const fn is_for_all(self) -> bool {
+    pub const fn is_cluster_wide(self) -> bool {
         matches!(self, Self::NoSubnet | Self::NoEndpoint | Self::InUse)
     }
 }
@@ -483,7 +486,7 @@ pub struct RoutingDaemon {
     pub established: String,
     /// BGP sessions.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub sessions: Vec<Session>,
+    pub sessions: Vec<BgpSession>,
 }
 
 /// The BGP session state in which peers exchange routes (RFC 4271).
@@ -493,7 +496,7 @@ pub const ESTABLISHED: &str = "Established";
 #[skip_serializing_none]
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Session {
+pub struct BgpSession {
     /// The neighbour's address or name.
     pub neighbor: String,
     /// Session state as reported by the daemon, such as Established.
@@ -511,7 +514,7 @@ pub struct Session {
 #[skip_serializing_none]
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Move {
+pub struct VipMove {
     /// Time of the move.
     #[schemars(schema_with = "crate::schema::time")]
     pub time: Option<Time>,

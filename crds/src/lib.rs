@@ -1,15 +1,17 @@
-//! The API that users write and read: the `ServiceGroup` and `LBNodeAgent` resources, the annotations of a
-//! Service, and the events both processes leave on objects.
+//! Bellwether's Kubernetes API: the `ServiceGroup`, `LBNodeAgent` and `LBNode` resources, Service annotations and
+//! conditions, and events.
 //!
-//! This crate uses no clock, socket or runtime. It defines and parses everything that passes through the API server, so
-//! that the allocator and the node agents cannot disagree about it.
+//! This crate defines and parses everything that passes through the API server, so that the allocator and the node
+//! agents cannot disagree about it. It opens no sockets, and only [`event::Notice::event`] reads the clock.
 //!
 //! # Types that grow
 //!
 //! A release may add variants to these enums, so end a `match` on them with a wildcard arm:
 //!
-//! - the reasons [`event::Reason`], [`problem::ProblemReason`], [`lbnode::ForwardingReason`] and [`lbnode::Silence`]
-//! - the errors [`PoolError`], [`servicegroup::GroupError`], [`selector::SelectorError`] and [`annotations::Unread`]
+//! - the reasons [`event::Reason`], [`problem::ProblemReason`], [`lbnode::ForwardingReason`] and
+//!   [`lbnode::AnnouncementProblem`]
+//! - the errors [`PoolError`], [`servicegroup::GroupError`], [`selector::SelectorError`] and
+//!   [`annotations::IgnoredAnnotation`]
 //!
 //! The structs of the resources gain optional fields with the API. Create them with `..Default::default()`, or
 //! deserialize those that have no default, such as [`bgp::BgpNeighbor`]. Create a [`servicegroup::Group`] with
@@ -20,6 +22,7 @@ pub mod annotations;
 pub mod bgp;
 pub mod class;
 pub mod conflict;
+mod deprecated;
 pub mod duration;
 pub mod event;
 pub mod lbnode;
@@ -50,8 +53,8 @@ pub use service::ServiceKey;
 pub use servicegroup::{Announce, ServiceGroup, ServiceGroupSpec, ServiceGroupStatus};
 pub use slim_service::SlimService;
 
-/// The API group of both resources.
+/// The API group of all Bellwether resources.
 pub const API_GROUP: &str = "purelb.io";
 
-/// Name of the Lease of the allocators, in the install namespace.
+/// Name of the Lease that the allocators use for leader election, in the install namespace.
 pub const LEASE: &str = "purelb-allocator";

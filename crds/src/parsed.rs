@@ -21,7 +21,7 @@ use serde_path_to_error::Segment;
 
 use self::json_copy::{PathSegment, copy_without};
 pub use self::text_repair::with_text_repair;
-use crate::event::cut;
+use crate::event::truncate;
 
 /// Limits the total bytes parsed for one object, which is parsed again after each omitted field. Once the budget is
 /// used up, whole top-level sections such as `status` are omitted instead.
@@ -66,8 +66,8 @@ impl ParseFault {
             None => "the object".to_owned(),
         };
         Self {
-            field: cut(&field, MAX_FAULT_TEXT_BYTES),
-            cause: cut(cause, MAX_FAULT_TEXT_BYTES),
+            field: truncate(&field, MAX_FAULT_TEXT_BYTES),
+            cause: truncate(cause, MAX_FAULT_TEXT_BYTES),
             is_in_spec,
         }
     }

@@ -7,6 +7,9 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use crate::deprecated::pool::*;
+
 /// The `subnet` value that means "detect the subnet from the nodes". The API server fills it in as the default, because
 /// older releases cannot list groups that lack the field.
 pub const AUTO: &str = "auto";
@@ -171,7 +174,7 @@ impl AddressRange {
     }
 
     /// Returns the intersection of the two ranges, or `None` if they don't overlap.
-    pub fn common(&self, other: &Self) -> Option<Self> {
+    pub fn intersection(&self, other: &Self) -> Option<Self> {
         self.overlaps(other).then(|| Self {
             first: self.first.max(other.first),
             last: self.last.min(other.last),
@@ -180,7 +183,7 @@ impl AddressRange {
 
     /// Number of addresses, saturating at `u64::MAX` (an IPv6 /64 has one more).
     pub fn size(&self) -> u64 {
-        let span = number(self.last) - number(self.first);
+        let span = ip_to_u128(self.last) - ip_to_u128(self.first);
         u64::try_from(span).unwrap_or(u64::MAX).saturating_add(1)
     }
 }
@@ -202,7 +205,7 @@ impl From<IpAddr> for AddressRange {
 }
 
 /// Converts an address to an integer, so that IPv4 and IPv6 ranges can use the same arithmetic.
-pub fn number(ip: IpAddr) -> u128 {
+pub fn ip_to_u128(ip: IpAddr) -> u128 {
     match ip {
         IpAddr::V4(v4) => u32::from(v4).into(),
         IpAddr::V6(v6) => v6.into(),
@@ -210,7 +213,7 @@ pub fn number(ip: IpAddr) -> u128 {
 }
 
 /// Converts an integer to an address. Returns `None` if the family is IPv4 and the integer exceeds 32 bits.
-pub fn address(family: Family, number: u128) -> Option<IpAddr> {
+pub fn ip_from_u128(family: Family, number: u128) -> Option<IpAddr> {
     match family {
         Family::V4 => u32::try_from(number).ok().map(|n| Ipv4Addr::from(n).into()),
         Family::V6 => Some(Ipv6Addr::from(number).into()),
@@ -536,7 +539,7 @@ mod tests {
             let range: AddressRange = text.parse().unwrap();
             prop_assert_eq!(range.to_string().parse::<AddressRange>().unwrap(), range);
             prop_assert_eq!(range.size(), u64::from(b - a) + 1);
-            prop_assert_eq!(address(Family::V4, number(range.first())), Some(range.first()));
+            prop_assert_eq!(ip_from_u128(Family::V4, ip_to_u128(range.first())), Some(range.first()));
         }
     }
 }

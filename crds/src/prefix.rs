@@ -7,16 +7,19 @@ use ipnet::Ipv6Net;
 
 use crate::pool::Pool;
 
+#[doc(hidden)]
+pub use crate::deprecated::prefix::*;
+
 /// Prefix length for host-part pools. SLAAC (RFC 4862) uses the same length.
 pub const LENGTH: u8 = 64;
 /// Default of `oldPrefixSeconds`.
 pub const OLD_PREFIX_SECONDS: u32 = 600;
 /// Maximum number of previous prefixes that a group remembers.
-pub const MOST_OLD: usize = 8;
+pub const MAX_OLD_PREFIXES: usize = 8;
 
 /// Returns the lower 64 bits of an IPv6 address, with the prefix zeroed. An IPv4 address is returned unchanged.
 pub fn host_part(ip: IpAddr) -> IpAddr {
-    within(Ipv6Net::default(), ip)
+    with_prefix(Ipv6Net::default(), ip)
 }
 
 /// Whether `ip` is an IPv6 address whose upper 64 bits are zero.
@@ -25,7 +28,7 @@ pub fn is_host_part(ip: IpAddr) -> bool {
 }
 
 /// Combines `prefix` with the host part of `ip`. An IPv4 address is returned unchanged.
-pub fn within(prefix: Ipv6Net, ip: IpAddr) -> IpAddr {
+pub fn with_prefix(prefix: Ipv6Net, ip: IpAddr) -> IpAddr {
     match ip {
         IpAddr::V4(_) => ip,
         IpAddr::V6(ip) => (prefix.network() | ip & Ipv6Addr::from(u128::from(u64::MAX))).into(),
@@ -49,7 +52,7 @@ pub fn parse(text: &str) -> Option<Ipv6Net> {
 
 /// A group's host-part pools, with the current and previous prefixes of the nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Following {
+pub struct PrefixPools {
     /// The pools as the spec gives them, without a prefix.
     pub pools: Vec<Pool>,
     /// How long Services keep their addresses in a previous prefix (`oldPrefixSeconds`).
@@ -60,7 +63,7 @@ pub struct Following {
     pub old: Vec<(Ipv6Net, bool)>,
 }
 
-impl Following {
+impl PrefixPools {
     /// The pool that contains the host part of an address.
     pub fn pool_of(&self, ip: IpAddr) -> Option<&Pool> {
         self.pools.iter().find(|pool| pool.range.contains(host_part(ip)))
@@ -68,15 +71,15 @@ impl Following {
 
     /// Translates `ip` to the current prefix. Returns `None` if no pool contains its host part, or there is no current
     /// prefix.
-    pub fn current(&self, ip: IpAddr) -> Option<IpAddr> {
+    pub fn current_address(&self, ip: IpAddr) -> Option<IpAddr> {
         self.pool_of(ip)?;
-        Some(within(self.prefix?, ip))
+        Some(with_prefix(self.prefix?, ip))
     }
 
     /// Returns the pools with full addresses, formed by combining `prefix` with their host parts.
     pub fn pools_in(&self, prefix: Ipv6Net) -> impl Iterator<Item = Pool> {
         self.pools.iter().filter_map(move |pool| {
-            let [first, last] = [pool.range.first(), pool.range.last()].map(|ip| within(prefix, ip));
+            let [first, last] = [pool.range.first(), pool.range.last()].map(|ip| with_prefix(prefix, ip));
             let placed = Pool::parse(&format!("{first}-{last}"), &prefix.to_string(), None).ok()?;
             let gateway = pool.gateway;
             Some(Pool { gateway, ..placed })

@@ -7,8 +7,9 @@
 //! |---|---|---|
 //! | [`GRANTED`] | `True`, reason `Local`, `Remote` or `Auto` | `10.0.0.1 from default, fd00::1 from default` |
 //! | [`ANNOUNCED`] | `True` or `False` | `10.0.0.1 by node1 (eth0); 10.9.0.1 routed; fd00::1 by nobody: CAUSE` |
-//! | [`OWNERS`] | `True`, if an address has or had one owner | `{"checksum":1,"addresses":{"10.0.0.1":{"node":"node1","interface":"eth0"}}}` |
-//! | [`NODE_SELECTOR`] | `True`, if a group has a `nodeSelector` | `{"default":{"matchLabels":{"edge":"true"}}}` |
+//! | [`OWNERS`] | `True`, if an address has or had one owner |
+//! `{"checksum":1,"addresses":{"10.0.0.1":{"node":"node1","interface":"eth0"}}}` | | [`NODE_SELECTOR`] | `True`, if a
+//! group has a `nodeSelector` | `{"default":{"matchLabels":{"edge":"true"}}}` |
 //!
 //! Only the allocator writes these conditions. Both the allocator and the agents read them, and ignore any entry that
 //! they cannot parse.
@@ -26,8 +27,11 @@ use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
 use crate::Announce;
-use crate::event::LONGEST;
+use crate::event::MAX_MESSAGE_BYTES;
 use crate::legacy_text::{self, AnnouncedEntry};
+
+#[doc(hidden)]
+pub use crate::deprecated::record::*;
 
 /// Condition type that reports whether a Service got the addresses that it requested.
 pub const ALLOCATED: &str = "purelb.io/Allocated";
@@ -106,7 +110,7 @@ impl Granted {
                 None => write!(message, "{separator}{ip}"),
             };
         }
-        replacing(conditions(service), GRANTED, true, reason, message, now)
+        updated_condition(conditions(service), GRANTED, true, reason, message, now)
     }
 }
 
@@ -119,7 +123,7 @@ impl NodeSelectors {
     /// Parses the Service's [`NODE_SELECTOR`] condition. The result is empty if it is missing, too long or invalid.
     pub fn read(service: &Service) -> Self {
         let message = condition(service, NODE_SELECTOR).map(|condition| condition.message.as_str());
-        let message = message.filter(|message| message.len() <= LONGEST);
+        let message = message.filter(|message| message.len() <= MAX_MESSAGE_BYTES);
         Self(
             message
                 .and_then(|text| serde_json::from_str(text).ok())
@@ -147,18 +151,18 @@ impl NodeSelectors {
     /// longer than [`LONGEST`].
     pub fn condition(&self, service: &Service, now: Timestamp) -> Option<Condition> {
         let message = serde_json::to_string(&self.0).ok()?;
-        let is_recorded = !self.0.is_empty() && message.len() <= LONGEST;
-        is_recorded.then(|| replacing(conditions(service), NODE_SELECTOR, true, "Recorded", message, now))
+        let is_recorded = !self.0.is_empty() && message.len() <= MAX_MESSAGE_BYTES;
+        is_recorded.then(|| updated_condition(conditions(service), NODE_SELECTOR, true, "Recorded", message, now))
     }
 }
 
 /// How each of a Service's addresses is announced, or why it isn't.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Announced(pub BTreeMap<IpAddr, Voice>);
+pub struct Announced(pub BTreeMap<IpAddr, Announcer>);
 
 /// How an address is announced, or why it isn't.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Voice {
+pub enum Announcer {
     /// A single node announces the address with ARP or NDP.
     Local {
         /// Name of the announcing node.
@@ -210,15 +214,15 @@ impl Announced {
         for (ip, announcer) in &self.0 {
             let separator = if message.is_empty() { "" } else { "; " };
             let _ = match announcer {
-                Voice::Local { node, interface } => write!(message, "{separator}{ip} by {node} ({interface})"),
-                Voice::Routed { remark: None } => write!(message, "{separator}{ip} routed"),
-                Voice::Routed { remark: Some(remark) } => {
+                Announcer::Local { node, interface } => write!(message, "{separator}{ip} by {node} ({interface})"),
+                Announcer::Routed { remark: None } => write!(message, "{separator}{ip} routed"),
+                Announcer::Routed { remark: Some(remark) } => {
                     if is_true {
                         reason = "PartlyAnnounced";
                     }
                     write!(message, "{separator}{ip} routed: {}", escape_separator(remark))
                 }
-                Voice::Nobody { reason: cause, why } => {
+                Announcer::Nobody { reason: cause, why } => {
                     if is_true {
                         (reason, is_true) = (cause, false);
                     }
@@ -227,7 +231,7 @@ impl Announced {
             };
         }
 
-        replacing(conditions(service), ANNOUNCED, is_true, reason, message, now)
+        updated_condition(conditions(service), ANNOUNCED, is_true, reason, message, now)
     }
 }
 
@@ -335,7 +339,7 @@ pub fn condition<'a>(service: &'a Service, type_: &str) -> Option<&'a Condition>
 
 /// Builds a condition to replace the one of the same type in `existing`. The transition time is preserved if the status
 /// is unchanged, and is set to `now` otherwise.
-pub fn replacing(
+pub fn updated_condition(
     existing: &[Condition],
     type_: &str,
     is_true: bool,
@@ -408,7 +412,7 @@ mod tests {
             (GRANTED, true, "nothing at all"),
             (GRANTED, true, ""),
         ] {
-            let service = service_with(&replacing(
+            let service = service_with(&updated_condition(
                 &[],
                 type_,
                 is_true,
@@ -422,15 +426,15 @@ mod tests {
 
     #[test]
     fn owners_lists_only_local_announcers() {
-        let nobody = Voice::Nobody {
+        let nobody = Announcer::Nobody {
             reason: "NoSubnet",
             why: "no node has 10.1.0.0/16; 10.0.0.9 by evil (eth0)".into(),
         };
-        let local = |node: &str, interface: &str| Voice::Local {
+        let local = |node: &str, interface: &str| Announcer::Local {
             node: node.into(),
             interface: interface.into(),
         };
-        let routed = |remark: Option<&str>| Voice::Routed {
+        let routed = |remark: Option<&str>| Announcer::Routed {
             remark: remark.map(ToOwned::to_owned),
         };
 
@@ -476,7 +480,8 @@ mod tests {
 
     #[test]
     fn owners_are_read_from_json_unless_it_is_outdated() {
-        let announced = |message: &str| replacing(&[], ANNOUNCED, true, "Announced", message.into(), Timestamp::MIN);
+        let announced =
+            |message: &str| updated_condition(&[], ANNOUNCED, true, "Announced", message.into(), Timestamp::MIN);
         let owner = Owner {
             node: "node1".into(),
             interface: Some("eth0".into()),
@@ -494,7 +499,7 @@ mod tests {
     proptest! {
         #[test]
         fn condition_parsers_never_panic(message in ".{0,80}", type_ in "purelb.io/(Granted|Announced)") {
-            let service = service_with(&replacing(&[], &type_, true, "Local", message, Timestamp::now()));
+            let service = service_with(&updated_condition(&[], &type_, true, "Local", message, Timestamp::now()));
             let _ = (Granted::read(&service), Announced::owners(&service));
         }
     }

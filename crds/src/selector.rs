@@ -5,6 +5,9 @@ use kube::core::Selector;
 use schemars::{Schema, SchemaGenerator, json_schema};
 use serde_json::{Value, json};
 
+#[doc(hidden)]
+pub use crate::deprecated::selector::*;
+
 /// Maximum length of a label key: a DNS prefix, a slash and a name.
 const MAX_LABEL_KEY_BYTES: usize = 253 + 1 + 63;
 /// Maximum length of a label value, and of a label key without its prefix.
@@ -60,14 +63,14 @@ pub fn read(field: &'static str, selector: &LabelSelector) -> Result<Selector, S
         .clone()
         .map(|(name, _)| name)
         .chain(requirements.clone().map(|requirement| &requirement.key));
-    if let Some(name) = names.find(|name| !is_name(name)) {
+    if let Some(name) = names.find(|name| !is_label_name(name)) {
         let name = name.clone();
         return Err(SelectorError::Name { field, name });
     }
 
     let values = requirements.flat_map(|requirement| requirement.values.iter().flatten());
     let mut values = labels.map(|(_, value)| value).chain(values);
-    if let Some(value) = values.find(|value| !is_value(value)) {
+    if let Some(value) = values.find(|value| !is_label_value(value)) {
         let value = value.clone();
         return Err(SelectorError::Value { field, value });
     }
@@ -83,14 +86,18 @@ pub fn read(field: &'static str, selector: &LabelSelector) -> Result<Selector, S
 }
 
 /// Whether `name` is a valid label key, with or without a prefix such as `example.org/`.
-pub fn is_name(name: &str) -> bool {
+pub fn is_label_name(name: &str) -> bool {
     let (prefix, name) = name.split_once('/').unwrap_or(("prefix", name));
     let is_dns_char = |letter: char| letter.is_ascii_alphanumeric() || letter == '-' || letter == '.';
-    !name.is_empty() && is_value(name) && !prefix.is_empty() && prefix.len() <= 253 && prefix.chars().all(is_dns_char)
+    !name.is_empty()
+        && is_label_value(name)
+        && !prefix.is_empty()
+        && prefix.len() <= 253
+        && prefix.chars().all(is_dns_char)
 }
 
 /// Whether `value` is a valid label value. The empty string is valid.
-pub fn is_value(value: &str) -> bool {
+pub fn is_label_value(value: &str) -> bool {
     const SEPARATORS: [char; 3] = ['-', '_', '.'];
     let mut letters = value.chars().filter(|letter| !SEPARATORS.contains(letter));
     let has_plain_ends = !value.starts_with(SEPARATORS) && !value.ends_with(SEPARATORS);
@@ -235,7 +242,7 @@ mod tests {
         #[test]
         fn label_value_check_matches_schema(value in "[a_.-]{0,4}") {
             let pattern = regex::Regex::new("^(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?$").unwrap();
-            prop_assert_eq!(is_value(&value), pattern.is_match(&value), "{}", value);
+            prop_assert_eq!(is_label_value(&value), pattern.is_match(&value), "{}", value);
         }
     }
 }

@@ -9,6 +9,9 @@ use smol_str::SmolStr;
 
 use crate::annotations;
 
+#[doc(hidden)]
+pub use crate::deprecated::service::*;
+
 /// Namespace and name of a Service, ordered as `kubectl` lists them. Cloning it is cheap.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ServiceKey {
@@ -51,7 +54,7 @@ pub fn is_load_balancer(service: &Service) -> bool {
 
 /// Whether this is a LoadBalancer Service whose `loadBalancerClass` is set and isn't one of PureLB's. [`crate::class`]
 /// decides which Services an installation serves.
-pub fn is_of_another_class(service: &Service) -> bool {
+pub fn has_foreign_class(service: &Service) -> bool {
     let spec = service.spec.as_ref();
     let class = spec.and_then(|spec| spec.load_balancer_class.as_deref());
     is_load_balancer(service) && class.is_some_and(|class| !annotations::LOAD_BALANCER_CLASSES.contains(&class))
@@ -63,7 +66,7 @@ pub fn ingress(service: &Service) -> Vec<IpAddr> {
 }
 
 /// The addresses in `status.loadBalancer.ingress` that kube-proxy does not serve, since their `ipMode` is not `VIP`.
-pub fn unserved(service: &Service) -> Vec<IpAddr> {
+pub fn non_vip_ingress(service: &Service) -> Vec<IpAddr> {
     let unserved = ingress_entries(service).filter(|entry| entry.ip_mode.as_deref().is_some_and(|mode| mode != "VIP"));
     unserved.filter_map(ingress_ip).collect()
 }
@@ -86,11 +89,11 @@ pub fn is_traffic_local(service: &Service) -> bool {
 
 /// Prefix of the finalizers that block a Service's deletion until an external IPAM provider has released its addresses.
 /// The prefix is followed by the group's name.
-pub const RESERVED: &str = "ipam.purelb.io/";
+pub const IPAM_FINALIZER_PREFIX: &str = "ipam.purelb.io/";
 
 /// Maximum number of IPAM finalizers on a Service. A Service normally has one, or a few while it moves between groups,
 /// but a user who can edit it could add thousands.
-pub const MOST_RESERVED: usize = 16;
+pub const MAX_IPAM_FINALIZERS: usize = 16;
 
 fn finalizer_groups(service: &Service) -> impl Iterator<Item = &str> {
     service
@@ -98,19 +101,19 @@ fn finalizer_groups(service: &Service) -> impl Iterator<Item = &str> {
         .finalizers
         .iter()
         .flatten()
-        .filter_map(|finalizer| finalizer.strip_prefix(RESERVED))
+        .filter_map(|finalizer| finalizer.strip_prefix(IPAM_FINALIZER_PREFIX))
 }
 
-/// Whether the Service has more than [`MOST_RESERVED`] IPAM finalizers, which means that a user forged some. In that
-/// case, all of them are ignored.
-pub fn has_made_up_finalizers(service: &Service) -> bool {
-    finalizer_groups(service).count() > MOST_RESERVED
+/// Whether the Service has more than [`MAX_IPAM_FINALIZERS`] IPAM finalizers, which means that a user forged some. In
+/// that case, all of them are ignored.
+pub fn has_forged_finalizers(service: &Service) -> bool {
+    finalizer_groups(service).count() > MAX_IPAM_FINALIZERS
 }
 
 /// The groups named in the Service's IPAM finalizers, whose providers may have reserved an address for it. Empty if the
-/// finalizers are [forged](has_made_up_finalizers).
-pub fn reserved_in(service: &Service) -> impl Iterator<Item = &str> {
-    let is_forged = has_made_up_finalizers(service);
+/// finalizers are [forged](has_forged_finalizers).
+pub fn reservation_groups(service: &Service) -> impl Iterator<Item = &str> {
+    let is_forged = has_forged_finalizers(service);
     finalizer_groups(service).filter(move |_| !is_forged)
 }
 

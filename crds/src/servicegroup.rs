@@ -17,8 +17,11 @@ use serde_with::skip_serializing_none;
 
 use crate::bgp::RouteAttributes;
 use crate::pool::{AUTO, AddressRange, Aggregation, Family, Pool, PoolError};
-use crate::prefix::{self, Following};
+use crate::prefix::{self, PrefixPools};
 use crate::selector::{self, SelectorError};
+
+#[doc(hidden)]
+pub use crate::deprecated::servicegroup::*;
 
 /// A named set of address pools for Services of type LoadBalancer.
 #[skip_serializing_none]
@@ -105,7 +108,7 @@ pub struct ServiceGroupSpec {
     pub node_selector: Option<LabelSelector>,
     /// Preferred nodes for this group's local (layer 2) VIPs. The weights of all entries that match a node are added
     /// up, and the nodes with the highest total rank first.
-    #[schemars(length(max = MOST_PREFERENCES))]
+    #[schemars(length(max = MAX_NODE_PREFERENCES))]
     pub preferred_nodes: Option<Vec<PreferredNodes>>,
     /// Whether a local (layer 2) VIP moves to a higher-ranked node as soon as one is available. With false, a VIP stays
     /// on its node while that node is healthy and eligible. Default: true.
@@ -113,7 +116,7 @@ pub struct ServiceGroupSpec {
 }
 
 /// Maximum number of entries in `preferredNodes`.
-pub const MOST_PREFERENCES: usize = 16;
+pub const MAX_NODE_PREFERENCES: usize = 16;
 
 /// Nodes that are preferred to others.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -338,7 +341,7 @@ pub struct ServiceGroupStatus {
     /// The ranges as written, IPv4 before IPv6.
     pub addresses: Option<Vec<String>>,
     /// Detected node subnets, for pools that do not specify a subnet.
-    pub detected: Option<Detected>,
+    pub detected: Option<DetectedSubnets>,
     /// IPv4 addresses in use.
     #[serde(default, rename = "allocatedIPv4")]
     #[schemars(range(min = 0))]
@@ -372,7 +375,7 @@ pub struct ServiceGroupStatus {
 /// Detected node subnets, for pools that do not specify a subnet.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct Detected {
+pub struct DetectedSubnets {
     /// The subnets that contain these pools.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub subnets: Vec<String>,
@@ -395,7 +398,7 @@ pub struct OldPrefix {
     pub until: Option<Time>,
 }
 
-impl Detected {
+impl DetectedSubnets {
     /// Returns the smallest detected subnet that contains the pool's range, if any.
     pub fn subnet_of(&self, pool: &Pool) -> Option<IpNet> {
         self.subnets
@@ -421,7 +424,7 @@ pub enum Announce {
 
 impl Announce {
     /// The mode's name, as `kubectl get sg` shows it.
-    pub const fn word(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::Local => "Local",
             Self::Remote => "Remote",
@@ -456,7 +459,7 @@ pub struct Group {
     /// Whether the group's Services are annotated with `purelb.io/skip-ipv6-dad`, to skip duplicate address detection.
     pub skip_ipv6_dad: bool,
     /// Which Services use this group when they don't request a specific group.
-    pub serves: Serves,
+    pub serves: ServiceScope,
     /// Whether the node's own ports, such as SSH, and node ports are reachable on the group's VIPs.
     pub opens_node_ports: bool,
     /// Whether the group's local VIPs move to a higher-ranked node as soon as one is available.
@@ -473,7 +476,7 @@ pub struct Group {
     pub interface: Option<String>,
     /// The pools that specify only an IPv6 host part. [`Group::resolve`] adds them to `source` once the nodes' prefix
     /// is known.
-    pub following: Following,
+    pub following: PrefixPools,
 }
 
 /// Which nodes may announce a group's VIPs (`nodeSelector`), and which are preferred (`preferredNodes`).
@@ -524,7 +527,7 @@ impl NodeRules {
 
 /// Which Services use a group when they don't request a specific group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Serves {
+pub struct ServiceScope {
     /// Namespaces whose Services use the group by default. If empty, the group isn't tied to any namespace.
     pub namespaces: BTreeSet<String>,
     /// Whether these namespaces may use only the groups that list them, and other namespaces may not use those groups
@@ -600,7 +603,7 @@ impl ServiceGroupSpec {
     /// objects stored before the rules existed, and CEL cannot compare IPv6 addresses.
     pub fn parse(&self) -> Result<Group, GroupError> {
         Ok(Group {
-            serves: Serves {
+            serves: ServiceScope {
                 namespaces: self.namespaces.iter().flatten().cloned().collect(),
                 is_enforced: self.enforce_namespaces.unwrap_or(false),
                 is_default: self.namespace_default.unwrap_or(false),
@@ -708,10 +711,10 @@ impl ServiceGroupSpec {
         let (following, parsed) = parsed.into_iter().partition(follows);
         let seconds = self.local.as_ref().and_then(|local| local.old_prefix_seconds);
         Ok(Group {
-            following: Following {
+            following: PrefixPools {
                 pools: following,
                 seconds: seconds.unwrap_or(prefix::OLD_PREFIX_SECONDS),
-                ..Following::default()
+                ..PrefixPools::default()
             },
             multi_pool: pools.multi_pool.unwrap_or(false),
             balance_pools: pools.balance_pools.unwrap_or(false),
@@ -741,7 +744,7 @@ impl Group {
             multi_pool: false,
             balance_pools: false,
             skip_ipv6_dad: false,
-            serves: Serves::default(),
+            serves: ServiceScope::default(),
             opens_node_ports: false,
             preempts: true,
             is_disabled: false,
@@ -749,7 +752,7 @@ impl Group {
             forces_forwarding: false,
             nodes: NodeRules::default(),
             interface: None,
-            following: Following::default(),
+            following: PrefixPools::default(),
         }
     }
 
@@ -760,7 +763,7 @@ impl Group {
 
     /// Applies the detected subnets and IPv6 prefix to the pools that don't specify a subnet. The prefix isn't applied
     /// if any resulting pool would overlap a range in `fixed`.
-    pub fn resolve(&mut self, detected: &Detected, fixed: &[AddressRange]) {
+    pub fn resolve(&mut self, detected: &DetectedSubnets, fixed: &[AddressRange]) {
         let Source::Pools(pools) = &mut self.source else { return };
         for pool in pools.iter_mut().filter(|pool| pool.is_subnet_detected) {
             pool.subnet = detected.subnet_of(pool).unwrap_or(pool.subnet);
@@ -778,7 +781,7 @@ impl Group {
         }
 
         pools.extend(placed);
-        let old = detected.old_prefixes.iter().take(prefix::MOST_OLD);
+        let old = detected.old_prefixes.iter().take(prefix::MAX_OLD_PREFIXES);
         self.following.old = old
             .filter_map(|old| Some((prefix::parse(&old.prefix)?, old.until.is_some())))
             .collect();
@@ -787,7 +790,7 @@ impl Group {
 
     /// Explains why the group's host-part pools have no prefix, and so cannot assign addresses. Returns `None` if they
     /// have a prefix, or if the group has no such pools.
-    pub fn prefix_problem(&self, detected: Option<&Detected>) -> Option<String> {
+    pub fn prefix_problem(&self, detected: Option<&DetectedSubnets>) -> Option<String> {
         let pool = &self
             .following
             .pools
@@ -810,7 +813,7 @@ impl Group {
     }
 
     /// Whether the group's addresses come from NetBox or another external IPAM provider, rather than its own pools.
-    pub const fn is_elsewhere(&self) -> bool {
+    pub const fn is_external(&self) -> bool {
         !matches!(self.source, Source::Pools(_))
     }
 

@@ -16,8 +16,8 @@ use kube::Resource;
 use serde::de::{DeserializeSeed, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-use crate::annotations::{self, ADDRESSES, cut};
-use crate::service::{MOST_RESERVED, RESERVED, is_load_balancer};
+use crate::annotations::{self, ADDRESSES, truncate_value};
+use crate::service::{IPAM_FINALIZER_PREFIX, MAX_IPAM_FINALIZERS, is_load_balancer};
 
 /// Maximum number of unsupported annotation keys that are kept so that a warning can name them.
 const MAX_REPORTED_KEYS: usize = 8;
@@ -97,7 +97,7 @@ impl From<WireService> for SlimService {
 fn shrink_non_load_balancer(service: &mut Service) {
     service.metadata.labels = None;
     if let Some(stored) = &mut service.metadata.annotations {
-        stored.retain(|key, _| annotations::compatible(key).is_none());
+        stored.retain(|key, _| annotations::compatible_key(key).is_none());
     }
     service.metadata.annotations.take_if(|stored| stored.is_empty());
     for value in service.metadata.annotations.iter_mut().flat_map(BTreeMap::values_mut) {
@@ -176,8 +176,8 @@ impl<'de> Visitor<'de> for BoundedLabelsVisitor {
 /// Parses only the IPAM finalizers. Keeps up to one more than the limit, so that callers can detect forged finalizers.
 fn parse_finalizers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
     deserializer.deserialize_any(BoundedListVisitor {
-        limit: MOST_RESERVED + 1,
-        filter: |name: &String| name.starts_with(RESERVED),
+        limit: MAX_IPAM_FINALIZERS + 1,
+        filter: |name: &String| name.starts_with(IPAM_FINALIZER_PREFIX),
     })
 }
 
@@ -287,7 +287,7 @@ impl From<WireSpec> for ServiceSpec {
             ip_families: spec.ip_families,
             ip_family_policy: spec.ip_family_policy,
             load_balancer_class: spec.load_balancer_class,
-            load_balancer_ip: spec.load_balancer_ip.map(|text| cut(ADDRESSES, &text)),
+            load_balancer_ip: spec.load_balancer_ip.map(|text| truncate_value(ADDRESSES, &text)),
             ports: ports.map(Iterator::collect),
             session_affinity: spec.session_affinity.filter(|affinity| affinity == "ClientIP"),
             load_balancer_source_ranges: source_ranges.map(|_| vec![String::new()]),
@@ -325,9 +325,9 @@ impl Resource for SlimService {
     }
 }
 
-/// Parses the [known](annotations::known) and [compatible](annotations::compatible) annotations, each
-/// [truncated](annotations::cut) to its limit. Also keeps a few unsupported annotations' keys, with empty values, so
-/// that a warning can name them.
+/// Parses the [known](annotations::known_key) and [compatible](annotations::compatible_key) annotations, each
+/// [truncated](annotations::truncate_value) to its limit. Also keeps a few unsupported annotations' keys, with empty
+/// values, so that a warning can name them.
 fn parse_annotations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<String, String>, D::Error> {
     struct AnnotationsVisitor;
 
@@ -400,10 +400,10 @@ impl Visitor<'_> for AnnotationKeySeed {
     }
 
     fn visit_str<E>(self, text: &str) -> Result<Self::Value, E> {
-        let known = annotations::known(text).or_else(|| annotations::compatible(text));
+        let known = annotations::known_key(text).or_else(|| annotations::compatible_key(text));
         Ok(match known {
             Some(known) => AnnotationKeyKind::Known(known),
-            None if self.should_inspect && annotations::unread(text).is_some() => {
+            None if self.should_inspect && annotations::diagnose_ignored_key(text).is_some() => {
                 AnnotationKeyKind::Unsupported(text.to_owned())
             }
             None => AnnotationKeyKind::Other,
@@ -430,15 +430,15 @@ impl Visitor<'_> for AnnotationValueSeed {
     }
 
     fn visit_str<E>(self, text: &str) -> Result<String, E> {
-        Ok(cut(self.0, text))
+        Ok(truncate_value(self.0, text))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::annotations::OURS;
-    use crate::service::{annotation, reserved_in};
+    use crate::annotations::KEY_PREFIX;
+    use crate::service::{annotation, reservation_groups};
     use serde_json::json;
 
     fn parse_service(value: serde_json::Value) -> Service {
@@ -463,9 +463,9 @@ mod tests {
         assert_eq!(annotation(&service, "other.io/any"), None);
         assert_eq!(annotation(&service, annotations::ALLOW_SHARED_IP), Some("key"));
         let group = annotation(&service, annotations::SERVICE_GROUP).unwrap();
-        assert!(annotations::is_too_long(group) && group.len() < annotations::LONGEST + 10);
+        assert!(annotations::is_too_long(group) && group.len() < annotations::MAX_USER_VALUE_BYTES + 10);
         let announced = annotation(&service, annotations::ANNOUNCING_IPV4).unwrap();
-        assert!(announced.len() < annotations::LONGEST_WRITTEN + 10);
+        assert!(announced.len() < annotations::MAX_MANAGED_VALUE_BYTES + 10);
         assert!(serde_json::to_vec(&service).unwrap().len() < 12_000);
     }
 
@@ -530,7 +530,7 @@ mod tests {
 
     #[test]
     fn unsupported_annotations_keep_only_keys() {
-        let unknown = |n: usize| (format!("{OURS}unknown-{n}"), json!("x".repeat(1000)));
+        let unknown = |n: usize| (format!("{KEY_PREFIX}unknown-{n}"), json!("x".repeat(1000)));
         let foreign = ("kube-vip.io/loadbalancerIPs".to_owned(), json!("x"));
         let many: serde_json::Map<_, _> = (0..1000).map(unknown).collect();
         let few: serde_json::Map<_, _> = [unknown(1), foreign].into_iter().collect();
@@ -555,7 +555,10 @@ mod tests {
         let others = (0..2 * MAX_INSPECTED_KEYS).map(|n| (format!("example.org/{n}"), json!("x")));
         let stored: serde_json::Map<_, _> = others.chain([(key.to_owned(), json!("x".repeat(200_000)))]).collect();
 
-        for (type_, expected) in [("LoadBalancer", Some(annotations::LONGEST + 3)), ("ClusterIP", None)] {
+        for (type_, expected) in [
+            ("LoadBalancer", Some(annotations::MAX_USER_VALUE_BYTES + 3)),
+            ("ClusterIP", None),
+        ] {
             let service = parse_service(json!({"metadata": {"annotations": stored}, "spec": {"type": type_}}));
             assert_eq!(annotation(&service, key).map(str::len), expected);
         }
@@ -564,9 +567,9 @@ mod tests {
     #[test]
     fn large_cluster_ip_service_is_shrunk() {
         let long = "x".repeat(20_000);
-        let annotations: serde_json::Map<_, _> = annotations::WRITTEN_BY_AUTHORS
+        let annotations: serde_json::Map<_, _> = annotations::USER_KEYS
             .iter()
-            .chain(&annotations::WRITTEN_BY_US)
+            .chain(&annotations::MANAGED_KEYS)
             .map(|key| ((*key).to_owned(), json!(long)))
             .collect();
         let ports: Vec<_> = (1..10_000)
@@ -592,9 +595,13 @@ mod tests {
         let finalizer_names = |name: &str| (0..60_000).map(|n| format!("{name}{n}")).collect::<Vec<_>>();
         for (finalizers, expected) in [
             (finalizer_names("example.org/"), 0),
-            (finalizer_names(RESERVED), MOST_RESERVED + 1),
+            (finalizer_names(IPAM_FINALIZER_PREFIX), MAX_IPAM_FINALIZERS + 1),
             (
-                [finalizer_names("example.org/"), vec![format!("{RESERVED}e")]].concat(),
+                [
+                    finalizer_names("example.org/"),
+                    vec![format!("{IPAM_FINALIZER_PREFIX}e")],
+                ]
+                .concat(),
                 1,
             ),
         ] {
@@ -602,9 +609,12 @@ mod tests {
                 let service = parse_service(json!({"metadata": {"finalizers": finalizers}, "spec": {"type": type_}}));
                 let remaining = service.metadata.finalizers.as_deref().unwrap_or_default();
                 assert_eq!(remaining.len(), expected);
-                assert!(remaining.iter().all(|name| name.starts_with(RESERVED)));
-                let is_forged = expected > MOST_RESERVED;
-                assert_eq!(reserved_in(&service).count(), if is_forged { 0 } else { expected });
+                assert!(remaining.iter().all(|name| name.starts_with(IPAM_FINALIZER_PREFIX)));
+                let is_forged = expected > MAX_IPAM_FINALIZERS;
+                assert_eq!(
+                    reservation_groups(&service).count(),
+                    if is_forged { 0 } else { expected }
+                );
             }
         }
     }

@@ -1,25 +1,28 @@
 //! The JSON snapshots of internal state that the agent and the allocator serve at `GET /state` on their metrics port.
 //!
 //! A new snapshot is built for each request, and its size is bounded. An agent lists at most
-//! [`MOST_VIPS`](crate::lbnode::MOST_VIPS) VIPs, every other list has at most [`MOST`] entries, and every string is
-//! truncated to [`MOST_TEXT`](crate::lbnode::MOST_TEXT) bytes.
+//! [`MAX_VIPS`](crate::lbnode::MAX_VIPS) VIPs, every other list has at most [`MAX_LIST_ENTRIES`] entries, and every
+//! string is truncated to [`MAX_TEXT_BYTES`](crate::lbnode::MAX_TEXT_BYTES) bytes.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
-use crate::lbnode::{Move, RoutingDaemon};
+use crate::lbnode::{RoutingDaemon, VipMove};
 use crate::traffic::{FamilyTraffic, Traffic};
+
+#[doc(hidden)]
+pub use crate::deprecated::state::*;
 
 /// The HTTP path at which the state is served.
 pub const PATH: &str = "/state";
 /// Version of the JSON format. Increment it when a field is removed or changed, but not when a field is added.
 pub const VERSION: u32 = 1;
 /// Maximum number of entries in each list in a snapshot, except for the list of VIPs.
-pub const MOST: usize = 1_000;
+pub const MAX_LIST_ENTRIES: usize = 1_000;
 /// Maximum length of the history in a snapshot: an agent's VIP moves, or an allocator's assignments and releases.
-pub const MOST_PAST: usize = 200;
+pub const MAX_HISTORY_ENTRIES: usize = 200;
 
 /// State of a node agent.
 #[skip_serializing_none]
@@ -52,11 +55,11 @@ pub struct AgentState {
     /// Service VIPs, as this node sees them.
     pub vips: Vec<Vip>,
     /// Nodes that this agent monitors.
-    pub watches: Vec<Watch>,
+    pub watches: Vec<MonitoredPeer>,
     /// Routing daemon of the node, if the agent can query it.
     pub routing_daemon: Option<RoutingDaemon>,
     /// Last 200 VIP moves to this node, newest first.
-    pub moves: Vec<Move>,
+    pub moves: Vec<VipMove>,
     /// Traffic of the Services on this node. Absent before 0.8.
     pub traffic: Option<Traffic>,
 }
@@ -152,7 +155,7 @@ pub struct Vip {
 #[skip_serializing_none]
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Watch {
+pub struct MonitoredPeer {
     /// Name of the monitored node.
     pub node: String,
     /// Address that probes are sent to.
@@ -192,11 +195,11 @@ pub struct AllocatorState {
     /// All ServiceGroups.
     pub groups: Vec<Group>,
     /// Services waiting for an address.
-    pub waiting: Vec<Waiting>,
+    pub waiting: Vec<PendingService>,
     /// Hosts outside the cluster that use ServiceGroup addresses. These addresses are not assigned.
     pub foreign_hosts: Vec<ForeignHost>,
     /// Last 200 assignments and releases, newest first.
-    pub changes: Vec<Change>,
+    pub changes: Vec<AddressChange>,
 }
 
 /// ServiceGroup, as the allocator sees it.
@@ -221,7 +224,7 @@ pub struct Group {
 /// Service waiting for an address.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Waiting {
+pub struct PendingService {
     /// Service, as `namespace/name`.
     pub service: String,
     /// When the Service started waiting.
@@ -254,7 +257,7 @@ pub struct ForeignHost {
 #[skip_serializing_none]
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Change {
+pub struct AddressChange {
     /// Time of the change.
     #[schemars(schema_with = "crate::schema::time")]
     pub time: Option<Time>,

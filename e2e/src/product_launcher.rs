@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use crds::LBNode;
 use crds::conflict::Mac;
-use crds::lbnode::{Announcing, Found, Held, LBNodeSpec};
+use crds::lbnode::{AddressConflict, AnnouncedAddress, AnnouncingInterface, LBNodeSpec};
 use crds::service::ingress;
 use k8s_openapi::api::core::v1::{Secret, Service};
 use kube::Api;
@@ -214,10 +214,10 @@ impl Lab {
             }
             let interface = "eth0".to_owned();
             match mac.map(|mac| mac.to_string()) {
-                Some(mac) => status.conflicts.push(Found { ip, mac, interface }),
-                None => status.announcing.push(Announcing {
+                Some(mac) => status.conflicts.push(AddressConflict { ip, mac, interface }),
+                None => status.announcing.push(AnnouncingInterface {
                     interface,
-                    addresses: vec![Held { ip, since: None }],
+                    addresses: vec![AnnouncedAddress { ip, since: None }],
                 }),
             }
         }

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use anyhow::{Result, ensure};
-use crds::service::{annotation, ingress, reserved_in};
+use crds::service::{annotation, ingress, reservation_groups};
 use crds::{ServiceGroup, ServiceKey, annotations};
 use e2e::ipam::{ProviderLedger, read_ledger};
 use e2e::{GroupManifest, Lab, Process, join_manifests, wait_until};
@@ -89,7 +89,7 @@ async fn wait_until_consistent(services: &ServiceClient<'_>, group: &str) -> Res
             let is_from_group = annotation(&service, annotations::ALLOCATED_FROM) == Some(group);
             let addresses = if is_from_group { ingress(&service) } else { Vec::new() };
             let key = ServiceKey::of(&service).to_string();
-            let has_finalizer = reserved_in(&service).any(|name| name == group);
+            let has_finalizer = reservation_groups(&service).any(|name| name == group);
             ensure!(
                 has_finalizer != addresses.is_empty(),
                 "{key} has {addresses:?}, finalizer: {has_finalizer}"

@@ -6,11 +6,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use crds::annotations::{
-    FOREIGN, LAST_ADDRESSES, LONGEST, LONGEST_WRITTEN, WRITTEN_BY_AUTHORS, WRITTEN_BY_US, compatible,
+    FOREIGN_KEYS, LAST_ADDRESSES, MANAGED_KEYS, MAX_MANAGED_VALUE_BYTES, MAX_USER_VALUE_BYTES, USER_KEYS,
+    compatible_key,
 };
-use crds::event::line;
-use crds::record::{ANNOUNCED, Announced, GRANTED, Granted, Voice};
-use crds::service::{allocated_from, is_load_balancer, reserved_in};
+use crds::event::sanitize_line;
+use crds::record::{ANNOUNCED, Announced, Announcer, GRANTED, Granted};
+use crds::service::{allocated_from, is_load_balancer, reservation_groups};
 use crds::servicegroup::{ServiceGroupSpec, Source};
 use crds::{Announce, Classes, Family, LBNode, SlimService, conflict};
 use decisions::allocation::foreign_request::read_service;
@@ -32,9 +33,9 @@ use crate::pools_and_ipam::check_pool;
 pub(crate) fn fuzz_annotations(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let mut lines = text.split('\n');
-    let annotations: Map<String, Value> = WRITTEN_BY_AUTHORS
+    let annotations: Map<String, Value> = USER_KEYS
         .iter()
-        .chain(&WRITTEN_BY_US)
+        .chain(&MANAGED_KEYS)
         .filter_map(|key| Some(((*key).to_owned(), lines.next().filter(|line| !line.is_empty())?.into())))
         .collect();
 
@@ -98,7 +99,7 @@ fn check_service(json: &[u8]) {
     check_granted_record(&service);
     check_conflicts(&service);
     assert!(allocated_from(&service).all(|name| !name.is_empty() && name.trim() == name));
-    assert!(reserved_in(&service).count() <= service.metadata.finalizers.iter().flatten().count());
+    assert!(reservation_groups(&service).count() <= service.metadata.finalizers.iter().flatten().count());
 }
 
 fn assert_round_trip<T: Debug + PartialEq>(read: &T, written: &T) {
@@ -108,12 +109,12 @@ fn assert_round_trip<T: Debug + PartialEq>(read: &T, written: &T) {
 /// The parsed Service stays within the documented limits.
 fn check_service_limits(service: &Service) {
     let annotations = service.metadata.annotations.iter().flatten();
-    assert!(annotations.clone().count() <= WRITTEN_BY_AUTHORS.len() + WRITTEN_BY_US.len() + FOREIGN.len() + 1 + 8);
+    assert!(annotations.clone().count() <= USER_KEYS.len() + MANAGED_KEYS.len() + FOREIGN_KEYS.len() + 1 + 8);
     for (key, value) in annotations {
         let limit = match &**key {
             _ if !is_load_balancer(service) => 64,
-            key if WRITTEN_BY_US.contains(&key) || key == LAST_ADDRESSES => LONGEST_WRITTEN + 8,
-            key if WRITTEN_BY_AUTHORS.contains(&key) || compatible(key).is_some() => LONGEST + 8,
+            key if MANAGED_KEYS.contains(&key) || key == LAST_ADDRESSES => MAX_MANAGED_VALUE_BYTES + 8,
+            key if USER_KEYS.contains(&key) || compatible_key(key).is_some() => MAX_USER_VALUE_BYTES + 8,
             _ => 0,
         };
         assert!(value.len() <= limit, "{key} of {}", value.len());
@@ -125,7 +126,7 @@ fn check_service_limits(service: &Service) {
     assert!(
         spec.load_balancer_ip
             .as_ref()
-            .is_none_or(|text| text.len() <= LONGEST + 8)
+            .is_none_or(|text| text.len() <= MAX_USER_VALUE_BYTES + 8)
     );
 }
 
@@ -137,9 +138,13 @@ fn is_within_limits(service: &Service) -> bool {
         .annotations
         .iter()
         .flatten()
-        .all(|(_, value)| value.len() <= LONGEST && line(value) == value.as_str())
+        .all(|(_, value)| value.len() <= MAX_USER_VALUE_BYTES && sanitize_line(value) == value.as_str())
         && selector.is_none_or(|selector| selector.len() <= 32)
-        && spec.is_none_or(|spec| spec.load_balancer_ip.as_ref().is_none_or(|text| text.len() <= LONGEST))
+        && spec.is_none_or(|spec| {
+            spec.load_balancer_ip
+                .as_ref()
+                .is_none_or(|text| text.len() <= MAX_USER_VALUE_BYTES)
+        })
         && service
             .metadata
             .labels
@@ -160,7 +165,7 @@ fn check_request(request: &AddressRequest) {
             .all(|group| !group.is_empty() && group.trim() == group)
     );
     let sharing = request.claim.sharing.as_ref();
-    assert!(sharing.is_none_or(|sharing| !sharing.key.is_empty() && sharing.key.len() <= LONGEST));
+    assert!(sharing.is_none_or(|sharing| !sharing.key.is_empty() && sharing.key.len() <= MAX_USER_VALUE_BYTES));
 }
 
 fn with_condition(service: &Service, condition: Condition) -> Service {
@@ -184,7 +189,7 @@ fn check_granted_record(service: &Service) {
     let owners = Announced::owners(service);
     let announcers = owners.iter().map(|(ip, (node, interface))| {
         let (node, interface) = (node.clone(), interface.clone());
-        (*ip, Voice::Local { node, interface })
+        (*ip, Announcer::Local { node, interface })
     });
     let condition = Announced(announcers.collect()).condition(service, Timestamp::UNIX_EPOCH);
     assert_round_trip(&Announced::owners(&with_condition(service, condition)), &owners);

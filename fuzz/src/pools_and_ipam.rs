@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use allocator::ipam::netbox::{AddressPage, add_mark, has_service_mark, parse_response, remove_mark, service_mark};
 use allocator::ipam::{IpamError, IpamQuery, RequestedAddresses};
-use crds::pool::{address, number};
+use crds::pool::{ip_from_u128, ip_to_u128};
 use crds::{AddressRange, Family, Pool, ServiceKey};
 use decisions::allocation::ipam_query::AvoidedAddresses;
 use http::StatusCode;
@@ -22,8 +22,8 @@ pub(crate) fn fuzz_pool(bytes: &[u8]) {
         Ok(pool) => {
             check_pool(&pool);
             if let Ok(other) = other.parse::<AddressRange>() {
-                let common = pool.range.common(&other);
-                assert_eq!(common, other.common(&pool.range));
+                let common = pool.range.intersection(&other);
+                assert_eq!(common, other.intersection(&pool.range));
                 assert_eq!(common.is_some(), pool.range.overlaps(&other));
                 for end in common.iter().flat_map(|common| [common.first(), common.last()]) {
                     assert!(pool.range.contains(end) && other.contains(end));
@@ -39,9 +39,12 @@ pub(crate) fn check_pool(pool: &Pool) {
     let range = pool.range;
     let (first, last) = (range.first(), range.last());
     assert!(pool.subnet.contains(&first) && pool.subnet.contains(&last));
-    assert!(range.contains(first) && range.contains(last) && number(first) <= number(last));
-    assert!(range.size() >= 1 && range.size() - 1 <= u64::try_from(number(last) - number(first)).unwrap_or(u64::MAX));
-    assert_eq!(address(range.family(), number(last)), Some(last));
+    assert!(range.contains(first) && range.contains(last) && ip_to_u128(first) <= ip_to_u128(last));
+    assert!(
+        range.size() >= 1
+            && range.size() - 1 <= u64::try_from(ip_to_u128(last) - ip_to_u128(first)).unwrap_or(u64::MAX)
+    );
+    assert_eq!(ip_from_u128(range.family(), ip_to_u128(last)), Some(last));
     assert!(pool.routed_prefix() <= range.family().bits());
 
     assert_eq!(range.to_string().parse::<AddressRange>().unwrap(), range);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 
-use crds::event::line;
+use crds::event::sanitize_line;
 use crds::parsed::ParseFault;
 use crds::state::{AgentDetails, AgentState, AllocatorState, Vip};
 use crds::{LBNode, LBNodeAgent, ServiceGroup, ServiceKey};
@@ -137,7 +137,7 @@ pub struct FailedRead {
 impl FailedRead {
     pub(crate) fn new(resource: &str, error: &kube::Error) -> Self {
         let resource = resource.to_owned();
-        let reason = line(&describe_causes(error)).into_owned();
+        let reason = sanitize_line(&describe_causes(error)).into_owned();
         Self { resource, reason }
     }
 }

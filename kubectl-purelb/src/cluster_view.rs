@@ -19,7 +19,7 @@ use std::sync::{Arc, OnceLock};
 
 use crds::lbnode::{ForwardingStatus, LBNodeStatus};
 use crds::servicegroup::Group;
-use crds::state::Watch;
+use crds::state::MonitoredPeer;
 use crds::store::object_key;
 use crds::{Classes, Pool, ServiceKey, annotations};
 use decisions::Uptime;
@@ -159,7 +159,7 @@ impl<'a> ClusterView<'a> {
         for (key, managed) in &self.services {
             for vip in &managed.vips {
                 let Some(name) = &vip.group else { continue };
-                let group = self.ledger.group(name).filter(|group| !group.is_elsewhere());
+                let group = self.ledger.group(name).filter(|group| !group.is_external());
                 let is_outside =
                     group.is_some_and(|group| !group.pools().iter().any(|pool| pool.range.contains(vip.ip)));
                 let retired = self.ledger.old_prefix_address(vip.ip);
@@ -226,7 +226,7 @@ impl<'a> ClusterView<'a> {
     }
 
     /// The state of a node's probe of an address's owner, if the node reports it.
-    pub fn probe_of_owner(&self, prober: &str, owner: &str, ip: IpAddr) -> Option<&'a Watch> {
+    pub fn probe_of_owner(&self, prober: &str, owner: &str, ip: IpAddr) -> Option<&'a MonitoredPeer> {
         let subnets = self.agents.get(owner)?.numbered_subnets();
         let address = subnets.iter().find(|(_, net)| net.contains(&ip));
         let address = address.map(|(_, net)| net.addr().to_string());

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use crds::event::line;
+use crds::event::sanitize_line;
 use daemon::http_server::{self, HttpHandler, HttpResponse, json_response, text_response, typed_response};
 use futures::stream;
 use hmac::{Hmac, KeyInit, Mac};
@@ -442,7 +442,7 @@ impl DashboardServer {
 
 /// JSON on one line, without characters that change the direction of writing in a browser.
 fn to_json_line(value: &impl Serialize) -> Result<Bytes> {
-    Ok(Bytes::from(line(&serde_json::to_string(value)?).into_owned()))
+    Ok(Bytes::from(sanitize_line(&serde_json::to_string(value)?).into_owned()))
 }
 
 /// The next event for a client that has the revision `sent_revision`.

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use crds::Family;
-use crds::event::cut;
-use crds::lbnode::MOST_TEXT;
+use crds::event::truncate;
+use crds::lbnode::MAX_TEXT_BYTES;
 use serde::Serialize;
 
 use crate::cluster_view::ClusterView;
@@ -50,7 +50,7 @@ pub(crate) fn build_traffic(view: &ClusterView<'_>) -> DashboardTraffic {
             .traffic_gaps()
             .into_iter()
             .take(MAX_GAPS)
-            .map(|gap| cut(&gap, MOST_TEXT))
+            .map(|gap| truncate(&gap, MAX_TEXT_BYTES))
             .collect(),
         services: BTreeMap::new(),
     };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crds::annotations::{FOREIGN, LAST_ADDRESSES, OURS, WRITTEN_BY_US};
+use crds::annotations::{FOREIGN_KEYS, KEY_PREFIX, LAST_ADDRESSES, MANAGED_KEYS};
 use crds::{LBNodeAgent, ServiceGroup, SlimService};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -162,11 +162,11 @@ fn copy_live_fields(new: &mut Service, existing: &Service) {
     }
 
     // `kubectl apply` keeps the annotations of the allocator, and those that `move` has translated.
-    let translated = FOREIGN
+    let translated = FOREIGN_KEYS
         .iter()
-        .filter(|(key, _, ours)| new.annotations().contains_key(*key) && ours.starts_with(OURS))
+        .filter(|(key, _, ours)| new.annotations().contains_key(*key) && ours.starts_with(KEY_PREFIX))
         .map(|(.., ours)| *ours);
-    let kept: Vec<&str> = translated.chain(WRITTEN_BY_US).chain([LAST_ADDRESSES]).collect();
+    let kept: Vec<&str> = translated.chain(MANAGED_KEYS).chain([LAST_ADDRESSES]).collect();
     for (key, value) in existing.annotations() {
         if kept.contains(&key.as_str()) {
             new.annotations_mut()

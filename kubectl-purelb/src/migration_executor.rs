@@ -13,8 +13,8 @@ use anyhow::{Context, Result, bail};
 use crds::Parsed;
 use crds::ServiceKey;
 use crds::annotations::{ALLOCATED_BY, LOAD_BALANCER_CLASSES};
-use crds::event::line;
-use crds::lbnode::Silence;
+use crds::event::sanitize_line;
+use crds::lbnode::AnnouncementProblem;
 use crds::record::{self, ANNOUNCED, Announced, FOREIGN_OWNER, Granted};
 use crds::service::{annotation, ingress, is_load_balancer};
 use k8s_openapi::api::core::v1::Service;
@@ -167,7 +167,7 @@ pub(crate) async fn execute_plan(
         match execute_step(client, step, plan.has_agents, time_limit).await {
             Ok(completed) => {
                 if format.is_table() {
-                    let _ = print_stdout(&format!("{}\n", line(&completed.describe())));
+                    let _ = print_stdout(&format!("{}\n", sanitize_line(&completed.describe())));
                 }
                 moves.overlapping |= step.strategy == MigrationStrategy::Overlap;
                 moves.moved.push(completed);
@@ -407,7 +407,7 @@ fn finished_announcement(service: &Service, strategy: MigrationStrategy) -> Opti
 
     // No load balancer announces a `Local` Service without Pods.
     let reason = condition.reason.as_str();
-    let is_expected = reason == Silence::NoEndpoint.word()
+    let is_expected = reason == AnnouncementProblem::NoEndpoint.as_str()
         || (strategy == MigrationStrategy::Overlap && UNADVERTISED_REASONS.contains(&reason));
     (condition.status == "True" || is_expected).then_some(&condition.message)
 }

@@ -6,7 +6,7 @@ use std::fmt::{Display, Write as _};
 use std::io::Write as _;
 
 use anyhow::Context;
-use crds::event::line;
+use crds::event::sanitize_line;
 use crds::lbnode::ForwardingStatus;
 pub(crate) use daemon::describe_causes;
 pub(crate) use decisions::allocation::message_parts::join_all;
@@ -103,13 +103,17 @@ pub fn render_as<R: Report>(report: &R, format: OutputFormat, style: TextStyle) 
         OutputFormat::Table | OutputFormat::Wide => sanitize(&report.to_text(style)),
         OutputFormat::Json => to_json(&envelope)?,
         OutputFormat::Yaml => to_yaml(&envelope)?,
-        OutputFormat::Name => report.object_names().iter().map(|name| line(name) + "\n").collect(),
+        OutputFormat::Name => report
+            .object_names()
+            .iter()
+            .map(|name| sanitize_line(name) + "\n")
+            .collect(),
     })
 }
 
 /// Whether a terminal or a YAML parser interprets a character, or YAML forbids it.
 fn needs_escape(c: char) -> bool {
-    let is_replaced = |c: char| matches!(line(c.encode_utf8(&mut [0; 4])), Cow::Owned(_));
+    let is_replaced = |c: char| matches!(sanitize_line(c.encode_utf8(&mut [0; 4])), Cow::Owned(_));
     matches!(c, '\u{feff}' | '\u{fffe}' | '\u{ffff}') || !matches!(c, ' '..='~') && is_replaced(c)
 }
 
@@ -174,12 +178,12 @@ pub(crate) use add_line;
 
 /// A YAML comment of one line, whatever is in the text.
 pub fn yaml_comment(text: &impl Display) -> String {
-    format!("# {}\n", line(&text.to_string()))
+    format!("# {}\n", sanitize_line(&text.to_string()))
 }
 
 /// A command to copy into a shell. Words with characters that a shell acts on are quoted.
 pub fn shell_command(words: &[&str]) -> String {
-    join_all(words.iter().map(|word| quote_word(&line(word))), " ")
+    join_all(words.iter().map(|word| quote_word(&sanitize_line(word))), " ")
 }
 
 fn quote_word(word: &str) -> String {
@@ -237,7 +241,7 @@ pub fn sanitize(text: &str) -> String {
             let is_color = COLOR_CODES.iter().any(|color| part.starts_with(color));
             escaped.push_str(if is_color { "\u{1b}[" } else { " [" });
         }
-        escaped.push_str(&join_all(part.split('\n').map(line), "\n"));
+        escaped.push_str(&join_all(part.split('\n').map(sanitize_line), "\n"));
     }
     escaped
 }
@@ -266,7 +270,7 @@ impl TextTable {
 
     /// Adds a row with one coloured cell.
     pub(crate) fn add_colored_row(&mut self, cells: impl IntoIterator<Item: AsRef<str>>, color: Option<TextColor>) {
-        let cells = cells.into_iter().map(|cell| line(cell.as_ref()).into_owned());
+        let cells = cells.into_iter().map(|cell| sanitize_line(cell.as_ref()).into_owned());
         self.rows.push((cells.collect(), color));
     }
 
@@ -508,14 +512,17 @@ mod tests {
                 assert!(
                     written
                         .lines()
-                        .all(|text| matches!(line(text), Cow::Borrowed(_)) && !text.starts_with("kind: x")),
+                        .all(|text| matches!(sanitize_line(text), Cow::Borrowed(_)) && !text.starts_with("kind: x")),
                     "{c:?}: {written:?}"
                 );
             }
 
             let comment = yaml_comment(&text);
             assert_eq!(comment.lines().count(), 1, "{comment:?}");
-            assert!(matches!(line(comment.trim_end()), Cow::Borrowed(_)), "{comment:?}");
+            assert!(
+                matches!(sanitize_line(comment.trim_end()), Cow::Borrowed(_)),
+                "{comment:?}"
+            );
         }
     }
 

@@ -142,7 +142,7 @@ pub(crate) fn redact(object: &mut Value) {
                     ("annotations", Value::Object(annotations)) => {
                         annotations.retain(|key, _| {
                             key.starts_with(&format!("{}/", crds::API_GROUP))
-                                || crds::annotations::compatible(key).is_some()
+                                || crds::annotations::compatible_key(key).is_some()
                         });
                     }
                     ("env", Value::Array(variables)) => variables.iter_mut().for_each(redact_env_var),

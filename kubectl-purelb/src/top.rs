@@ -10,7 +10,7 @@ use std::io::IsTerminal as _;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow, bail};
-use crds::event::line;
+use crds::event::sanitize_line;
 use kube::Client;
 use ratatui::Frame;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
@@ -192,7 +192,7 @@ impl TopScreen {
     pub fn draw(&mut self, frame: &mut Frame<'_>) {
         self.draw_sections(frame);
         for cell in &mut frame.buffer_mut().content {
-            if let Cow::Owned(safe) = line(cell.symbol()) {
+            if let Cow::Owned(safe) = sanitize_line(cell.symbol()) {
                 cell.set_symbol(&safe);
             }
         }

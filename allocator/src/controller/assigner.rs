@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use crds::ServiceKey;
 use crds::event::{Notice, Reason};
 use crds::record::Granted;
-use crds::service::{ingress, is_load_balancer, unserved};
+use crds::service::{ingress, is_load_balancer, non_vip_ingress};
 use crds::servicegroup::Group;
 use decisions::allocation::condition::AllocatedCondition;
 use decisions::allocation::decide::{AddressGrant, keep_addresses};
@@ -70,7 +70,7 @@ impl AddressAssigner {
         let is_foreign = ownership.has_foreign_entries();
         let was_foreign = set_membership(&mut self.foreign, key, is_foreign);
         // An address that is gone from record and status stays in the ledger, and is written again.
-        if ownership == IngressOwnership::NoAddress && !was_foreign && !ctx.config.classes.is_another(service) {
+        if ownership == IngressOwnership::NoAddress && !was_foreign && !ctx.config.classes.excludes(service) {
             return Vec::new();
         }
 
@@ -96,7 +96,7 @@ impl AddressAssigner {
     fn has_lost_record(&self, ctx: &Context, service: &KeyedService, entries: &[String]) -> bool {
         let assigned = ctx.ledger.addresses_of(&service.key);
         !self.foreign.contains(&service.key)
-            && !ctx.config.classes.is_another(service)
+            && !ctx.config.classes.excludes(service)
             && entries.len() == assigned.len()
             && ingress(service) == assigned
     }
@@ -268,7 +268,7 @@ impl StatusPatchBuilder<'_> {
         let ctx = &mut *self.ctx;
         let events = &mut *self.events;
         let service = self.service;
-        let unserved = unserved(service);
+        let unserved = non_vip_ingress(service);
         if !unserved.is_empty() {
             events.report_reverted_ip_mode(ctx, service, notices::ip_mode_changed(&unserved));
         }
@@ -279,7 +279,7 @@ impl StatusPatchBuilder<'_> {
             .groups
             .iter()
             .filter_map(|name| ctx.ledger.group(name))
-            .any(Group::is_elsewhere);
+            .any(Group::is_external);
         for notice in &request.events {
             if !((is_in_named_groups || is_external) && notice.reason == Reason::ConfigurationWarning) {
                 events.emit_once(ctx, service, notice.clone());

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crds::event::{LONGEST, cut};
+use crds::event::{MAX_MESSAGE_BYTES, truncate};
 use crds::servicegroup::{Group, LocalPools, RemotePools};
 use crds::store::{Store, StoreChange};
 use crds::{ServiceGroup, ServiceGroupSpec, ServiceGroupStatus};
@@ -137,7 +137,7 @@ fn strip_out_of_scope(group: &mut ServiceGroup) {
         ..ServiceGroupSpec::default()
     };
     group.status = group.status.take().map(|status| ServiceGroupStatus {
-        problem: status.problem.map(|problem| cut(&problem, LONGEST)),
+        problem: status.problem.map(|problem| truncate(&problem, MAX_MESSAGE_BYTES)),
         observed_generation: status.observed_generation,
         conditions: strip_conditions(status.conditions.as_deref()),
         ..ServiceGroupStatus::default()

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crds::event::{Notice, Reason};
 use crds::record::Granted;
-use crds::servicegroup::{Detected, Group};
+use crds::servicegroup::{DetectedSubnets, Group};
 use crds::{Family, ServiceGroup, ServiceGroupStatus, ServiceKey};
 use daemon::ApiError;
 use decisions::allocation::debouncer::AbsenceDebouncer;
@@ -181,12 +181,12 @@ fn update_detected_subnets(
     nodes: &NodeTracker,
     key: &GroupKey,
     group: &Group,
-    previous: Option<&Detected>,
-) -> Option<Detected> {
+    previous: Option<&DetectedSubnets>,
+) -> Option<DetectedSubnets> {
     if !group.needs_detection() {
         return None;
     }
-    let empty = Detected::default();
+    let empty = DetectedSubnets::default();
     let previous = previous.unwrap_or(&empty);
     let detected = detect_subnets(group, previous, &nodes.subnet_votes(ctx, group), ctx.now.wall_clock);
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crds::event::{LONGEST, cut};
+use crds::event::{MAX_MESSAGE_BYTES, truncate};
 use crds::lbnodeagent::LBNodeAgentSpec;
 use crds::store::{ObjectKey, Store, StoreChange};
 use crds::{LBNodeAgent, LBNodeAgentStatus};
@@ -38,7 +38,7 @@ impl AgentStatusWriter {
             if agent.metadata.namespace.as_ref() != Some(&ctx.config.namespace) {
                 agent.spec = LBNodeAgentSpec::default();
                 agent.status = agent.status.take().map(|status| LBNodeAgentStatus {
-                    problem: status.problem.map(|problem| cut(&problem, LONGEST)),
+                    problem: status.problem.map(|problem| truncate(&problem, MAX_MESSAGE_BYTES)),
                     observed_generation: status.observed_generation,
                     conditions: strip_conditions(status.conditions.as_deref()),
                     ..LBNodeAgentStatus::default()

@@ -18,7 +18,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::ServiceKey;
-use crds::service::{RESERVED, has_made_up_finalizers, ingress, reserved_in};
+use crds::service::{IPAM_FINALIZER_PREFIX, has_forged_finalizers, ingress, reservation_groups};
 use crds::servicegroup::{Group, Source};
 use decisions::allocation::decide::offered;
 use decisions::allocation::events as notices;
@@ -60,7 +60,7 @@ pub(super) struct ProviderReconciler {
 
 impl ProviderReconciler {
     pub(super) fn update_sources(&mut self, ctx: &mut Context, groups: &GroupCatalog) {
-        for (name, group) in groups.valid_groups().filter(|(_, group)| group.is_elsewhere()) {
+        for (name, group) in groups.valid_groups().filter(|(_, group)| group.is_external()) {
             let previous = self.sources.get(name);
             if previous.is_none_or(|previous| !ipam::is_same_provider(previous, &group.source)) {
                 self.sources.insert(name.to_owned(), group.source.clone());
@@ -73,10 +73,10 @@ impl ProviderReconciler {
 
     /// Enters into the ledger what providers have allocated to a Service, by its finalizers and its status.
     pub(super) fn adopt_allocations(&self, ctx: &mut Context, service: &KeyedService, is_foreign: bool) {
-        for group in reserved_in(service) {
+        for group in reservation_groups(service) {
             ctx.ledger.offers_mut().reservation_mut(&service.key, group);
         }
-        if !self.sources.is_empty() || reserved_in(service).next().is_some() {
+        if !self.sources.is_empty() || reservation_groups(service).next().is_some() {
             adopt_into_accounts(&mut ctx.ledger, service, is_foreign);
         }
     }
@@ -116,7 +116,7 @@ impl ProviderReconciler {
             return None;
         }
         if !has_finalizer(service, group) {
-            if has_made_up_finalizers(service) {
+            if has_forged_finalizers(service) {
                 events.emit_once(ctx, service, notices::forged_finalizers());
                 return None;
             }
@@ -334,7 +334,7 @@ impl ProviderReconciler {
 
     pub(super) fn fetch_stale_stats(&mut self, ctx: &mut Context) {
         for group in std::mem::take(&mut self.stale_stats) {
-            if ctx.ledger.group(&group).is_some_and(Group::is_elsewhere) && self.sources.contains_key(&group) {
+            if ctx.ledger.group(&group).is_some_and(Group::is_external) && self.sources.contains_key(&group) {
                 ctx.effects.push(Effect::FetchStats(group));
             }
         }
@@ -398,7 +398,7 @@ fn account_groups(ctx: &Context, key: &ServiceKey) -> Vec<String> {
 }
 
 fn finalizer_name(group: &str) -> String {
-    format!("{RESERVED}{group}")
+    format!("{IPAM_FINALIZER_PREFIX}{group}")
 }
 
 /// Returns `None` if nothing changes.

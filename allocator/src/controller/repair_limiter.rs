@@ -195,7 +195,7 @@ fn status_digest(service: &Service, patch: &Value) -> WriteDigest {
     for condition @ [type_, ..] in conditions {
         if [record::ANNOUNCED, record::OWNERS, conflict::CONDITION].contains(&type_) {
             digest.reports ^= digest_of(condition);
-        } else if type_.starts_with(annotations::OURS) {
+        } else if type_.starts_with(annotations::KEY_PREFIX) {
             digest.decision ^= digest_of(condition);
         }
     }

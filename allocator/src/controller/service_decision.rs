@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crds::class;
 use crds::event::Notice;
-use crds::service::{is_load_balancer, reserved_in};
+use crds::service::{is_load_balancer, reservation_groups};
 use decisions::allocation::decide::{AddressGrant, decide_addresses};
 use decisions::allocation::events;
 use decisions::allocation::foreign_request::read_service;
@@ -82,8 +82,8 @@ pub(super) fn decide_service<'a>(
     match parsed {
         _ if is_finalizing(service) => ServiceDecision::Release(events::service_deleted()),
         // A Service keeps its addresses if its class, or its lack of one, was served before the configuration changed.
-        ParsedService::Unmanaged if class::served_from(service).is_some() => ServiceDecision::Ignore,
-        ParsedService::Unmanaged if ctx.config.classes.is_another(service) => ServiceDecision::Disown,
+        ParsedService::Unmanaged if class::serving_namespace(service).is_some() => ServiceDecision::Ignore,
+        ParsedService::Unmanaged if ctx.config.classes.excludes(service) => ServiceDecision::Disown,
         ParsedService::Unmanaged => ServiceDecision::Ignore,
         ParsedService::OtherType(type_) => ServiceDecision::Release(events::type_changed(type_)),
         _ if is_foreign => ServiceDecision::YieldToForeign,
@@ -145,11 +145,11 @@ fn decide_request<'a>(ctx: &Context, request: &'a AddressRequest) -> ServiceDeci
 
 /// Whether a Service is being deleted, and stays until its addresses are returned to their provider.
 pub(super) fn is_finalizing(service: &Service) -> bool {
-    service.metadata.deletion_timestamp.is_some() && reserved_in(service).next().is_some()
+    service.metadata.deletion_timestamp.is_some() && reservation_groups(service).next().is_some()
 }
 
 /// Whether the status names another installation in this cluster, and this one does not serve the Service's class.
 pub(super) fn is_of_other_installation(ctx: &Context, service: &Service) -> bool {
     let is_served = is_load_balancer(service) && ctx.config.classes.serves(class::of(service));
-    !is_served && class::served_from(service).is_some_and(|namespace| namespace != ctx.config.namespace)
+    !is_served && class::serving_namespace(service).is_some_and(|namespace| namespace != ctx.config.namespace)
 }

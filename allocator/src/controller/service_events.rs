@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crds::annotations::Unread;
+use crds::annotations::IgnoredAnnotation;
 use crds::event::{Kind, Notice, Reason};
 use crds::record::{self, Granted};
 use crds::service::{annotation, ingress};
@@ -110,8 +110,12 @@ impl ServiceEventEmitter {
         };
         self.emit_unless_known(self.is_starting, ctx, service, notice);
 
-        let mut unread = service.annotations().keys().filter_map(|key| annotations::unread(key));
-        matches!(parsed, ParsedService::Unmanaged) || unread.any(|unread| matches!(unread, Unread::Misspelt { .. }))
+        let mut unread = service
+            .annotations()
+            .keys()
+            .filter_map(|key| annotations::diagnose_ignored_key(key));
+        matches!(parsed, ParsedService::Unmanaged)
+            || unread.any(|unread| matches!(unread, IgnoredAnnotation::Misspelt { .. }))
     }
 
     /// Reports that a foreign `ipMode` is reverted. Another controller may set it again every second, so this is

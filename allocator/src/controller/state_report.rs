@@ -1,8 +1,10 @@
 //! The allocator's state for `/state`, built on request.
 
-use crds::event::cut;
-use crds::lbnode::MOST_TEXT;
-use crds::state::{AllocatorState, Change, ForeignHost, Group, MOST, MOST_PAST, VERSION, Waiting};
+use crds::event::truncate;
+use crds::lbnode::MAX_TEXT_BYTES;
+use crds::state::{
+    AddressChange, AllocatorState, ForeignHost, Group, MAX_HISTORY_ENTRIES, MAX_LIST_ENTRIES, PendingService, VERSION,
+};
 use crds::{Family, ServiceGroupStatus};
 use decisions::allocation::condition::allocated_condition;
 use decisions::allocation::group_validation::{GroupKey, GroupValidity};
@@ -51,25 +53,28 @@ pub(super) fn leader_state(
             node: host.node.clone(),
             until: Some(Time(host.until)),
         });
-    let assignments = history.latest_assignments().take(MOST_PAST);
+    let assignments = history.latest_assignments().take(MAX_HISTORY_ENTRIES);
 
     AllocatorState {
         leads: true,
-        groups: groups.take(MOST).collect(),
-        waiting: waiting.take(MOST).map(|service| waiting_state(&service)).collect(),
-        foreign_hosts: hosts.take(MOST).collect(),
+        groups: groups.take(MAX_LIST_ENTRIES).collect(),
+        waiting: waiting
+            .take(MAX_LIST_ENTRIES)
+            .map(|service| waiting_state(&service))
+            .collect(),
+        foreign_hosts: hosts.take(MAX_LIST_ENTRIES).collect(),
         changes: assignments.filter_map(change_from_history).collect(),
         ..standby_state(&ctx.config.instance, now)
     }
 }
 
-fn waiting_state(service: &KeyedService) -> Waiting {
+fn waiting_state(service: &KeyedService) -> PendingService {
     let condition = allocated_condition(service).filter(|condition| condition.reason != "Assigned");
-    Waiting {
+    PendingService {
         service: service.key.to_string(),
         since: condition.map(|condition| condition.last_transition_time.clone()),
         reason: condition.map_or_else(String::new, |condition| condition.reason.clone()),
-        message: condition.map_or_else(String::new, |condition| cut(&condition.message, MOST_TEXT)),
+        message: condition.map_or_else(String::new, |condition| truncate(&condition.message, MAX_TEXT_BYTES)),
     }
 }
 
@@ -92,20 +97,24 @@ fn group_state(
     Group {
         namespace: namespace.to_string(),
         name: name.to_string(),
-        fault: validity.problem(namespace).map(|fault| cut(&fault, MOST_TEXT)),
-        remarks: conditions.map(|condition| cut(&condition.message, MOST_TEXT)).collect(),
+        fault: validity
+            .problem(namespace)
+            .map(|fault| truncate(&fault, MAX_TEXT_BYTES)),
+        remarks: conditions
+            .map(|condition| truncate(&condition.message, MAX_TEXT_BYTES))
+            .collect(),
         used: v4.used.saturating_add(v6.used),
         free: v4.free.saturating_add(v6.free),
     }
 }
 
-fn change_from_history(entry: &HistoryEntry) -> Option<Change> {
+fn change_from_history(entry: &HistoryEntry) -> Option<AddressChange> {
     let (what, service, group) = match &entry.event {
         HistoryEvent::Given { service, group, .. } => ("given", service, group.clone()),
         HistoryEvent::Taken { service, .. } => ("taken", service, None),
         HistoryEvent::Moved { .. } => return None,
     };
-    Some(Change {
+    Some(AddressChange {
         time: Some(Time(entry.time)),
         ip: entry.ip.to_string(),
         service: service.clone(),

@@ -10,10 +10,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use allocator::controller::{Effect, Now};
-use crds::annotations::WRITTEN_BY_US;
+use crds::annotations::MANAGED_KEYS;
 use crds::event::Reason;
 use crds::record::{self, Granted};
-use crds::service::{ingress, is_load_balancer, is_of_another_class};
+use crds::service::{has_foreign_class, ingress, is_load_balancer};
 use crds::{Classes, Family, ServiceKey, class, conflict};
 use decisions::allocation::condition;
 use decisions::allocation::decide::decide_addresses;
@@ -605,7 +605,7 @@ impl ClusterSimulation {
             for (i, holder) in holders.iter().enumerate() {
                 for other in &holders[i + 1..] {
                     // A conflict between two Services of another class is left to their controller.
-                    let is_foreign = |holder: &ExpectedHolder| is_of_another_class(&self.services()[&holder.key]);
+                    let is_foreign = |holder: &ExpectedHolder| has_foreign_class(&self.services()[&holder.key]);
                     if holder.may_share(other) || (is_foreign(holder) && is_foreign(other)) {
                         continue;
                     }
@@ -686,14 +686,14 @@ impl ClusterSimulation {
         let addresses = if is_balancer { ingress(service) } else { Vec::new() };
         prop_assert_eq!(ledger.addresses_of(key), &addresses[..], "{}", key);
 
-        if !is_balancer || is_of_another_class(service) {
+        if !is_balancer || has_foreign_class(service) {
             let mut managed = service
                 .metadata
                 .annotations
                 .iter()
                 .flatten()
                 .map(|(key, _)| key.as_str())
-                .filter(|key| WRITTEN_BY_US.contains(key));
+                .filter(|key| MANAGED_KEYS.contains(key));
             prop_assert_eq!(managed.next(), None, "{} is not managed", key);
 
             for type_ in [
@@ -837,7 +837,7 @@ impl ClusterSimulation {
             }
             ClusterAction::ClearStatus { index } => {
                 let key = numbered_key(*index);
-                if self.services().get(&key).is_some_and(is_of_another_class) {
+                if self.services().get(&key).is_some_and(has_foreign_class) {
                     return None;
                 }
                 self.cluster.edit_service(&key, clear_ingress);
@@ -891,7 +891,7 @@ impl ClusterSimulation {
             && let Some(key) = tampered
             && let (Some(before), Some(after)) = (before.get(&key), self.services().get(&key))
             && is_load_balancer(after)
-            && !is_of_another_class(after)
+            && !has_foreign_class(after)
         {
             prop_assert_eq!(ingress(before), ingress(after));
         }

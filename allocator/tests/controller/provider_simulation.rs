@@ -8,7 +8,7 @@ use std::time::Duration;
 use allocator::controller::{Effect, Input};
 use allocator::ipam::{IpamError, IpamQuery, IpamResponse, ReleaseTarget};
 use crds::ServiceKey;
-use crds::service::{RESERVED, ingress, is_load_balancer};
+use crds::service::{IPAM_FINALIZER_PREFIX, ingress, is_load_balancer};
 use proptest::prelude::*;
 use serde_json::json;
 
@@ -205,7 +205,7 @@ impl ProviderSimulation {
                 .finalizers
                 .iter()
                 .flatten()
-                .any(|existing| *existing == format!("{RESERVED}default"));
+                .any(|existing| *existing == format!("{IPAM_FINALIZER_PREFIX}default"));
             prop_assert!(service.metadata.deletion_timestamp.is_none(), "{} cannot go", key);
 
             if is_load_balancer(service) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use allocator::controller::{Effect, Input};
 use crds::ServiceKey;
 use crds::annotations::{
-    ADDRESSES, ALLOW_SHARED_IP, LAST_ADDRESSES, MULTI_POOL, RE_EVALUATE, SERVICE_GROUP, WRITTEN_BY_US,
+    ADDRESSES, ALLOW_SHARED_IP, LAST_ADDRESSES, MANAGED_KEYS, MULTI_POOL, RE_EVALUATE, SERVICE_GROUP,
 };
 use crds::service::{annotation, ingress};
 use decisions::allocation::lbnodeagent_status::NodeLabels;
@@ -486,7 +486,7 @@ fn service_of_another_type_loses_the_annotation() {
 #[test]
 fn export_of_another_class_keeps_only_its_former_addresses() {
     let mut cluster = cluster_with_default_group();
-    let mut export = annotated(&[(LAST_ADDRESSES, "10.0.0.5"), (WRITTEN_BY_US[0], "PureLB")]);
+    let mut export = annotated(&[(LAST_ADDRESSES, "10.0.0.5"), (MANAGED_KEYS[0], "PureLB")]);
     export["spec"]["loadBalancerClass"] = "example.org/lb".into();
     create(&mut cluster, "web", export);
     cluster.run_for(MINUTE);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crds::annotations::WRITTEN_BY_AUTHORS;
+use crds::annotations::USER_KEYS;
 use crds::service::ingress;
 use decisions::allocation::condition::allocated_condition;
 use decisions::allocation::message_parts::join_all;
@@ -109,7 +109,7 @@ pub(crate) fn parse_settings(settings: &str) -> Value {
         };
         let key = format!("purelb.io/{name}");
         match name {
-            _ if WRITTEN_BY_AUTHORS.contains(&key.as_str()) => patch["metadata"]["annotations"][key] = value,
+            _ if USER_KEYS.contains(&key.as_str()) => patch["metadata"]["annotations"][key] = value,
             _ if name.contains('/') => patch["metadata"]["annotations"][name] = value,
             "labels" => patch["metadata"][name] = value,
             _ => patch["spec"][name] = value,
@@ -227,7 +227,7 @@ fn each_edit_takes_effect_or_is_answered() {
 
 #[test]
 fn edits_cover_all_annotations() {
-    for key in WRITTEN_BY_AUTHORS {
+    for key in USER_KEYS {
         let is_edited = EDITS
             .iter()
             .flat_map(|(_, edits)| edits.iter())

@@ -1,7 +1,7 @@
 //! Determines who announces each address of a Service.
 
 use crds::Announce;
-use crds::record::{FOREIGN_OWNER, Granted, Voice};
+use crds::record::{Announcer, FOREIGN_OWNER, Granted};
 use k8s_openapi::api::core::v1::Service;
 
 use crate::allocation::ledger::Ledger;
@@ -19,7 +19,8 @@ pub fn announcement_reports(
 ) -> Option<AnnouncementReports> {
     let mut reports = nodes.for_service(service, granted)?;
     for (ip, group) in &granted.addresses {
-        let is_placeholder = |voice: &Voice| matches!(voice, Voice::Local { node, .. } if node == FOREIGN_OWNER);
+        let is_placeholder =
+            |announcer: &Announcer| matches!(announcer, Announcer::Local { node, .. } if node == FOREIGN_OWNER);
         let awaits_owner = reports.announced.0.get(ip).is_none_or(is_placeholder);
         let config = group.as_deref().and_then(|name| ledger.group(name));
         if !awaits_owner || config.map_or(granted.announce, |group| group.announce) == Announce::Local {

@@ -23,8 +23,8 @@ use std::net::IpAddr;
 
 use crds::annotations::LOAD_BALANCER_CLASSES;
 use crds::class;
-use crds::event::{LONGEST, cut};
-use crds::record::{self, replacing};
+use crds::event::{MAX_MESSAGE_BYTES, truncate};
+use crds::record::{self, updated_condition};
 use crds::service::annotation;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
@@ -80,8 +80,8 @@ impl AllocatedCondition {
         Self {
             is_true,
             reason,
-            message: cut(message, LONGEST),
-            cause: cut(cause, LONGEST),
+            message: truncate(message, MAX_MESSAGE_BYTES),
+            cause: truncate(cause, MAX_MESSAGE_BYTES),
         }
     }
 
@@ -152,7 +152,7 @@ impl AllocatedCondition {
         }
         let current = record::conditions(service);
         let message = self.message.clone();
-        replacing(current, CONDITION_TYPE, self.is_true, self.reason, message, now)
+        updated_condition(current, CONDITION_TYPE, self.is_true, self.reason, message, now)
     }
 }
 
@@ -300,7 +300,11 @@ mod tests {
         let object = service_with_conditions(&long);
 
         let message = &object.status.as_ref().unwrap().conditions.as_ref().unwrap()[1].message;
-        assert!((LONGEST - 4..=LONGEST).contains(&message.len()), "{}", message.len());
+        assert!(
+            (MAX_MESSAGE_BYTES - 4..=MAX_MESSAGE_BYTES).contains(&message.len()),
+            "{}",
+            message.len()
+        );
         assert!(long.is_set_on(&object));
         assert!(!refused("h").is_set_on(&object));
     }

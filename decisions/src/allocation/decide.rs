@@ -221,7 +221,7 @@ fn candidate_group<'a>(
     };
 
     // An external provider has its own ranges, and decides the number of addresses.
-    let has_ranges = request.pinned.is_empty() && !group.is_elsewhere();
+    let has_ranges = request.pinned.is_empty() && !group.is_external();
     let is_multi_pool = has_ranges && request.multi_pool.unwrap_or(group.multi_pool);
     if is_multi_pool && group.balance_pools {
         return Err(Refusal::MultiPoolBalanced(name.to_owned()));
@@ -402,7 +402,7 @@ impl<'a> AllocationContext<'a> {
         if let Some(group) = ledger.group_of_host_part(ip) {
             return Err(Refusal::NoPrefix(group.to_owned()));
         }
-        let Some(candidate) = self.usable_groups().find(|candidate| candidate.group.is_elsewhere()) else {
+        let Some(candidate) = self.usable_groups().find(|candidate| candidate.group.is_external()) else {
             let pools = ledger
                 .pools(Family::of(ip))
                 .map(|(group, pool)| format!("{} ({group})", pool.text))
@@ -564,7 +564,7 @@ impl<'a> AllocationContext<'a> {
             return self.take_shared_address(ip);
         }
 
-        if candidate.group.is_elsewhere() {
+        if candidate.group.is_external() {
             return offered::take_offered(ledger, request, candidate.name, family, None);
         }
 

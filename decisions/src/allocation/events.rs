@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use crds::conflict::Mac;
 use crds::event::{Notice, Reason};
-use crds::service::{MOST_RESERVED, RESERVED, annotation, ingress};
+use crds::service::{IPAM_FINALIZER_PREFIX, MAX_IPAM_FINALIZERS, annotation, ingress};
 use crds::{Family, ServiceKey, annotations};
 use k8s_openapi::api::core::v1::Service;
 
@@ -279,8 +279,8 @@ pub fn release_impossible(group: &str, is_rejected: bool, finalizer: &str) -> No
 /// The event for a Service with forged IPAM finalizers, which hide which providers have reservations for it.
 pub fn forged_finalizers() -> Notice {
     let message = format!(
-        "This Service has more than {MOST_RESERVED} finalizers that begin with {RESERVED}, which only the allocator \
-         writes. Remove them, and the Service gets its address"
+        "This Service has more than {MAX_IPAM_FINALIZERS} finalizers that begin with {IPAM_FINALIZER_PREFIX}, \
+         which only the allocator writes. Remove them, and the Service gets its address"
     );
     Notice::warning(Reason::AllocationFailed, message)
 }

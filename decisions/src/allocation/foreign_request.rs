@@ -134,7 +134,7 @@ impl<'a> ForeignRequest<'a> {
     /// Whether `purelb.io/service-group` is set, and at least one of `pins` is outside the groups that it names.
     fn is_outside_named_groups(&self, pins: &[IpAddr]) -> bool {
         let named = named_groups(self.service);
-        let is_external = |name: &String| self.ledger.group(name).is_some_and(Group::is_elsewhere);
+        let is_external = |name: &String| self.ledger.group(name).is_some_and(Group::is_external);
         let is_inside = |pin: &IpAddr| match self.group_of_pin(*pin) {
             Some(group) => named.iter().any(|name| name == group),
             None => named.iter().any(is_external),

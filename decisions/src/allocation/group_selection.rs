@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crds::servicegroup::{Group, Serves};
+use crds::servicegroup::{Group, ServiceScope};
 use kube::core::SelectorExt;
 
 use crate::allocation::message_parts::join_limited;
@@ -47,7 +47,7 @@ struct NamespaceBinding {
 #[derive(Debug)]
 struct SelectableGroup {
     group: String,
-    serves: Serves,
+    serves: ServiceScope,
     is_disabled: bool,
 }
 
@@ -75,7 +75,11 @@ pub struct GroupCandidates<'a> {
 
 impl<'a> GroupCandidates<'a> {
     /// Appends groups sorted by `order`. Returns true on reaching a group without an `order`, which ends the search.
-    fn add_in_order(&mut self, mut rules: Vec<&'a SelectableGroup>, selected_by: fn(&Serves) -> SelectionRule) -> bool {
+    fn add_in_order(
+        &mut self,
+        mut rules: Vec<&'a SelectableGroup>,
+        selected_by: fn(&ServiceScope) -> SelectionRule,
+    ) -> bool {
         rules.sort_by_key(|rule| (rule.serves.order.is_none(), rule.serves.order));
         for rule in rules {
             self.groups.push((&rule.group, selected_by(&rule.serves)));

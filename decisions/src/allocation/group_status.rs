@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crds::event::{LONGEST, cut};
-use crds::record::replacing;
-use crds::servicegroup::{Detected, Group, Source};
+use crds::event::{MAX_MESSAGE_BYTES, truncate};
+use crds::record::updated_condition;
+use crds::servicegroup::{DetectedSubnets, Group, Source};
 use crds::{Announce, Family, ServiceGroup, ServiceGroupStatus};
 use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
@@ -49,7 +49,7 @@ pub struct GroupWarnings {
     /// Another group announces the same route with other attributes.
     pub route_conflict: Option<String>,
     /// The subnets and IPv6 prefixes detected on nodes, for pools that don't specify them.
-    pub detected: Option<Detected>,
+    pub detected: Option<DetectedSubnets>,
     /// The group has pools of IPv6 host parts, but no prefix has been detected.
     pub no_prefix: Option<String>,
     /// A field in the group's spec cannot be parsed.
@@ -104,7 +104,7 @@ fn find_fault(validity: &GroupValidity, namespace: &str, warnings: &GroupWarning
     ];
     faults
         .into_iter()
-        .find_map(|(reason, message)| Some((reason, cut(message.as_ref()?, LONGEST))))
+        .find_map(|(reason, message)| Some((reason, truncate(message.as_ref()?, MAX_MESSAGE_BYTES))))
 }
 
 /// Lists the addresses in a group's ranges that are never assigned, and why. `None` if there are none.
@@ -185,11 +185,20 @@ pub fn build_status(
     ];
     let conditions: Vec<Condition> = messages
         .into_iter()
-        .filter_map(|(type_, reason, text)| Some(replacing(old.unwrap_or_default(), type_, true, reason, text?, now)))
+        .filter_map(|(type_, reason, text)| {
+            Some(updated_condition(
+                old.unwrap_or_default(),
+                type_,
+                true,
+                reason,
+                text?,
+                now,
+            ))
+        })
         .chain([ready])
         .collect();
     // For an external group, the kubectl plugin interprets any problem as "assigns no addresses".
-    let problem = if group.is_elsewhere() {
+    let problem = if group.is_external() {
         warnings.unreadable
     } else {
         problem
@@ -202,7 +211,7 @@ pub fn build_status(
         source => provider_name(source),
     };
 
-    let stats = ledger.offers().stats(name).filter(|_| group.is_elsewhere());
+    let stats = ledger.offers().stats(name).filter(|_| group.is_external());
     let [has_v4, has_v6] = match stats.and_then(|stats| stats.size) {
         Some(size) => size.map(|size| size > 0),
         None => [Family::V4, Family::V6].map(|family| group.pools().iter().any(|pool| pool.range.family() == family)),
@@ -215,7 +224,7 @@ pub fn build_status(
     ServiceGroupStatus {
         bound_namespaces: Some(group.serves.namespaces.iter().cloned().collect())
             .filter(|bound: &Vec<_>| !bound.is_empty()),
-        announce: Some(group.announce.word().to_owned()),
+        announce: Some(group.announce.as_str().to_owned()),
         ipam: Some(ipam.to_owned()),
         addresses: Some(ranges),
         allocated_ipv4: to_i64(v4.used),
@@ -223,7 +232,7 @@ pub fn build_status(
         available_ipv4: has_v4.then(|| to_i64(v4.free)),
         available_ipv6: has_v6.then(|| to_i64(v6.free)),
         detected: warnings.detected,
-        problem: problem.map(|problem| cut(&problem, LONGEST)),
+        problem: problem.map(|problem| truncate(&problem, MAX_MESSAGE_BYTES)),
         observed_generation,
         conditions: Some(conditions),
     }

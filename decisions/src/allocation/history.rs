@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 
 use crds::ServiceKey;
-use crds::event::cut;
+use crds::event::truncate;
 use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
@@ -401,9 +401,9 @@ impl AddressHistory {
                 time: report.time,
                 ip: report.ip,
                 event: HistoryEvent::Moved {
-                    from: report.from.as_deref().map(|from| cut(from, MAX_NODE_NAME_LEN)),
-                    to: cut(node, MAX_NODE_NAME_LEN),
-                    cause: cut(&report.cause, MAX_MOVE_CAUSE_LEN),
+                    from: report.from.as_deref().map(|from| truncate(from, MAX_NODE_NAME_LEN)),
+                    to: truncate(node, MAX_NODE_NAME_LEN),
+                    cause: truncate(&report.cause, MAX_MOVE_CAUSE_LEN),
                     milliseconds: report.milliseconds,
                 },
             };

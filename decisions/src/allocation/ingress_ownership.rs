@@ -10,7 +10,7 @@ use std::net::IpAddr;
 
 use crds::annotations::{self, BRAND};
 use crds::record::{self, GRANTED, Granted};
-use crds::service::{allocated_from, annotation, ingress, ingress_entries, reserved_in};
+use crds::service::{allocated_from, annotation, ingress, ingress_entries, reservation_groups};
 use crds::servicegroup::Group;
 use crds::{Classes, class};
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
@@ -57,9 +57,9 @@ impl IngressOwnership {
     /// A class cannot be removed, so the addresses of a Service of another class are always foreign. If another
     /// installation serves it, or this one did, those of its record are in use as well.
     pub fn for_service(service: &Service, ledger: &Ledger, classes: &Classes, may_adopt: bool) -> Self {
-        if classes.is_another(service) {
+        if classes.excludes(service) {
             let mut entries: Vec<String> = ingress_entries(service).map(ingress_entry_text).collect();
-            let recorded = Granted::read(service).filter(|_| class::served_from(service).is_some());
+            let recorded = Granted::read(service).filter(|_| class::serving_namespace(service).is_some());
             let recorded = recorded.into_iter().flat_map(|granted| granted.addresses);
             for ip in recorded.map(|(ip, _)| ip.to_string()) {
                 if !entries.contains(&ip) {
@@ -177,7 +177,7 @@ fn is_from_allocator(service: &Service, ip: IpAddr, ledger: &Ledger) -> bool {
 }
 
 fn is_reserved_by_provider(service: &Service, ledger: &Ledger) -> bool {
-    reserved_in(service).any(|name| ledger.group(name).is_some_and(Group::is_elsewhere))
+    reservation_groups(service).any(|name| ledger.group(name).is_some_and(Group::is_external))
 }
 
 /// The entries of a Service's status that are not in the record.
@@ -198,16 +198,16 @@ fn ingress_entry_text(entry: &LoadBalancerIngress) -> String {
 fn is_adoptable(service: &Service, addresses: &[IpAddr], ledger: &Ledger) -> bool {
     let is_allocated = condition::allocated_condition(service).is_some_and(|allocated| allocated.status == "True");
     // After a rollback to a release that doesn't serve the class, `Served` is the only remaining condition.
-    let is_served = condition::allocated_condition(service).is_none() && class::served_from(service).is_some();
+    let is_served = condition::allocated_condition(service).is_none() && class::serving_namespace(service).is_some();
     if !is_allocated && !is_served && annotation(service, annotations::ALLOCATED_BY) != Some(BRAND) {
         return false;
     }
 
     let named: Vec<&str> = allocated_from(service)
-        .filter(|name| ledger.group(name).is_some_and(|group| !group.is_elsewhere()))
+        .filter(|name| ledger.group(name).is_some_and(|group| !group.is_external()))
         .collect();
     let is_from_purelb = allocated_from(service)
-        .any(|name| ledger.group(name).is_some_and(Group::is_elsewhere) || ledger.rejection_reason(name).is_some());
+        .any(|name| ledger.group(name).is_some_and(Group::is_external) || ledger.rejection_reason(name).is_some());
     let is_reserved = is_reserved_by_provider(service, ledger) || is_from_purelb;
 
     addresses.iter().all(|ip| match ledger.pool_of(*ip) {

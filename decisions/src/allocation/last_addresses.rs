@@ -5,20 +5,20 @@
 
 use std::net::IpAddr;
 
-use crds::annotations::{LAST_ADDRESSES, LONGEST_WRITTEN};
+use crds::annotations::{LAST_ADDRESSES, MAX_MANAGED_VALUE_BYTES};
 use crds::service::{annotation, ingress};
 use k8s_openapi::api::core::v1::Service;
 
 use crate::allocation::message_parts::join_all;
 use crate::lists::unique;
 
-/// This many IPv6 addresses fit into [`LONGEST_WRITTEN`].
+/// This many IPv6 addresses fit into [`MAX_MANAGED_VALUE_BYTES`].
 pub(crate) const MAX_ADDRESSES: usize = 200;
 
 /// Parses the annotation. Returns `None` if it is too long or malformed, and an empty list if it is absent.
 pub(crate) fn read(service: &Service) -> Option<Vec<IpAddr>> {
     let text = annotation(service, LAST_ADDRESSES).unwrap_or_default();
-    if text.len() > LONGEST_WRITTEN {
+    if text.len() > MAX_MANAGED_VALUE_BYTES {
         return None;
     }
 
@@ -67,7 +67,7 @@ mod tests {
         assert_eq!(count_in(""), Some(0));
         assert_eq!(count_in(" 10.0.0.1, fd00::1,"), Some(2));
 
-        let padded = format!("10.0.0.1{}", " ".repeat(LONGEST_WRITTEN));
+        let padded = format!("10.0.0.1{}", " ".repeat(MAX_MANAGED_VALUE_BYTES));
         for text in ["10.0.0.1,x", "10.0.0.0/24", &padded, &"::1,".repeat(MAX_ADDRESSES + 1)] {
             assert_eq!(count_in(text), None);
         }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crds::LBNodeAgent;
-use crds::event::{LONGEST, Notice, Reason, cut};
+use crds::event::{MAX_MESSAGE_BYTES, Notice, Reason, truncate};
 use crds::lbnodeagent::LBNodeAgentStatus;
 use kube::ResourceExt;
 use kube::core::{Selector, SelectorExt};
@@ -45,7 +45,7 @@ pub fn build_agent_status(
              {install_namespace}/' | kubectl apply -f -"
         );
         let status = LBNodeAgentStatus {
-            problem: Some(cut(&problem, LONGEST)),
+            problem: Some(truncate(&problem, MAX_MESSAGE_BYTES)),
             ..LBNodeAgentStatus::default()
         };
         return (status, Some(Notice::warning(Reason::LBNodeAgentOutOfScope, message)));
@@ -64,7 +64,7 @@ pub fn build_agent_status(
     let status = LBNodeAgentStatus {
         nodes: i64::try_from(users.len()).unwrap_or(i64::MAX),
         interfaces: (!interfaces.is_empty()).then_some(interfaces),
-        problem: problem.map(|problem| cut(&problem, LONGEST)),
+        problem: problem.map(|problem| truncate(&problem, MAX_MESSAGE_BYTES)),
         ..LBNodeAgentStatus::default()
     };
     (status, warning.flatten())

@@ -11,7 +11,7 @@ use std::ops::RangeInclusive;
 
 use crds::conflict::Mac;
 use crds::pool::AddressRange;
-use crds::prefix::{host_part, is_host_part, within};
+use crds::prefix::{host_part, is_host_part, with_prefix};
 use crds::servicegroup::{Announce, Group};
 use crds::{Family, Pool, ServiceKey};
 use ipnet::Ipv6Net;
@@ -183,7 +183,7 @@ impl Ledger {
         let found = self.groups.iter().find_map(|(group, entry)| {
             let following = &entry.group.following;
             let &(prefix, keeps_old) = following.old.iter().find(|(prefix, _)| prefix.contains(&v6))?;
-            let successor = following.current(ip)?;
+            let successor = following.current_address(ip)?;
             Some(OldPrefixAddress {
                 group,
                 prefix,
@@ -197,9 +197,9 @@ impl Ledger {
     /// The assigned addresses in old prefixes that are renumbered to `ip`.
     fn old_prefix_aliases(&self, ip: IpAddr) -> impl Iterator<Item = IpAddr> {
         let following = self.groups.values().map(|entry| &entry.group.following);
-        let following = following.filter(move |following| following.current(ip) == Some(ip));
+        let following = following.filter(move |following| following.current_address(ip) == Some(ip));
         let old = following.flat_map(|following| &following.old);
-        old.map(move |(prefix, _)| within(*prefix, ip))
+        old.map(move |(prefix, _)| with_prefix(*prefix, ip))
             .filter(|old| self.holders.contains_key(old) && self.pool_of(*old).is_none())
     }
 
@@ -215,7 +215,9 @@ impl Ledger {
 
     /// Expands an IPv6 host part to a full address, using its group's current prefix.
     pub fn complete_host_part(&self, host: IpAddr) -> Option<IpAddr> {
-        self.group(self.group_of_host_part(host)?)?.following.current(host)
+        self.group(self.group_of_host_part(host)?)?
+            .following
+            .current_address(host)
     }
 
     /// Whether `service` may hold an address, and no foreign host has it.
@@ -471,7 +473,7 @@ impl Ledger {
 
     /// Counts a group's used, free and excluded addresses in one IP family.
     pub fn usage(&self, group: &str, family: Family) -> PoolUsage {
-        if self.group(group).is_some_and(Group::is_elsewhere) {
+        if self.group(group).is_some_and(Group::is_external) {
             return self.offers.usage(group, family);
         }
         self.pool_allocators(group, family)

@@ -3,8 +3,8 @@
 //! None of these is an error, since a Service may carry any annotation. But each has an effect that its author does not
 //! expect, such as an address from the wrong group. So they are reported once, in one event.
 
-use crds::annotations::{self as keys, LONGEST, Unread, WRITTEN_BY_AUTHORS, normalize_name};
-use crds::event::{Notice, Reason, line};
+use crds::annotations::{self as keys, IgnoredAnnotation, MAX_USER_VALUE_BYTES, USER_KEYS, normalize_name};
+use crds::event::{Notice, Reason, sanitize_line};
 use crds::record::{Announced, Granted};
 use crds::service::annotation;
 use crds::slim_service::MAX_PORTS;
@@ -35,8 +35,10 @@ pub fn lint_metadata(service: &Service, ledger: &Ledger) -> Option<Notice> {
         let is_bare = !key.contains('/');
         remarks.extend(match unread_key(key, ledger) {
             // Left over from another load balancer, and the Service has the equivalent annotation too.
-            Some(Unread::Foreign { ours: equivalent, .. }) if annotations.contains_key(equivalent) => None,
-            Some(Unread::Misspelt { meant: Some(meant) }) if is_bare && annotations.contains_key(meant) => None,
+            Some(IgnoredAnnotation::Foreign { ours: equivalent, .. }) if annotations.contains_key(equivalent) => None,
+            Some(IgnoredAnnotation::Misspelt { meant: Some(meant) }) if is_bare && annotations.contains_key(meant) => {
+                None
+            }
             Some(unread) => Some(unknown_key_warning(key, unread)),
             None => value_warning(key, value, has_sharing_key),
         });
@@ -67,20 +69,20 @@ pub fn lint_metadata(service: &Service, ledger: &Ledger) -> Option<Notice> {
 }
 
 /// Guesses what an annotation key that this installation ignores was meant to be.
-pub fn unread_key(key: &str, ledger: &Ledger) -> Option<Unread> {
-    if ledger.reads_foreign_annotations() && keys::compatible(key).is_some() {
+pub fn unread_key(key: &str, ledger: &Ledger) -> Option<IgnoredAnnotation> {
+    if ledger.reads_foreign_annotations() && keys::compatible_key(key).is_some() {
         return None;
     }
-    keys::unread(key)
+    keys::diagnose_ignored_key(key)
 }
 
 /// Warns about a label that was probably meant to be an annotation.
 fn misplaced_label_warning(service: &Service, label: &str) -> Option<String> {
     // Stricter than for annotations: users invent labels of their own for a group's `serviceSelector`.
     let is_similar = |key: &&str| label.starts_with("purelb") && strsim::osa_distance(truncate_quoted(label), key) <= 2;
-    let own = WRITTEN_BY_AUTHORS.into_iter().find(is_similar);
-    let foreign = keys::FOREIGN.into_iter().find(|(key, ..)| *key == label);
-    let meant = own.or_else(|| keys::known(foreign?.2))?;
+    let own = USER_KEYS.into_iter().find(is_similar);
+    let foreign = keys::FOREIGN_KEYS.into_iter().find(|(key, ..)| *key == label);
+    let meant = own.or_else(|| keys::known_key(foreign?.2))?;
 
     let is_missing = annotation(service, meant).is_none();
     is_missing.then(|| format!("{label} is a label and has no effect there: set {meant} under metadata.annotations"))
@@ -92,7 +94,7 @@ fn overridden_settings(service: &Service) -> Vec<String> {
     if let Some(field) = overridden_load_balancer_ip(service) {
         remarks.push(format!(
             "spec.loadBalancerIP is {:?} and has no effect, because {} takes precedence: change that, or remove one",
-            truncate_quoted(&line(field)),
+            truncate_quoted(&sanitize_line(field)),
             keys::ADDRESSES
         ));
     }
@@ -143,19 +145,23 @@ fn resembles_served_class(class: &str, classes: &Classes) -> bool {
     class.contains("purelb") || is_similar("purelb") || served.any(|name| is_similar(truncate_quoted(&name)))
 }
 
-fn unknown_key_warning(key: &str, unread: Unread) -> String {
+fn unknown_key_warning(key: &str, unread: IgnoredAnnotation) -> String {
     let key = truncate_quoted(key);
     match unread {
-        Unread::Foreign { whose, ours } => format!("{key} is {whose}'s and is not read here: use {ours}"),
-        Unread::Misspelt { meant: Some(meant) } => format!("unknown annotation {key}: did you mean {meant}?"),
-        Unread::Misspelt { meant: None } => format!("unknown annotation {key}"),
+        IgnoredAnnotation::Foreign { whose, ours } => format!("{key} is {whose}'s and is not read here: use {ours}"),
+        IgnoredAnnotation::Misspelt { meant: Some(meant) } => {
+            format!("unknown annotation {key}: did you mean {meant}?")
+        }
+        IgnoredAnnotation::Misspelt { meant: None } => format!("unknown annotation {key}"),
     }
 }
 
 /// Warns if a known annotation's value has no effect or an unexpected effect.
 fn value_warning(key: &str, value: &str, has_sharing_key: bool) -> Option<String> {
-    if WRITTEN_BY_AUTHORS.contains(&key) && keys::is_too_long(value) {
-        return Some(format!("{key} is longer than {LONGEST} bytes: the rest is ignored"));
+    if USER_KEYS.contains(&key) && keys::is_too_long(value) {
+        return Some(format!(
+            "{key} is longer than {MAX_USER_VALUE_BYTES} bytes: the rest is ignored"
+        ));
     }
 
     let is_blank = value.trim().is_empty();

@@ -4,8 +4,8 @@
 use std::fmt;
 
 use crds::ServiceKey;
-use crds::event::cut;
-use crds::lbnode::MOST_TEXT;
+use crds::event::truncate;
+use crds::lbnode::MAX_TEXT_BYTES;
 
 /// At most this many names are listed.
 pub const MAX_LISTED: usize = 8;
@@ -31,7 +31,7 @@ pub fn join_limited<T: ToString>(items: &[T], separator: &str) -> String {
 
 /// Truncates text that a node reported, for use in a message.
 pub(crate) fn truncate_node_text(text: &str) -> String {
-    cut(text, MOST_TEXT)
+    truncate(text, MAX_TEXT_BYTES)
 }
 
 /// A list of Services for a message on another Service. Services in other namespaces are counted but not named.

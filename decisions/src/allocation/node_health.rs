@@ -8,8 +8,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crds::event::{Notice, Reason, cut};
-use crds::lbnode::{ESTABLISHED, ForwardingStatus, LBNodeStatus, MOST_PROBLEM, RENEW_SECONDS, RoutingDaemon, Session};
+use crds::event::{Notice, Reason, truncate};
+use crds::lbnode::{
+    BgpSession, ESTABLISHED, ForwardingStatus, LBNodeStatus, MAX_PROBLEM_BYTES, RENEW_SECONDS, RoutingDaemon,
+};
 use strum::VariantArray;
 
 use crate::Uptime;
@@ -30,11 +32,14 @@ impl HealthReport {
         Self {
             members: status.members,
             is_withdrawn: status.withdrawn,
-            problem: status.problem.as_deref().map(|problem| cut(problem, MOST_PROBLEM)),
+            problem: status
+                .problem
+                .as_deref()
+                .map(|problem| truncate(problem, MAX_PROBLEM_BYTES)),
             daemon: status.routing_daemon.as_ref().map(truncate_daemon_status),
             forwarding: status.forwarding.as_ref().map(|forwarding| ForwardingStatus {
                 reason: truncate_node_text(&forwarding.reason),
-                message: cut(&forwarding.message, MOST_PROBLEM),
+                message: truncate(&forwarding.message, MAX_PROBLEM_BYTES),
                 ..*forwarding
             }),
         }
@@ -44,10 +49,10 @@ impl HealthReport {
 const MAX_SESSIONS: usize = 256;
 
 fn truncate_daemon_status(daemon: &RoutingDaemon) -> RoutingDaemon {
-    let sessions = daemon.sessions.iter().take(MAX_SESSIONS).map(|session| Session {
+    let sessions = daemon.sessions.iter().take(MAX_SESSIONS).map(|session| BgpSession {
         neighbor: truncate_node_text(&session.neighbor),
         state: truncate_node_text(&session.state),
-        ..Session::default()
+        ..BgpSession::default()
     });
     RoutingDaemon {
         name: truncate_node_text(&daemon.name),

@@ -13,11 +13,13 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::conflict::{self, Conflict, Mac};
-use crds::lbnode::{LBNodeStatus, MAX_GATEWAYS, MOST_ADDRESSES, MOST_DEAD, MOST_MOVES, MOST_VIPS, Silence};
+use crds::lbnode::{
+    AnnouncementProblem, LBNodeStatus, MAX_DEAD_NODES, MAX_GATEWAYS, MAX_HOST_ADDRESSES, MAX_MOVES, MAX_VIPS,
+};
 use crds::lbnodeagent::DUMMY_INTERFACE;
 use crds::legacy_text;
 use crds::problem::{NodeProblem, ProblemReason};
-use crds::record::{self, Announced, Granted, Owner, Owners, Voice};
+use crds::record::{self, Announced, Announcer, Granted, Owner, Owners};
 use crds::service::{ingress, is_traffic_local};
 use crds::servicegroup::Group;
 use crds::{Announce, Family, LBNode, Pool, annotations};
@@ -54,7 +56,7 @@ pub enum AddressReport {
     /// Not announced, since another host has the address.
     Conflict(Mac),
     /// Not announced, with reason and message.
-    Unannounced(Silence, String),
+    Unannounced(AnnouncementProblem, String),
     /// The node has the address, but its routing daemon doesn't advertise it. Contains the reason and message.
     Unadvertised(&'static str, String),
 }
@@ -108,7 +110,7 @@ impl NodeReport {
             },
             health: HealthReport::from_status(status),
             moves: parse_moves(status),
-            dead_nodes: status.dead_nodes.iter().take(MOST_DEAD).cloned().collect(),
+            dead_nodes: status.dead_nodes.iter().take(MAX_DEAD_NODES).cloned().collect(),
         }
     }
 
@@ -162,7 +164,7 @@ impl NodeReport {
 
 /// The valid addresses on a node's interfaces that its agent did not add.
 pub fn parse_addresses(status: &LBNodeStatus) -> Vec<IpAddr> {
-    parse_valid(status.addresses.iter().take(MOST_ADDRESSES)).collect()
+    parse_valid(status.addresses.iter().take(MAX_HOST_ADDRESSES)).collect()
 }
 
 /// The valid gateways of a node.
@@ -172,7 +174,7 @@ pub fn parse_gateways(status: &LBNodeStatus) -> Vec<IpAddr> {
 
 /// The latest moves to a node. Malformed ones are skipped.
 fn parse_moves(status: &LBNodeStatus) -> Vec<VipMoveReport> {
-    let moves = status.moves.iter().take(MOST_MOVES).filter_map(|moved| {
+    let moves = status.moves.iter().take(MAX_MOVES).filter_map(|moved| {
         Some(VipMoveReport {
             time: moved.time.as_ref()?.0,
             ip: moved.ip.parse().ok()?,
@@ -222,18 +224,19 @@ fn parse_reports(status: &LBNodeStatus) -> Vec<(IpAddr, AddressReport)> {
         let ips = announcing.addresses.iter().filter_map(|held| held.ip.parse().ok());
         reports.extend(ips.map(|ip| (ip, AddressReport::Announced(interface.clone()))));
     }
-    reports.truncate(MOST_VIPS);
+    reports.truncate(MAX_VIPS);
 
-    for conflict in status.conflicts.iter().take(MOST_VIPS) {
+    for conflict in status.conflicts.iter().take(MAX_VIPS) {
         let report = conflict.mac.parse().ok().map(AddressReport::Conflict);
         reports.extend(conflict.ip.parse().ok().zip(report));
     }
-    for entry in status.unannounced.iter().take(MOST_VIPS) {
+    for entry in status.unannounced.iter().take(MAX_VIPS) {
         let message = truncate_node_text(&entry.message);
-        let report = Silence::of(&entry.reason).map(|reason| AddressReport::Unannounced(reason, message));
+        let report =
+            AnnouncementProblem::from_name(&entry.reason).map(|reason| AddressReport::Unannounced(reason, message));
         reports.extend(entry.ip.parse().ok().zip(report));
     }
-    for entry in status.unadvertised.iter().take(MOST_VIPS) {
+    for entry in status.unadvertised.iter().take(MAX_VIPS) {
         let reason = UNADVERTISED_REASONS.into_iter().find(|known| *known == entry.reason);
         let report = AddressReport::Unadvertised(reason.unwrap_or("NotAdvertised"), truncate_node_text(&entry.message));
         reports.extend(entry.ip.parse().ok().map(|ip| (ip, report)));
@@ -325,7 +328,7 @@ pub struct AnnouncementReports {
 enum LatestReport<'a> {
     Announced(&'a str, &'a str),
     Conflict(Conflict),
-    Unannounced(Silence, &'a str),
+    Unannounced(AnnouncementProblem, &'a str),
 }
 
 impl NodeReports {
@@ -457,20 +460,23 @@ impl NodeReports {
         let mut reports = AnnouncementReports::default();
         for (ip, _) in &granted.addresses {
             if is_overwritten(service, *ip) {
-                let voice =
+                let announcer =
                     announced_by_nobody(REASON_OVERWRITTEN, "another controller has removed it from the status");
-                reports.announced.0.insert(*ip, voice);
+                reports.announced.0.insert(*ip, announcer);
                 continue;
             }
 
             let before = (owners.get(ip), conflicts.get(ip));
             let announced_by = self.announcement_status(*ip, granted.announce, before, &mut reports.conflicts);
-            if is_traffic_local(service) && matches!(announced_by, Some(Voice::Routed { remark: Some(_) })) {
+            if is_traffic_local(service) && matches!(announced_by, Some(Announcer::Routed { remark: Some(_) })) {
                 reports
                     .misrouted
                     .extend(self.misrouted_message(*ip).map(|message| (*ip, message.to_owned())));
             }
-            reports.announced.0.extend(announced_by.map(|voice| (*ip, voice)));
+            reports
+                .announced
+                .0
+                .extend(announced_by.map(|announcer| (*ip, announcer)));
         }
         Some(reports)
     }
@@ -507,12 +513,12 @@ impl NodeReports {
         announce: Announce,
         (owner, conflict): (Option<&(String, String)>, Option<&Conflict>),
         conflicts: &mut BTreeMap<IpAddr, Conflict>,
-    ) -> Option<Voice> {
+    ) -> Option<Announcer> {
         match self.latest_report(ip) {
             Some(LatestReport::Announced(node, interface)) => return Some(announced_by_node(node, interface)),
             Some(LatestReport::Conflict(conflict)) => return Some(record_conflict(conflicts, ip, conflict)),
             Some(LatestReport::Unannounced(reason, message)) => {
-                return Some(announced_by_nobody(reason.word(), message));
+                return Some(announced_by_nobody(reason.as_str(), message));
             }
             None => {}
         }
@@ -541,7 +547,7 @@ impl NodeReports {
             return Some(record_conflict(conflicts, ip, conflict.clone()));
         }
         match self.first_local_problem(ip) {
-            Some((reason, message)) => Some(announced_by_nobody(reason.word(), message)),
+            Some((reason, message)) => Some(announced_by_nobody(reason.as_str(), message)),
             None if self.abandoned.contains(&ip) => {
                 let message =
                     "its node has released it, and no other node reports it. Check the agents: kubectl purelb check";
@@ -553,7 +559,7 @@ impl NodeReports {
 
     /// A routed address counts as announced unless all routing nodes report a problem with it. If any node has a
     /// routing daemon, nodes without one are assumed to advertise nothing.
-    fn routed_status(&self, ip: IpAddr) -> Voice {
+    fn routed_status(&self, ip: IpAddr) -> Announcer {
         if self.summary.lacks_routing_daemon {
             let message = "all nodes with a routing daemon are drained, or their agents have stopped. Undrain one, or \
                 run the daemon on another node";
@@ -563,7 +569,7 @@ impl NodeReports {
         let needs_daemon = self.has_routing_daemon();
         let mut causes = self.reports_about(ip).filter_map(|(_, (_, report))| match report {
             AddressReport::Unadvertised(cause, _) => Some(*cause),
-            AddressReport::Unannounced(cause, _) => Some(cause.word()),
+            AddressReport::Unannounced(cause, _) => Some(cause.as_str()),
             _ => None,
         });
         let is_routed_by = |node: &ReportedNodeState| {
@@ -577,7 +583,7 @@ impl NodeReports {
             (Some(message), Some(cause)) if !self.nodes.values().any(is_routed_by) => {
                 announced_by_nobody(cause, &message)
             }
-            (remark, _) => Voice::Routed { remark },
+            (remark, _) => Announcer::Routed { remark },
         }
     }
 
@@ -658,7 +664,7 @@ impl NodeReports {
                     mac: *mac,
                     node: node.to_owned(),
                 }),
-                AddressReport::Unannounced(reason, message) if reason.is_for_all() => {
+                AddressReport::Unannounced(reason, message) if reason.is_cluster_wide() => {
                     LatestReport::Unannounced(*reason, message)
                 }
                 AddressReport::Unannounced(..) | AddressReport::Unadvertised(..) => return None,
@@ -682,13 +688,13 @@ impl NodeReports {
 
     fn misrouted_message(&self, ip: IpAddr) -> Option<&str> {
         self.reports_about(ip).find_map(|(_, (_, report))| match report {
-            AddressReport::Unannounced(Silence::Misrouted, message) => Some(message.as_str()),
+            AddressReport::Unannounced(AnnouncementProblem::Misrouted, message) => Some(message.as_str()),
             _ => None,
         })
     }
 
     /// The first problem that keeps a node from announcing an address on its own interface.
-    fn first_local_problem(&self, ip: IpAddr) -> Option<(Silence, &str)> {
+    fn first_local_problem(&self, ip: IpAddr) -> Option<(AnnouncementProblem, &str)> {
         self.reports_about(ip).find_map(|(_, (_, report))| match report {
             AddressReport::Unannounced(reason, message) => Some((*reason, message.as_str())),
             _ => None,
@@ -701,21 +707,21 @@ fn is_overwritten(service: &Service, ip: IpAddr) -> bool {
     !ingress(service).contains(&ip) && Granted::read(service).is_some() && !foreign_entries(service).is_empty()
 }
 
-fn record_conflict(conflicts: &mut BTreeMap<IpAddr, Conflict>, ip: IpAddr, conflict: Conflict) -> Voice {
-    let message = conflict.sentence(ip);
+fn record_conflict(conflicts: &mut BTreeMap<IpAddr, Conflict>, ip: IpAddr, conflict: Conflict) -> Announcer {
+    let message = conflict.message(ip);
     conflicts.insert(ip, conflict);
     announced_by_nobody(conflict::REASON, &message)
 }
 
-fn announced_by_node(node: &str, interface: &str) -> Voice {
+fn announced_by_node(node: &str, interface: &str) -> Announcer {
     let node = node.to_owned();
     let interface = interface.to_owned();
-    Voice::Local { node, interface }
+    Announcer::Local { node, interface }
 }
 
-fn announced_by_nobody(reason: &'static str, message: &str) -> Voice {
+fn announced_by_nobody(reason: &'static str, message: &str) -> Announcer {
     let why = message.to_owned();
-    Voice::Nobody { reason, why }
+    Announcer::Nobody { reason, why }
 }
 
 impl AnnouncementReports {
@@ -725,7 +731,7 @@ impl AnnouncementReports {
             .0
             .iter()
             .filter_map(|(ip, announced_by)| match announced_by {
-                Voice::Nobody { reason, why: message } => Some((*ip, *reason, message.as_str())),
+                Announcer::Nobody { reason, why: message } => Some((*ip, *reason, message.as_str())),
                 _ => None,
             })
     }
@@ -734,7 +740,7 @@ impl AnnouncementReports {
     pub fn conditions(&self, service: &Service, now: Timestamp) -> [(&'static str, Option<Condition>); 3] {
         let announced = (!self.announced.0.is_empty()).then(|| self.announced.condition(service, now));
         // Keep the list of previously announced addresses even while no node reports anything.
-        let blank = record::replacing(
+        let blank = record::updated_condition(
             record::conditions(service),
             record::OWNERS,
             true,
@@ -755,8 +761,8 @@ impl AnnouncementReports {
         let owners = self.announced.0.iter().filter_map(|(ip, report)| {
             let conflict = self.conflicts.get(ip);
             let (node, interface) = match report {
-                Voice::Local { node, interface } => (node, Some(interface.clone())),
-                Voice::Routed { .. } | Voice::Nobody { .. } => (&conflict?.node, None),
+                Announcer::Local { node, interface } => (node, Some(interface.clone())),
+                Announcer::Routed { .. } | Announcer::Nobody { .. } => (&conflict?.node, None),
             };
             let owner = Owner {
                 node: node.clone(),
@@ -775,13 +781,18 @@ impl AnnouncementReports {
         [
             (annotations::ANNOUNCING_IPV4, announcing(Family::V4)),
             (annotations::ANNOUNCING_IPV6, announcing(Family::V6)),
-            (annotations::ADDRESS_CONFLICT, conflict::write(&self.conflicts)),
+            (
+                annotations::ADDRESS_CONFLICT,
+                conflict::annotation_value(&self.conflicts),
+            ),
         ]
     }
 
     fn announcing_annotation(&self, family: Family, is_short: bool) -> Option<String> {
         let local = self.announced.0.iter().filter_map(|(ip, report)| match report {
-            Voice::Local { node, interface } if Family::of(*ip) == family => Some((format!("{node},{interface}"), ip)),
+            Announcer::Local { node, interface } if Family::of(*ip) == family => {
+                Some((format!("{node},{interface}"), ip))
+            }
             _ => None,
         });
 

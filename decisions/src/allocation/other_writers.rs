@@ -5,7 +5,7 @@
 
 use std::cmp::Reverse;
 
-use crds::event::{ALLOCATOR, Notice, Reason, cut};
+use crds::event::{ALLOCATOR, Notice, Reason, truncate};
 use crds::slim_service::parse_truncated;
 use serde::Deserialize;
 
@@ -82,7 +82,7 @@ impl OtherWriters {
 
     /// Describes the Service's owner and field managers. Each sentence ends with a space.
     fn describe(&self) -> String {
-        let quote = |name: &str| format!("\"{}\"", cut(name, MAX_NAME_BYTES).replace('"', "'"));
+        let quote = |name: &str| format!("\"{}\"", truncate(name, MAX_NAME_BYTES).replace('"', "'"));
         let owner = self
             .metadata
             .owner_references
@@ -105,7 +105,7 @@ impl OtherWriters {
 
 #[cfg(test)]
 mod tests {
-    use crds::event::LONGEST;
+    use crds::event::MAX_MESSAGE_BYTES;
     use serde_json::{Value, json};
 
     use super::*;
@@ -142,7 +142,7 @@ mod tests {
         let managers: Vec<Value> = (0..500).map(|number| json!({"manager": name(number)})).collect();
         let message = message_for(&json!({"managedFields": managers, "ownerReferences": [{"kind": name(0)}]}));
 
-        assert!(message.len() <= LONGEST, "{}", message.len());
+        assert!(message.len() <= MAX_MESSAGE_BYTES, "{}", message.len());
         assert!(!message.contains(char::is_control), "{message}");
         assert_eq!(message.matches('"').count(), 2 * (1 + MAX_NAMED_MANAGERS), "{message}");
     }

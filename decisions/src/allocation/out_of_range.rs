@@ -24,7 +24,7 @@ impl OutOfRangeTracker {
         let mut current: BTreeMap<String, BTreeSet<IpAddr>> = BTreeMap::new();
         for (ip, group) in granted.into_iter().flat_map(|granted| &granted.addresses) {
             let Some(name) = group else { continue };
-            let has_ranges = ledger.group(name).is_some_and(|group| !group.is_elsewhere());
+            let has_ranges = ledger.group(name).is_some_and(|group| !group.is_external());
             let keeps_old = ledger.old_prefix_address(*ip).is_some_and(|retired| retired.keeps_old);
             // An address that is now in another group's range belongs to that group, and is not out of range.
             if has_ranges && !keeps_old && ledger.pool_of(*ip).is_none() {

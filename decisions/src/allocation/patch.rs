@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crds::record::{self, Granted, NodeSelectors};
-use crds::service::{annotation, ingress, is_load_balancer, unserved};
+use crds::service::{annotation, ingress, is_load_balancer, non_vip_ingress};
 use crds::servicegroup::Announce;
 use crds::{Classes, annotations, class, conflict};
 use k8s_openapi::api::core::v1::Service;
@@ -61,7 +61,7 @@ pub fn status_patch(
     let mut changes = AnnotationChanges::new();
     if grant.addresses.is_empty() {
         updates.extend(ADDRESS_CONDITIONS.map(|type_| (type_, None)));
-        changes.extend(annotations::WRITTEN_BY_US.map(|key| (key, None)));
+        changes.extend(annotations::MANAGED_KEYS.map(|key| (key, None)));
     } else {
         let granted = grant_record(service, grant);
         let selectors = node_selectors(service, &granted, ctx.ledger);
@@ -87,7 +87,7 @@ pub fn status_patch(
     let mut status = Map::new();
     // Don't touch another controller's entries, or the two controllers would overwrite each other forever.
     let is_overwritten = Granted::read(service).is_some() && !foreign_entries(service).is_empty();
-    if (ingress(service) != grant.addresses || !unserved(service).is_empty()) && !is_overwritten {
+    if (ingress(service) != grant.addresses || !non_vip_ingress(service).is_empty()) && !is_overwritten {
         status.insert("loadBalancer".into(), load_balancer_status(&grant.addresses));
     }
 
@@ -177,7 +177,7 @@ pub fn load_balancer_status(addresses: &[IpAddr]) -> Value {
 /// Builds a patch that removes everything the allocator wrote from a Service that it no longer manages. Other
 /// controllers' entries are kept. Returns `None` if there is nothing to remove.
 pub fn cleanup_patch(service: &Service, classes: &Classes) -> Option<Value> {
-    let mut removals = AnnotationChanges::from(annotations::WRITTEN_BY_US.map(|key| (key, None)));
+    let mut removals = AnnotationChanges::from(annotations::MANAGED_KEYS.map(|key| (key, None)));
     let managed_types = [&ADDRESS_CONDITIONS[..], &[condition::CONDITION_TYPE, class::SERVED]].concat();
     let conditions = condition::merge_conditions(service, Vec::new(), &managed_types);
 
@@ -195,7 +195,7 @@ pub fn cleanup_patch(service: &Service, classes: &Classes) -> Option<Value> {
     if let Some(conditions) = conditions {
         status.insert("conditions".into(), json!(conditions));
     }
-    if !classes.is_another(service) {
+    if !classes.excludes(service) {
         let is_recorded = Granted::read(service).is_some();
         let foreign = Some(foreign_entries(service)).filter(|foreign| is_recorded && !foreign.is_empty());
         status.insert("loadBalancer".into(), json!({"ingress": foreign}));

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crds::pool::{address, number};
+use crds::pool::{ip_from_u128, ip_to_u128};
 use crds::{AddressRange, Family};
 use ipnet::IpNet;
 
@@ -26,8 +26,8 @@ pub(crate) fn is_special_address(ip: IpAddr, subnet: IpNet) -> bool {
     if let IpAddr::V4(ip) = ip {
         return matches!(ip.octets(), [.., 0 | 255]);
     }
-    let block_end = number(ip) | ANYCAST_ID_MASK;
-    block_end == number(subnet.broadcast()) || block_end & u128::from(u64::MAX) == LAST_EUI64_ANYCAST
+    let block_end = ip_to_u128(ip) | ANYCAST_ID_MASK;
+    block_end == ip_to_u128(subnet.broadcast()) || block_end & u128::from(u64::MAX) == LAST_EUI64_ANYCAST
 }
 
 /// A set of numbers, stored as inclusive intervals (start to end). Adjacent intervals are always merged.
@@ -118,9 +118,12 @@ impl PoolAllocator {
             used: 0,
         };
 
-        for inside in excluded.into_iter().filter_map(|excluded| range.common(&excluded)) {
-            let first = number(inside.first());
-            let last = number(inside.last());
+        for inside in excluded
+            .into_iter()
+            .filter_map(|excluded| range.intersection(&excluded))
+        {
+            let first = ip_to_u128(inside.first());
+            let last = ip_to_u128(inside.last());
             space.excluded.insert_range(first, last);
             space.make_unavailable(first, last);
         }
@@ -137,7 +140,7 @@ impl PoolAllocator {
 
     /// The number of free addresses, saturating at `u64::MAX`.
     pub fn free_count(&self) -> u64 {
-        let span = number(self.range.last()) - number(self.range.first());
+        let span = ip_to_u128(self.range.last()) - ip_to_u128(self.range.first());
         match self.unavailable_count.checked_sub(1) {
             None => self.range.size(),
             Some(unavailable) => u64::try_from(span.saturating_sub(unavailable)).unwrap_or(u64::MAX),
@@ -155,7 +158,7 @@ impl PoolAllocator {
     }
 
     pub(crate) fn free_addresses(&self, order: SearchOrder) -> impl Iterator<Item = IpAddr> {
-        let bounds = number(self.range.first())..=number(self.range.last());
+        let bounds = ip_to_u128(self.range.first())..=ip_to_u128(self.range.last());
         let start = match order {
             SearchOrder::LowestFirst => self.unavailable.first_gap(*bounds.start()),
             SearchOrder::HighestFirst => self.unavailable.last_gap(*bounds.end()),
@@ -166,7 +169,7 @@ impl PoolAllocator {
         });
 
         gaps.take_while(move |gap| bounds.contains(gap))
-            .map_while(|gap| address(self.family(), gap))
+            .map_while(|gap| ip_from_u128(self.family(), gap))
     }
 
     /// Marks an address as used. Returns false if it is outside the range or was already in use.
@@ -175,7 +178,7 @@ impl PoolAllocator {
             return false;
         }
 
-        let n = number(ip);
+        let n = ip_to_u128(ip);
         let is_new = if self.excluded.contains(n) {
             self.used_excluded.insert(n)
         } else {
@@ -192,7 +195,7 @@ impl PoolAllocator {
             return false;
         }
 
-        let n = number(ip);
+        let n = ip_to_u128(ip);
         let was_used = if self.excluded.contains(n) {
             self.used_excluded.remove(&n)
         } else {
@@ -204,7 +207,7 @@ impl PoolAllocator {
 
     /// Excludes an address from assignment, whether it is in use or not.
     pub(crate) fn exclude(&mut self, ip: IpAddr) {
-        let n = number(ip);
+        let n = ip_to_u128(ip);
         if !self.range.contains(ip) || self.excluded.contains(n) {
             return;
         }
@@ -217,7 +220,7 @@ impl PoolAllocator {
 
     /// Undoes `PoolAllocator::exclude`.
     pub fn clear_exclusion(&mut self, ip: IpAddr) {
-        let n = number(ip);
+        let n = ip_to_u128(ip);
         if self.range.contains(ip) && self.excluded.remove(n) && !self.used_excluded.remove(&n) {
             self.make_available(n);
         }

@@ -1,6 +1,6 @@
 //! The condition `Ready` of ServiceGroups and LBNodeAgents, which `kubectl wait` and deployment tools read.
 
-use crds::event::{LONGEST, cut};
+use crds::event::{MAX_MESSAGE_BYTES, truncate};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::Timestamp;
 
@@ -51,7 +51,7 @@ impl ObjectReadiness {
             type_: READY.to_owned(),
             status: status.to_owned(),
             reason: reason.to_owned(),
-            message: cut(message, LONGEST),
+            message: truncate(message, MAX_MESSAGE_BYTES),
             last_transition_time: unchanged.map_or(Time(now), |old| old.last_transition_time.clone()),
             observed_generation: generation,
         }
@@ -72,5 +72,5 @@ pub fn not_ready_reason(conditions: Option<&[Condition]>) -> Option<&str> {
 pub fn strip_conditions(conditions: Option<&[Condition]>) -> Option<Vec<Condition>> {
     let ready = ready_condition(conditions)?;
     let length = ready.status.len() + ready.reason.len() + ready.message.len();
-    (length <= LONGEST).then(|| vec![ready.clone()])
+    (length <= MAX_MESSAGE_BYTES).then(|| vec![ready.clone()])
 }

@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use crds::event::cut;
+use crds::event::truncate;
 use crds::{Family, ServiceKey};
 
 use crate::allocation::claim::ServicePort;
@@ -403,7 +403,7 @@ impl Refusal {
             Self::NoFamily { group, family, .. } => format!("\"{group}\" has no {family} range"),
             Self::Disabled(group) => format!("\"{group}\" is disabled"),
             Self::UnknownGroup { group, .. } => format!("\"{group}\" does not exist"),
-            other => cut(&other.to_string(), MAX_SUMMARY_LEN),
+            other => truncate(&other.to_string(), MAX_SUMMARY_LEN),
         }
     }
 

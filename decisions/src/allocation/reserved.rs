@@ -16,7 +16,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crds::lbnode::MOST_ADDRESSES;
+use crds::lbnode::MAX_HOST_ADDRESSES;
 use crds::pool::AddressRange;
 use crds::{Family, ServiceKey};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
@@ -353,7 +353,7 @@ impl ReservedAddresses {
 
         let present: BTreeSet<&IpAddr> = self.interfaces.values().flatten().collect();
         let removed_here = self.recently_removed.values().filter(|(owner, _)| owner == node);
-        let mut remaining = MOST_ADDRESSES.saturating_sub(removed_here.count());
+        let mut remaining = MAX_HOST_ADDRESSES.saturating_sub(removed_here.count());
         for ip in before {
             if remaining > 0 && !present.contains(&ip) && !self.foreign_vips.contains(&ip) {
                 let expires_at = now + MOVE_GRACE_PERIOD;
@@ -595,7 +595,8 @@ impl ReservedAddresses {
         }
 
         let networks = self.networks.reasons.iter();
-        reserved.extend(networks.filter_map(|(net, reason)| Some((AddressRange::from(*net).common(range)?, reason))));
+        reserved
+            .extend(networks.filter_map(|(net, reason)| Some((AddressRange::from(*net).intersection(range)?, reason))));
         reserved.sort();
         reserved
     }

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use crds::Family;
 use crds::lbnode::RENEW_SECONDS;
-use crds::prefix::{self, MOST_OLD};
-use crds::servicegroup::{Detected, Group, OldPrefix};
+use crds::prefix::{self, MAX_OLD_PREFIXES};
+use crds::servicegroup::{DetectedSubnets, Group, OldPrefix};
 use ipnet::{IpNet, Ipv6Net};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
@@ -200,7 +200,7 @@ impl VoteCount {
 }
 
 /// Determines a group's subnets and prefixes. The `stored` values are kept unless the nodes report different ones.
-pub fn detect_subnets(group: &Group, stored: &Detected, votes: &SubnetVotes, now: Timestamp) -> Detected {
+pub fn detect_subnets(group: &Group, stored: &DetectedSubnets, votes: &SubnetVotes, now: Timestamp) -> DetectedSubnets {
     let counts = &votes.all_links.by_subnet;
     let pools_without_subnet = group.pools().iter().filter(|pool| pool.is_subnet_detected);
     let subnets = pools_without_subnet.filter_map(|pool| {
@@ -209,9 +209,9 @@ pub fn detect_subnets(group: &Group, stored: &Detected, votes: &SubnetVotes, now
         let most_common = enclosing.max_by_key(|(net, count)| (**count, Some(**net) == previous, net.prefix_len()));
         most_common.map(|(net, _)| *net).or(previous)
     });
-    let mut detected = Detected {
+    let mut detected = DetectedSubnets {
         subnets: subnets.collect::<BTreeSet<_>>().iter().map(IpNet::to_string).collect(),
-        ..Detected::default()
+        ..DetectedSubnets::default()
     };
 
     if group.following.pools.is_empty() {
@@ -234,7 +234,7 @@ pub fn detect_subnets(group: &Group, stored: &Detected, votes: &SubnetVotes, now
         .into_iter()
         .chain(older)
         .filter(|(net, _)| Some(*net) != current)
-        .take(MOST_OLD);
+        .take(MAX_OLD_PREFIXES);
 
     for (index, (net, until)) in old.enumerate() {
         // End the grace period early if no node has the old prefix, because its addresses can't be announced.
@@ -263,7 +263,7 @@ fn elect_prefix(votes: &VoteCount, previous: Option<Ipv6Net>) -> Option<Ipv6Net>
 }
 
 /// Time until Services give up the next old prefix.
-pub fn next_prefix_expiry(detected: &Detected, now: Timestamp) -> Option<Duration> {
+pub fn next_prefix_expiry(detected: &DetectedSubnets, now: Timestamp) -> Option<Duration> {
     let deadlines = detected.old_prefixes.iter().filter_map(|old| old.until.as_ref());
     deadlines
         .filter_map(|until| until.0.duration_since(now).try_into().ok())

@@ -171,9 +171,10 @@ impl ComparedService<'_> {
     }
 
     fn can_serve(&self, name: &str, family: Family) -> bool {
-        let has_family = self.ledger.group(name).is_some_and(|group| {
-            group.is_elsewhere() || group.pools().iter().any(|pool| pool.range.family() == family)
-        });
+        let has_family = self
+            .ledger
+            .group(name)
+            .is_some_and(|group| group.is_external() || group.pools().iter().any(|pool| pool.range.family() == family));
         has_family && check_group(self.ledger, self.request, name).is_ok()
     }
 

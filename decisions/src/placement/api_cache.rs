@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use crds::record::{self, Granted, NodeSelectors};
-use crds::service::{annotation, ingress, is_load_balancer, is_of_another_class, is_traffic_local};
+use crds::service::{annotation, has_foreign_class, ingress, is_load_balancer, is_traffic_local};
 use crds::servicegroup::Group;
 use crds::store::{Store, StoreChange, StoredObject};
 use crds::{Announce, LBNodeAgent, ServiceGroup, ServiceKey, annotations, class, conflict};
@@ -626,7 +626,7 @@ fn pending_adoption(service: &Service) -> PendingAdoption {
     let ingress = ingress(service);
     let is_marked = annotation(service, annotations::ALLOCATED_BY) == Some(annotations::BRAND);
     let is_decided = !is_load_balancer(service)
-        || is_of_another_class(service)
+        || has_foreign_class(service)
         || ingress.is_empty()
         || record::condition(service, record::GRANTED).is_some();
 
@@ -643,7 +643,7 @@ fn pending_adoption(service: &Service) -> PendingAdoption {
 
 /// Parses a Service for the planner. Returns `None` if it has no managed VIPs.
 fn parse_service(service: &Service, namespace: &str) -> Option<ManagedService> {
-    if !is_load_balancer(service) || class::is_left_alone(service, namespace) {
+    if !is_load_balancer(service) || class::is_ignored_by_agents(service, namespace) {
         return None;
     }
     let spec = service.spec.as_ref()?;

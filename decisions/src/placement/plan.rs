@@ -146,7 +146,7 @@ impl PlanInput<'_> {
         let range = pool.range;
         let mut taken = self.services.vips_from(range.first()).peekable();
         let addresses = std::iter::successors(Some(range.first()), move |ip| {
-            crds::pool::address(range.family(), crds::pool::number(*ip).checked_add(1)?)
+            crds::pool::ip_from_u128(range.family(), crds::pool::ip_to_u128(*ip).checked_add(1)?)
         });
         let free = addresses.take_while(move |ip| range.contains(*ip)).filter(move |ip| {
             while taken.next_if(|vip| vip < ip).is_some() {}
@@ -518,7 +518,7 @@ fn group_ranking<'a>(input: &PlanInput<'a>, shared: &SharedVip<'_>) -> Option<&'
 /// pools now.
 pub fn is_ungrouped(groups: &GroupIndex, service: &ManagedService, ip: IpAddr) -> bool {
     let mut named = service.groups.iter().filter_map(|name| groups.get(name.as_str()));
-    find_pool(groups, service, ip).is_none() && !named.any(Group::is_elsewhere)
+    find_pool(groups, service, ip).is_none() && !named.any(Group::is_external)
 }
 
 /// For a VIP that no longer belongs to a group, returns the group's last `nodeSelector`, as recorded in its Services.

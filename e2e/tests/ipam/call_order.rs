@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use crds::service::{ingress, reserved_in};
+use crds::service::{ingress, reservation_groups};
 use e2e::ipam::{ReferenceIpamProvider, serve};
 use e2e::{Lab, LabOptions, wait_until};
 use ipam::release_request::What;
@@ -64,7 +64,7 @@ impl ipam::ipam_server::Ipam for OrderCheckingProvider {
     async fn allocate(&self, request: Request<AllocateRequest>) -> Result<Response<AllocateResponse>, Status> {
         let key = request.get_ref().service.clone();
         let service = self.get_service(&key).await;
-        let has_finalizer = service.is_some_and(|service| reserved_in(&service).any(|group| group == "ext"));
+        let has_finalizer = service.is_some_and(|service| reservation_groups(&service).any(|group| group == "ext"));
         self.record_violation_if(!has_finalizer, format!("{key} has no finalizer when it is asked for"));
 
         self.begin_call("Allocate", &key).await;

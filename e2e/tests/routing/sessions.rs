@@ -606,7 +606,7 @@ fn imported_metallb_pools_reach_both_switches() -> Result<()> {
                 async || {
                     let path = "{.status.routingDaemon.sessions}";
                     let output = get_field(&lab, "purelb", &format!("lbnode/{}", lab.node(node)?.name), path).await?;
-                    let sessions: Vec<crds::lbnode::Session> = serde_json::from_str(&output)?;
+                    let sessions: Vec<crds::lbnode::BgpSession> = serde_json::from_str(&output)?;
                     let mut sent: Vec<_> = sessions.iter().map(|session| session.prefixes).collect();
                     sent.sort_unstable();
                     ensure!(

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crds::conflict::Mac;
-use crds::lbnode::MOST_VIPS;
+use crds::lbnode::MAX_VIPS;
 use crds::legacy_text::{self, AnnouncedEntry};
 use crds::record::{self, Granted};
 use crds::service::is_load_balancer;
@@ -271,12 +271,7 @@ fn collect_duplicates<'a>(agents: &'a BTreeMap<String, AgentView<'_>>) -> BTreeM
         .iter()
         .filter(|(_, agent)| agent.liveness == AgentLiveness::Reporting)
     {
-        for entry in agent
-            .status
-            .iter()
-            .flat_map(|status| &status.duplicates)
-            .take(MOST_VIPS)
-        {
+        for entry in agent.status.iter().flat_map(|status| &status.duplicates).take(MAX_VIPS) {
             if let (Ok(ip), Ok(mac)) = (entry.ip.parse(), entry.mac.parse()) {
                 duplicates.insert((ip, node.as_str()), mac);
             }
@@ -354,7 +349,7 @@ pub(super) fn unapplied_settings(
             .iter()
             .find(|vip| vip.ip == *ip)
             .and_then(|vip| vip.group.clone());
-        let provider = recorded.filter(|group| ledger.group(group).is_some_and(Group::is_elsewhere));
+        let provider = recorded.filter(|group| ledger.group(group).is_some_and(Group::is_external));
         *origin = origin.take().or(provider);
     }
     UnappliedSettings::find(ledger, managed.service, request, &grant)
@@ -403,7 +398,7 @@ fn apply_owner_report(
             }
         }
         // A longer list is truncated, so an absent address proves nothing.
-        (None, Some(status)) if usize::try_from(status.local).is_ok_and(|local| local <= MOST_VIPS) => {
+        (None, Some(status)) if usize::try_from(status.local).is_ok_and(|local| local <= MAX_VIPS) => {
             *announcement = AnnouncementState::Nobody {
                 reason: "Unannounced".to_owned(),
                 message: format!(
@@ -417,10 +412,10 @@ fn apply_owner_report(
 }
 
 fn announcements_from_reports(announced: &record::Announced) -> BTreeMap<IpAddr, AnnouncementState> {
-    let convert = |reported: &record::Voice| match reported {
-        record::Voice::Local { node, interface } => AnnouncementState::local(node, interface),
-        record::Voice::Routed { remark } => AnnouncementState::Routed { remark: remark.clone() },
-        record::Voice::Nobody { reason, why: message } => AnnouncementState::Nobody {
+    let convert = |reported: &record::Announcer| match reported {
+        record::Announcer::Local { node, interface } => AnnouncementState::local(node, interface),
+        record::Announcer::Routed { remark } => AnnouncementState::Routed { remark: remark.clone() },
+        record::Announcer::Nobody { reason, why: message } => AnnouncementState::Nobody {
             reason: (*reason).to_owned(),
             message: message.clone(),
         },

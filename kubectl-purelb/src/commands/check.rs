@@ -146,7 +146,7 @@ pub fn check_manifests(before: &ClusterView<'_>, manifests: &CheckedManifests, n
 fn has_foreign_services(view: &ClusterView<'_>) -> bool {
     let mut services = view.cluster.services.iter().filter(|service| is_load_balancer(service));
     services.any(|service| {
-        !foreign_entries(service).is_empty() || (view.classes.is_another(service) && !ingress(service).is_empty())
+        !foreign_entries(service).is_empty() || (view.classes.excludes(service) && !ingress(service).is_empty())
     })
 }
 

@@ -63,7 +63,7 @@ fn last_observed(event: &Event) -> Option<Timestamp> {
 
 /// Any user who may create events controls their text and their reporter.
 fn sanitize_field(text: Option<&str>) -> String {
-    crds::event::line(text.unwrap_or_default()).into_owned()
+    crds::event::sanitize_line(text.unwrap_or_default()).into_owned()
 }
 
 fn event_row(event: &Event) -> EventRow {

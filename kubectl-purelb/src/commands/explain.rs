@@ -6,7 +6,7 @@ mod summary;
 use std::net::IpAddr;
 
 use anyhow::{Result, bail};
-use crds::event::line;
+use crds::event::sanitize_line;
 use crds::service::{ingress, is_load_balancer};
 use crds::servicegroup::Group;
 use crds::{Announce, Family, ServiceKey, annotations, conflict, record};
@@ -138,7 +138,7 @@ struct FactList(Vec<LabeledFact>);
 
 impl FactList {
     fn add(&mut self, label: &'static str, text: impl AsRef<str>) {
-        let text = line(text.as_ref()).into_owned();
+        let text = sanitize_line(text.as_ref()).into_owned();
         let title = FACT_TITLES.iter().find(|it| it.0 == label).map_or(label, |it| it.1);
         self.0.push(LabeledFact { label, title, text });
     }
@@ -224,7 +224,7 @@ fn is_fatal(finding: &Finding, managed: &ServiceView<'_>) -> bool {
 
 impl Explanation {
     fn with_summary(mut self, (health, headline, step): summary::Summary, is_healthy: bool) -> Self {
-        let to_sentence = |text: String| line(&text).into_owned() + &text_if(!text.ends_with(['.', '?']), ".");
+        let to_sentence = |text: String| sanitize_line(&text).into_owned() + &text_if(!text.ends_with(['.', '?']), ".");
         [self.headline, self.next_step] = [headline, step].map(to_sentence);
         (self.health, self.is_healthy) = (health, is_healthy);
         self
@@ -608,7 +608,7 @@ fn add_dsr_facts(facts: &mut FactList, view: &ClusterView<'_>, key: &ServiceKey,
     for (status, nodes) in &by_status {
         let state = service_state.unwrap_or_else(|| match mode {
             _ if service.has_ftp_port() => "off: FTP needs all its ports on the same Pod",
-            ForwardingMode::Always if status.needs_evidence() => "on: its group has directServerReturn: true",
+            ForwardingMode::Always if status.is_overridable() => "on: its group has directServerReturn: true",
             _ => status.message.trim_start_matches("forwarding is "),
         });
         let nodes = text_if(by_status.len() > 1, format!("{}: ", join_first(nodes, 2, ", ")));
@@ -644,7 +644,9 @@ fn suggested_commands(view: &ClusterView<'_>, key: &ServiceKey, managed: &Servic
     };
 
     for (misspelled, _) in managed.service.metadata.annotations.iter().flatten() {
-        if let Some(annotations::Unread::Misspelt { meant: Some(intended) }) = annotations::unread(misspelled) {
+        if let Some(annotations::IgnoredAnnotation::Misspelt { meant: Some(intended) }) =
+            annotations::diagnose_ignored_key(misspelled)
+        {
             commands.push(annotate(&[&format!("{misspelled}-"), &format!("{intended}=VALUE")]));
         }
     }
@@ -735,7 +737,7 @@ impl Report for ExplainReport {
 
 fn render_explanation(explanation: &Explanation, style: TextStyle) -> String {
     let color = explanation.health.color().unwrap_or(TextColor::Bold);
-    let mut text = style.paint(color, &line(&explanation.headline)) + "\n";
+    let mut text = style.paint(color, &sanitize_line(&explanation.headline)) + "\n";
     if !explanation.next_step.is_empty() {
         text = text + &explanation.next_step + "\n\n";
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crds::event::line;
+use crds::event::sanitize_line;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -199,7 +199,7 @@ impl Report for DiffReport {
         }
 
         let mut text = String::new();
-        let mut add = |color, content: String| add_line!(text, "{}", style.paint(color, &line(&content)));
+        let mut add = |color, content: String| add_line!(text, "{}", style.paint(color, &sanitize_line(&content)));
         for changed in &self.objects {
             let sign = if changed.is_new { "+" } else { "~" };
             add(TextColor::Bold, format!("{sign} {}", changed.object));

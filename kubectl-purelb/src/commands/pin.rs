@@ -57,7 +57,7 @@ fn has_static_ip(managed: &ServiceView<'_>) -> bool {
 fn restore_obstacle(view: &ClusterView<'_>, managed: &ServiceView<'_>, vip: &AssignedVip) -> Option<String> {
     let ip = vip.ip;
     let group = vip.group.as_ref().and_then(|name| view.ledger.group(name));
-    if view.ledger.group_of(ip).is_none() && !group.is_some_and(Group::is_elsewhere) {
+    if view.ledger.group_of(ip).is_none() && !group.is_some_and(Group::is_external) {
         return Some(format!(
             "{ip} is not in any ServiceGroup, so a restored Service that requests it will wait. Add it to a range, or \
              give the Service another address"

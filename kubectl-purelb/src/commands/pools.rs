@@ -3,7 +3,7 @@
 use std::mem::take;
 use std::net::IpAddr;
 
-use crds::pool::{AddressRange, address, number};
+use crds::pool::{AddressRange, ip_from_u128, ip_to_u128};
 use crds::servicegroup::{Group, Source};
 use crds::{Announce, Family};
 use decisions::allocation::group_validation::GroupValidity;
@@ -148,7 +148,7 @@ pub fn list_pools(view: &ClusterView<'_>, options: &PoolsArgs) -> PoolsReport {
 
 impl GroupRow {
     fn add_usage(&mut self, view: &ClusterView<'_>, group: &Group) {
-        self.announce = Some(group.announce.word().to_lowercase());
+        self.announce = Some(group.announce.as_str().to_lowercase());
         self.served_by = describe_serving_nodes(view, group);
         self.source = match &group.source {
             Source::Pools(_) => "pools".to_owned(),
@@ -269,8 +269,8 @@ fn address_symbol(view: &ClusterView<'_>, group: &str, ip: IpAddr) -> char {
 }
 
 fn range_addresses(range: AddressRange) -> impl Iterator<Item = IpAddr> {
-    let numbers = number(range.first())..=number(range.last());
-    numbers.filter_map(move |number| address(range.family(), number))
+    let numbers = ip_to_u128(range.first())..=ip_to_u128(range.last());
+    numbers.filter_map(move |number| ip_from_u128(range.family(), number))
 }
 
 /// The first free addresses of a range.
@@ -324,8 +324,8 @@ pub(crate) fn build_usage_cells(
 ) -> UsageCells {
     let family = pool.range.family();
     let range = &pool.range;
-    let first = number(range.first());
-    let last = number(range.last());
+    let first = ip_to_u128(range.first());
+    let last = ip_to_u128(range.last());
     let max_cells = MAX_RANGE_CELLS as u128;
     let needed = (last - first) / max_cells + 1;
     let each = if needed > MAX_ADDRESSES_PER_CELL { 1 } else { needed };
@@ -338,7 +338,7 @@ pub(crate) fn build_usage_cells(
             break;
         }
         let end = last.min(start.saturating_add(each - 1));
-        let (Some(from), Some(to)) = (address(family, start), address(family, end)) else {
+        let (Some(from), Some(to)) = (ip_from_u128(family, start), ip_from_u128(family, end)) else {
             break;
         };
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crds::lbnode::Held;
+use crds::lbnode::AnnouncedAddress;
 use crds::servicegroup::Group;
 use crds::{Announce, Family, Pool};
 use decisions::allocation::group_status::FOREIGN_HOSTS_CONDITION;
@@ -171,7 +171,7 @@ fn check_reply_path(view: &ClusterView<'_>, pool: &Pool, object: &str) -> Option
             Family::V4 => status.default_interface_v4.as_ref()?,
             Family::V6 => status.default_interface_v6.as_ref()?,
         };
-        let is_in_pool = |held: &Held| held.ip.parse().is_ok_and(|ip| pool.range.contains(ip));
+        let is_in_pool = |held: &AnnouncedAddress| held.ip.parse().is_ok_and(|ip| pool.range.contains(ip));
         let mut others = status.announcing.iter().filter(|entry| entry.interface != *default);
         let entry = others.find(|entry| entry.addresses.iter().any(is_in_pool))?;
 
@@ -195,7 +195,7 @@ fn check_vlan_clients(view: &ClusterView<'_>, pool: &Pool, object: &str) -> Opti
     view.agent_reports()
         .filter(|_| pool.gateway.is_none() && !vlans.is_empty())
         .find_map(|(node, status)| {
-            let is_in_pool = |held: &Held| held.ip.parse().is_ok_and(|ip| pool.range.contains(ip));
+            let is_in_pool = |held: &AnnouncedAddress| held.ip.parse().is_ok_and(|ip| pool.range.contains(ip));
             let entry = status
                 .announcing
                 .iter()
@@ -304,7 +304,7 @@ fn check_preemption(view: &ClusterView<'_>, group: &Group, object: &str) -> Opti
 }
 
 fn check_exhaustion(view: &ClusterView<'_>, name: &str, group: &Group, object: &str) -> Vec<Finding> {
-    if group.is_elsewhere() {
+    if group.is_external() {
         return Vec::new();
     }
     let mut findings = Vec::new();
@@ -335,7 +335,7 @@ fn check_group_status(view: &ClusterView<'_>, namespace: &str, name: &str, objec
 
     let mut findings = Vec::new();
     if let Some(problem) = &status.problem
-        && group.is_some_and(Group::is_elsewhere)
+        && group.is_some_and(Group::is_external)
     {
         findings.push(PLB302.finding(object, format!("it assigns no addresses: {problem}")));
     }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use crds::Family;
-use crds::event::line;
+use crds::event::sanitize_line;
 use ipnet::IpNet;
 use serde::Serialize;
 use strum::{Display, EnumIter};
@@ -95,8 +95,8 @@ impl FindingCode {
             area: area_of_code(self.name),
             severity: self.severity,
             code: self.name,
-            object: line(object.as_ref()).into_owned(),
-            message: line(message.as_ref()).into_owned(),
+            object: sanitize_line(object.as_ref()).into_owned(),
+            message: sanitize_line(message.as_ref()).into_owned(),
             scope: Scope::for_object(self, object.as_ref()),
         }
     }

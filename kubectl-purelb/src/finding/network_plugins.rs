@@ -116,7 +116,7 @@ fn may_have_addresses(view: &ClusterView<'_>, family: Family, kind: Announce) ->
 
 fn group_has_addresses(view: &ClusterView<'_>, group: &Group, family: Family, kind: Announce) -> bool {
     let may_be_of_kind = group.announce == kind || group.announce == Announce::Auto;
-    if group.is_elsewhere() {
+    if group.is_external() {
         return may_be_of_kind;
     }
 

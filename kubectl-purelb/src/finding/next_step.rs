@@ -23,7 +23,7 @@ pub(crate) fn suggest_step(view: &ClusterView<'_>, key: &ServiceKey, port: &Port
             let family = port.family.map(|family| format!(" over {family}")).unwrap_or_default();
             format!("Unless the traffic is one-way, like syslog, check that the Pods listen on {target}{family}")
         }
-        Verdict::NoReply => after_silence(view, key, service, port),
+        Verdict::NoReply => after_no_reply(view, key, service, port),
         Verdict::Unacknowledged => after_lost_replies(port, &managed.vips),
         Verdict::Answered => after_answers(port, view.idle_family(key)),
         _ if port.counts.is_zero() => without_packets(view, key, &managed.vips),
@@ -71,7 +71,12 @@ fn after_refusals(port: &PortVerdict<'_>, target: &str) -> String {
     }
 }
 
-fn after_silence(view: &ClusterView<'_>, key: &ServiceKey, service: &ManagedService, port: &PortVerdict<'_>) -> String {
+fn after_no_reply(
+    view: &ClusterView<'_>,
+    key: &ServiceKey,
+    service: &ManagedService,
+    port: &PortVerdict<'_>,
+) -> String {
     if let Some(node) = view.dead_nodes.iter().find(|node| service.has_pod_on(node)) {
         return format!("Check node {node}, which has a Pod and is unreachable");
     }

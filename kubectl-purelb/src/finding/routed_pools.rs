@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crds::pool::{Aggregation, number};
+use crds::pool::{Aggregation, ip_to_u128};
 use crds::servicegroup::Group;
 use crds::{Announce, Pool};
 use decisions::placement::config::NodeConfig;
@@ -60,16 +60,16 @@ fn pools_fill_subnet(view: &ClusterView<'_>, pool: &Pool) -> bool {
     let ranges: BTreeMap<u128, u128> = view
         .ledger
         .pools(pool.range.family())
-        .map(|(_, other)| (number(other.range.first()), number(other.range.last())))
+        .map(|(_, other)| (ip_to_u128(other.range.first()), ip_to_u128(other.range.last())))
         .collect();
 
-    let mut first_gap = number(pool.subnet.network()).saturating_add(1);
+    let mut first_gap = ip_to_u128(pool.subnet.network()).saturating_add(1);
     for (first, last) in ranges {
         if (first..=last).contains(&first_gap) {
             first_gap = last.saturating_add(1);
         }
     }
-    first_gap >= number(pool.subnet.broadcast())
+    first_gap >= ip_to_u128(pool.subnet.broadcast())
 }
 
 /// Finds nodes whose subnet makes a pool local for the whole cluster, while the other nodes would route it.

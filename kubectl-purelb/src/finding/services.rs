@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use crds::annotations::{self, BRAND, Unread};
-use crds::service::{annotation, ingress, is_load_balancer, unserved};
+use crds::annotations::{self, BRAND, IgnoredAnnotation};
+use crds::service::{annotation, ingress, is_load_balancer, non_vip_ingress};
 use crds::servicegroup::Group;
 use crds::{ServiceKey, conflict};
 use decisions::allocation::claim::AddressClaim;
@@ -68,7 +68,7 @@ pub(super) fn check_purelb_takeover(view: &ClusterView<'_>) -> impl Iterator<Ite
 
         let origin = annotation(managed.service, annotations::ALLOCATED_FROM);
         // The IPAM provider decides whether the address belongs to the Service.
-        if origin.is_some_and(|group| view.ledger.group(group).is_some_and(Group::is_elsewhere)) {
+        if origin.is_some_and(|group| view.ledger.group(group).is_some_and(Group::is_external)) {
             return None;
         }
 
@@ -236,7 +236,7 @@ fn check_pods_reachable(view: &ClusterView<'_>, key: &ServiceKey, vip: &Assigned
 
 /// Finds a recorded address that kube-proxy does not serve.
 fn check_status(key: &ServiceKey, service: &Service, recorded: &[IpAddr]) -> Option<Finding> {
-    let (shown, unserved) = (ingress(service), unserved(service));
+    let (shown, unserved) = (ingress(service), non_vip_ingress(service));
     let ip = recorded
         .iter()
         .find(|ip| !shown.contains(ip) || unserved.contains(ip))?;
@@ -270,14 +270,19 @@ fn check_group_exists(view: &ClusterView<'_>, key: &ServiceKey, vip: &AssignedVi
 /// Classifies the worst mistake in the annotations of a Service.
 fn annotation_error_code(view: &ClusterView<'_>, service: &Service) -> &'static FindingCode {
     let present = service.annotations();
-    let unread: Vec<Unread> = present
+    let unread: Vec<IgnoredAnnotation> = present
         .keys()
         .filter_map(|key| lint::unread_key(key, &view.ledger))
         .collect();
-    let lacks_equivalent =
-        |unread: &Unread| matches!(unread, Unread::Foreign { ours, .. } if !present.contains_key(*ours));
+    let lacks_equivalent = |ignored: &IgnoredAnnotation| match ignored {
+        IgnoredAnnotation::Foreign { ours, .. } => !present.contains_key(*ours),
+        IgnoredAnnotation::Misspelt { .. } => false,
+    };
 
-    if unread.iter().any(|unread| matches!(unread, Unread::Misspelt { .. })) {
+    if unread
+        .iter()
+        .any(|unread| matches!(unread, IgnoredAnnotation::Misspelt { .. }))
+    {
         &PLB401
     } else if unread.iter().any(lacks_equivalent) || !ForeignRequest::new(service, &view.ledger).warnings().is_empty() {
         &PLB402

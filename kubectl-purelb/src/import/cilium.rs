@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crds::Family;
-use crds::bgp::{As, RouteAttributes};
+use crds::bgp::{RemoteAs, RouteAttributes};
 use decisions::placement::plan::is_plain_name;
 use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
@@ -622,9 +622,13 @@ fn read_sessions(
                 address: router_address(neighbor),
                 local_as: instance.positive_number("localASN"),
                 // With 0, Cilium accepts any AS.
-                peer_as: neighbor
-                    .number("peerASN")
-                    .map(|asn| if asn == 0 { As::External } else { As::Number(asn) }),
+                peer_as: neighbor.number("peerASN").map(|asn| {
+                    if asn == 0 {
+                        RemoteAs::External
+                    } else {
+                        RemoteAs::Number(asn)
+                    }
+                }),
                 selectors: read_node_selectors(object),
                 ..read_session_options(&origin, neighbor, configs, draft)
             };

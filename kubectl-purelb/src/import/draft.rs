@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
-use crds::bgp::{As, BfdTimers, RouteAttributes, SecretKey};
-use crds::event::line;
+use crds::bgp::{BfdTimers, RemoteAs, RouteAttributes, SecretKey};
+use crds::event::sanitize_line;
 use crds::pool::AddressRange;
 use crds::servicegroup::PreferredNodes;
 use crds::{Family, ServiceGroup};
@@ -171,7 +171,7 @@ pub(super) struct BgpSessionSettings {
     pub(super) address: Option<String>,
     /// Interface that leads to the router, for a session without an address.
     pub(super) interface: Option<String>,
-    pub(super) peer_as: Option<As>,
+    pub(super) peer_as: Option<RemoteAs>,
     pub(super) local_as: Option<u32>,
     pub(super) port: Option<u16>,
     pub(super) multihop: Option<u8>,
@@ -220,7 +220,7 @@ pub struct ImportRemark {
 impl ImportRemark {
     /// A note. Both texts contain untrusted input and end up in YAML and terminals, so they are reduced to one line.
     pub fn new(object: impl AsRef<str>, message: impl AsRef<str>) -> Self {
-        let [object, message] = [object.as_ref(), message.as_ref()].map(|text| line(text).into_owned());
+        let [object, message] = [object.as_ref(), message.as_ref()].map(|text| sanitize_line(text).into_owned());
         Self {
             object,
             message,

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use crds::Family;
-use crds::bgp::{As, SecretKey};
+use crds::bgp::{RemoteAs, SecretKey};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use super::bgp::{self, MAX_HOPS};
@@ -384,7 +384,9 @@ fn read_sessions(
     });
     let single = BgpSessionSettings {
         address: bgp::read_router_address(settings, "bgp_peeraddress"),
-        peer_as: Some(As::Number(settings.positive_number("bgp_peeras").unwrap_or(DEFAULT_AS))),
+        peer_as: Some(RemoteAs::Number(
+            settings.positive_number("bgp_peeras").unwrap_or(DEFAULT_AS),
+        )),
         multihop: settings.is_enabled("bgp_multihop").then_some(MAX_HOPS),
         has_inline_password: secret.is_none() && settings.has_secret("bgp_peerpass"),
         secret,
@@ -427,11 +429,11 @@ fn read_peer_entry(
     draft: &mut ImportDraft,
 ) -> BgpSessionSettings {
     let interface = fields.text("interface").map(ToOwned::to_owned);
-    let any_as = interface.as_ref().map(|_| As::External);
+    let any_as = interface.as_ref().map(|_| RemoteAs::External);
     BgpSessionSettings {
         address: bgp::read_router_address(fields, "address"),
         interface,
-        peer_as: fields.positive_number("as").map(As::Number).or(any_as),
+        peer_as: fields.positive_number("as").map(RemoteAs::Number).or(any_as),
         has_inline_password: fields.has_secret("password"),
         multihop: fields.is_enabled("multihop").then_some(MAX_HOPS),
         port: fields.positive_number("port"),

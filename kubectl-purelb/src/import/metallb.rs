@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crds::bgp::{As, BfdTimers, RouteAttributes};
+use crds::bgp::{BfdTimers, RemoteAs, RouteAttributes};
 use crds::selector;
-use crds::servicegroup::{MOST_PREFERENCES, PreferredNodes};
+use crds::servicegroup::{MAX_NODE_PREFERENCES, PreferredNodes};
 use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
@@ -404,7 +404,9 @@ fn read_preferred_nodes(advertisements: &[&InputField], draft: &mut ImportDraft)
     let entries = advertisements.iter().flat_map(|advertisement| advertisement.list(path));
     match entries.map(read_preference).collect::<Option<Vec<_>>>() {
         Some(preferences) if preferences.is_empty() => None,
-        Some(preferences) if preferences.len() <= MOST_PREFERENCES && advertisements.len() == 1 => Some(preferences),
+        Some(preferences) if preferences.len() <= MAX_NODE_PREFERENCES && advertisements.len() == 1 => {
+            Some(preferences)
+        }
         _ => {
             for advertisement in advertisements.iter().filter(|object| !object.list(path).is_empty()) {
                 let message = "preferredNodeSelectors is left out. To prefer nodes, set spec.preferredNodes in its \
@@ -437,9 +439,9 @@ fn read_bgp_peer(object: &InputField, profiles: &[&InputField], draft: &mut Impo
     let own_as = spec.positive_number("myASN");
     let local_as = spec.positive_number("localASN").or(own_as);
     let peer_as = match spec.choice("dynamicASN", "internal or external") {
-        Some("internal") => local_as.map(As::Number),
-        Some(_) => Some(As::External),
-        None => spec.positive_number("peerASN").map(As::Number),
+        Some("internal") => local_as.map(RemoteAs::Number),
+        Some(_) => Some(RemoteAs::External),
+        None => spec.positive_number("peerASN").map(RemoteAs::Number),
     };
     let address = bgp::read_router_address(spec, "peerAddress");
     let interface = address.is_none().then(|| spec.text("interface")).flatten();
@@ -489,7 +491,7 @@ fn add_legacy_peer(origin: &str, config: &InputField, peer: &InputField, draft: 
     let session = BgpSessionSettings {
         source_address: bgp::read_source_address(peer, "source-address", address.as_deref()),
         address,
-        peer_as: peer.positive_number("peer-asn").map(As::Number),
+        peer_as: peer.positive_number("peer-asn").map(RemoteAs::Number),
         local_as: peer.positive_number("my-asn"),
         port: peer.positive_number("peer-port"),
         multihop: peer.is_enabled("ebgp-multihop").then_some(MAX_HOPS),

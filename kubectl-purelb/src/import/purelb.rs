@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crds::bgp::{As, BfdTimers, RouteAttributes, RoutedPrefixes, SecretKey, routed_prefixes};
+use crds::bgp::{BfdTimers, RemoteAs, RouteAttributes, RoutedPrefixes, SecretKey, routed_prefixes};
 use crds::servicegroup::Group;
 use crds::{Family, ServiceGroup, ServiceGroupSpec};
 use ipnet::IpNet;
@@ -120,7 +120,7 @@ fn read_session(neighbor: &InputField, levels: &[&InputField], local_as: Option<
         }),
         families: unicast_families(levels),
         address,
-        peer_as: inherited_setting(levels, |level| level.positive_number("config.peerAsn")).map(As::Number),
+        peer_as: inherited_setting(levels, |level| level.positive_number("config.peerAsn")).map(RemoteAs::Number),
         local_as: inherited_setting(levels, |level| level.positive_number("config.localAsn")).or(local_as),
         multihop: is_enabled("ebgpMultihop.enabled").then(|| {
             inherited_setting(levels, |level| level.positive_number("ebgpMultihop.multihopTtl")).unwrap_or(MAX_HOPS)

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crds::Family;
-use crds::pool::{address, number};
+use crds::pool::{ip_from_u128, ip_to_u128};
 use ipnet::IpNet;
 
 use super::draft::{ImportDraft, MAX_RANGES_PER_FAMILY, PoolMode, RangeWithText, template_hint};
@@ -32,7 +32,7 @@ pub(super) fn parse_ranges(
 
 /// The range between two addresses that are given as numbers; `None` if it would be empty.
 fn range_between(family: Family, first: u128, last: u128) -> Option<RangeWithText> {
-    let text = format!("{}-{}", address(family, first)?, address(family, last)?);
+    let text = format!("{}-{}", ip_from_u128(family, first)?, ip_from_u128(family, last)?);
     text.parse().ok().map(RangeWithText::from_range)
 }
 
@@ -40,7 +40,11 @@ fn range_between(family: Family, first: u128, last: u128) -> Option<RangeWithTex
 pub(super) fn remove_first_and_last(written: &mut RangeWithText) {
     let range = written.range;
     if range.size() > 2
-        && let Some(inner) = range_between(range.family(), number(range.first()) + 1, number(range.last()) - 1)
+        && let Some(inner) = range_between(
+            range.family(),
+            ip_to_u128(range.first()) + 1,
+            ip_to_u128(range.last()) - 1,
+        )
     {
         *written = inner;
     }
@@ -75,8 +79,8 @@ pub(super) fn without_buggy_ips(
     let mut result = Vec::new();
     for written in ranges {
         let range = written.range;
-        let first = number(range.first());
-        let last = number(range.last());
+        let first = ip_to_u128(range.first());
+        let last = ip_to_u128(range.last());
         let blocks = (last >> 8) - (first >> 8) + 1;
 
         if range.family() == Family::V6 {

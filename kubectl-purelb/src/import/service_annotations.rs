@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use clap::ValueEnum;
-use crds::annotations::{self, BRAND, FOREIGN, OURS};
+use crds::annotations::{self, BRAND, FOREIGN_KEYS, KEY_PREFIX};
 use crds::record::Granted;
 use crds::service::{annotation, ingress, is_load_balancer, is_traffic_local};
 use crds::servicegroup::Group;
@@ -87,7 +87,7 @@ fn service_title(service: &Service) -> String {
 
 /// The value of this load balancer's first annotation that corresponds to `native_key`.
 fn foreign_annotation<'a>(service: &'a Service, balancer: SourceBalancer, native_key: &str) -> Option<&'a String> {
-    FOREIGN
+    FOREIGN_KEYS
         .iter()
         .filter(|(_, owner, meaning)| *owner == balancer.name() && *meaning == native_key)
         .find_map(|(key, ..)| service.metadata.annotations.as_ref()?.get(*key))
@@ -200,7 +200,7 @@ fn convert_annotations(
     let current_ips = ingress(service);
 
     let mut desired = convert_requests(service, options.selected_balancers(), draft);
-    if let Some(class) = class::of(service).filter(|_| class::is_left_alone(service, &options.namespace)) {
+    if let Some(class) = class::of(service).filter(|_| class::is_ignored_by_agents(service, &options.namespace)) {
         if !desired.is_empty() || current_ips.iter().any(|ip| find_pool(&draft.pools, *ip).is_some()) {
             let name = if key.namespace.is_empty() {
                 key.name.to_string()
@@ -309,7 +309,7 @@ fn group_annotation_value(groups: &[(String, PoolMode)], key: &ServiceKey, pools
 fn validate_annotations(service: &Service, added: &AnnotationMap) -> Option<String> {
     let mut after = service.clone();
     let annotations = after.metadata.annotations.get_or_insert_default();
-    annotations.retain(|key, _| key.starts_with(OURS));
+    annotations.retain(|key, _| key.starts_with(KEY_PREFIX));
     annotations.extend(added.iter().map(|(key, value)| ((*key).to_owned(), value.clone())));
     Some(lint::lint_annotations(&after)?.message)
 }
@@ -323,7 +323,7 @@ fn convert_requests(service: &Service, balancers: &[SourceBalancer], draft: &mut
             continue;
         }
 
-        let Some((_, owner, native_key)) = FOREIGN.iter().find(|(foreign, ..)| foreign == key) else {
+        let Some((_, owner, native_key)) = FOREIGN_KEYS.iter().find(|(foreign, ..)| foreign == key) else {
             if !FOREIGN_STATUS_ANNOTATIONS.iter().any(|written| key.ends_with(written)) {
                 draft.add_warning(object, format!("{key} has no equivalent in Bellwether"));
             }
@@ -351,7 +351,7 @@ fn convert_requests(service: &Service, balancers: &[SourceBalancer], draft: &mut
             }
             // The allocator reads it, and ignores it if it is outside that group. A copy would override the group.
             annotations::ADDRESSES
-                if annotations::compatible(key).is_some()
+                if annotations::compatible_key(key).is_some()
                     && annotation(service, annotations::SERVICE_GROUP).is_some() => {}
             annotations::ADDRESSES => {
                 let ips: Vec<&str> = value.split(',').map(str::trim).filter(|ip| !ip.is_empty()).collect();
@@ -376,7 +376,7 @@ fn convert_requests(service: &Service, balancers: &[SourceBalancer], draft: &mut
                     draft.add_warning(object, format!("{key} names the pool {value}, which does not exist"));
                 }
             }
-            native_key if native_key.starts_with(OURS) => _ = desired.insert(native_key, value.clone()),
+            native_key if native_key.starts_with(KEY_PREFIX) => _ = desired.insert(native_key, value.clone()),
             native_key => draft.add_warning(object, format!("{key} is {value}. In Bellwether, use {native_key}")),
         }
     }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crds::annotations::FOREIGN;
+use crds::annotations::FOREIGN_KEYS;
 
 use super::draft::{ImportDraft, RemarkSeverity, template_hint};
 use super::input::{CUSTOM_KINDS, SourceBalancer};
@@ -287,7 +287,7 @@ pub(super) fn report_custom_resources(objects: &[InputField], balancers: &[Sourc
 
 /// Reports objects in files that no converter has used, but that look like settings of these load balancers.
 pub(super) fn report_other_objects(objects: &[InputField], balancers: &[SourceBalancer], draft: &mut ImportDraft) {
-    let annotations: Vec<(&str, &str)> = FOREIGN
+    let annotations: Vec<(&str, &str)> = FOREIGN_KEYS
         .iter()
         .filter(|(_, owner, _)| balancers.iter().any(|balancer| balancer.name() == *owner))
         .map(|(key, _, native_key)| (*key, *native_key))

@@ -411,7 +411,7 @@ const NO_EDIT: ClusterEdit = |_| {};
 fn stop_advertising(cluster: &mut ClusterSnapshot) {
     for index in 0..3 {
         agent_status(cluster, index).routed = 1;
-        agent_status(cluster, index).unadvertised = vec![crds::lbnode::Unannounced {
+        agent_status(cluster, index).unadvertised = vec![crds::lbnode::UnannouncedAddress {
             ip: "10.9.0.1".to_owned(),
             reason: "NotAdvertised".to_owned(),
             message: "BIRD has no session that is established".to_owned(),
@@ -710,7 +710,7 @@ fn unreachable_vips_get_findings() {
             |cluster| {
                 agent_status(cluster, 1).routed = 1;
                 agent_status(cluster, 0).routed = 1;
-                agent_status(cluster, 0).unadvertised = vec![crds::lbnode::Unannounced {
+                agent_status(cluster, 0).unadvertised = vec![crds::lbnode::UnannouncedAddress {
                     ip: "10.9.0.1".to_owned(),
                     reason: "NotAdvertised".to_owned(),
                     message: "BIRD has no session that is established".to_owned(),
@@ -736,7 +736,7 @@ fn unannounced_vip_reason_comes_from_nodes() {
         for index in 0..3 {
             agent_status(&mut cluster, index).announcing.clear();
         }
-        agent_status(&mut cluster, 0).unannounced = vec![crds::lbnode::Unannounced {
+        agent_status(&mut cluster, 0).unannounced = vec![crds::lbnode::UnannouncedAddress {
             ip: "10.0.0.1".to_owned(),
             reason: reason.to_owned(),
             message: message.to_owned(),
@@ -754,7 +754,7 @@ fn unannounced_vip_reason_comes_from_nodes() {
     for index in 0..3 {
         agent_status(&mut cluster, index).announcing.clear();
     }
-    agent_status(&mut cluster, 0).conflicts = vec![crds::lbnode::Found {
+    agent_status(&mut cluster, 0).conflicts = vec![crds::lbnode::AddressConflict {
         ip: "10.0.0.1".to_owned(),
         mac: "02:00:00:00:00:01".to_owned(),
         interface: "eth0".to_owned(),

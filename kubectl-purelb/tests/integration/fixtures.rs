@@ -207,7 +207,7 @@ pub(crate) fn large_cluster(services: usize, nodes: usize) -> ClusterSnapshot {
 /// Whether a text has no control characters, apart from newlines.
 pub(crate) fn is_sanitized(text: &str) -> bool {
     text.split('\n')
-        .all(|line| matches!(crds::event::line(line), std::borrow::Cow::Borrowed(_)))
+        .all(|line| matches!(crds::event::sanitize_line(line), std::borrow::Cow::Borrowed(_)))
 }
 
 /// A Service that names a group which does not exist.

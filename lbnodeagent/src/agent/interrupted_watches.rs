@@ -6,13 +6,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crds::event::cut;
-use crds::lbnode::MOST_TEXT;
+use crds::event::truncate;
+use crds::lbnode::MAX_TEXT_BYTES;
 use daemon::{ApiError, WatchStatus};
 use decisions::Uptime;
 
 /// Leaves room for the rest of the problem's message.
-const MAX_ERROR_LEN: usize = MOST_TEXT / 2;
+const MAX_ERROR_LEN: usize = MAX_TEXT_BYTES / 2;
 /// Longer than a peer can take to notice that the API server is gone.
 const MAX_LAG_BEHIND_PEERS: Duration = Duration::from_mins(5);
 
@@ -86,7 +86,7 @@ impl InterruptedWatches {
         Some(format!(
             "the agent cannot watch {resource}, so its view is outdated: {pods}, and VIPs don't follow changes. Check \
              its connection to the API server and its permissions ({})",
-            cut(&interruption.last_error.to_string(), MAX_ERROR_LEN)
+            truncate(&interruption.last_error.to_string(), MAX_ERROR_LEN)
         ))
     }
 }

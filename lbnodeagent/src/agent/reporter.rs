@@ -312,7 +312,7 @@ fn placement_warning(ctx: &Context, vips: &VipPlanner, ip: IpAddr, placement: &P
         (Placement::Conflict(placed, mac), _) => {
             let mac = crds::conflict::Mac(*mac);
             let node = node.to_owned();
-            let sentence = Conflict { mac, node }.sentence(ip);
+            let sentence = Conflict { mac, node }.message(ip);
             let message = format!("{sentence} (interface {})", placed.interface);
             Some(Notice::warning(Reason::AddressConflict, message))
         }

@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
-use crds::event::cut;
-use crds::lbnode::{MOST_TEXT, MOST_VIPS};
-use crds::state::{AgentDetails, AgentResponse, AgentState, Interface, MOST, Member, VERSION, Vip, Watch};
+use crds::event::truncate;
+use crds::lbnode::{MAX_TEXT_BYTES, MAX_VIPS};
+use crds::state::{
+    AgentDetails, AgentResponse, AgentState, Interface, MAX_LIST_ENTRIES, Member, MonitoredPeer, VERSION, Vip,
+};
 use daemon::Now;
 use decisions::placement::plan::{self, Placement, PlanInput};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -24,7 +26,13 @@ impl Agent {
     /// The response at `/state`. The runtime adds the traffic, and the timings of the failure detector.
     pub fn state_response(&self, now: Now) -> AgentResponse {
         let mut details = AgentDetails::default();
-        details.bfd_sessions = Some(self.jobs.routes.bfd_sessions(now.uptime).take(MOST).collect());
+        details.bfd_sessions = Some(
+            self.jobs
+                .routes
+                .bfd_sessions(now.uptime)
+                .take(MAX_LIST_ENTRIES)
+                .collect(),
+        );
         let state = self.state(now);
         AgentResponse { state, details }
     }
@@ -44,8 +52,13 @@ impl Agent {
             withdrawn: ctx.cluster.is_excluded(ctx.node_name()) || status.is_some_and(|status| status.withdrawn),
             problems: problems.map(|problem| problem.message.clone()).collect(),
             watch_problem: ctx.interrupted_watches.problem(),
-            members: members.take(MOST).collect(),
-            dead_nodes: self.bypass.dead_nodes().take(MOST).map(ToOwned::to_owned).collect(),
+            members: members.take(MAX_LIST_ENTRIES).collect(),
+            dead_nodes: self
+                .bypass
+                .dead_nodes()
+                .take(MAX_LIST_ENTRIES)
+                .map(ToOwned::to_owned)
+                .collect(),
             interfaces: self.last_sync.as_ref().map_or_else(Vec::new, interface_states),
             vips: self.vip_states(),
             watches: self.probe_states(),
@@ -67,7 +80,7 @@ impl Agent {
             .collect();
 
         let mut vips = Vec::new();
-        for (ip, placement) in self.vips.plan.placements.iter().take(MOST_VIPS) {
+        for (ip, placement) in self.vips.plan.placements.iter().take(MAX_VIPS) {
             let mut vip = Vip {
                 ip: ip.to_string(),
                 ..Vip::default()
@@ -75,7 +88,7 @@ impl Agent {
             match (placement, self.vips.kernel_error(*ip)) {
                 (Placement::Local(placed) | Placement::Routed(placed), Some(error)) => {
                     let reason = format!("the kernel refuses it on {}: {error}", placed.interface);
-                    vip.why_not = Some(cut(&reason, MOST_TEXT));
+                    vip.why_not = Some(truncate(&reason, MAX_TEXT_BYTES));
                 }
                 (Placement::Local(placed), None) => {
                     vip.owner = Some(self.ctx.node_name().to_owned());
@@ -127,9 +140,9 @@ impl Agent {
         standbys.collect()
     }
 
-    fn probe_states(&self) -> Vec<Watch> {
+    fn probe_states(&self) -> Vec<MonitoredPeer> {
         let link_name = |link: u32| Some(self.last_sync.as_ref()?.kernel.link(link)?.name.clone());
-        let watches = self.peers.assignment.iter().map(|(target, config)| Watch {
+        let watches = self.peers.assignment.iter().map(|(target, config)| MonitoredPeer {
             node: target.node.clone(),
             address: target.address.to_string(),
             interface: link_name(target.link).unwrap_or_else(|| target.link.to_string()),
@@ -146,7 +159,7 @@ impl Agent {
             successor: config.is_successor,
             patience: None,
         });
-        watches.take(MOST).collect()
+        watches.take(MAX_LIST_ENTRIES).collect()
     }
 }
 
@@ -181,7 +194,7 @@ fn interface_states(last_sync: &FullSyncResult) -> Vec<Interface> {
     let excluded = excluded.map(|(link, reason)| Interface {
         name: link.name.clone(),
         subnets: local_addresses(link.index).map(|net| net.to_string()).collect(),
-        why_not: Some(cut(&reason, MOST_TEXT)),
+        why_not: Some(truncate(&reason, MAX_TEXT_BYTES)),
     });
-    offered.chain(excluded).take(MOST).collect()
+    offered.chain(excluded).take(MAX_LIST_ENTRIES).collect()
 }

@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
-use crds::bgp::{As, BgpConfig, BgpNeighbor, SecretKey};
+use crds::bgp::{BgpConfig, BgpNeighbor, RemoteAs, SecretKey};
 use crds::lbnodeagent::DUMMY_INTERFACE;
 use crds::{Family, LBNodeAgent};
 use decisions::placement::config;
@@ -178,7 +178,7 @@ struct BgpSession {
     /// The neighbor's names in the `routes` of groups. Several entries can describe the same session.
     names: BTreeSet<String>,
     peer: SessionPeer,
-    asn: As,
+    asn: RemoteAs,
     local_as: u32,
     /// The node's own address in this session. `None`: that of the interface.
     source: Option<IpAddr>,
@@ -201,7 +201,7 @@ struct BgpSession {
 impl BgpSession {
     /// The neighbor is in the AS that the node has in this session.
     fn is_internal(&self) -> bool {
-        self.asn == As::Number(self.local_as)
+        self.asn == RemoteAs::Number(self.local_as)
     }
 
     /// Whether BGP and BFD treat the neighbor as several hops away.

@@ -15,7 +15,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use crds::Family;
-use crds::lbnode::{ESTABLISHED, RoutingDaemon, Session};
+use crds::lbnode::{BgpSession, ESTABLISHED, RoutingDaemon};
 use decisions::Uptime;
 use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -127,7 +127,12 @@ const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
 
 /// The status of a neighbor from the sessions of its families. A session that is still down keeps its state text from
 /// `previous`, since that text changes all the time.
-fn neighbor_status(sessions: &[SessionState], neighbor: &str, state: &str, previous: Option<&Session>) -> Session {
+fn neighbor_status(
+    sessions: &[SessionState],
+    neighbor: &str,
+    state: &str,
+    previous: Option<&BgpSession>,
+) -> BgpSession {
     let mut sessions = sessions.iter().filter(|session| session.neighbor == neighbor);
     let established = sessions.clone().filter(|session| session.exported.is_ok());
     let still_down = previous.filter(|previous| is_down(&previous.state) && is_down(state));
@@ -141,7 +146,7 @@ fn neighbor_status(sessions: &[SessionState], neighbor: &str, state: &str, previ
 
     let prefixes: BTreeSet<_> = established.flat_map(|session| &session.exported).flatten().collect();
     let is_up = sessions.clone().any(|session| session.exported.is_ok());
-    Session {
+    BgpSession {
         neighbor: neighbor.to_owned(),
         state: still_down.map_or(state, |previous| &previous.state).to_owned(),
         since: since.map(Time),

@@ -9,14 +9,15 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::Family;
-use crds::event::cut;
+use crds::event::truncate;
 use crds::lbnode::{
-    Announcing, Found, Held, Interface, LBNodeStatus, MAX_GATEWAYS, MOST_ADDRESSES, MOST_DEAD, MOST_MOVES,
-    MOST_PROBLEM, MOST_TEXT, MOST_VIPS, Move, RoutingDaemon, Silence, Unannounced,
+    AddressConflict, AnnouncedAddress, AnnouncementProblem, AnnouncingInterface, Interface, LBNodeStatus,
+    MAX_DEAD_NODES, MAX_GATEWAYS, MAX_HOST_ADDRESSES, MAX_MOVES, MAX_PROBLEM_BYTES, MAX_TEXT_BYTES, MAX_VIPS,
+    RoutingDaemon, UnannouncedAddress, VipMove,
 };
 use crds::problem::{NodeProblem, ProblemReason};
 use crds::servicegroup::Group;
-use crds::state::MOST_PAST;
+use crds::state::MAX_HISTORY_ENTRIES;
 use decisions::placement::config::{InterfaceSelector, NodeConfig};
 use decisions::placement::election;
 use decisions::placement::node_problem::{ServiceProxy, join_or_none};
@@ -38,7 +39,7 @@ use crate::vips::neighbor::frame;
 #[derive(Debug, Default)]
 pub struct AnnouncementHistory {
     since: BTreeMap<IpAddr, Timestamp>,
-    moves: VecDeque<Move>,
+    moves: VecDeque<VipMove>,
 }
 
 impl AnnouncementHistory {
@@ -55,14 +56,14 @@ impl AnnouncementHistory {
     }
 
     /// The last moves to this node, the latest first.
-    pub const fn moves(&self) -> &VecDeque<Move> {
+    pub const fn moves(&self) -> &VecDeque<VipMove> {
         &self.moves
     }
 
     /// Records that an address moved here. `silence` is how long its previous owner was silent, if that is known.
     pub fn record_move(&mut self, now: Timestamp, ip: IpAddr, from: &str, cause: &str, silence: Option<Duration>) {
-        self.moves.truncate(MOST_PAST.saturating_sub(1));
-        self.moves.push_front(Move {
+        self.moves.truncate(MAX_HISTORY_ENTRIES.saturating_sub(1));
+        self.moves.push_front(VipMove {
             time: Some(Time(now)),
             ip: ip.to_string(),
             from: Some(from.to_owned()),
@@ -144,7 +145,7 @@ pub fn build_status(input: &StatusInput<'_>) -> LBNodeStatus {
         deprecated_prefixes,
         version: env!("CARGO_PKG_VERSION").into(),
         members: u32::try_from(input.members.len()).unwrap_or(u32::MAX),
-        dead_nodes: to_strings(input.dead_nodes.iter().take(MOST_DEAD)),
+        dead_nodes: to_strings(input.dead_nodes.iter().take(MAX_DEAD_NODES)),
         configuration: input.configuration.map(ToOwned::to_owned),
         problem: crds::lbnode::join_problems(problems.iter().map(|problem| problem.message.clone())),
         problems,
@@ -154,10 +155,10 @@ pub fn build_status(input: &StatusInput<'_>) -> LBNodeStatus {
         default_interface_v4: default_interface(Family::V4),
         default_interface_v6: default_interface(Family::V6),
         gateways: to_strings(list_gateways(input.kernel).into_iter().take(MAX_GATEWAYS)),
-        addresses: to_strings(input.kernel.foreign_addresses().iter().take(MOST_ADDRESSES)),
+        addresses: to_strings(input.kernel.foreign_addresses().iter().take(MAX_HOST_ADDRESSES)),
         api_address: held_api_address(input),
         routing_daemon: input.routing.cloned(),
-        moves: input.history.moves.iter().take(MOST_MOVES).cloned().collect(),
+        moves: input.history.moves.iter().take(MAX_MOVES).cloned().collect(),
         ..LBNodeStatus::default()
     };
     add_vips(&mut status, input);
@@ -192,13 +193,13 @@ fn list_interfaces(input: &StatusInput<'_>, mut numbered: BTreeMap<String, BTree
 }
 
 /// The API address, if this node holds it. `addresses` lists it too, for allocators and CRDs without this field.
-fn held_api_address(input: &StatusInput<'_>) -> Option<Announcing> {
+fn held_api_address(input: &StatusInput<'_>) -> Option<AnnouncingInterface> {
     let link = input.kernel.link(input.kernel.api_addresses().next()?.link)?;
-    let addresses = input.kernel.api_addresses().map(|address| Held {
+    let addresses = input.kernel.api_addresses().map(|address| AnnouncedAddress {
         ip: address.ip.to_string(),
         since: input.history.announced_since(address.ip).map(Time),
     });
-    Some(Announcing {
+    Some(AnnouncingInterface {
         interface: link.name.clone(),
         addresses: addresses.collect(),
     })
@@ -206,14 +207,14 @@ fn held_api_address(input: &StatusInput<'_>) -> Option<Announcing> {
 
 /// Counts the VIPs, and lists each one by its placement.
 fn add_vips(status: &mut LBNodeStatus, input: &StatusInput<'_>) {
-    let mut announced: BTreeMap<&str, Vec<Held>> = BTreeMap::new();
+    let mut announced: BTreeMap<&str, Vec<AnnouncedAddress>> = BTreeMap::new();
     let mut listed = 0;
 
     for (ip, placement) in &input.plan.placements {
         if let (Some(error), Placement::Local(placed) | Placement::Routed(placed)) = (input.failed.get(ip), placement) {
             let (node, interface) = (input.node, &placed.interface);
             let message = format!("the kernel of node {node} refuses it on {interface}: {error}");
-            let entry = unannounced_entry(*ip, Silence::Failed.word(), &message);
+            let entry = unannounced_entry(*ip, AnnouncementProblem::Failed.as_str(), &message);
             status.unannounced.push(entry);
             continue;
         }
@@ -224,10 +225,13 @@ fn add_vips(status: &mut LBNodeStatus, input: &StatusInput<'_>) {
                 if let Some(mac) = input.duplicates.get(&(placed.address.link, *ip)) {
                     status.duplicates.push(conflict_entry(*ip, *mac, &placed.interface));
                 }
-                if listed < MOST_VIPS {
+                if listed < MAX_VIPS {
                     listed += 1;
                     let (ip, since) = (ip.to_string(), input.history.announced_since(*ip).map(Time));
-                    announced.entry(&placed.interface).or_default().push(Held { ip, since });
+                    announced
+                        .entry(&placed.interface)
+                        .or_default()
+                        .push(AnnouncedAddress { ip, since });
                 }
             }
             Placement::Routed(_) => {
@@ -245,19 +249,19 @@ fn add_vips(status: &mut LBNodeStatus, input: &StatusInput<'_>) {
 
     for (interface, addresses) in announced {
         let interface = interface.to_owned();
-        status.announcing.push(Announcing { interface, addresses });
+        status.announcing.push(AnnouncingInterface { interface, addresses });
     }
-    let misrouted =
-        misrouted_vips(input.plan).map(|(ip, text)| unannounced_entry(ip, Silence::Misrouted.word(), &text));
+    let misrouted = misrouted_vips(input.plan)
+        .map(|(ip, text)| unannounced_entry(ip, AnnouncementProblem::Misrouted.as_str(), &text));
     status.unannounced.extend(misrouted);
-    status.conflicts.truncate(MOST_VIPS);
-    status.duplicates.truncate(MOST_VIPS);
-    status.unannounced.truncate(MOST_VIPS);
-    status.unadvertised.truncate(MOST_VIPS);
+    status.conflicts.truncate(MAX_VIPS);
+    status.duplicates.truncate(MAX_VIPS);
+    status.unannounced.truncate(MAX_VIPS);
+    status.unadvertised.truncate(MAX_VIPS);
 }
 
-fn conflict_entry(ip: IpAddr, mac: frame::Mac, interface: &str) -> Found {
-    Found {
+fn conflict_entry(ip: IpAddr, mac: frame::Mac, interface: &str) -> AddressConflict {
+    AddressConflict {
         ip: ip.to_string(),
         mac: frame::format_mac(mac),
         interface: interface.to_owned(),
@@ -291,49 +295,55 @@ fn collect_problems(input: &StatusInput<'_>) -> Vec<NodeProblem> {
 
     let present = messages
         .into_iter()
-        .filter_map(|(reason, message)| Some(reason.with_message(cut(&message?, MOST_PROBLEM))));
+        .filter_map(|(reason, message)| Some(reason.with_message(truncate(&message?, MAX_PROBLEM_BYTES))));
     present.collect()
 }
 
 /// Why no node announces an address, if this node has to report it. Only the winner of the election reports a
 /// cluster-wide reason, so that a thousand nodes do not repeat it.
-fn explain_unannounced(input: &StatusInput<'_>, ip: IpAddr, reason: UnannouncedReason) -> Option<Unannounced> {
+fn explain_unannounced(input: &StatusInput<'_>, ip: IpAddr, reason: UnannouncedReason) -> Option<UnannouncedAddress> {
     let (key, service) = input.services.services_with_vip(ip).next()?;
     let node = input.node;
     let (cause, message) = match reason {
-        UnannouncedReason::NoSubnet => (Silence::NoSubnet, explain_missing_subnet(input, ip, service)),
-        UnannouncedReason::NotSelected => (Silence::NoSubnet, plan::not_selected_message(ip, service)),
+        UnannouncedReason::NoSubnet => (
+            AnnouncementProblem::NoSubnet,
+            explain_missing_subnet(input, ip, service),
+        ),
+        UnannouncedReason::NotSelected => (AnnouncementProblem::NoSubnet, plan::not_selected_message(ip, service)),
         UnannouncedReason::NoEndpoint if service.needs_endpoints && !service.has_endpoints => (
-            Silence::NoEndpoint,
+            AnnouncementProblem::NoEndpoint,
             format!(
                 "Service {key} has no endpoint, and its annotation purelb.io/announce-without-endpoints is \"false\". \
                  Start a Pod that is ready, or remove the annotation"
             ),
         ),
         UnannouncedReason::NoEndpoint if service.has_endpoints => (
-            Silence::NoEndpoint,
+            AnnouncementProblem::NoEndpoint,
             format!(
                 "externalTrafficPolicy of Service {key} is Local, and no node that could announce it has an endpoint. \
                  Move a Pod to a node that is not drained or excluded, or set the policy to Cluster"
             ),
         ),
         UnannouncedReason::NoEndpoint => (
-            Silence::NoEndpoint,
+            AnnouncementProblem::NoEndpoint,
             format!(
                 "externalTrafficPolicy of Service {key} is Local, and no node that could announce it has an endpoint. \
                  Start a Pod that is ready, or set the policy to Cluster"
             ),
         ),
         UnannouncedReason::NoDummy => (
-            Silence::NoInterface,
+            AnnouncementProblem::NoInterface,
             format!("node {node} could not create its interface for routed addresses"),
         ),
-        UnannouncedReason::Withheld => (Silence::NoInterface, input.identity_problem.clone()?.1),
+        UnannouncedReason::Withheld => (AnnouncementProblem::NoInterface, input.identity_problem.clone()?.1),
         UnannouncedReason::LinkDown => (
-            Silence::LinkDown,
+            AnnouncementProblem::LinkDown,
             format!("the interface of node {node} in the subnet of {ip} is down"),
         ),
-        UnannouncedReason::InUse(user) => (Silence::InUse, event_messages::address_in_use(ip, user).message),
+        UnannouncedReason::InUse(user) => (
+            AnnouncementProblem::InUse,
+            event_messages::address_in_use(ip, user).message,
+        ),
         // Other nodes announce it, or this node cannot report it.
         UnannouncedReason::EndpointElsewhere
         | UnannouncedReason::Withdrawn
@@ -346,8 +356,8 @@ fn explain_unannounced(input: &StatusInput<'_>, ip: IpAddr, reason: UnannouncedR
     };
 
     let reporter = || election::elect_owner(input.members.iter().copied(), ip);
-    let is_reporter = !cause.is_for_all() || reporter().is_none_or(|reporter| reporter == node);
-    is_reporter.then(|| unannounced_entry(ip, cause.word(), &message))
+    let is_reporter = !cause.is_cluster_wide() || reporter().is_none_or(|reporter| reporter == node);
+    is_reporter.then(|| unannounced_entry(ip, cause.as_str(), &message))
 }
 
 /// Why no node has the subnet of a local VIP, with the fix.
@@ -369,7 +379,7 @@ fn explain_missing_subnet(input: &StatusInput<'_>, ip: IpAddr, service: &Managed
     }
 
     let cause = format!("no node has an interface for local addresses in the subnet of {ip}");
-    let follows_prefix = |group: &Group| group.following.current(ip) == Some(ip);
+    let follows_prefix = |group: &Group| group.following.current_address(ip) == Some(ip);
     if input.groups.values().any(follows_prefix) {
         return format!(
             "{cause}. Check that the router still advertises a prefix, and that the nodes have the sysctl \
@@ -450,9 +460,9 @@ fn kube_proxy_problem(input: &StatusInput<'_>) -> Option<String> {
     Some(fault.message(input.proxy, input.node, port))
 }
 
-fn unannounced_entry(ip: IpAddr, reason: &str, message: &str) -> Unannounced {
-    let truncated = message.get(..message.floor_char_boundary(MOST_TEXT));
-    Unannounced {
+fn unannounced_entry(ip: IpAddr, reason: &str, message: &str) -> UnannouncedAddress {
+    let truncated = message.get(..message.floor_char_boundary(MAX_TEXT_BYTES));
+    UnannouncedAddress {
         ip: ip.to_string(),
         reason: reason.to_owned(),
         message: truncated.unwrap_or_default().to_owned(),
@@ -763,7 +773,10 @@ mod tests {
             });
 
             let message = &status.unannounced[0].message;
-            assert!(message.contains(expected) && message.len() < MOST_TEXT, "{message}");
+            assert!(
+                message.contains(expected) && message.len() < MAX_TEXT_BYTES,
+                "{message}"
+            );
         }
     }
 
@@ -872,7 +885,7 @@ mod tests {
         }
         assert_eq!(
             status_on_kernel(&kernel, false, None, &[], &[]).addresses.len(),
-            MOST_ADDRESSES
+            MAX_HOST_ADDRESSES
         );
     }
 
@@ -932,7 +945,7 @@ mod tests {
             !problem_text(true, 3).contains("kube-proxy"),
             "the node carries no addresses"
         );
-        assert_eq!(problem_text(false, 2000).len(), crds::lbnode::MOST_PROBLEM);
+        assert_eq!(problem_text(false, 2000).len(), crds::lbnode::MAX_PROBLEM_BYTES);
     }
 
     #[test]
@@ -960,22 +973,22 @@ mod tests {
         }
         assert_eq!(
             (history.moves.len(), history.moves[0].ip.as_str()),
-            (MOST_PAST, "10.0.0.250")
+            (MAX_HISTORY_ENTRIES, "10.0.0.250")
         );
     }
 
     #[test]
     fn status_texts_and_lists_are_bounded() {
         let config = config("default");
-        let long = "ü".repeat(MOST_TEXT);
+        let long = "ü".repeat(MAX_TEXT_BYTES);
         let status = status_for(
             Some(&config),
             &[("10.0.0.1", Placement::Local(placed("10.0.0.1", "eth0")))],
             &[("10.0.0.1", &long)],
         );
-        assert!(status.unannounced[0].message.len() <= MOST_TEXT);
+        assert!(status.unannounced[0].message.len() <= MAX_TEXT_BYTES);
 
-        let vips: Vec<String> = (0..MOST_VIPS + 10)
+        let vips: Vec<String> = (0..MAX_VIPS + 10)
             .map(|index| format!("10.2.{}.{}", index / 250, index % 250))
             .collect();
         let placements: Vec<_> = vips
@@ -983,7 +996,7 @@ mod tests {
             .map(|vip| (vip.as_str(), Placement::Local(placed(vip, "eth0"))))
             .collect();
         let many = status_for(Some(&config), &placements, &[]);
-        assert_eq!(usize::try_from(many.local).unwrap(), MOST_VIPS + 10);
-        assert_eq!(many.announcing[0].addresses.len(), MOST_VIPS);
+        assert_eq!(usize::try_from(many.local).unwrap(), MAX_VIPS + 10);
+        assert_eq!(many.announcing[0].addresses.len(), MAX_VIPS);
     }
 }

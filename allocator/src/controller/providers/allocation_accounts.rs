@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use crds::record::Granted;
-use crds::service::{allocated_from, has_made_up_finalizers, ingress, reserved_in};
+use crds::service::{allocated_from, has_forged_finalizers, ingress, reservation_groups};
 use crds::servicegroup::Group;
 use decisions::allocation::ipam_offers::IpamReservation;
 use decisions::allocation::ledger::Ledger;
@@ -78,14 +78,14 @@ pub(super) fn adopt_into_accounts(ledger: &mut Ledger, service: &KeyedService, i
 
 /// The finalizer also identifies groups that were deleted or rejected since.
 fn has_provider(ledger: &Ledger, service: &KeyedService, group: &str) -> bool {
-    has_finalizer(service, group) || ledger.group(group).is_some_and(Group::is_elsewhere)
+    has_finalizer(service, group) || ledger.group(group).is_some_and(Group::is_external)
 }
 
 pub(super) fn has_finalizer(service: &KeyedService, group: &str) -> bool {
-    reserved_in(service).any(|name| name == group)
+    reservation_groups(service).any(|name| name == group)
 }
 
 /// Whether a new finalizer would be accepted, and would show in the cached Service.
 fn can_add_finalizer(service: &KeyedService) -> bool {
-    service.metadata.deletion_timestamp.is_none() && !has_made_up_finalizers(service)
+    service.metadata.deletion_timestamp.is_none() && !has_forged_finalizers(service)
 }

@@ -101,7 +101,7 @@ impl AllocationContext<'_> {
             return obstacle.unwrap_or_else(|| "is free, but the Service shares or has another address".to_owned());
         }
 
-        if self.ledger.pool_of(ip).is_none() && groups().any(|candidate| candidate.group.is_elsewhere()) {
+        if self.ledger.pool_of(ip).is_none() && groups().any(|candidate| candidate.group.is_external()) {
             return "was not assigned by the external IPAM".to_owned();
         }
         "is outside the ServiceGroups that serve this Service".to_owned()

@@ -73,7 +73,7 @@ impl AllocationContext<'_> {
         let origin = ledger.source_group(ip);
         if let Some((name, group)) = origin.and_then(|name| Some((name, ledger.group(name)?))) {
             check_group_enabled(name, group)?;
-            if group.is_elsewhere() {
+            if group.is_external() {
                 // The provider must record each Service that shares the address. The query names the shared address.
                 return offered::take_offered(ledger, request, name, Family::of(ip), None);
             }

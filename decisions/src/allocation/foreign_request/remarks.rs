@@ -5,7 +5,8 @@ use std::net::IpAddr;
 
 use crds::Family;
 use crds::annotations::{
-    ADDRESSES, ALLOW_SHARED_IP, ALLOW_SHARED_IP_NAMESPACES, LONGEST, RE_EVALUATE, SERVICE_GROUP, is_too_long,
+    ADDRESSES, ALLOW_SHARED_IP, ALLOW_SHARED_IP_NAMESPACES, MAX_USER_VALUE_BYTES, RE_EVALUATE, SERVICE_GROUP,
+    is_too_long,
 };
 use crds::service::annotation;
 
@@ -157,7 +158,8 @@ impl ForeignRequest<'_> {
             None if !self.has_static_ip() => Some(format!(
                 "{key} is read only together with a static IP: request one, or use {ALLOW_SHARED_IP}"
             )),
-            None => is_too_long(foreign.value).then(|| format!("{key} is longer than {LONGEST} bytes: shorten it")),
+            None => is_too_long(foreign.value)
+                .then(|| format!("{key} is longer than {MAX_USER_VALUE_BYTES} bytes: shorten it")),
         }
     }
 

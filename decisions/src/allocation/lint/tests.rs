@@ -1,4 +1,4 @@
-use crds::annotations::{FOREIGN, OURS};
+use crds::annotations::{FOREIGN_KEYS, KEY_PREFIX};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -103,8 +103,8 @@ fn misspellings(name: &str) -> Vec<String> {
 
 #[test]
 fn every_misspelling_suggests_right_key() {
-    for right_key in WRITTEN_BY_AUTHORS {
-        let name = right_key.strip_prefix(OURS).unwrap();
+    for right_key in USER_KEYS {
+        let name = right_key.strip_prefix(KEY_PREFIX).unwrap();
         let prefixes = [
             "PureLB.io/",
             "PURELB.IO/",
@@ -124,7 +124,7 @@ fn every_misspelling_suggests_right_key() {
 
         let wrong_prefix = prefixes.map(|prefix| format!("{prefix}{name}"));
         let unseparated = ["_", "", "."].map(|separator| name.replace('-', separator));
-        let misnamed = misspellings(name).into_iter().map(|name| format!("{OURS}{name}"));
+        let misnamed = misspellings(name).into_iter().map(|name| format!("{KEY_PREFIX}{name}"));
         let wrong_both = misspellings(name).into_iter().map(|name| format!("purelb/{name}"));
         let variants = wrong_prefix.into_iter().chain(misnamed).chain(wrong_both);
 
@@ -280,7 +280,7 @@ fn invalid_namespace_names_are_reported() {
 
 #[test]
 fn foreign_keys_suggest_equivalent() {
-    for (key, product, equivalent) in FOREIGN {
+    for (key, product, equivalent) in FOREIGN_KEYS {
         let (prefix, name) = key.split_once('/').unwrap();
         let misspelled = [
             name.to_lowercase(),
@@ -293,7 +293,7 @@ fn foreign_keys_suggest_equivalent() {
             .iter()
             .map(|name| format!("{prefix}/{name}"))
             .chain([key.to_owned()])
-            .filter(|key| keys::compatible(key).is_none())
+            .filter(|key| keys::compatible_key(key).is_none())
         {
             let expected = format!("{key} is {product}'s and is not read here: use {equivalent}");
             assert_eq!(lint_message(&json!({key: "x"})), Some(expected));

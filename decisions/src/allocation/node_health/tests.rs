@@ -12,10 +12,10 @@ fn report_with_members(members: u32) -> HealthReport {
 }
 
 fn report_with_sessions(states: &[&str]) -> HealthReport {
-    let sessions = states.iter().enumerate().map(|(number, state)| Session {
+    let sessions = states.iter().enumerate().map(|(number, state)| BgpSession {
         neighbor: format!("10.0.0.{number}"),
         state: (*state).to_owned(),
-        ..Session::default()
+        ..BgpSession::default()
     });
     let daemon = RoutingDaemon {
         name: "BIRD".into(),

@@ -1,4 +1,4 @@
-use crds::lbnode::MOST_TEXT;
+use crds::lbnode::MAX_TEXT_BYTES;
 use serde_json::{Value, json};
 
 use super::*;
@@ -293,7 +293,7 @@ fn moving_address_keeps_last_owner() {
         <(String, String)>::default()
     );
 
-    let local = Voice::Local {
+    let local = Announcer::Local {
         node: "b".into(),
         interface: "eth0".into(),
     };
@@ -383,7 +383,7 @@ fn no_active_node_reports_no_agent() {
 
 #[test]
 fn owner_without_lbnode_stays_until_replaced() {
-    let local = Voice::Local {
+    let local = Announcer::Local {
         node: "b".into(),
         interface: "eth0".into(),
     };
@@ -484,7 +484,7 @@ fn annotations_have_purelb_format() {
             ips.iter()
                 .map(|text| {
                     let (node, interface) = ("n".to_owned(), "eth0".to_owned());
-                    (ip(text), Voice::Local { node, interface })
+                    (ip(text), Announcer::Local { node, interface })
                 })
                 .collect(),
         ),
@@ -513,14 +513,14 @@ fn reports_are_bounded_and_sanitized() {
         .map(|n| json!({"ip": std::net::Ipv4Addr::from(n).to_string()}))
         .collect();
     let parsed = node_report(&json!({"announcing": [{"interface": "eth0", "addresses": many}]}));
-    assert_eq!(parsed.reports.len(), MOST_VIPS);
+    assert_eq!(parsed.reports.len(), MAX_VIPS);
 
     let forged =
         json!([{"ip": LOCAL_VIP, "reason": "NoSubnet", "message": format!("a\n; 10.0.0.9 by evil (eth0){long}")}]);
     let nodes = apply_reports(vec![("a", node_report(&json!({"unannounced": forged})))]);
     let (_, message) = announced_condition(&nodes, LOCAL_VIP, Announce::Auto, &[]);
     assert!(
-        message.len() < 2 * MOST_TEXT && !message.contains("; ") && !message.contains('\n'),
+        message.len() < 2 * MAX_TEXT_BYTES && !message.contains("; ") && !message.contains('\n'),
         "{message}"
     );
 
@@ -548,7 +548,7 @@ fn address_that_no_node_takes_is_unannounced() {
     );
     assert_eq!(status(&nodes), Some(announced_by_node("a", "eth0")));
     assert_eq!(nodes.expire_moves(Uptime::ZERO + MOVE_TIMEOUT), ([ip].into(), None));
-    assert!(matches!(status(&nodes), Some(Voice::Nobody { .. })));
+    assert!(matches!(status(&nodes), Some(Announcer::Nobody { .. })));
 
     nodes.apply_report("b", announcing_report(&[LOCAL_VIP]), |_| true);
     assert_eq!(status(&nodes), Some(announced_by_node("b", "eth0")));
@@ -560,7 +560,7 @@ fn routed_address_needs_a_node_with_a_daemon() {
         let with_daemon = node_report(&json!({"withdrawn": is_withdrawn, "routingDaemon": {"name": "BIRD"}}));
         let nodes = apply_reports(vec![("a", node_report(&json!({"routed": 1}))), ("b", with_daemon)]);
         assert_eq!(
-            matches!(nodes.routed_status(ip(ROUTED_VIP)), Voice::Nobody { .. }),
+            matches!(nodes.routed_status(ip(ROUTED_VIP)), Announcer::Nobody { .. }),
             is_withdrawn
         );
     }

@@ -136,7 +136,7 @@ fn removed_or_changed_fields_are_restored() {
 
         let repaired = patched_service(&corrupted, &patch);
         assert_eq!(ingress(&repaired), ingress(&assigned), "{corruption}");
-        assert_eq!(unserved(&repaired), [] as [IpAddr; 0], "{corruption}");
+        assert_eq!(non_vip_ingress(&repaired), [] as [IpAddr; 0], "{corruption}");
         assert_eq!(Granted::read(&repaired), Granted::read(&assigned), "{corruption}");
         assert!(condition::allocated_condition(&repaired).is_some(), "{corruption}");
         for key in managed_keys {
@@ -192,7 +192,7 @@ fn custom_class_records_serving_installation() {
         &json!({"spec": {"loadBalancerClass": "example.org/lb"}}),
     );
     let with_class = written(&with_class);
-    assert_eq!(class::served_from(&with_class), Some("purelb"));
+    assert_eq!(class::serving_namespace(&with_class), Some("purelb"));
 
     // A user can remove the class by changing the Service's type and changing it back.
     let without = written(&patched_service(
@@ -211,10 +211,10 @@ fn with_metadata(status: &Value, metadata: &Value) -> Value {
 #[test]
 fn cleanup_removes_only_managed_fields() {
     let classes = Classes::default();
-    let managed_annotations = BTreeMap::from(annotations::WRITTEN_BY_US.map(|key| (key, "x")));
+    let managed_annotations = BTreeMap::from(annotations::MANAGED_KEYS.map(|key| (key, "x")));
     let mut conditions = assigned_service().status.unwrap().conditions.unwrap();
     let condition_of_type = |type_: &str| {
-        record::replacing(
+        record::updated_condition(
             record::conditions(&plain_service()),
             type_,
             true,
@@ -247,7 +247,7 @@ fn cleanup_removes_only_managed_fields() {
         assert_eq!(cleanup_patch(&cleaned, &classes), None);
 
         // Each managed annotation is also removed if it is the only leftover.
-        for key in annotations::WRITTEN_BY_US {
+        for key in annotations::MANAGED_KEYS {
             let marked = patched_service(&cleaned, &json!({"metadata": {"annotations": {key: "x"}}}));
             let cleaned = patched_service(&marked, &cleanup_patch(&marked, &classes).unwrap());
             assert_eq!(annotation(&cleaned, key), None);

@@ -276,10 +276,10 @@ fn removed_interface_addresses_are_bounded() {
     let mut reserved = ReservedAddresses::default();
     for net in 0..100 {
         let addresses = (0..=255).map(|last| IpAddr::from([10, 0, net, last]));
-        reserved.set_interfaces(Uptime::ZERO, "n", addresses.take(MOST_ADDRESSES).collect());
+        reserved.set_interfaces(Uptime::ZERO, "n", addresses.take(MAX_HOST_ADDRESSES).collect());
     }
     reserved.refresh();
-    assert_eq!(reserved.interface_ips.len(), 2 * MOST_ADDRESSES);
+    assert_eq!(reserved.interface_ips.len(), 2 * MAX_HOST_ADDRESSES);
 }
 
 #[test]

@@ -42,7 +42,7 @@ impl<'a> SharedVip<'a> {
             .iter()
             .flat_map(|service| &service.groups)
             .filter_map(|name| groups.get_key_value(name.as_str()));
-        existing.find(|(_, group)| group.is_elsewhere())
+        existing.find(|(_, group)| group.is_external())
     }
 
     /// Whether every Service on the VIP asks to be announced only while it has endpoints, and none of them has any.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use crds::Family;
-use crds::bgp::{As, RoutedPrefixes};
+use crds::bgp::{RemoteAs, RoutedPrefixes};
 use decisions::allocation::message_parts::join_all;
 use ipnet::IpNet;
 
@@ -151,8 +151,8 @@ fn render_protocol(session: &BgpSession, config: &DaemonConfig, filters: &mut BT
 
     let port = session.port.map_or_else(String::new, |port| format!(" port {port}"));
     let asn = match session.asn {
-        As::Number(number) => format!("as {number}"),
-        As::External => "external".to_owned(),
+        RemoteAs::Number(number) => format!("as {number}"),
+        RemoteAs::External => "external".to_owned(),
     };
     match &session.peer {
         SessionPeer::Address(ip, interface) => {

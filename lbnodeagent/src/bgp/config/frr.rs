@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use crds::Family;
-use crds::bgp::{As, RoutedPrefixes};
+use crds::bgp::{RemoteAs, RoutedPrefixes};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -429,7 +429,7 @@ fn router_as(sessions: &[BgpSession], candidates: &[u32]) -> Result<u32, String>
     }
 
     // FRR 8 would treat a neighbor in this AS as internal.
-    let has_no_neighbor = |asn: &&u32| sessions.iter().all(|session| session.asn != As::Number(**asn));
+    let has_no_neighbor = |asn: &&u32| sessions.iter().all(|session| session.asn != RemoteAs::Number(**asn));
     let asn = candidates.iter().find(has_no_neighbor).or(candidates.first());
     Ok(asn.copied().unwrap_or_default())
 }

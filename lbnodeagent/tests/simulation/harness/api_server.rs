@@ -1,6 +1,6 @@
 //! The model of the API server and the allocator.
 
-use crds::record::{Announced, Granted, Voice};
+use crds::record::{Announced, Announcer, Granted};
 use crds::{Announce, Family};
 use decisions::allocation::node_reports::AnnouncementReports;
 use decisions::placement::api_cache::WatchEvent;
@@ -227,7 +227,7 @@ impl Simulation {
         };
         let owners = self.announcers.iter().map(|(ip, node)| {
             let (node, interface) = (node.clone(), format!("eth{}", link_of(*ip)));
-            (*ip, Voice::Local { node, interface })
+            (*ip, Announcer::Local { node, interface })
         });
         let reports = AnnouncementReports {
             announced: Announced(owners.collect()),

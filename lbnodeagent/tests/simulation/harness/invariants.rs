@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crds::Family;
 use crds::event::Reason;
-use crds::lbnode::Found;
+use crds::lbnode::AddressConflict;
 use decisions::Uptime;
 use lbnodeagent::agent::{Effect, Job};
 
@@ -101,7 +101,7 @@ impl Simulation {
     }
 
     /// A node must not announce a VIP for which a stranger replies, even if that is a peer that it has yet to meet.
-    fn is_answer_of_unmet_peer(&self, reporter: usize, conflict: &Found) -> bool {
+    fn is_answer_of_unmet_peer(&self, reporter: usize, conflict: &AddressConflict) -> bool {
         let answers = &self.rules.answers_of_unmet_peers;
         let mut named = (0..self.nodes.len()).filter(|peer| conflict.mac == mac_text(*peer));
         named.any(|peer| answers.contains(&(reporter, conflict.ip.parse().unwrap(), peer)))
