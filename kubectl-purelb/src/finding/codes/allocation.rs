@@ -30,7 +30,8 @@ codes! {
     PLB412 Error "the ServiceGroup is full"
         "The Service is waiting for a free address."
         "`kubectl purelb pools`"
-        "Add a range to the group, delete a Service, or [share an address](allocation-reference.md#shared-addresses).";
+        "[Add a range](allocation.md#add-a-range) to the group, delete a Service, or \
+         [share an address](allocation-reference.md#shared-addresses).";
     PLB413 Error "the ServiceGroup has no addresses of the IP family"
         "The Service asks for IPv4 or IPv6, and its group has no range of that family."
         "`kubectl purelb pools`"

@@ -22,7 +22,7 @@ codes! {
     PLB304 Note "a ServiceGroup is full"
         "No Service is pending yet, but the next one will be."
         "`kubectl purelb pools`"
-        "Add a range to the group.";
+        "[Add a range](allocation.md#add-a-range) to the group.";
     PLB305 Error "a ServiceGroup is in the wrong namespace"
         "Only ServiceGroups in the load balancer's namespace are read. PureLB read those of all namespaces until \
          version 0.16."
