@@ -52,8 +52,8 @@ pub const ADDRESS_CONFLICT: &str = "purelb.io/address-conflict";
 /// them again if they are free. Written by the allocator.
 pub const LAST_ADDRESSES: &str = "purelb.io/last-addresses";
 
-/// The value that the allocator writes to [`ALLOCATED_BY`]. If the environment variable `DEFAULT_ANNOUNCER` has this
-/// value, the allocator also serves Services that have no load-balancer class.
+/// The value that the allocator writes to the [`ALLOCATED_BY`] annotation. Setting the environment variable
+/// `DEFAULT_ANNOUNCER` to this value makes the allocator also serve Services that have no load-balancer class.
 pub const BRAND: &str = "PureLB";
 /// The load-balancer classes that are served by default. There are two because PureLB renamed its class between v1 and
 /// v2.
@@ -83,11 +83,11 @@ pub const USER_KEYS: [&str; 9] = [
     NODE_AFFINITY,
     ANNOUNCE_WITHOUT_ENDPOINTS,
 ];
-/// The annotations that the allocator writes, and removes when a Service has no address. [`LAST_ADDRESSES`] isn't
-/// listed, because it outlives the addresses.
+/// The annotations that the allocator writes on a Service, and removes when the Service has no address.
+/// [`LAST_ADDRESSES`] isn't listed, because that annotation stays after the addresses are released.
 ///
-/// Anyone who can edit a Service can forge these annotations. They are only a hint that a Service may have been served
-/// before, for Services that have no allocation record in their status.
+/// Anyone who can edit a Service can forge these annotations. If a Service's status has no [record](crate::record) of
+/// an allocation, the annotations are only a hint that the Service may have been served before.
 pub const MANAGED_KEYS: [&str; 7] = [
     ALLOCATED_BY,
     ALLOCATED_FROM,
@@ -132,17 +132,19 @@ pub const FOREIGN_KEYS: [(&str, &str, &str); 17] = [
     ("projectcalico.org/ipv6pools", "Calico", SERVICE_GROUP),
 ];
 
-/// The load balancers whose keys in [`FOREIGN_KEYS`] the allocator accepts as aliases for Bellwether's keys.
+/// The load balancers whose annotations the allocator accepts as aliases for Bellwether's own. [`FOREIGN_KEYS`] lists
+/// their keys.
 const COMPATIBLE_OWNERS: [&str; 2] = ["MetalLB", "Cilium"];
 
-/// Returns `key` as a static string if it is another load balancer's key that the allocator accepts as an alias.
+/// If `key` is another load balancer's annotation that the allocator accepts as an alias, returns `key` as a static
+/// string.
 pub fn compatible_key(key: &str) -> Option<&'static str> {
     let (key, owner, _) = FOREIGN_KEYS.iter().find(|(foreign, ..)| *foreign == key)?;
     COMPATIBLE_OWNERS.contains(owner).then_some(key)
 }
 
-/// Returns the [compatible](compatible_key) keys that are aliases for the Bellwether key `equivalent`, highest
-/// precedence first.
+/// Returns other load balancers' annotation keys that are [accepted as aliases](compatible_key) for the Bellwether key
+/// `equivalent`. The key with the highest precedence comes first.
 pub fn compatible_keys(equivalent: &'static str) -> impl Iterator<Item = &'static str> {
     FOREIGN_KEYS
         .iter()
@@ -152,8 +154,8 @@ pub fn compatible_keys(equivalent: &'static str) -> impl Iterator<Item = &'stati
 
 /// Maximum length in bytes of an annotation value that a user sets. Longer values are truncated when they are read.
 pub const MAX_USER_VALUE_BYTES: usize = 1024;
-/// Maximum length in bytes of an annotation value that the allocator writes. The limit is higher than for users'
-/// values, because a Service can have addresses from many pools.
+/// Maximum length in bytes of an annotation value that the allocator writes. This is more than
+/// [`MAX_USER_VALUE_BYTES`], because the value may list addresses from many pools.
 pub const MAX_MANAGED_VALUE_BYTES: usize = 8 * 1024;
 
 /// Returns `key` as a static string if it is one of Bellwether's own annotation keys.
@@ -178,7 +180,7 @@ pub fn node_labels(value: &str) -> Vec<(SmolStr, SmolStr)> {
     labels.collect::<Option<_>>().unwrap_or_default()
 }
 
-/// What the user probably intended with an annotation key that isn't one of Bellwether's.
+/// A guess at what the user meant by an annotation key that Bellwether doesn't recognise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IgnoredAnnotation {
     /// The key is, or resembles, another load balancer's key.
@@ -195,10 +197,11 @@ pub enum IgnoredAnnotation {
     },
 }
 
-/// Minimum Jaro-Winkler similarity between an unknown `purelb.io/` key and a known key for the known key to be
-/// suggested. Identical names score 1.
+/// A known key is suggested for an unknown `purelb.io/` key only if their Jaro-Winkler similarity is at least this
+/// high. Identical names score 1.
 const MIN_SIMILARITY: f64 = 0.8;
-/// Longer keys get no suggestion, which limits the cost of computing edit distances.
+/// Annotation keys longer than this aren't checked for typos, because edit distances are expensive to compute for long
+/// strings.
 const MAX_COMPARED_KEY_BYTES: usize = 96;
 
 /// Guesses what the user intended with an annotation key. Returns `None` if the key is [known](known_key) or looks
@@ -235,8 +238,8 @@ pub fn diagnose_ignored_key(key: &str) -> Option<IgnoredAnnotation> {
     (has_purelb_prefix || meant.is_some()).then_some(IgnoredAnnotation::Misspelt { meant })
 }
 
-/// Returns the [`FOREIGN_KEYS`] entries whose key, without its prefix, resembles `name`. Each item is (key prefix, load
-/// balancer's name, equivalent Bellwether key or setting).
+/// Finds other load balancers' annotations whose name (the part after the slash) resembles `name`. Each item is (key
+/// prefix, load balancer's name, equivalent Bellwether key or setting).
 fn similar_foreign_keys(name: &str) -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
     FOREIGN_KEYS.into_iter().filter_map(move |(key, owner, equivalent)| {
         let (prefix, foreign_name) = key.rsplit_once('/')?;
@@ -280,7 +283,7 @@ fn suggest_key_without_prefix(name: &str) -> Option<&'static str> {
         return similar_key(rest);
     }
 
-    // A key without a prefix could belong to anyone, so only an exact match counts.
+    // A key without a prefix could belong to any program, so allow no typos here.
     USER_KEYS
         .into_iter()
         .find(|key| name == normalize_name(strip_purelb_prefix(key)))
@@ -306,8 +309,9 @@ fn strip_purelb_prefix(key: &str) -> &str {
     key.strip_prefix(KEY_PREFIX).unwrap_or(key)
 }
 
-/// [Sanitises](line()) an untrusted annotation value and truncates it to the limit for `key`. A truncated value gets a
-/// trailing ellipsis and so still exceeds the limit, which lets [`is_too_long`] detect the truncation.
+/// [Sanitises](sanitize()) an untrusted annotation value and truncates it to the length limit for `key`. An ellipsis is
+/// appended to a truncated value. The result therefore still exceeds the limit, so [`is_too_long`] can detect the
+/// truncation.
 pub fn truncate_value(key: &str, value: &str) -> String {
     let limit = if MANAGED_KEYS.contains(&key) || key == LAST_ADDRESSES {
         MAX_MANAGED_VALUE_BYTES

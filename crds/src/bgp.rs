@@ -1,5 +1,5 @@
-//! The BGP settings in LBNodeAgents (sessions) and ServiceGroups (route attributes), and the check for groups whose
-//! route attributes conflict.
+//! BGP settings: an LBNodeAgent configures the sessions, and a ServiceGroup configures the attributes of its routes.
+//! This module also detects groups whose route attributes conflict.
 #![allow(unreachable_pub, reason = "KubeSchema repeats each struct inside a block of its own")]
 
 use std::collections::BTreeSet;
@@ -159,8 +159,8 @@ impl BgpNeighbor {
         }
     }
 
-    /// The name by which a ServiceGroup's `routes` refer to this neighbor: the first of `name`, `address` and
-    /// `interface` that is set.
+    /// Returns the name that a ServiceGroup's `routes` use for this neighbor. This is `name` if set, and otherwise
+    /// `address` or `interface`.
     pub fn name(&self) -> &str {
         let names = [&self.name, &self.address, &self.interface];
         names.into_iter().flatten().next().map_or("", String::as_str)
@@ -239,7 +239,7 @@ pub struct RouteConflict {
 }
 
 /// Finds the pairs of groups that would advertise the same prefix but have different `spec.routes`. Each pair is
-/// reported once. An item of `groups` is (group name, pools, `spec.routes`).
+/// reported once. Each item in `groups` is (group name, pools, `spec.routes`).
 pub fn route_conflicts<'a>(
     groups: impl IntoIterator<Item = (&'a str, &'a [Pool], Option<&'a [RouteAttributes]>)>,
 ) -> Vec<RouteConflict> {

@@ -1,8 +1,10 @@
-//! Decides which load-balancer classes (`spec.loadBalancerClass`) an installation serves.
+//! Decides which load-balancer classes (`spec.loadBalancerClass`) a Bellwether installation serves.
 //!
-//! The Helm chart passes the class names only to the allocator. When the allocator serves a Service with a custom
-//! class, meaning any class but PureLB's two, it adds the [`SERVED`] condition to the Service's status. The agents rely
-//! on that condition, so they agree with the allocator even while an upgrade changes the class names.
+//! A *custom class* is any class that isn't in [`LOAD_BALANCER_CLASSES`]. When the allocator serves a Service with a
+//! custom class, it adds the [`SERVED`] condition to the Service's status.
+//!
+//! The Helm chart passes the class names only to the allocator, and the agents read the condition instead. The agents
+//! therefore agree with the allocator even while an upgrade changes the class names.
 //!
 //! The condition names the installation's namespace, so that other installations in the cluster ignore the Service.
 
@@ -20,7 +22,7 @@ use crate::service::{has_foreign_class, is_load_balancer};
 #[doc(hidden)]
 pub use crate::deprecated::class::*;
 
-/// Type of the Service condition that records which installation serves the Service's custom class.
+/// The Service condition that records which Bellwether installation serves a Service with a custom load-balancer class.
 pub const SERVED: &str = "purelb.io/Served";
 /// Separates the class from the namespace in the [`SERVED`] condition's message.
 const NAMESPACE_SEPARATOR: &str = " by the installation in namespace ";
@@ -38,7 +40,7 @@ pub struct Classes {
 }
 
 impl Default for Classes {
-    /// Serves PureLB's two classes, and Services without a class.
+    /// By default, an installation serves the classes in [`LOAD_BALANCER_CLASSES`], and also Services without a class.
     fn default() -> Self {
         Self {
             names: LOAD_BALANCER_CLASSES.map(ToOwned::to_owned).into(),
@@ -88,14 +90,14 @@ impl Classes {
         class.map_or(self.is_default, |class| self.names.iter().any(|name| name == class))
     }
 
-    /// Whether `service` is a LoadBalancer Service that names a class that this installation doesn't serve. Always
-    /// false for a Service without a class.
+    /// Whether `service` is a LoadBalancer Service with a class that this installation doesn't serve. Always false for
+    /// a Service without a class.
     pub fn excludes(&self, service: &Service) -> bool {
         is_load_balancer(service) && of(service).is_some_and(|class| !self.serves(Some(class)))
     }
 }
 
-/// Validates a class name as the API server does: it must have the syntax of a label key, whose optional prefix is a
+/// Validates a class name as the API server does. The name must be a valid label key, and its prefix, if any, must be a
 /// lower-case DNS name.
 fn is_valid_class(name: &str) -> bool {
     let is_dns_label = |part: &str| {
@@ -138,8 +140,8 @@ pub fn serving_namespace(service: &Service) -> Option<&str> {
     (!is_load_balancer(service) || of(service) == Some(class)).then_some(namespace)
 }
 
-/// Whether the agents in `namespace` must ignore `service`, because it has a custom class and no [`SERVED`] condition
-/// assigns it to their installation.
+/// Whether the agents installed in `namespace` must ignore `service`. They ignore a Service with a custom class unless
+/// its [`SERVED`] condition names their namespace.
 pub fn is_ignored_by_agents(service: &Service, namespace: &str) -> bool {
     has_foreign_class(service) && serving_namespace(service) != Some(namespace)
 }
@@ -203,7 +205,8 @@ mod tests {
         ] {
             let served = [&Classes::default(), &custom, &custom_only].map(|classes| classes.serves(class));
             assert_eq!(served, [by_default, by_custom, by_custom_only], "{class:?}");
-            // A Service without a class is never excluded, because the installation may become the default later.
+            // A Service without a class is never excluded, because this installation may later become the default load
+            // balancer.
             let is_another = custom.excludes(&service("LoadBalancer", class));
             assert_eq!(is_another, class.is_some() && !by_custom, "{class:?}");
             assert!(!custom.excludes(&service("ClusterIP", class)));
@@ -224,7 +227,7 @@ mod tests {
             let service = service("LoadBalancer", class);
             assert_eq!(condition(&service, "purelb", Timestamp::UNIX_EPOCH), None);
             assert!(!is_ignored_by_agents(&service, "purelb"), "{class:?}");
-            // A stale condition, left from when the Service had a custom class, has no effect.
+            // A condition left over from when the Service had a custom class has no effect.
             assert!(
                 !is_ignored_by_agents(&with_served(&service, "a", "second"), "purelb"),
                 "{class:?}"

@@ -1,7 +1,8 @@
-//! Reports on a Service that a host outside the cluster already uses one of its VIPs.
+//! Records address conflicts on a Service. In an address conflict, a host outside the cluster already uses one of the
+//! Service's VIPs.
 //!
-//! The allocator writes the condition [`CONDITION`] and reads it back. It also writes the annotation
-//! `purelb.io/address-conflict` for other programs. The condition and the annotation exist only during a conflict.
+//! The allocator stores conflicts in a status [condition](CONDITION), and reads them back from there. It also writes
+//! the annotation `purelb.io/address-conflict` for other programs to read. Both are removed when the conflict ends.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,9 +19,9 @@ use crate::record::{self, Owners};
 #[doc(hidden)]
 pub use crate::deprecated::conflict::*;
 
-/// Type of the Service condition that is `True` while a VIP isn't announced because another host uses it.
+/// The Service condition that is `True` while a VIP isn't announced because another host uses the address.
 pub const CONDITION: &str = "purelb.io/AddressConflict";
-/// The `reason` field of the [`CONDITION`] condition.
+/// The `reason` in the address conflict [condition](CONDITION).
 pub const REASON: &str = "HeldByAnotherHost";
 
 /// A MAC address, formatted as `02:00:00:00:00:01`.
@@ -68,12 +69,12 @@ impl FromStr for Mac {
 pub struct Conflict {
     /// MAC address of the conflicting host.
     pub mac: Mac,
-    /// The node that was about to announce the VIP and probed it for conflicts.
+    /// The node that detected the conflict when it probed the VIP before announcing it.
     pub node: String,
 }
 
-/// Returns the Service's address conflicts by VIP, skipping malformed entries. They are read from the Service's status
-/// rather than the annotation, which the Service's author could forge.
+/// Returns the Service's address conflicts, keyed by VIP. Malformed entries are skipped. The conflicts are read from
+/// the Service's status, because the Service's author could forge the annotation.
 pub fn read(service: &Service) -> BTreeMap<IpAddr, Conflict> {
     let Some(reported) = record::condition(service, CONDITION).filter(|reported| reported.status == "True") else {
         return BTreeMap::new();
@@ -100,8 +101,8 @@ pub fn annotation_value(conflicts: &BTreeMap<IpAddr, Conflict>) -> Option<String
     (!entries.is_empty()).then(|| entries.join(" "))
 }
 
-/// Builds the condition that reports `conflicts`, or returns `None` if there are none. If the condition is already
-/// `True` on `service`, its transition time is kept.
+/// Builds the condition that reports `conflicts`, or returns `None` if there are none. If `service` already reports a
+/// conflict, the condition's `lastTransitionTime` is preserved.
 pub fn condition(service: &Service, conflicts: &BTreeMap<IpAddr, Conflict>, now: Timestamp) -> Option<Condition> {
     let sentences: Vec<String> = conflicts.iter().map(|(ip, conflict)| conflict.message(*ip)).collect();
     let existing = record::conditions(service);
@@ -110,7 +111,8 @@ pub fn condition(service: &Service, conflicts: &BTreeMap<IpAddr, Conflict>, now:
 }
 
 impl Conflict {
-    /// Describes the conflict over `ip` and how to fix it. The wording must stay parsable by [`legacy_text`].
+    /// Describes the conflict over `ip` and how to fix it. [`legacy_text`] parses this message, so its format must not
+    /// change.
     pub fn message(&self, ip: IpAddr) -> String {
         let Self { mac, node } = self;
         format!(

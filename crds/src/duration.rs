@@ -39,7 +39,7 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
     Some(total)
 }
 
-/// Like [`parse_duration`], but also accepts an integer without a unit as a number of seconds.
+/// Like [`parse_duration`], but also accepts a plain integer, which is read as seconds.
 pub fn parse_seconds_or_duration(text: &str) -> Option<Duration> {
     let seconds = text.parse().ok().map(Duration::from_secs);
     seconds.or_else(|| parse_duration(text))

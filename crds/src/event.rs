@@ -13,11 +13,11 @@ pub use crate::deprecated::event::*;
 
 /// The `reportingController` of the allocator's events. `kubectl describe` shows it in the `From` column.
 pub const ALLOCATOR: &str = "purelb-allocator";
-/// `reportingController` of the node agents' events.
+/// The `reportingController` of the node agents' events.
 pub const LBNODEAGENT: &str = "purelb-lbnodeagent";
 
-/// Maximum length of a message in bytes. The API server rejects events with longer messages. Condition messages use the
-/// limit too, because they can quote arbitrary text from a Service.
+/// Maximum length of an event's message in bytes. The API server rejects longer messages. The same limit is applied to
+/// condition messages, because they can quote arbitrary text from a Service.
 pub const MAX_MESSAGE_BYTES: usize = 1024;
 
 const MAX_OBJECT_NAME_BYTES: usize = 253;
@@ -159,9 +159,8 @@ impl Notice {
     ///
     /// `controller` is [`ALLOCATOR`] or [`LBNODEAGENT`], and `instance` is the name of the reporting Pod or node.
     pub fn event(&self, regarding: ObjectReference, controller: &str, instance: &str) -> Event {
-        // kube-runtime's `Recorder` isn't used, because its deduplication cache ignores the message: a second event
-        // with the same reason would repeat the first event's text. Callers emit each event once, so no cache is
-        // needed.
+        // Don't use kube-runtime's `Recorder`. Its deduplication cache ignores the message, so a second event with the
+        // same reason would repeat the first event's text. Callers emit each event once, so no cache is needed.
         let now = Timestamp::now();
         Event {
             metadata: ObjectMeta {
@@ -188,7 +187,7 @@ fn event_name(object: &str, now: Timestamp) -> String {
     let time = format!("{:x}", now.as_nanosecond());
     let max_prefix = MAX_OBJECT_NAME_BYTES.saturating_sub(time.len() + 1);
     let object = object.get(..object.floor_char_boundary(max_prefix)).unwrap_or_default();
-    // The name must be a DNS name, whose labels end with a letter or digit. Truncation may have broken that rule.
+    // An Event's name must be a DNS name, so remove any `-` or `.` that truncation has left at the end of `object`.
     format!("{}.{time}", object.trim_end_matches(['-', '.']))
 }
 
@@ -200,8 +199,8 @@ pub fn truncate(text: &str, bytes: usize) -> String {
         .to_owned()
 }
 
-/// Makes untrusted text safe to print. Replaces line breaks, terminal control characters and Unicode's `Bidi_Control`
-/// (UAX 9) with spaces, since they could disguise the text.
+/// Makes untrusted text safe to print. Line breaks, terminal control characters and Unicode's bidirectional controls
+/// (UAX 9) could disguise the text, so they are replaced with spaces.
 pub fn sanitize_line(text: &str) -> Cow<'_, str> {
     let is_unsafe = |letter: char| {
         letter.is_control()

@@ -1,10 +1,12 @@
 //! The LBNode resource, in which each node's agent reports its status.
 //!
-//! An LBNode is named after its node and lives in the installation's namespace. The node's agent writes it. The
-//! allocator reads it, and adds a problem if the agent is down.
+//! An LBNode is named after its node and lives in the installation's namespace. The node's agent writes the LBNode, and
+//! the allocator reads it. If the agent is down, the allocator adds an entry to `status.problems` that says so.
 //!
-//! Failover doesn't depend on LBNodes. Their size is bounded: an agent lists at most [`MAX_VIPS`] VIPs per list and
-//! [`MAX_MOVES`] VIP moves, and truncates each message to [`MAX_TEXT_BYTES`] bytes.
+//! Failover doesn't depend on LBNodes.
+//!
+//! An LBNode's size is bounded. Each VIP list has at most [`MAX_VIPS`] entries, the history of VIP moves has at most
+//! [`MAX_MOVES`], and each message is truncated to [`MAX_TEXT_BYTES`] bytes.
 #![allow(clippy::duplicated_attributes, reason = "two columns may have one type")]
 #![allow(unreachable_pub, reason = "KubeSchema repeats each struct inside a block of its own")]
 
@@ -29,7 +31,8 @@ pub const MAX_VIPS: usize = 10_000;
 pub const MAX_MOVES: usize = 50;
 /// Maximum number of entries in [`LBNodeStatus::dead_nodes`].
 pub const MAX_DEAD_NODES: usize = 1000;
-/// Maximum number of entries in [`LBNodeStatus::addresses`], the node's addresses that the agent didn't add.
+/// Maximum number of entries in [`LBNodeStatus::addresses`], which lists the node's addresses other than those added by
+/// the agent.
 pub const MAX_HOST_ADDRESSES: usize = 64;
 /// Maximum number of entries in [`LBNodeStatus::gateways`].
 pub const MAX_GATEWAYS: usize = 8;
@@ -44,14 +47,15 @@ const MAX_PROBLEMS: usize = 32;
 /// Interval in seconds at which an agent rewrites its LBNode even if nothing has changed, so that the allocator can
 /// detect an unresponsive agent.
 pub const RENEW_SECONDS: u64 = 60;
-/// The `reason` of the problem that the allocator adds to an LBNode whose agent is down. The agent's next status update
-/// removes the problem.
+/// The `reason` that the allocator adds to an LBNode's `status.problems` when the node's agent is down. The agent's
+/// next status update removes the entry.
 pub const AGENT_DOWN: &str = "AgentDown";
-/// The usual value of [`LBNodeStatus::pod_affinity`].
+/// The normal value of [`LBNodeStatus::pod_affinity`]. It means that a VIP with `externalTrafficPolicy: Local` prefers
+/// a node that runs one of the Service's Pods, but can also use other nodes.
 pub const POD_AFFINITY_PREFERRED: &str = "Preferred";
-/// The value of [`LBNodeStatus::pod_affinity`] during and after a DSR failure.
+/// The value of [`LBNodeStatus::pod_affinity`] while DSR is failing on the node, and for ten minutes afterwards.
 pub const POD_AFFINITY_REQUIRED: &str = "Required";
-/// The field manager name under which an agent writes its LBNode's status with server-side apply (KEP-555).
+/// The field manager that an agent uses to write its LBNode's status with server-side apply (KEP-555).
 pub const FIELD_MANAGER: &str = "purelb-lbnodeagent";
 
 /// Report of a node agent.
@@ -208,8 +212,8 @@ pub struct LBNodeStatus {
 }
 
 impl LBNodeStatus {
-    /// Returns the node's problems. If the structured `problems` list is empty, as with old agents, they are parsed
-    /// from the `problem` text instead.
+    /// Returns the node's problems. Old agents don't write the structured `problems` list, so if that list is empty,
+    /// the `problem` text is parsed instead.
     pub fn read_problems(&self) -> Vec<NodeProblem> {
         if self.problems.is_empty() {
             let messages = self.problem.iter().flat_map(|text| split_problems(text));
@@ -224,7 +228,7 @@ impl LBNodeStatus {
     }
 
     /// Returns the control-plane VIPs that the node holds, skipping entries that aren't IP addresses. Only the first
-    /// two entries are read, because a node holds at most one such VIP per IP family.
+    /// two entries are read, because a node holds at most one control-plane VIP per IP family.
     pub fn api_addresses(&self) -> impl Iterator<Item = (IpAddr, &AnnouncedAddress)> {
         self.api_address
             .iter()
@@ -278,7 +282,8 @@ pub enum ForwardingReason {
     NoKubeProxy,
     /// The kernel rejected the nftables table that implements DSR.
     KernelRefused,
-    /// There are more nodes or Service ports than the DSR table can hold. Only the excess goes without DSR.
+    /// There are more nodes or Service ports than the DSR table can hold. DSR still works for the nodes and ports that
+    /// fit.
     TableFull,
     /// DSR probe packets between the nodes are dropped.
     PacketsDropped,
@@ -304,7 +309,7 @@ impl ForwardingStatus {
         }
     }
 
-    /// The status of a node on which DSR is active, but whose flow table can't track any more flows.
+    /// The status of a node that uses DSR but has no room for more flows in its flow table.
     pub fn flow_table_full() -> Self {
         let message = "forwarding is on, but the flow table is full. Further TCP connections can slow down after a \
                        Pod change, and further UDP sessions don't use DSR. Spread the VIPs across more nodes, or set \
@@ -321,7 +326,7 @@ impl ForwardingStatus {
         self.reason == FLOW_TABLE_FULL_REASON
     }
 
-    /// The status of a node on which DSR is off. `cause` is the explanation for users, and is truncated if necessary.
+    /// The status of a node on which DSR is off. `cause` explains why to the user, and is truncated if it is too long.
     pub fn inactive(reason: ForwardingReason, cause: &str) -> Self {
         Self {
             active: false,
@@ -331,8 +336,8 @@ impl ForwardingStatus {
         }
     }
 
-    /// Whether DSR is off because probes or forwarded connections fail. A ServiceGroup with `directServerReturn: true`
-    /// overrides these checks and still uses DSR.
+    /// Whether DSR is off only because its probes or forwarded connections fail. In that case, a ServiceGroup with
+    /// `directServerReturn: true` still uses DSR.
     pub fn is_overridable(&self) -> bool {
         matches!(
             self.reason.as_str(),
@@ -415,12 +420,12 @@ pub struct UnannouncedAddress {
     pub message: String,
 }
 
-/// Why a VIP isn't announced or isn't reachable. This is the typed form of [`UnannouncedAddress::reason`].
+/// Why a VIP isn't announced or isn't reachable. [`UnannouncedAddress::reason`] stores this value as a string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AnnouncementProblem {
     /// The VIP is local (layer 2), but no eligible node is in its subnet.
     NoSubnet,
-    /// The VIP may only be announced with an endpoint, and has none that qualifies. This applies to Services with
+    /// The Service has no usable endpoint, and its VIP must not be announced without one. This applies to Services with
     /// `externalTrafficPolicy: Local` or `purelb.io/announce-without-endpoints: "false"`.
     NoEndpoint,
     /// The address already has another purpose in the cluster, for example as a node IP or cluster IP.
@@ -431,7 +436,8 @@ pub enum AnnouncementProblem {
     LinkDown,
     /// This node's kernel refused to add the VIP to the interface.
     Failed,
-    /// An aggregated route attracts the VIP's traffic to this node, but the node can't reach any of the Service's Pods.
+    /// This node receives the VIP's traffic because it advertises a prefix that covers the VIP, but the node can't
+    /// reach any of the Service's Pods.
     Misrouted,
 }
 
@@ -464,7 +470,8 @@ impl AnnouncementProblem {
         Self::ALL.into_iter().find(|reason| reason.as_str() == word)
     }
 
-    /// Whether the reason applies to the whole cluster rather than to one node. Only one node reports such a reason.
+    /// Whether the reason applies to the whole cluster rather than to one node. A cluster-wide reason appears in only
+    /// one node's LBNode.
     pub const fn is_cluster_wide(self) -> bool {
         matches!(self, Self::NoSubnet | Self::NoEndpoint | Self::InUse)
     }

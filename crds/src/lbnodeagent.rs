@@ -172,7 +172,8 @@ pub struct LBNodeAgentStatus {
     pub conditions: Option<Vec<Condition>>,
 }
 
-// `Eq` can't be derived, because `Condition` doesn't implement it, although all of its fields do.
+// `Eq` can't be derived because `Condition` doesn't implement it. Implementing `Eq` here is still correct, because
+// every field of `Condition` is `Eq`.
 impl Eq for LBNodeAgentStatus {}
 
 impl LBNodeAgentSpec {
@@ -234,8 +235,8 @@ impl GarpConfig {
     }
 }
 
-/// The pattern with which the API server validates duration fields. It accepts an empty string, `0`, or numbers with
-/// units. Unlike [`parse_duration`], it doesn't accept `d` for days.
+/// The API server validates duration fields against this pattern. The pattern accepts an empty string, `0`, or numbers
+/// with units. Unlike [`parse_duration`], it doesn't accept `d` for days.
 const DURATION_PATTERN: &str = "^(0|(([0-9]+([.][0-9]*)?|[.][0-9]+)(ns|us|µs|ms|s|m|h))*)$";
 
 #[cfg(test)]

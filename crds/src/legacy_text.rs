@@ -1,8 +1,8 @@
-//! Parses human-readable status messages, for objects that lack the equivalent structured fields. Releases before 0.3
-//! may write only the messages.
+//! Extracts data from human-readable status messages. This is the fallback for objects written by releases before 0.3,
+//! which may lack the equivalent structured fields.
 //!
-//! Those releases also parse the messages that the current release writes. Each message must therefore keep the format
-//! that this module parses. The tests of the code that writes a message check its format.
+//! Those old releases also parse the messages that the current release writes, so the message formats must not change.
+//! The code that writes each message has a test for its format.
 
 use std::net::IpAddr;
 
@@ -20,7 +20,8 @@ pub const KUBE_PROXY_MARKER: &str = "kube-proxy of this node";
 pub const CILIUM_MARKER: &str = "Cilium of this node";
 /// The substring that identifies a [`ProblemReason::Calico`] message.
 pub const CALICO_MARKER: &str = "Calico took";
-/// The suffix of an LBNode's `status.forwarding.message` if flow queries are disabled as well as DSR.
+/// An LBNode's `status.forwarding.message` ends with this text if both DSR and flow queries are disabled. A flow query
+/// asks another node whether it serves a connection.
 pub const QUERIES_OFF_CAUSE: &str = "lbnodeagent.sendFlowsOn is false";
 
 const PROBLEM_MARKERS: [(&str, ProblemReason); 6] = [
@@ -68,7 +69,7 @@ pub fn parse_announced(message: &str) -> impl Iterator<Item = (IpAddr, Announced
 
 fn parse_owner(text: &str) -> Option<AnnouncedEntry<'_>> {
     let (node, interface) = text.strip_prefix("by ")?.strip_suffix(')')?.split_once(" (")?;
-    // A node name can't contain a space (RFC 1123), so text with a space is a count of nodes instead.
+    // A node name can't contain a space (RFC 1123). If `node` does, it is a number of nodes rather than a name.
     (!node.is_empty() && !node.contains(' ')).then_some(AnnouncedEntry::Local(node, interface))
 }
 

@@ -1,20 +1,20 @@
 //! Bellwether's Kubernetes API: the `ServiceGroup`, `LBNodeAgent` and `LBNode` resources, Service annotations and
 //! conditions, and events.
 //!
-//! This crate defines and parses everything that passes through the API server, so that the allocator and the node
-//! agents cannot disagree about it. It opens no sockets, and only [`event::Notice::event`] reads the clock.
+//! This crate defines and parses all data that passes through the API server, so that the allocator and the node agents
+//! interpret that data identically. The crate opens no sockets, and only [`event::Notice::event`] reads the clock.
 //!
-//! # Types that grow
+//! # Compatibility with future releases
 //!
-//! A release may add variants to these enums, so end a `match` on them with a wildcard arm:
+//! A release may add variants to the following enums, so include a wildcard arm when you `match` on them:
 //!
 //! - the reasons [`event::Reason`], [`problem::ProblemReason`], [`lbnode::ForwardingReason`] and
 //!   [`lbnode::AnnouncementProblem`]
 //! - the errors [`PoolError`], [`servicegroup::GroupError`], [`selector::SelectorError`] and
 //!   [`annotations::IgnoredAnnotation`]
 //!
-//! The structs of the resources gain optional fields with the API. Create them with `..Default::default()`, or
-//! deserialize those that have no default, such as [`bgp::BgpNeighbor`]. Create a [`servicegroup::Group`] with
+//! A release may also add optional fields to the resource structs, so create them with `..Default::default()`. If a
+//! struct has no default, deserialize it or use its constructor, such as [`bgp::BgpNeighbor::new`] or
 //! [`servicegroup::Group::new`].
 #![warn(missing_docs)]
 
@@ -56,5 +56,5 @@ pub use slim_service::SlimService;
 /// The API group of all Bellwether resources.
 pub const API_GROUP: &str = "purelb.io";
 
-/// Name of the Lease that the allocators use for leader election, in the install namespace.
+/// Name of the Lease that the allocators use for leader election. The Lease is in the installation's namespace.
 pub const LEASE: &str = "purelb-allocator";

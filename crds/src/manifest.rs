@@ -70,9 +70,12 @@ const HAS_POOL_RULE: &str = "has(self.v4pool) || has(self.v6pool) || (has(self.v
     (has(self.v6pools) && size(self.v6pools) > 0)";
 const HAS_POOL_MESSAGE: &str = "at least one pool must be specified: v4pool, v6pool, v4pools or v6pools";
 
-/// Builds the validation rules for `spec.local`, which can define a pool inline with its own `pool` and `subnet` fields
-/// (the flat form). `rules` are the rules for a nested pool, and apply only if both fields are set. Two more rules
-/// require at least one pool, and reject an inline pool next to a `v4pool` or `v6pool` of the same IP family.
+/// Builds the validation rules for `spec.local`, which can define a pool directly in its own `pool` and `subnet`
+/// fields. This is called a flat pool.
+///
+/// `rules` are the rules for a nested pool such as `v4pool`. They are rewritten to apply only if `spec.local` has a
+/// flat pool. Two rules are added: the group needs at least one pool, and a flat pool can't be combined with a `v4pool`
+/// or `v6pool` of the same IP family.
 fn flat_pool_rules(mut rules: Vec<ValidationRule>) -> Vec<ValidationRule> {
     let is_not_flat = "!has(self.pool) || !has(self.subnet)";
     for rule in &mut rules {
@@ -87,8 +90,8 @@ fn flat_pool_rules(mut rules: Vec<ValidationRule>) -> Vec<ValidationRule> {
     rules
 }
 
-/// Limits the name of a group that uses an external IPAM. The group's name becomes part of a finalizer on its Services,
-/// and Kubernetes limits that part to 63 characters.
+/// Limits the name length of a group that uses an external IPAM provider. The group's name becomes part of a finalizer
+/// on its Services, and Kubernetes limits that part to 63 characters.
 const NAME_LENGTH_RULE: (&str, &str) = (
     "!(has(self.spec.external) || has(self.spec.netbox)) || size(self.metadata.name) <= 63",
     "metadata.name of a group with external or netbox must have at most 63 characters",
@@ -120,7 +123,7 @@ fn lb_node_crd() -> CustomResourceDefinition {
     let mut definition = LBNode::crd();
     for schema in version_schemas(&mut definition) {
         normalize_schema(schema);
-        // Without schema defaults, the API server doesn't fill in fields that the agent has omitted.
+        // Remove the schema's defaults, or the API server would fill in fields that the agent has omitted.
         remove_defaults(schema);
     }
     definition
@@ -131,8 +134,8 @@ fn remove_defaults(schema: &mut JSONSchemaProps) {
     child_schemas(schema).for_each(remove_defaults);
 }
 
-/// Adds version v1 as a copy of the storage version v2, at the front of the version list. Both versions have the same
-/// fields, but the caller can then give each its own defaults and validation rules.
+/// Copies the storage version, v2, and inserts the copy as v1 at the front of the version list. Both versions have the
+/// same fields, but the caller can then give each version its own defaults and validation rules.
 fn add_v1_version(definition: &mut CustomResourceDefinition) {
     let Some(v2) = definition.spec.versions.last() else {
         return;
@@ -154,8 +157,8 @@ fn set_v1_default(definition: &mut CustomResourceDefinition, path: &[&str], valu
     }
 }
 
-/// Adds the pool validation rules that depend on the field that contains the pool (local or remote, IPv4 or IPv6). The
-/// derive macro can't express them, because all of these fields share one Rust type.
+/// Adds the validation rules that depend on where a pool appears: under `local` or `remote`, and in an IPv4 or IPv6
+/// field. The derive macro can't express these rules, because all pools share one Rust type.
 fn add_pool_rules(schema: &mut JSONSchemaProps) {
     let pool_rules =
         schema_property(schema, &["spec", "local", "v4pool"]).and_then(|pool| pool.x_kubernetes_validations.clone());
@@ -193,8 +196,8 @@ fn add_pool_rules(schema: &mut JSONSchemaProps) {
     }
 }
 
-/// Validation rules for a local pool's `gateway`. CEL can't order IP addresses, so if the pool is written as
-/// `first-last` rather than as a CIDR, the allocator has to detect a gateway inside the pool.
+/// Validation rules for a local pool's `gateway`. They can reject a gateway inside a CIDR pool, but not inside a
+/// `first-last` range, because CEL can't order IP addresses. The allocator checks that case.
 const GATEWAY_RULES: &[(&str, &str)] = &[
     (
         "!has(self.gateway) || isIP(self.gateway) && self.gateway.contains(':') == self.pool.contains(':')",
@@ -214,8 +217,8 @@ const GATEWAY_RULES: &[(&str, &str)] = &[
 
 const NO_GATEWAY_RULE: (&str, &str) = ("!has(self.gateway)", "gateway is for local pools");
 
-/// Adapts a pool's schema to its kind. A local pool may omit `subnet` and may set `gateway`. A remote pool requires
-/// `subnet` and must not set `gateway`.
+/// Adapts a pool's schema for a local or a remote group. A local pool may omit `subnet` and may set `gateway`. A remote
+/// pool requires `subnet` and must not set `gateway`.
 fn adjust_pool_rules(pool: &mut JSONSchemaProps, is_local: bool) {
     let rules = pool.x_kubernetes_validations.get_or_insert_default();
     if is_local {
@@ -241,7 +244,7 @@ fn normalize_schema(schema: &mut JSONSchemaProps) {
     schema.x_kubernetes_validations.take_if(|rules| rules.is_empty());
     schema.nullable = None;
     if schema.format.take_if(|format| format.starts_with("uint")).as_deref() == Some("uint32") {
-        // schemars emits a maximum only for integer types narrower than 32 bits.
+        // schemars emits no maximum for `u32`, only for narrower integer types.
         schema.maximum.get_or_insert(u32::MAX.into());
     }
 

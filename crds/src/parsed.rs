@@ -1,9 +1,10 @@
-//! Parses each object of a list or watch response separately, so that one invalid object cannot fail the response.
+//! Parses each object in a list or watch response separately, so that one invalid object cannot fail the whole
+//! response.
 //!
-//! The API server stores some values that the Rust types cannot represent: numbers written before the schema had a
-//! maximum, timestamps on the last day of the year 9999, or a condition without a timestamp. The parser omits and
-//! reports such a field, and keeps the rest of the object. A Service therefore keeps its address and a group its pools,
-//! even in a process that has just started.
+//! The API server stores some values that the Rust types cannot represent. Examples are an oversized number that was
+//! stored before the schema had a maximum, a timestamp on the last day of the year 9999, and a condition without a
+//! timestamp. The parser omits the unparsable field, reports it as a [`ParseFault`], and keeps the rest of the object.
+//! Services therefore keep their addresses and groups keep their pools, even in a process that has just started.
 //!
 //! kube decodes a response as UTF-8 before any object is parsed, so each client also needs [`with_text_repair`].
 
@@ -23,26 +24,29 @@ use self::json_copy::{PathSegment, copy_without};
 pub use self::text_repair::with_text_repair;
 use crate::event::truncate;
 
-/// Limits the total bytes parsed for one object, which is parsed again after each omitted field. Once the budget is
-/// used up, whole top-level sections such as `status` are omitted instead.
+/// Limits the total number of bytes parsed for one object. The whole object is parsed again each time a field is
+/// omitted. Once this budget is used up, the parser omits whole top-level sections such as `status` instead of single
+/// fields.
 const REPAIR_BUDGET_BYTES: usize = 4 << 20;
 /// Maximum number of individual fields omitted from one object.
 const MAX_OMITTED_FIELDS: usize = 256;
 /// Maximum number of top-level sections, such as `status`, omitted from one object.
 const MAX_OMITTED_PARTS: usize = 4;
-/// Maximum length of the field path and of the cause in a [`ParseFault`]. Both can contain user-supplied text.
+/// Maximum length of a [`ParseFault`]'s field path, and also of its cause. Both can contain user-supplied text.
 const MAX_FAULT_TEXT_BYTES: usize = 200;
-/// Key of the annotation that [`Parsed::into_marked`] adds. The API server rejects keys with a space, so no stored
-/// object has it.
+/// The annotation in which [`Parsed::into_marked`] records a parse error. The key can't collide with a real annotation,
+/// because the API server rejects keys that contain a space.
 const SPEC_FAULT_ANNOTATION: &str = "spec fault";
 
-/// A parsed object, without `metadata.managedFields` and without any field that `K` cannot represent.
+/// An object of type `K` that was parsed leniently. Any field that `K` cannot represent is omitted, and so is
+/// `metadata.managedFields`.
 #[derive(Clone, Debug, Serialize)]
 #[serde(transparent)]
 pub struct Parsed<K> {
     /// The object, with the fields that could be parsed.
     pub object: K,
-    /// The first omitted field in the spec or, if the spec is intact, the first omitted field elsewhere.
+    /// Describes one field that couldn't be parsed, if there was any. This is the first error in the spec or, if the
+    /// spec has no errors, the first error in the rest of the object.
     #[serde(skip)]
     pub fault: Option<ParseFault>,
 }
@@ -89,7 +93,8 @@ impl fmt::Display for ParseFault {
 }
 
 impl<K: Resource> Parsed<K> {
-    /// Returns the object. If its spec has a fault, adds an in-memory annotation that [`spec_fault`] reads.
+    /// Returns the object. If part of its spec couldn't be parsed, the error is recorded in an in-memory annotation,
+    /// which [`spec_fault`] reads.
     pub fn into_marked(mut self) -> K {
         if let Some(fault) = self.fault.filter(|fault| fault.is_in_spec) {
             let annotations = self.object.annotations_mut();
@@ -104,7 +109,7 @@ pub fn spec_fault(metadata: &ObjectMeta) -> Option<&str> {
     Some(metadata.annotations.as_ref()?.get(SPEC_FAULT_ANNOTATION)?.as_str())
 }
 
-/// Removes all annotations except the one that [`spec_fault`] reads.
+/// Removes all annotations, except for a parse error that [`Parsed::into_marked`] has recorded.
 pub fn clear_annotations(metadata: &mut ObjectMeta) {
     let mut annotations = metadata.annotations.take().unwrap_or_default();
     let mark = annotations.remove_entry(SPEC_FAULT_ANNOTATION);
@@ -112,8 +117,8 @@ pub fn clear_annotations(metadata: &mut ObjectMeta) {
 }
 
 impl<'de, K: DeserializeOwned> Deserialize<'de> for Parsed<K> {
-    // kube's `DeserializeGuard` isn't used because it builds two value trees per object, which take a hundred times as
-    // much memory as the JSON text.
+    // Don't use kube's `DeserializeGuard`. It builds two value trees per object, and those trees take a hundred times
+    // as much memory as the JSON text.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let managed_fields = ["metadata", "managedFields"].map(|key| PathSegment::Key(key.to_owned()));
         let mut repair = JsonRepairer::new(copy_without(deserializer, &managed_fields)?);
@@ -133,7 +138,8 @@ impl<'de, K: DeserializeOwned> Deserialize<'de> for Parsed<K> {
 struct JsonRepairer {
     json: Vec<u8>,
     fault: Option<ParseFault>,
-    /// How many more individual fields may be omitted. After that, `parts_left` counts top-level sections.
+    /// How many more individual fields may be omitted. Once this reaches zero, whole top-level sections are omitted, up
+    /// to `parts_left` times.
     fields_left: usize,
     parts_left: usize,
     /// Whether the object has been reduced to a [`BareObject`], so that nothing more can be removed.
@@ -151,8 +157,8 @@ impl JsonRepairer {
         }
     }
 
-    /// Removes the field that caused `error`, or its top-level section once the field limit is reached. Fails if
-    /// nothing is left to remove.
+    /// Removes the field that caused `error`. If too many fields have been removed already, removes the field's whole
+    /// top-level section instead. Fails if nothing is left to remove.
     fn omit_field(&mut self, error: serde_path_to_error::Error<serde_json::Error>) -> serde_json::Result<()> {
         if self.is_bare {
             return Err(error.into_inner());
@@ -173,7 +179,8 @@ impl JsonRepairer {
             path.clear();
         }
 
-        // `metadata` and `spec` are required and can't be removed, so fall back to a bare object.
+        // `metadata` and `spec` are required, so neither can be removed as a whole. Fall back to a `BareObject`
+        // instead.
         self.is_bare = match path.as_slice() {
             [] => true,
             [part] => part.is_key("metadata") || part.is_key("spec"),
@@ -193,7 +200,8 @@ impl JsonRepairer {
     }
 }
 
-/// The last resort for an unparsable object: only its identifying metadata and an empty spec.
+/// The last resort for an object that can't be parsed. It keeps only the metadata that identifies the object, and has
+/// an empty spec.
 #[derive(Deserialize, Serialize)]
 struct BareObject {
     metadata: BareMetadata,

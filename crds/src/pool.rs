@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 #[doc(hidden)]
 pub use crate::deprecated::pool::*;
 
-/// The `subnet` value that means "detect the subnet from the nodes". The API server fills it in as the default, because
-/// older releases cannot list groups that lack the field.
+/// The `subnet` value that means "detect the subnet from the nodes". The API server fills in this value if `subnet` is
+/// omitted, because older releases fail to list groups if a pool has no `subnet`.
 pub const AUTO: &str = "auto";
 
 /// An IP address family.
@@ -55,13 +55,13 @@ impl fmt::Display for Family {
 /// Why a pool is invalid. The message is shown to the ServiceGroup's author.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PoolError {
-    /// The pool contains a slash but is not a valid CIDR.
+    /// The `pool` field contains a slash but is not a valid CIDR.
     #[error("invalid CIDR \"{0}\"")]
     Cidr(String),
     /// The subnet is not a valid CIDR.
     #[error("invalid CIDR address: {0}")]
     Subnet(String),
-    /// The first address of a range does not parse.
+    /// The start of the range is not a valid IP address.
     #[error("invalid IP range \"{range}\": invalid start IP \"{ip}\"")]
     Start {
         /// The range as written.
@@ -69,7 +69,7 @@ pub enum PoolError {
         /// The part of the range that is not a valid IP address.
         ip: String,
     },
-    /// The last address of a range does not parse.
+    /// The end of the range is not a valid IP address.
     #[error("invalid IP range \"{range}\": invalid end IP \"{ip}\"")]
     End {
         /// The range as written.
@@ -106,7 +106,7 @@ pub enum PoolError {
     /// The aggregation is neither `default` nor a valid prefix length for the pool's IP family.
     #[error("invalid aggregation \"{0}\": write default, or a slash and a prefix length such as /32")]
     Aggregation(String),
-    /// An IPv6 pool is in an IPv4 field, or vice versa.
+    /// An IPv6 pool is in a field for IPv4 pools, such as `v4pools`, or vice versa.
     #[error("{field} holds the {found} pool {pool}; move it to the field for its IP family")]
     WrongField {
         /// The field, such as `v4pools`.
@@ -153,13 +153,13 @@ impl AddressRange {
         Family::of(ip) == self.family() && self.first <= ip && ip <= self.last
     }
 
-    /// Whether a subnet contains the whole range.
+    /// Whether `subnet` contains the whole range.
     pub fn is_inside(&self, subnet: IpNet) -> bool {
         subnet.contains(&self.first) && subnet.contains(&self.last)
     }
 
-    /// Returns the /24 (IPv4) or /64 (IPv6) that contains the range. If the range doesn't fit in one, returns the
-    /// smallest subnet that contains it.
+    /// Returns the /24 (IPv4) or /64 (IPv6) that contains the range. If the range doesn't fit in a subnet of that size,
+    /// returns the smallest subnet that contains the range.
     fn assumed_subnet(&self) -> IpNet {
         let default_length = if self.first.is_ipv4() { 24 } else { 64 };
         let mut enclosing = (0..=default_length)
@@ -181,7 +181,7 @@ impl AddressRange {
         })
     }
 
-    /// Number of addresses, saturating at `u64::MAX` (an IPv6 /64 has one more).
+    /// The number of addresses in the range, saturating at `u64::MAX`. An IPv6 /64 already exceeds that limit by one.
     pub fn size(&self) -> u64 {
         let span = ip_to_u128(self.last) - ip_to_u128(self.first);
         u64::try_from(span).unwrap_or(u64::MAX).saturating_add(1)
@@ -223,9 +223,10 @@ pub fn ip_from_u128(family: Family, number: u128) -> Option<IpAddr> {
 impl FromStr for AddressRange {
     type Err = PoolError;
 
-    /// Parses `from-to`, a CIDR, or a single address. Whitespace around the addresses is ignored.
+    /// Parses a range (`first-last`), a CIDR, or a single address. Whitespace around the addresses is ignored.
     ///
-    /// A CIDR starts at the address as written: `192.168.1.10/24` is .10 to .255.
+    /// For a CIDR, the range starts at the given address rather than the network address. For example,
+    /// `192.168.1.10/24` covers 192.168.1.10 to 192.168.1.255.
     fn from_str(text: &str) -> Result<Self, PoolError> {
         let (first, last) = if text.contains('/') {
             let net: IpNet = text.trim().parse().map_err(|_| PoolError::Cidr(text.into()))?;
@@ -261,8 +262,7 @@ impl fmt::Display for AddressRange {
     }
 }
 
-/// The prefix length with which a routed VIP is added to the dummy interface. The routing daemon advertises the
-/// resulting prefix.
+/// The prefix length that a routed VIP gets on the dummy interface. The routing daemon advertises the resulting prefix.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Aggregation {
     /// The prefix length of the pool's subnet.
@@ -276,7 +276,7 @@ impl Aggregation {
     /// Parses `default` or `/n`. An empty string means `default`.
     ///
     /// # Errors
-    /// If the text has another form, or `n` is below 8 or above the family's address length.
+    /// Fails if the text has any other form, or if `n` is outside 8 to 32 for IPv4, or 8 to 128 for IPv6.
     pub fn parse(text: &str, family: Family) -> Result<Self, PoolError> {
         if text.is_empty() || text == "default" {
             return Ok(Self::Subnet);
@@ -296,14 +296,14 @@ pub struct Pool {
     pub range: AddressRange,
     /// The subnet that contains the range.
     pub subnet: IpNet,
-    /// Whether the subnet is detected from the nodes (`subnet: auto`). Until they report a matching subnet, a /24 or
-    /// /64 is assumed, or a larger subnet if the range needs it.
+    /// Whether the subnet is detected from the nodes (`subnet: auto`). Until a node reports a matching subnet, the pool
+    /// assumes a /24 or /64, or a larger subnet if the range doesn't fit.
     pub is_subnet_detected: bool,
     /// The prefix length on the dummy interface, if the pool's VIPs are routed.
     pub aggregation: Aggregation,
-    /// The router for replies to clients outside the subnet.
+    /// The router that carries replies to clients outside the subnet. With `None`, replies follow the node's routes.
     pub gateway: Option<IpAddr>,
-    /// The range as its author wrote it, for status and messages.
+    /// The range exactly as written in the ServiceGroup, for use in statuses and messages.
     pub text: String,
 }
 
@@ -311,7 +311,7 @@ impl Pool {
     /// Parses and validates a pool's `pool`, `subnet` and `aggregation` fields.
     ///
     /// # Errors
-    /// If a field is invalid, or the range is not inside the subnet. Only the first error is returned.
+    /// Fails if a field is invalid, or if the range is not inside the subnet. Only the first error is returned.
     pub fn parse(pool: &str, subnet: &str, aggregation: Option<&str>) -> Result<Self, PoolError> {
         let range: AddressRange = pool.parse()?;
         let is_subnet_detected = subnet == AUTO;
@@ -342,7 +342,7 @@ impl Pool {
     /// Parses and sets the pool's gateway, if the spec has one.
     ///
     /// # Errors
-    /// If the text is not an address that a router for this pool could have.
+    /// Fails if `written` is not a usable router address for this pool.
     pub fn with_gateway(self, written: Option<&str>) -> Result<Self, PoolError> {
         let Some(written) = written else { return Ok(self) };
         let is_link_local = |ip| match ip {
@@ -350,7 +350,8 @@ impl Pool {
             IpAddr::V6(ip) => ip.is_unicast_link_local(),
         };
 
-        // Hosting providers assign single addresses (/32 or /128), whose gateway is on-link but in another subnet.
+        // Hosting providers assign single addresses (/32 or /128). The gateway for a single address is on-link but in
+        // another subnet.
         let allows_any = self.is_subnet_detected || self.subnet.prefix_len() == self.subnet.max_prefix_len();
 
         let fault = match written.trim().parse::<IpAddr>() {
@@ -376,7 +377,7 @@ impl Pool {
     /// Prefix length in bits of this pool's addresses on the dummy interface.
     pub fn routed_prefix(&self) -> u8 {
         match self.aggregation {
-            // A detected subnet may be only a guess, so advertise a host route instead.
+            // With `subnet: auto`, the subnet may be only a guess, so advertise a host route instead.
             Aggregation::Subnet if self.is_subnet_detected => self.range.family().bits(),
             Aggregation::Subnet => self.subnet.prefix_len(),
             Aggregation::Length(n) => n,

@@ -1,5 +1,7 @@
-//! IPv6 pools that specify only the host part, such as `::1:0/112`. Their addresses use the nodes' current /64 prefix,
-//! and change when that prefix does.
+//! IPv6 pools that follow the nodes' prefix.
+//!
+//! A *host-part pool*, such as `::1:0/112`, specifies only the lower 64 bits of its addresses. The upper 64 bits come
+//! from the nodes' current /64 prefix, so the addresses change when that prefix does.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -10,11 +12,11 @@ use crate::pool::Pool;
 #[doc(hidden)]
 pub use crate::deprecated::prefix::*;
 
-/// Prefix length for host-part pools. SLAAC (RFC 4862) uses the same length.
+/// Length of the prefix that is combined with a pool's host part. SLAAC (RFC 4862) also uses 64 bits.
 pub const LENGTH: u8 = 64;
-/// Default of `oldPrefixSeconds`.
+/// The default for `oldPrefixSeconds`: how long Services keep their old addresses after the nodes' IPv6 prefix changes.
 pub const OLD_PREFIX_SECONDS: u32 = 600;
-/// Maximum number of previous prefixes that a group remembers.
+/// Maximum number of previous IPv6 prefixes that a group remembers.
 pub const MAX_OLD_PREFIXES: usize = 8;
 
 /// Returns the lower 64 bits of an IPv6 address, with the prefix zeroed. An IPv4 address is returned unchanged.
@@ -27,7 +29,7 @@ pub fn is_host_part(ip: IpAddr) -> bool {
     ip.is_ipv6() && host_part(ip) == ip
 }
 
-/// Combines `prefix` with the host part of `ip`. An IPv4 address is returned unchanged.
+/// Replaces the upper 64 bits of `ip` with `prefix`. An IPv4 address is returned unchanged.
 pub fn with_prefix(prefix: Ipv6Net, ip: IpAddr) -> IpAddr {
     match ip {
         IpAddr::V4(_) => ip,
@@ -40,43 +42,47 @@ pub fn is_global(prefix: Ipv6Net) -> bool {
     prefix.addr().to_bits() >> 125 == 1
 }
 
-/// Whether host-part pools can use this prefix, which must be a global or unique local /64.
+/// Whether a pool's addresses can be placed in `prefix`. The prefix must be a /64, and either global unicast or unique
+/// local (ULA).
 pub fn can_be_followed(prefix: Ipv6Net) -> bool {
     prefix.prefix_len() == LENGTH && (is_global(prefix) || prefix.addr().is_unique_local())
 }
 
-/// Parses an IPv6 prefix. Returns `None` if it is invalid or [unusable](can_be_followed) for host-part pools.
+/// Parses an IPv6 prefix. Returns `None` if the text is invalid, or if the prefix isn't a global unicast or unique
+/// local /64.
 pub fn parse(text: &str) -> Option<Ipv6Net> {
     Some(text.parse::<Ipv6Net>().ok()?.trunc()).filter(|prefix| can_be_followed(*prefix))
 }
 
-/// A group's host-part pools, with the current and previous prefixes of the nodes.
+/// A group's IPv6 pools that specify only the host part (the lower 64 bits), together with the nodes' current and
+/// previous prefixes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PrefixPools {
-    /// The pools as the spec gives them, without a prefix.
+    /// The pools as written in the spec, without a prefix.
     pub pools: Vec<Pool>,
-    /// How long Services keep their addresses in a previous prefix (`oldPrefixSeconds`).
+    /// How long Services keep their old addresses after the prefix changes (`oldPrefixSeconds`).
     pub seconds: u32,
     /// The current prefix. `None` if no usable prefix has been detected.
     pub prefix: Option<Ipv6Net>,
-    /// Previous prefixes, newest first. The flag is true while Services still keep their addresses in that prefix.
+    /// Previous prefixes, newest first. Each prefix's flag is true while Services may still keep their addresses in
+    /// that prefix.
     pub old: Vec<(Ipv6Net, bool)>,
 }
 
 impl PrefixPools {
-    /// The pool that contains the host part of an address.
+    /// Returns the pool that contains the host part (the lower 64 bits) of `ip`, if any.
     pub fn pool_of(&self, ip: IpAddr) -> Option<&Pool> {
         self.pools.iter().find(|pool| pool.range.contains(host_part(ip)))
     }
 
-    /// Translates `ip` to the current prefix. Returns `None` if no pool contains its host part, or there is no current
-    /// prefix.
+    /// Returns `ip` with its prefix replaced by the nodes' current prefix. Returns `None` if no pool contains the host
+    /// part of `ip`, or if there is no current prefix.
     pub fn current_address(&self, ip: IpAddr) -> Option<IpAddr> {
         self.pool_of(ip)?;
         Some(with_prefix(self.prefix?, ip))
     }
 
-    /// Returns the pools with full addresses, formed by combining `prefix` with their host parts.
+    /// Returns copies of the pools with complete addresses, formed by combining `prefix` with each pool's host parts.
     pub fn pools_in(&self, prefix: Ipv6Net) -> impl Iterator<Item = Pool> {
         self.pools.iter().filter_map(move |pool| {
             let [first, last] = [pool.range.first(), pool.range.last()].map(|ip| with_prefix(prefix, ip));

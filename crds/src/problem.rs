@@ -28,7 +28,7 @@ pub enum ProblemReason {
     KubeProxy,
     /// The Pod network doesn't work on this node.
     PodNetwork,
-    /// The node fails a health check of its link, its gateway or its packet forwarding.
+    /// The node fails a health check. For example, its gateway doesn't reply, or IP forwarding is off.
     CannotServe,
     /// Calico has mistaken a VIP for the node's own IP address.
     Calico,
@@ -38,14 +38,15 @@ pub enum ProblemReason {
     ClosedPort,
     /// The node's own ports are reachable through the VIPs, in addition to the Services' ports.
     OpenPorts,
-    /// Replies can't be routed through the interface or gateway of a VIP's pool.
+    /// The node can't route replies through the interface or gateway that is configured for a VIP's pool.
     ReplyRouting,
     /// The agent can't watch Services or EndpointSlices, so its list of Pods may be outdated.
     WatchInterrupted,
 }
 
 impl NodeProblem {
-    /// Parses the `reason` field. Returns `None` if it is empty or unknown, as when a newer agent wrote it.
+    /// Parses the `reason` field. Returns `None` if the field is empty or unknown, for example because a newer agent
+    /// wrote it.
     pub fn known_reason(&self) -> Option<ProblemReason> {
         self.reason.parse().ok()
     }
@@ -60,7 +61,7 @@ impl ProblemReason {
         }
     }
 
-    /// The `kind` label under which the node problem metric reports this reason. Several reasons can share a label.
+    /// Returns this reason's `kind` label in the agent's problem metric. Several reasons can share a label.
     pub const fn metric_label(self) -> &'static str {
         match self {
             Self::Configuration | Self::Bgp | Self::ReplyRouting => "configuration",

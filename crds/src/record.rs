@@ -1,15 +1,17 @@
-//! A Service's record: the allocator's decisions about it, stored in status conditions.
+//! The status conditions in which the allocator records its decisions about a Service. Together, they are called the
+//! Service's *record*.
 //!
 //! Anyone who can edit a Service can change its annotations, so decisions are never read back from annotations. Writing
-//! these conditions requires permission on `services/status`:
+//! a condition requires permission on `services/status`. The conditions are:
 //!
-//! | type | status | message |
-//! |---|---|---|
-//! | [`GRANTED`] | `True`, reason `Local`, `Remote` or `Auto` | `10.0.0.1 from default, fd00::1 from default` |
-//! | [`ANNOUNCED`] | `True` or `False` | `10.0.0.1 by node1 (eth0); 10.9.0.1 routed; fd00::1 by nobody: CAUSE` |
-//! | [`OWNERS`] | `True`, if an address has or had one owner |
-//! `{"checksum":1,"addresses":{"10.0.0.1":{"node":"node1","interface":"eth0"}}}` | | [`NODE_SELECTOR`] | `True`, if a
-//! group has a `nodeSelector` | `{"default":{"matchLabels":{"edge":"true"}}}` |
+//! - [`GRANTED`] lists the allocated addresses. Its reason is `Local`, `Remote` or `Auto`. Example message:
+//!   `10.0.0.1 from default, fd00::1 from default`
+//! - [`ANNOUNCED`] says how each address is announced, and is `False` if any address isn't. Example message:
+//!   `10.0.0.1 by node1 (eth0); 10.9.0.1 routed; fd00::1 by nobody: CAUSE`
+//! - [`OWNERS`] is present if a node owns, or used to own, one of the local VIPs. Example message:
+//!   `{"checksum":1,"addresses":{"10.0.0.1":{"node":"node1","interface":"eth0"}}}`
+//! - [`NODE_SELECTOR`] is present if an address comes from a group with a `nodeSelector`. Example message:
+//!   `{"default":{"matchLabels":{"edge":"true"}}}`
 //!
 //! Only the allocator writes these conditions. Both the allocator and the agents read them, and ignore any entry that
 //! they cannot parse.
@@ -39,21 +41,24 @@ pub const ALLOCATED: &str = "purelb.io/Allocated";
 pub const GRANTED: &str = "purelb.io/Granted";
 /// Condition type that reports which node announces each of a Service's addresses. See [`Announced`].
 pub const ANNOUNCED: &str = "purelb.io/Announced";
-/// Condition type that holds the nodes from [`ANNOUNCED`] in machine-readable form. See [`Owners`].
+/// Condition type that stores the announcing nodes as JSON. It is the machine-readable counterpart of [`ANNOUNCED`].
+/// See [`Owners`].
 pub const OWNERS: &str = "purelb.io/Owners";
 /// Condition type that records which nodes may announce a Service's addresses. See [`NodeSelectors`].
 pub const NODE_SELECTOR: &str = "purelb.io/NodeSelector";
 
-/// Placeholder owner that `kubectl purelb move` records until an agent takes over the address. It tells agents to skip
-/// the conflict check, which would otherwise detect the previous load balancer.
+/// A placeholder node name for a VIP that is being migrated from another load balancer. `kubectl purelb move` records
+/// it as the VIP's owner until an agent takes over. Agents then skip the address conflict check, which would otherwise
+/// detect the previous load balancer.
 pub const FOREIGN_OWNER: &str = "another-load-balancer";
 
 /// The addresses that the allocator gave a Service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Granted {
-    /// The group's announcement mode. It is recorded so that it still applies after the group is deleted.
+    /// Whether the addresses are local or routed. The group's mode is copied here, so that it still applies after the
+    /// group is deleted.
     pub announce: Announce,
-    /// Each address with the name of its ServiceGroup, if known, in the same order as the Service's status.
+    /// Each address, paired with its ServiceGroup's name if known. The order matches the Service's status.
     pub addresses: Vec<(IpAddr, Option<String>)>,
 }
 
@@ -84,7 +89,7 @@ impl Granted {
         self.addresses.iter().any(|(granted_ip, _)| *granted_ip == ip)
     }
 
-    /// The names of the addresses' groups, in address order and without duplicates.
+    /// Returns the names of the groups that the addresses came from, without duplicates, in the order of `addresses`.
     pub fn groups(&self) -> Vec<&str> {
         let mut groups: Vec<&str> = Vec::new();
         for group in self.addresses.iter().filter_map(|(_, group)| group.as_deref()) {
@@ -95,7 +100,8 @@ impl Granted {
         groups
     }
 
-    /// Builds the [`GRANTED`] condition for `service`. The transition time is preserved if the status is unchanged.
+    /// Builds the [`GRANTED`] condition for `service`. Keeps the existing `lastTransitionTime` if the condition was
+    /// already `True`.
     pub fn condition(&self, service: &Service, now: Timestamp) -> Condition {
         let reason = match self.announce {
             Announce::Local => "Local",
@@ -114,13 +120,14 @@ impl Granted {
     }
 }
 
-/// The `nodeSelector` of each group that a Service has addresses from, by group name. The Service stores a copy so that
-/// the selector still applies after the group is deleted, even on agents that start later.
+/// The `nodeSelector` of each group that a Service's addresses came from, keyed by group name. The Service's status
+/// holds this copy so that a selector still applies after its group is deleted, even on agents that start later.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodeSelectors(pub BTreeMap<String, LabelSelector>);
 
 impl NodeSelectors {
-    /// Parses the Service's [`NODE_SELECTOR`] condition. The result is empty if it is missing, too long or invalid.
+    /// Parses the Service's [`NODE_SELECTOR`] condition. Returns no selectors if the condition is missing, too long or
+    /// invalid.
     pub fn read(service: &Service) -> Self {
         let message = condition(service, NODE_SELECTOR).map(|condition| condition.message.as_str());
         let message = message.filter(|message| message.len() <= MAX_MESSAGE_BYTES);
@@ -148,7 +155,7 @@ impl NodeSelectors {
     }
 
     /// Builds the [`NODE_SELECTOR`] condition. Returns `None` if there are no selectors, or if the message would be
-    /// longer than [`LONGEST`].
+    /// longer than [`MAX_MESSAGE_BYTES`].
     pub fn condition(&self, service: &Service, now: Timestamp) -> Option<Condition> {
         let message = serde_json::to_string(&self.0).ok()?;
         let is_recorded = !self.0.is_empty() && message.len() <= MAX_MESSAGE_BYTES;
@@ -172,13 +179,13 @@ pub enum Announcer {
     },
     /// Every eligible node has the address on its dummy interface, and routers choose among those nodes.
     Routed {
-        /// A problem that affects the address on some node, if any.
+        /// Describes a problem that a node has reported for this address, if any.
         remark: Option<String>,
     },
     /// No node announces the address.
     Nobody {
-        /// The condition's machine-readable reason, such as `NoSubnet` (letters only). If several addresses are
-        /// unannounced, the condition uses the first address's reason.
+        /// The condition's machine-readable reason, such as `NoSubnet`. It must contain only letters. If several
+        /// addresses are unannounced, the condition uses the first address's reason.
         reason: &'static str,
         /// A message that explains the cause and how to fix it.
         why: String,
@@ -205,7 +212,8 @@ impl Announced {
         entries.collect()
     }
 
-    /// Builds the [`ANNOUNCED`] condition for `service`. The transition time is preserved if the status is unchanged.
+    /// Builds the [`ANNOUNCED`] condition for `service`. Keeps the existing `lastTransitionTime` unless the condition
+    /// changes between `True` and `False`.
     pub fn condition(&self, service: &Service, now: Timestamp) -> Condition {
         let mut message = String::new();
         let mut reason = "Announced";
@@ -238,10 +246,10 @@ impl Announced {
 /// The elected owner of each of a Service's local VIPs. Stored as JSON in the [`OWNERS`] condition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owners {
-    /// Checksum of the [`ANNOUNCED`] message. An allocator from an earlier release updates only that condition, so a
-    /// mismatch means that these owners are outdated.
+    /// Checksum of the [`ANNOUNCED`] condition's message. Older allocators update [`ANNOUNCED`] but not [`OWNERS`], so
+    /// a mismatch means that `addresses` is outdated.
     checksum: u32,
-    /// The owners by address.
+    /// The elected node for each local VIP.
     pub addresses: BTreeMap<IpAddr, Owner>,
     /// Addresses that were announced in the past, but that no node announces now.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -257,7 +265,8 @@ pub struct Owner {
     pub node: String,
     /// The interface on which the node announces the VIP. `None` if the node isn't announcing it.
     pub interface: Option<String>,
-    /// MAC address of another host that uses the VIP, if that conflict prevents the node from announcing it.
+    /// MAC address of another host that already uses the VIP. Set only if that conflict prevents the node from
+    /// announcing the VIP.
     pub foreign_host: Option<String>,
 }
 
@@ -270,7 +279,7 @@ impl Owners {
 
     /// Returns the Service's local VIPs that are announced now or were announced in the past.
     pub fn served(service: &Service) -> BTreeSet<IpAddr> {
-        // Ignore the checksum: even an outdated condition is right about which addresses were once announced.
+        // Don't verify the checksum. Even an outdated condition correctly lists addresses that were once announced.
         let owners = condition(service, OWNERS).and_then(|owners| serde_json::from_str::<Self>(&owners.message).ok());
         let mut served = owners.map(|owners| owners.served).unwrap_or_default();
         served.extend(Announced::owners(service).into_keys());
@@ -319,7 +328,8 @@ fn checksum(condition: &Condition) -> u32 {
         .fold(0x811c_9dc5, |hash, byte| (hash ^ byte).wrapping_mul(0x0100_0193))
 }
 
-/// Replaces `; `, which separates a message's entries, so that `text` cannot be parsed as additional entries.
+/// Replaces `; ` with `, `. Semicolons separate the entries in the [`ANNOUNCED`] message, so `text` could otherwise be
+/// parsed as additional entries.
 fn escape_separator(text: &str) -> String {
     text.replace("; ", ", ")
 }
@@ -337,8 +347,8 @@ pub fn condition<'a>(service: &'a Service, type_: &str) -> Option<&'a Condition>
     conditions(service).iter().find(|condition| condition.type_ == type_)
 }
 
-/// Builds a condition to replace the one of the same type in `existing`. The transition time is preserved if the status
-/// is unchanged, and is set to `now` otherwise.
+/// Builds a condition of type `type_`. If `existing` has a condition with the same type and status, its
+/// `lastTransitionTime` is kept. Otherwise the time is set to `now`.
 pub fn updated_condition(
     existing: &[Condition],
     type_: &str,

@@ -1,5 +1,5 @@
 //! Schemas for the Kubernetes types that the CRDs embed. `k8s-openapi` can generate schemas, but only for all of its
-//! hundreds of types, which takes longer to compile than this whole crate.
+//! hundreds of types at once. Compiling those would take longer than compiling this whole crate.
 
 use schemars::{Schema, SchemaGenerator, json_schema};
 

@@ -10,7 +10,7 @@ pub use crate::deprecated::selector::*;
 
 /// Maximum length of a label key: a DNS prefix, a slash and a name.
 const MAX_LABEL_KEY_BYTES: usize = 253 + 1 + 63;
-/// Maximum length of a label value, and of a label key without its prefix.
+/// Maximum length of a label value. The same limit applies to a label key, excluding its prefix.
 const MAX_LABEL_PART_BYTES: usize = 63;
 
 /// CEL validation rule that rejects an empty selector, which would match everything.
@@ -31,7 +31,7 @@ pub enum SelectorError {
     Name {
         /// The spec field that contains the selector.
         field: &'static str,
-        /// The name as written.
+        /// The label key as written.
         name: String,
     },
     /// A label value has invalid syntax.
@@ -52,10 +52,11 @@ pub enum SelectorError {
     },
 }
 
-/// Parses and validates a ServiceGroup's selector. `field` is the name of its spec field, for error messages.
+/// Parses and validates a ServiceGroup's selector. `field` names the spec field that contains the selector, for error
+/// messages.
 ///
 /// # Errors
-/// If the selector is empty, or has an invalid label key, value or expression.
+/// Fails if the selector is empty, or has an invalid label key, value or expression.
 pub fn read(field: &'static str, selector: &LabelSelector) -> Result<Selector, SelectorError> {
     let labels = selector.match_labels.iter().flatten();
     let requirements = selector.match_expressions.iter().flatten();
@@ -109,7 +110,7 @@ pub(crate) fn node_selector_schema(_: &mut SchemaGenerator) -> Schema {
     selector_schema("a node", &json!([]))
 }
 
-/// Schema for the `preference` of a `preferredNodes` entry, which must not be empty.
+/// Schema for the `preference` selector in a `preferredNodes` entry. The selector must not be empty.
 pub(crate) fn node_preference_schema(_: &mut SchemaGenerator) -> Schema {
     let message = "preference must name a label in matchLabels or matchExpressions";
     selector_schema("a node", &json!([{"rule": NOT_EMPTY_RULE, "message": message}]))

@@ -12,7 +12,8 @@ use crate::annotations;
 #[doc(hidden)]
 pub use crate::deprecated::service::*;
 
-/// Namespace and name of a Service, ordered as `kubectl` lists them. Cloning it is cheap.
+/// A Service's namespace and name. Keys sort by namespace and then by name, like `kubectl` output, and are cheap to
+/// clone.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ServiceKey {
     /// The Service's `metadata.namespace`.
@@ -52,8 +53,8 @@ pub fn is_load_balancer(service: &Service) -> bool {
     service.spec.as_ref().and_then(|spec| spec.type_.as_deref()) == Some("LoadBalancer")
 }
 
-/// Whether this is a LoadBalancer Service whose `loadBalancerClass` is set and isn't one of PureLB's. [`crate::class`]
-/// decides which Services an installation serves.
+/// Whether `service` is a LoadBalancer Service with a custom `loadBalancerClass`, meaning one that isn't in
+/// [`annotations::LOAD_BALANCER_CLASSES`]. An installation may still serve a custom class: see [`crate::class`].
 pub fn has_foreign_class(service: &Service) -> bool {
     let spec = service.spec.as_ref();
     let class = spec.and_then(|spec| spec.load_balancer_class.as_deref());
@@ -65,7 +66,8 @@ pub fn ingress(service: &Service) -> Vec<IpAddr> {
     ingress_entries(service).filter_map(ingress_ip).collect()
 }
 
-/// The addresses in `status.loadBalancer.ingress` that kube-proxy does not serve, since their `ipMode` is not `VIP`.
+/// Returns the addresses in `status.loadBalancer.ingress` whose `ipMode` is set to something other than `VIP`.
+/// kube-proxy doesn't handle traffic for these addresses.
 pub fn non_vip_ingress(service: &Service) -> Vec<IpAddr> {
     let unserved = ingress_entries(service).filter(|entry| entry.ip_mode.as_deref().is_some_and(|mode| mode != "VIP"));
     unserved.filter_map(ingress_ip).collect()
@@ -91,8 +93,8 @@ pub fn is_traffic_local(service: &Service) -> bool {
 /// The prefix is followed by the group's name.
 pub const IPAM_FINALIZER_PREFIX: &str = "ipam.purelb.io/";
 
-/// Maximum number of IPAM finalizers on a Service. A Service normally has one, or a few while it moves between groups,
-/// but a user who can edit it could add thousands.
+/// Maximum number of IPAM finalizers on a Service. A Service normally has one, or a few while it moves between groups.
+/// The limit exists because anyone who can edit the Service could add thousands.
 pub const MAX_IPAM_FINALIZERS: usize = 16;
 
 fn finalizer_groups(service: &Service) -> impl Iterator<Item = &str> {
@@ -105,19 +107,19 @@ fn finalizer_groups(service: &Service) -> impl Iterator<Item = &str> {
 }
 
 /// Whether the Service has more than [`MAX_IPAM_FINALIZERS`] IPAM finalizers, which means that a user forged some. In
-/// that case, all of them are ignored.
+/// that case, all of the Service's IPAM finalizers are ignored.
 pub fn has_forged_finalizers(service: &Service) -> bool {
     finalizer_groups(service).count() > MAX_IPAM_FINALIZERS
 }
 
-/// The groups named in the Service's IPAM finalizers, whose providers may have reserved an address for it. Empty if the
-/// finalizers are [forged](has_forged_finalizers).
+/// Returns the group names in the Service's IPAM finalizers. Each group's IPAM provider may have reserved an address
+/// for the Service. Returns nothing if the finalizers are [forged](has_forged_finalizers).
 pub fn reservation_groups(service: &Service) -> impl Iterator<Item = &str> {
     let is_forged = has_forged_finalizers(service);
     finalizer_groups(service).filter(move |_| !is_forged)
 }
 
-/// The groups named by `purelb.io/allocated-from`.
+/// Returns the group names in the Service's `purelb.io/allocated-from` annotation.
 pub fn allocated_from(service: &Service) -> impl Iterator<Item = &str> {
     annotation(service, annotations::ALLOCATED_FROM)
         .into_iter()

@@ -1,9 +1,11 @@
 //! The ServiceGroup: a named set of address pools.
 //!
 //! `purelb.io/v1` and `v2` share one structural schema, so a stored object can be read as either version without a
-//! conversion webhook. Only the v1 schema sets a default for [`ServiceGroupSpec::announce`], and that value is stored
-//! with the object. It distinguishes a v1 group, whose `local` pools may be either local or routed, from a v2 group
-//! that explicitly chose `local`.
+//! conversion webhook.
+//!
+//! The versions interpret `spec.local` differently. In v1, its pools may be either local (layer 2) or routed. In v2,
+//! they are always local. To tell the versions apart, only the v1 schema sets a default for
+//! [`ServiceGroupSpec::announce`], and the API server stores that default with the object.
 #![allow(unreachable_pub, reason = "KubeSchema repeats each struct inside a block of its own")]
 
 use std::collections::BTreeSet;
@@ -212,8 +214,8 @@ pub struct Pools {
          self.pool.split('-').all(a, isIP(a.trim())))",
         "pool must be a range such as 192.168.1.10-192.168.1.99, or a CIDR"
     ),
-    // Not containsCIDR: older patches of Kubernetes 1.31 and 1.32 find only those inside that begin where the subnet
-    // does.
+    // Avoid CEL's `containsCIDR`. In older patch releases of Kubernetes 1.31 and 1.32, it recognises an inner CIDR only
+    // if that CIDR starts at the subnet's first address.
     validation = (
         "!isCIDR(self.subnet) || (self.pool.contains('/') ? (!isCIDR(self.pool) || \
          (cidr(self.subnet).containsIP(cidr(self.pool).ip()) && \
@@ -412,8 +414,8 @@ impl DetectedSubnets {
 /// How a group's VIPs are announced to the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Announce {
-    /// Layer 2: one node in the VIP's subnet announces it. If no node is in the subnet or has the group's `interface`,
-    /// the VIP isn't announced.
+    /// Layer 2: one node in the VIP's subnet announces the VIP. A node that has the group's `interface` also qualifies.
+    /// If no node qualifies, the VIP isn't announced.
     Local,
     /// Routed: every node adds the VIP to its dummy interface. However, a VIP inside a node's subnet is announced like
     /// a local VIP.
@@ -440,7 +442,7 @@ pub enum Source {
     Pools(Vec<Pool>),
     /// An external IPAM provider, reached over a Unix socket.
     External(ExternalPool),
-    /// A NetBox server's reserved addresses.
+    /// A NetBox server. Addresses that are marked as reserved in NetBox are assigned to Services.
     Netbox(NetboxPool),
 }
 
@@ -454,13 +456,15 @@ pub struct Group {
     pub source: Source,
     /// Whether each Service gets one address from every pool.
     pub multi_pool: bool,
-    /// Whether to allocate from the pool with the fewest addresses in use, instead of the first with a free address.
+    /// Whether to allocate from the pool with the fewest addresses in use, instead of the first pool with a free
+    /// address.
     pub balance_pools: bool,
-    /// Whether the group's Services are annotated with `purelb.io/skip-ipv6-dad`, to skip duplicate address detection.
+    /// Whether agents skip duplicate address detection (DAD) for the group's IPv6 VIPs (`skipIPv6DAD`).
     pub skip_ipv6_dad: bool,
     /// Which Services use this group when they don't request a specific group.
     pub serves: ServiceScope,
-    /// Whether the node's own ports, such as SSH, and node ports are reachable on the group's VIPs.
+    /// Whether node ports (`nodePort`) and the node's own listening ports, such as SSH, are reachable on the group's
+    /// VIPs.
     pub opens_node_ports: bool,
     /// Whether the group's local VIPs move to a higher-ranked node as soon as one is available.
     pub preempts: bool,
@@ -468,7 +472,7 @@ pub struct Group {
     pub is_disabled: bool,
     /// Whether DSR is allowed for the group's VIPs. True unless `directServerReturn` is `false`.
     pub returns_directly: bool,
-    /// Whether DSR is used even without evidence that it works (`directServerReturn: true`).
+    /// Whether DSR is used even if probes and connections haven't shown that it works (`directServerReturn: true`).
     pub forces_forwarding: bool,
     /// Which nodes may announce the group's VIPs, and which are preferred.
     pub nodes: NodeRules,
@@ -494,8 +498,8 @@ impl NodeRules {
         self.selector.is_none() && self.preferred.is_empty()
     }
 
-    /// Returns the total weight of the preferences that a node matches, or `None` if the node isn't eligible. `selects`
-    /// tests a selector against the node's labels.
+    /// Returns the total weight of the `preferredNodes` entries that match a node, or `None` if the node isn't
+    /// eligible. The callback `selects` must return whether a selector matches the node's labels.
     pub fn weight(&self, selects: impl Fn(&Selector) -> bool) -> Option<u32> {
         if self.selector.as_ref().is_some_and(|selector| !selects(selector)) {
             return None;
@@ -530,14 +534,14 @@ impl NodeRules {
 pub struct ServiceScope {
     /// Namespaces whose Services use the group by default. If empty, the group isn't tied to any namespace.
     pub namespaces: BTreeSet<String>,
-    /// Whether these namespaces may use only the groups that list them, and other namespaces may not use those groups
-    /// (`enforceNamespaces`).
+    /// Whether the namespace list is enforced (`enforceNamespaces`). If so, Services in `namespaces` may use only
+    /// groups that list their namespace, and Services in other namespaces may not use those groups.
     pub is_enforced: bool,
     /// Whether this group is chosen when several groups list the same namespace (`namespaceDefault`).
     pub is_default: bool,
     /// Selects Services by label. With `None`, labels are ignored.
     pub selector: Option<Selector>,
-    /// The group's position among those that match a Service. Groups are tried in ascending order until one can serve
+    /// The group's priority if several groups match a Service. Groups are tried in ascending order until one can serve
     /// the Service.
     pub order: Option<u32>,
 }
@@ -566,19 +570,20 @@ pub enum GroupError {
          netbox-client, key ca.crt"
     )]
     NetboxAuthority,
-    /// The group's NetBox URL doesn't match the URL in the Secret, so the token must not be sent there.
+    /// The group's NetBox URL doesn't match the URL in the `netbox-client` Secret. The API token is sent only to the
+    /// Secret's URL.
     #[error(
         "the NetBox at \"{0}\" does not match the url in the Secret netbox-client: correct one of them. The token is \
          sent only to the Secret's URL"
     )]
     OtherNetbox(String),
-    /// The NetBox URL lacks an HTTP or HTTPS scheme, or a trailing slash.
+    /// The NetBox URL doesn't start with `http://` or `https://`, or doesn't end with a slash.
     #[error("Netbox URL invalid: \"{0}\" must start with http:// or https:// and end with /")]
     NetboxUrl(String),
-    /// A remote pool without a subnet.
+    /// A remote pool has no `subnet`. Only local pools can detect their subnet from the nodes.
     #[error("the remote pool {0} has no subnet: add one")]
     NoSubnet(String),
-    /// A remote pool with a gateway.
+    /// A remote pool sets `gateway`, which is allowed only in local pools.
     #[error("the remote pool {0} has a gateway, which is for local pools: remove it")]
     RemoteGateway(String),
     /// `spec.local.interface` is not a valid regular expression.
@@ -599,8 +604,8 @@ impl ServiceGroupSpec {
     /// Validates the spec and converts it to a [`Group`].
     ///
     /// # Errors
-    /// Returns the first problem found. The CRD's validation rules catch most problems earlier, but they don't cover
-    /// objects stored before the rules existed, and CEL cannot compare IPv6 addresses.
+    /// Returns the first problem found. The CRD's validation rules catch most problems earlier. However, those rules
+    /// can't compare IPv6 addresses, and don't cover objects that were stored before the rules existed.
     pub fn parse(&self) -> Result<Group, GroupError> {
         Ok(Group {
             serves: ServiceScope {
@@ -625,7 +630,8 @@ impl ServiceGroupSpec {
         })
     }
 
-    /// The spec field that provides the addresses: `local`, `remote`, `external` or `netbox`, or `none` if none is set.
+    /// Returns the name of the spec field that provides the addresses: `local`, `remote`, `external` or `netbox`.
+    /// Returns `"none"` if the spec has none of these fields.
     pub const fn kind(&self) -> &'static str {
         if self.local.is_some() {
             "local"
@@ -761,8 +767,9 @@ impl Group {
         !self.following.pools.is_empty() || self.pools().iter().any(|pool| pool.is_subnet_detected)
     }
 
-    /// Applies the detected subnets and IPv6 prefix to the pools that don't specify a subnet. The prefix isn't applied
-    /// if any resulting pool would overlap a range in `fixed`.
+    /// Completes the pools that don't specify a subnet, using the subnets and IPv6 prefix detected from the nodes.
+    /// `fixed` holds all groups' ranges that don't depend on the prefix. If applying the prefix would make a pool
+    /// overlap one of those ranges, the prefix isn't applied.
     pub fn resolve(&mut self, detected: &DetectedSubnets, fixed: &[AddressRange]) {
         let Source::Pools(pools) = &mut self.source else { return };
         for pool in pools.iter_mut().filter(|pool| pool.is_subnet_detected) {
@@ -788,8 +795,8 @@ impl Group {
         self.following.prefix = Some(prefix);
     }
 
-    /// Explains why the group's host-part pools have no prefix, and so cannot assign addresses. Returns `None` if they
-    /// have a prefix, or if the group has no such pools.
+    /// Returns an error message if the group has IPv6 pools that specify only the host part, but no prefix could be
+    /// applied to them. These pools can't assign addresses without a prefix.
     pub fn prefix_problem(&self, detected: Option<&DetectedSubnets>) -> Option<String> {
         let pool = &self
             .following
@@ -817,8 +824,9 @@ impl Group {
         !matches!(self.source, Source::Pools(_))
     }
 
-    /// The prefix length on the dummy interface for an address from an external provider. The address's subnet is
-    /// unknown, so this is /32 or /128 unless a NetBox group sets an explicit IPv4 `aggregation`.
+    /// Returns the prefix length to use on the dummy interface for an address from an external IPAM provider. The
+    /// address's subnet is unknown, so the result is /32 or /128 unless a NetBox group sets an explicit IPv4
+    /// `aggregation`.
     pub fn routed_prefix(&self, family: Family) -> u8 {
         let stated = match &self.source {
             // `aggregation` applies only to IPv4, because NetBox groups originally assigned only IPv4 addresses.

@@ -1,7 +1,7 @@
-//! A Service that is reduced, during parsing, to the fields that the allocator and the agent need.
+//! Parses Services, keeping only the fields that the allocator and the agent need.
 //!
-//! Users control the number and size of Services, so unused fields must take no memory, either while a list response is
-//! parsed or afterwards.
+//! Users control the number and size of Services, so unused fields must take no memory, not even temporarily while a
+//! list response is parsed.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -19,28 +19,30 @@ use serde::{Deserialize, Deserializer};
 use crate::annotations::{self, ADDRESSES, truncate_value};
 use crate::service::{IPAM_FINALIZER_PREFIX, MAX_IPAM_FINALIZERS, is_load_balancer};
 
-/// Maximum number of unsupported annotation keys that are kept so that a warning can name them.
+/// Maximum number of misspelt or unsupported annotation keys to keep per Service. They are kept so that a warning can
+/// name them.
 const MAX_REPORTED_KEYS: usize = 8;
-/// Maximum number of unknown annotation keys that are checked for typos and for other products' annotations.
+/// Maximum number of unknown annotation keys per Service that are compared with known keys, to detect typos and other
+/// load balancers' annotations.
 const MAX_INSPECTED_KEYS: usize = 64;
-/// Length to which annotation values are truncated if the Service's type isn't LoadBalancer.
+/// If a Service's type isn't LoadBalancer, its annotation values are truncated to this length to save memory.
 const MAX_SHRUNK_VALUE_BYTES: usize = 64;
 const MAX_EXTERNAL_IPS: usize = 8;
-/// A selector with more labels is treated as empty.
+/// A Service's Pod selector is treated as empty if it has more labels than this.
 const MAX_SELECTOR_LABELS: usize = 32;
-/// Maximum number of labels kept per Service. The API server sorts labels by key, and the first ones are kept.
+/// Maximum number of labels kept per Service. If a Service has more, the labels whose keys sort first are kept.
 pub const MAX_LABELS: usize = 64;
 /// Maximum combined length of a label's key and value. Longer labels are dropped.
 const MAX_LABEL_BYTES: usize = 512;
 
-/// A Service with only the fields that the allocator and the agent use. Never write it back as a whole, which would
-/// erase the other fields. Use a patch instead.
+/// A Service with only the fields that the allocator and the agent use. Always update the Service with a patch. Writing
+/// this object back in full would erase the other fields.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(from = "WireService")]
 pub struct SlimService(pub Service);
 
-/// The fields that are deserialized from the API server's JSON. `managedFields`, which is skipped, would alone be ten
-/// times as large.
+/// The Service fields that are deserialized from the API server's JSON. Other fields are skipped, notably
+/// `managedFields`, which alone would take ten times as much memory.
 #[derive(Deserialize)]
 struct WireService {
     #[serde(default)]
@@ -92,8 +94,8 @@ impl From<WireService> for SlimService {
     }
 }
 
-/// Reduces a non-LoadBalancer Service to the fields that show whether it still has an address to release. This saves
-/// memory, because users can create any number of such Services.
+/// Drops most fields of a Service whose type isn't LoadBalancer, keeping those that show whether it still has an
+/// address to release. This saves memory, because users can create any number of Services.
 fn shrink_non_load_balancer(service: &mut Service) {
     service.metadata.labels = None;
     if let Some(stored) = &mut service.metadata.annotations {
@@ -114,7 +116,7 @@ fn shrink_non_load_balancer(service: &mut Service) {
     });
 }
 
-/// Parses the first `limit` elements of a list that `filter` accepts, and skips the rest.
+/// Parses a list, keeping only the first `limit` elements that pass `filter`.
 struct BoundedListVisitor<T> {
     limit: usize,
     filter: fn(&T) -> bool,
@@ -144,7 +146,7 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for BoundedListVisitor<T> {
     }
 }
 
-/// Parses labels up to the given count, and skips the rest.
+/// Parses a map of labels, keeping at most the given number of entries.
 struct BoundedLabelsVisitor(usize);
 
 impl<'de> Visitor<'de> for BoundedLabelsVisitor {
@@ -173,7 +175,8 @@ impl<'de> Visitor<'de> for BoundedLabelsVisitor {
     }
 }
 
-/// Parses only the IPAM finalizers. Keeps up to one more than the limit, so that callers can detect forged finalizers.
+/// Parses a Service's finalizers, keeping only the IPAM finalizers. At most [`MAX_IPAM_FINALIZERS`] + 1 are kept, so
+/// that callers can still tell when the limit is exceeded.
 fn parse_finalizers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
     deserializer.deserialize_any(BoundedListVisitor {
         limit: MAX_IPAM_FINALIZERS + 1,
@@ -233,7 +236,7 @@ struct WireSpec {
     /// The API server doesn't limit this field's length, so it is truncated like the `purelb.io/addresses` annotation.
     #[serde(rename = "loadBalancerIP")]
     load_balancer_ip: Option<String>,
-    /// Keeps up to one more than [`MAX_PORTS`], so that callers can detect a Service with too many ports.
+    /// At most [`MAX_PORTS`] + 1 ports are kept, so that callers can still tell when the limit is exceeded.
     #[serde(default, deserialize_with = "parse_truncated::<_, _, { MAX_PORTS + 1 }>")]
     ports: Option<Vec<WirePort>>,
     session_affinity: Option<String>,
@@ -241,7 +244,8 @@ struct WireSpec {
     load_balancer_source_ranges: Option<Vec<IgnoredAny>>,
 }
 
-/// Maximum number of ports for a Service that shares an address. Storing and comparing more would be too expensive.
+/// Maximum number of ports to track per Service, which limits memory and CPU use. A Service with more ports can't share
+/// its address.
 pub const MAX_PORTS: usize = 1_000;
 
 const MAX_PORT_NAME_BYTES: usize = 63;
@@ -272,7 +276,8 @@ impl From<WirePort> for ServicePort {
 
 impl From<WireSpec> for ServiceSpec {
     fn from(spec: WireSpec) -> Self {
-        // The selector is needed only with `externalTrafficPolicy: Local`, to find the nodes that have endpoints.
+        // The Pod selector matters only with `externalTrafficPolicy: Local`, where it decides whether Services can
+        // share an address.
         let is_local = spec.external_traffic_policy.as_deref() == Some("Local");
         let ports = spec.ports.map(|ports| ports.into_iter().map(ServicePort::from));
         let source_ranges = spec.load_balancer_source_ranges.filter(|ranges| !ranges.is_empty());
@@ -325,9 +330,9 @@ impl Resource for SlimService {
     }
 }
 
-/// Parses the [known](annotations::known_key) and [compatible](annotations::compatible_key) annotations, each
-/// [truncated](annotations::truncate_value) to its limit. Also keeps a few unsupported annotations' keys, with empty
-/// values, so that a warning can name them.
+/// Parses a Service's annotations. Keeps [Bellwether's own](annotations::known_key) annotations and their
+/// [aliases](annotations::compatible_key), and [truncates](annotations::truncate_value) long values. Also keeps a few
+/// misspelt or unsupported keys, with empty values, so that a warning can name them.
 fn parse_annotations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<String, String>, D::Error> {
     struct AnnotationsVisitor;
 
@@ -374,7 +379,8 @@ fn parse_annotations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTree
 enum AnnotationKeyKind {
     /// A supported annotation, whose value is kept.
     Known(&'static str),
-    /// An unsupported annotation, whose key is kept for a warning to the Service's author.
+    /// A misspelt annotation, or another load balancer's unsupported annotation. Only the key is kept, for a warning to
+    /// the Service's author.
     Unsupported(String),
     /// An unrelated annotation, which is dropped.
     Other,
@@ -411,7 +417,7 @@ impl Visitor<'_> for AnnotationKeySeed {
     }
 }
 
-/// Parses an annotation's value, and truncates it to the limit for the given key.
+/// Parses an annotation's value and truncates it. The field is the annotation's key, which determines the length limit.
 struct AnnotationValueSeed(&'static str);
 
 impl<'de> DeserializeSeed<'de> for AnnotationValueSeed {

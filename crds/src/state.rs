@@ -21,7 +21,8 @@ pub const PATH: &str = "/state";
 pub const VERSION: u32 = 1;
 /// Maximum number of entries in each list in a snapshot, except for the list of VIPs.
 pub const MAX_LIST_ENTRIES: usize = 1_000;
-/// Maximum length of the history in a snapshot: an agent's VIP moves, or an allocator's assignments and releases.
+/// Maximum number of history entries in a snapshot. An agent's history lists VIP moves, and an allocator's history
+/// lists address assignments and releases.
 pub const MAX_HISTORY_ENTRIES: usize = 200;
 
 /// State of a node agent.

@@ -14,8 +14,8 @@ use crate::parsed;
 /// An object's namespace and name. The namespace is empty for cluster-scoped kinds.
 pub type ObjectKey = (SmolStr, SmolStr);
 
-/// The stored form of an object of kind `K`: the object itself, or a smaller type with the fields that are needed.
-/// Cloning it is cheap.
+/// The form in which a [`Store`] keeps an object of kind `K`. This is either the whole object, or a smaller type with
+/// only the fields that are needed. It must be cheap to clone.
 pub trait StoredObject<K>: From<K> + Clone {
     /// The object's [`resource_version`].
     fn resource_version(&self) -> u64;
@@ -43,7 +43,7 @@ pub enum StoreChange<Stored> {
     /// An object was added or updated.
     Set(ObjectKey, Stored),
     Deleted(ObjectKey, Stored),
-    /// The initial list is complete.
+    /// The watch has finished its initial listing of all objects.
     Synced,
 }
 
@@ -55,15 +55,16 @@ struct SpecFault {
     has_readable_version: bool,
 }
 
-/// All objects of one kind, as reported by a watch. If an update has an unparsable spec, the store keeps the object's
-/// last valid version, if it has one.
+/// All objects of one kind, as reported by a watch. If an update to an object has an unparsable spec, the store keeps
+/// the object's last valid version instead, provided that there was one.
 #[derive(Debug)]
 pub struct Store<K, Stored = Arc<K>> {
     objects: BTreeMap<ObjectKey, Stored>,
-    /// The keys seen so far while a list is in progress. When the list completes, all other objects are removed.
+    /// While the watch is listing all objects, the keys that it has listed so far. When the listing completes, objects
+    /// that weren't listed are removed from the store.
     listed_keys: Option<BTreeSet<ObjectKey>>,
-    /// Objects that this process has written, but whose new version the watch hasn't reported yet. Until it does,
-    /// events with older versions are ignored.
+    /// Objects that this process has written, but whose new version the watch hasn't reported yet. Watch events with
+    /// older versions of these objects are ignored, so that they can't undo the write.
     unconfirmed_writes: BTreeSet<ObjectKey>,
     spec_faults: BTreeMap<ObjectKey, SpecFault>,
     is_synced: bool,
@@ -84,7 +85,7 @@ impl<K, Stored> Default for Store<K, Stored> {
 }
 
 impl<K: Resource<DynamicType = ()>, Stored: StoredObject<K>> Store<K, Stored> {
-    /// Whether the initial list is complete.
+    /// Whether the watch has finished its initial listing of all objects.
     pub const fn is_synced(&self) -> bool {
         self.is_synced
     }
@@ -134,9 +135,12 @@ impl<K: Resource<DynamicType = ()>, Stored: StoredObject<K>> Store<K, Stored> {
 
     /// Stores an object from a watch event.
     ///
-    /// A different UID means that the object was deleted and recreated while the watch was interrupted. A lower
-    /// `resourceVersion` is accepted, because versions go back when etcd is restored from a snapshot, unless this
-    /// process has an unconfirmed write to the object.
+    /// If the UID differs from the cached object's UID, the object was deleted and recreated while the watch was
+    /// interrupted.
+    ///
+    /// An object with a lower `resourceVersion` is normally accepted, because versions decrease when etcd is restored
+    /// from a snapshot. It is ignored only if this process has written a newer version that the watch hasn't reported
+    /// yet.
     fn upsert(&mut self, object: K) -> Vec<StoreChange<Stored>> {
         let key = object_key(&object);
         let mut changes = Vec::new();
@@ -156,7 +160,8 @@ impl<K: Resource<DynamicType = ()>, Stored: StoredObject<K>> Store<K, Stored> {
         changes
     }
 
-    /// Records or clears the object's spec fault. If there is a fault, returns the last valid version, if any.
+    /// Records the parse error in the object's spec, or clears the previous error if the spec is now valid. If there is
+    /// an error, returns the object's last valid version, if the store has one.
     fn record_spec_fault(&mut self, key: &ObjectKey, object: &K) -> Option<Stored> {
         let previous_fault = self.spec_faults.remove(key);
         let message = parsed::spec_fault(object.meta())?.to_owned();
@@ -205,14 +210,15 @@ pub fn object_key<K: Resource>(object: &K) -> ObjectKey {
     (namespace.into(), object.name_any().into())
 }
 
-/// Returns `resourceVersion` as a number, or 0 if it is missing or not numeric. Versions are comparable across all
-/// objects of the same kind (KEP-5504).
+/// Returns the object's `resourceVersion` as a number, or 0 if it is missing or not numeric. Kubernetes guarantees that
+/// versions can be compared between objects of the same kind (KEP-5504).
 pub fn resource_version<K: Resource>(object: &K) -> u64 {
     let version = object.meta().resource_version.as_deref();
     version.and_then(|version| version.parse().ok()).unwrap_or(0)
 }
 
-/// Returns a hash of the object's UID, to distinguish a recreated object from its predecessor with the same name.
+/// Returns a hash of the object's UID. The hash distinguishes a recreated object from a deleted object that had the
+/// same name.
 pub fn uid_hash<K: Resource>(object: &K) -> u64 {
     let mut hasher = DefaultHasher::new();
     object.meta().uid.hash(&mut hasher);

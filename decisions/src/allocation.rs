@@ -1,5 +1,8 @@
-//! Address allocation. [`request`] parses a Service, and [`decide`] chooses its addresses using [`ledger`] and
-//! [`pool_allocator`]. [`patch`], [`events`], [`condition`] and [`group_status`] turn the result into API writes.
+//! Address allocation.
+//!
+//! [`request`] parses what a Service asks for, and [`decide`] chooses the Service's addresses. [`ledger`] tracks which
+//! Service holds each address, and [`pool_allocator`] tracks each pool's free addresses. [`patch`], [`events`],
+//! [`condition`] and [`group_status`] turn the decision into writes to the Kubernetes API.
 
 pub mod agent_presence;
 pub mod announcements;

@@ -6,8 +6,8 @@ use std::fmt;
 use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserializer, Serialize};
 
-/// Values nested deeper than this are replaced with null. `serde_json` fails at a depth of 128, counted from the root
-/// of the list response.
+/// Values nested deeper than this are replaced with null. This stays below `serde_json`'s limit of 128 levels, which
+/// also counts the levels of the enclosing list response.
 const MAX_DEPTH: usize = 100;
 
 /// A step on the path to a field.
@@ -50,7 +50,8 @@ impl JsonCopier<'_> {
         serde_json::to_writer(&mut *self.json, &value).map_err(E::custom)
     }
 
-    /// Returns the copier for a field or element of the current value, or `None` if that member is to be omitted.
+    /// Returns the copier for the field or array element at `segment`, or `None` if that field or element must be
+    /// omitted.
     fn member_copier(&mut self, segment: &PathSegment) -> Option<JsonCopier<'_>> {
         let omitted = match self.omitted {
             [last] if last == segment => return None,

@@ -1,8 +1,8 @@
 //! Replaces invalid Unicode in API server responses before kube decodes them.
 //!
 //! The API server returns `managedFields` exactly as a client sent them, even if they aren't valid UTF-8. kube decodes
-//! a whole list page or watch event at once, so one invalid byte would fail every object in it. Like Go's clients, this
-//! module reads invalid bytes and unpaired surrogates as U+FFFD.
+//! a whole list page or watch event at once, so one invalid byte would make every object in it unreadable. Like Go's
+//! clients, this module replaces invalid bytes and unpaired surrogates with U+FFFD.
 
 use futures::stream;
 use http_body_util::{BodyExt, StreamBody};
@@ -41,17 +41,17 @@ fn repair_body(body: Body) -> impl HttpBody<Data = Bytes, Error = kube::Error> {
     StreamBody::new(frames)
 }
 
-/// Repairs text that arrives in chunks. A UTF-8 character or a JSON escape may span several chunks.
+/// Replaces invalid Unicode in text that arrives in chunks. A UTF-8 character or a JSON escape may span several chunks.
 #[derive(Default)]
 struct TextRepairer {
-    /// Buffered bytes after the last comma or newline. Splitting there is safe, because neither byte can occur inside a
-    /// multi-byte character or an escape.
+    /// The bytes received since the last comma or newline. The text can safely be split at a comma or newline, because
+    /// neither can occur inside a multi-byte character or a JSON escape.
     pending: Vec<u8>,
 }
 
 impl TextRepairer {
-    /// Adds a chunk, and returns the repaired text up to its last comma or newline. A complete line, such as a watch
-    /// event, is therefore never delayed.
+    /// Adds a chunk, and returns the repaired text up to the chunk's last comma or newline. A complete line, such as a
+    /// watch event, is therefore never delayed.
     fn push(&mut self, piece: &[u8]) -> String {
         let Some(separator) = piece.iter().rposition(|byte| matches!(byte, b',' | b'\n')) else {
             self.pending.extend_from_slice(piece);
@@ -74,8 +74,8 @@ fn repair_text(bytes: Vec<u8>) -> String {
     text
 }
 
-/// Replaces escapes of unpaired UTF-16 surrogates with U+FFFD. JSON's grammar allows such escapes (RFC 8259 section
-/// 8.2), but `serde_json` rejects them.
+/// Replaces each `\uXXXX` escape that encodes an unpaired UTF-16 surrogate with U+FFFD. JSON's grammar allows unpaired
+/// surrogates (RFC 8259 section 8.2), but `serde_json` rejects them.
 fn replace_unpaired_surrogates(text: &mut String) {
     let mut position = 0;
     while let Some(offset) = text.get(position..).and_then(|rest| rest.find('\\')) {
@@ -95,7 +95,7 @@ fn replace_unpaired_surrogates(text: &mut String) {
     }
 }
 
-/// Returns the UTF-16 code unit of the `\uXXXX` escape at byte offset `start`, if there is such an escape.
+/// If a `\uXXXX` escape starts at byte offset `start`, returns its UTF-16 code unit.
 fn escaped_code_unit(text: &str, start: usize) -> Option<u16> {
     let digits = text.get(start..start + UNICODE_ESCAPE_LEN)?.strip_prefix(r"\u")?;
     u16::from_str_radix(digits, 16).ok()

@@ -1,7 +1,10 @@
 //! Tracks which agents are running, based on their LBNode updates. Only statuses and metrics depend on the result.
 //!
-//! An agent writes once a minute, and at once if the gossip loses a member. So an agent is down if it misses a renewal,
-//! or if it does not report a loss that another agent has reported.
+//! Each agent updates its LBNode at least once a minute, which is called a *renewal*. It also updates the LBNode
+//! immediately when its gossip member count drops. An agent is therefore considered down in two cases:
+//!
+//! - It misses a renewal.
+//! - Another agent reports a drop in the member count, and this agent doesn't report the drop too.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,18 +19,21 @@ use crate::Uptime;
 use crate::lists::parse_valid;
 
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(RENEW_SECONDS * 3 / 2);
-/// All running agents report the loss of a member within this time after the first one.
+/// After one agent reports a drop in the gossip member count, every other running agent is expected to report the drop
+/// within this time.
 const LOSS_REPORT_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_SUBNETS: usize = 1024;
 
-/// The parts of an LBNode that count only while its agent runs.
+/// The fields of an LBNode's status that [`AgentPresence`] needs. Some show whether the agent is running. The rest,
+/// such as the node's subnets, are ignored while the agent is down.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PresenceReport {
     renewed: Option<Timestamp>,
     members: u32,
     is_withdrawn: bool,
     is_marked_down: bool,
-    /// The node's subnets, including those in which the node has no address.
+    /// The subnets in which the node can announce VIPs. This includes subnets that a ServiceGroup assigns to one of the
+    /// node's interfaces, even if the node has no address in them.
     subnets: Vec<IpNet>,
     api_addresses: Vec<IpAddr>,
 }
@@ -61,25 +67,29 @@ struct TrackedAgent {
     renewal_deadline: Uptime,
     /// When the agent last reported a drop in the gossip member count.
     loss_reported_at: Option<Uptime>,
-    /// Set while this agent has yet to confirm a lost member: the deadline, and the peer that reported the loss.
+    /// Set if a peer has reported a drop in the gossip member count, and this agent hasn't reported the drop yet. Holds
+    /// the deadline for this agent's report, and the peer's node name.
     awaited_loss: Option<(Uptime, String)>,
 }
 
-/// The agents of all nodes with an LBNode. Times are uptimes.
+/// Tracks whether the agent is running on each node that has an LBNode. All deadlines use the allocator's monotonic
+/// clock.
 #[derive(Debug, Default)]
 pub struct AgentPresence {
     agents: BTreeMap<String, TrackedAgent>,
 }
 
 impl AgentPresence {
-    /// Records a node's report. Returns true if the agent was down, or if anything but the renewal time changed.
+    /// Records a node's latest LBNode status. Returns true if the agent was considered down until now, or if anything
+    /// other than the renewal time has changed.
     pub fn apply_report(&mut self, now: Uptime, node: &str, report: &PresenceReport) -> bool {
         let mut previous = self.agents.remove(node).unwrap_or_default();
         let members_before = previous.report.members;
         if report.members < members_before {
             previous.loss_reported_at = Some(now);
             for other in self.agents.values_mut() {
-                // An isolated node reports several losses, one per member, while each peer reports only one.
+                // An isolated node reports a drop for each member that it loses, but its peers lose only that one node.
+                // So don't expect another report from a peer that has recently reported a drop.
                 let has_reported = other.loss_reported_at.is_some_and(|at| now < at + LOSS_REPORT_TIMEOUT);
                 if !has_reported && other.report.members >= members_before && other.awaited_loss.is_none() {
                     other.awaited_loss = Some((now + LOSS_REPORT_TIMEOUT, node.to_owned()));
@@ -87,7 +97,8 @@ impl AgentPresence {
             }
         }
 
-        // A stopping agent writes once more after it has left the gossip.
+        // An agent that is shutting down updates its LBNode once more after leaving gossip. That update doesn't prove
+        // that the agent is still running.
         let may_be_last_write = report.is_withdrawn && report.members == members_before;
         let agent = TrackedAgent {
             report: report.clone(),
@@ -106,7 +117,7 @@ impl AgentPresence {
         self.agents.remove(node);
     }
 
-    /// Marks agents that have missed a deadline as down. Returns the next deadline.
+    /// Marks an agent as down if it has missed a deadline. Returns the earliest remaining deadline, if any.
     pub fn expire(&mut self, now: Uptime) -> Option<Uptime> {
         let members: BTreeMap<String, u32> = self
             .running()
@@ -115,7 +126,8 @@ impl AgentPresence {
 
         let mut deadlines = Vec::new();
         for agent in self.agents.values_mut() {
-            // If the lost member merely restarted, the reporting peer's member count has recovered by now.
+            // If this agent merely restarted, the peer's member count has recovered by now, and the agent isn't marked
+            // as down.
             let overdue = agent.awaited_loss.take_if(|(deadline, _)| *deadline <= now);
             let peer_members = overdue.and_then(|(_, peer)| members.get(&peer));
             agent.is_down |= peer_members.is_some_and(|count| *count < agent.report.members);
@@ -154,7 +166,8 @@ impl AgentPresence {
         down.map(|(node, _)| node.as_str())
     }
 
-    /// The nodes whose agent is down but whose LBNode isn't marked accordingly, each with its last renewal time.
+    /// Returns the nodes whose agent is down but whose LBNode doesn't say so yet. Each node is paired with the time of
+    /// its agent's last update.
     pub fn nodes_to_mark(&self) -> impl Iterator<Item = (&str, Timestamp)> {
         let unmarked = self
             .agents
@@ -163,13 +176,16 @@ impl AgentPresence {
         unmarked.filter_map(|(node, agent)| Some((node.as_str(), agent.report.renewed?)))
     }
 
-    /// The nodes that may announce addresses, with their subnets.
+    /// Returns the nodes that can announce VIPs, with their subnets. Nodes are excluded if their agent is down or has
+    /// withdrawn from announcing.
     pub fn announcing_nodes(&self) -> impl Iterator<Item = (&str, &[IpNet])> {
         let active = self.running().filter(|(_, report)| !report.is_withdrawn);
         active.map(|(node, report)| (node, report.subnets.as_slice()))
     }
 
-    /// Counts the announcing agents that see fewer gossip members than there are announcing agents.
+    /// Counts the agents that can't see all of their peers in gossip, which indicates a network partition. An agent is
+    /// counted if its member count is lower than the number of [announcing nodes](Self::announcing_nodes). Agents that
+    /// are down or withdrawn aren't counted.
     pub fn count_partitioned(&self) -> usize {
         let total = u32::try_from(self.announcing_nodes().count()).unwrap_or(u32::MAX);
         self.running()
@@ -187,7 +203,7 @@ impl AgentPresence {
     }
 }
 
-/// The problem to write into an LBNode whose agent is down.
+/// Builds the `status.problems` entry that the allocator adds to an LBNode when the node's agent is down.
 pub fn agent_down_problem() -> NodeProblem {
     NodeProblem {
         reason: AGENT_DOWN.to_owned(),
