@@ -1,4 +1,4 @@
-//! Determines who announces each address of a Service.
+//! Determines how each of a Service's addresses is announced: by an owner node, or as a route.
 
 use crds::Announce;
 use crds::record::{Announcer, FOREIGN_OWNER, Granted};
@@ -7,10 +7,11 @@ use k8s_openapi::api::core::v1::Service;
 use crate::allocation::ledger::Ledger;
 use crate::allocation::node_reports::{AnnouncementReports, NodeReports};
 
-/// Like [`NodeReports::for_service`], but takes each address's own group into account.
+/// Collects the nodes' reports about a Service's addresses. Unlike [`NodeReports::for_service`], this uses the
+/// announcement mode of each address's own group.
 ///
-/// Nodes never report ownership of a routed address. Such an address must therefore neither keep the placeholder owner
-/// that `kubectl purelb move` wrote, nor wait for an owner because the Service's first address is local.
+/// Nodes never report an owner for a routed address. A routed address must therefore drop the placeholder owner that
+/// `kubectl purelb move` wrote. It also must not wait for an owner just because the Service's first address is local.
 pub fn announcement_reports(
     nodes: &NodeReports,
     ledger: &Ledger,
@@ -27,7 +28,8 @@ pub fn announcement_reports(
             continue;
         }
 
-        // A remote group's address also gets an owner if it is in a node subnet. `Auto` waits for that owner.
+        // Use `Auto`, because even a remote group's address gets an owner if the address is in a node subnet. In that
+        // case, `Auto` waits for the owner's report.
         let address = Granted {
             announce: Announce::Auto,
             addresses: vec![(*ip, None)],

@@ -1,6 +1,10 @@
-//! A Service's claim on an address: the ports, sharing key and endpoints that decide who may share the address.
+//! Rules for sharing an address between Services.
 //!
-//! There is one claim per Service, so the types are kept small.
+//! A Service's *claim* consists of its ports, sharing key and endpoint policy. Two Services may share an address only
+//! if their claims are compatible. A *holder* is a Service that has the address. Two Services are *sharing partners* if
+//! they have the same sharing key and allow each other's namespaces.
+//!
+//! Every Service has a claim, so the types are kept small to save memory.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,23 +27,24 @@ impl fmt::Display for ServicePort {
     }
 }
 
-/// A Service's claim on an address that it holds.
+/// The properties of a Service that determine which other Services may share its addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AddressClaim {
     /// `None` if the Service doesn't share its address.
     pub sharing: Option<Box<SharingRules>>,
     pub ports: PortSet,
-    /// Whether another controller assigned the addresses. They are in use, and the allocator must not move them.
+    /// True if another controller assigned the Service's addresses. The allocator treats them as in use, and must not
+    /// change them.
     pub is_foreign: bool,
 }
 
 /// The conditions under which a Service shares its address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SharingRules {
-    /// Services of a namespace with equal keys may share an address.
+    /// Services in the same namespace may share an address if their keys match.
     pub key: String,
-    /// If true, the key only permits sharing the Service's static IP, as in MetalLB. The Service doesn't automatically
-    /// join other addresses that use the key.
+    /// If true, the key only lets the Service share the static IP that it requests, as in MetalLB. The Service isn't
+    /// automatically assigned another address on which the key is in use.
     pub is_permissive: bool,
     /// Other namespaces whose Services may share the address, or `*` for all. The permission must be mutual.
     pub namespaces: Vec<SmolStr>,
@@ -54,8 +59,8 @@ pub enum EndpointPolicy {
     /// Endpoints on any node (`externalTrafficPolicy: Cluster`).
     #[default]
     Cluster,
-    /// Only the receiving node's endpoints (`externalTrafficPolicy: Local`), so it matters which nodes announce the
-    /// address. Contains the Pod selector, which is empty if the EndpointSlices are managed manually.
+    /// Only endpoints on the receiving node (`externalTrafficPolicy: Local`), so it matters which nodes announce the
+    /// address. The value is the Service's Pod selector, which is empty if its EndpointSlices are managed manually.
     Local(BTreeMap<String, String>),
 }
 
@@ -64,7 +69,7 @@ pub enum EndpointPolicy {
 pub enum SharingObstacle {
     /// The sharing keys differ, or one is missing.
     Key,
-    /// The namespaces differ, and at least one does not allow the other.
+    /// The Services are in different namespaces, and at least one Service doesn't allow the other's namespace.
     Namespace,
     /// Both Services use this port.
     Port(ServicePort),
@@ -77,7 +82,8 @@ impl AddressClaim {
         self.sharing.as_ref().map(|sharing| sharing.key.as_str())
     }
 
-    /// The sharing key, unless it only permits sharing and doesn't determine which address the Service gets.
+    /// The sharing key, if it determines which address the Service gets. `None` for a permissive key, which only allows
+    /// sharing a static IP.
     pub(crate) fn binding_key(&self) -> Option<&str> {
         let sharing = self.sharing.as_ref().filter(|sharing| !sharing.is_permissive)?;
         Some(&sharing.key)
@@ -91,7 +97,7 @@ impl AddressClaim {
             .any(|pin| *pin == ip || *pin == crds::prefix::host_part(ip))
     }
 
-    /// Whether two Services have the same key, and each may share with the namespace of the other.
+    /// Whether two Services have the same sharing key and allow each other's namespaces. Ports aren't compared.
     pub(crate) fn is_sharing_partner(&self, key: &ServiceKey, other: &Self, other_key: &ServiceKey) -> bool {
         match (&self.sharing, &other.sharing) {
             (Some(rules), Some(other_rules)) => rules.key_or_namespace_obstacle(key, other_rules, other_key).is_none(),
@@ -101,8 +107,8 @@ impl AddressClaim {
 
     /// Returns why two Services can't share an address, or `None` if they can.
     ///
-    /// Set `is_local` for a layer 2 VIP. Its owner forwards connections to the nodes with Pods, so the Services'
-    /// traffic policies don't have to match.
+    /// Set `is_local` for a layer 2 VIP. The node that owns a layer 2 VIP forwards connections to the nodes that have
+    /// Pods, so the Services' traffic policies don't have to match.
     pub(crate) fn sharing_obstacle(
         &self,
         key: &ServiceKey,
@@ -132,7 +138,7 @@ impl AddressClaim {
         (!same_endpoints).then_some(SharingObstacle::Endpoints)
     }
 
-    /// Rates the conflict between this claim and another holder of the same address.
+    /// Returns how badly this Service conflicts with another Service that has the same address.
     fn conflict_severity(&self, key: &ServiceKey, other: &AddressHolder, is_local: bool) -> ConflictSeverity {
         match self.sharing_obstacle(key, &other.claim, &other.service, is_local) {
             None => ConflictSeverity::None,
@@ -141,8 +147,8 @@ impl AddressClaim {
         }
     }
 
-    /// Whether two Services that shared an address at startup may continue to. Equal keys and distinct ports are
-    /// enough.
+    /// Whether two Services that already shared an address at allocator startup may keep sharing it. They only need the
+    /// same sharing key and no ports in common.
     pub(crate) fn may_keep_sharing(&self, other: &Self) -> bool {
         self.sharing_key().is_some()
             && self.sharing_key() == other.sharing_key()
@@ -166,7 +172,7 @@ enum ConflictSeverity {
     None,
     /// The Services break a sharing rule, but use different ports, so traffic is unaffected.
     Tolerable,
-    /// One Service receives the traffic of the other.
+    /// The Services use the same port, so one receives the other's traffic.
     PortClash,
 }
 
@@ -204,7 +210,8 @@ impl EndpointPolicy {
     }
 }
 
-/// A sorted set of ports. Most Services have only a few, and a `BTreeSet` would allocate room for eleven.
+/// A sorted set of ports. A slice saves memory: most Services have only a few ports, and a `BTreeSet` would allocate
+/// room for eleven.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortSet(Box<[ServicePort]>);
 
@@ -237,13 +244,15 @@ impl FromIterator<ServicePort> for PortSet {
 pub(crate) struct AddressHolder {
     pub(crate) service: ServiceKey,
     pub(crate) claim: AddressClaim,
-    /// Arrival order. In a conflict, the holder with the lower number keeps the address.
+    /// This Service's position in the order of arrival on the address. In a conflict, the Service with the lower number
+    /// keeps the address.
     pub(crate) sequence: u64,
     /// True if the Service held the address at allocator startup, and still has the same key and endpoint policy.
     pub(crate) held_at_startup: bool,
 }
 
-/// The holders of an address, sorted by Service. Most addresses have one holder, so no spare capacity is kept.
+/// The Services that hold an address, sorted by namespace and name. Most addresses belong to a single Service, so short
+/// lists keep no spare capacity.
 #[derive(Debug, Default)]
 pub(crate) struct HolderList(Vec<AddressHolder>);
 
@@ -272,8 +281,9 @@ impl HolderList {
         self.0.get(self.index_of(service).ok()?)
     }
 
-    /// Adds or updates a holder, and returns its previous claim. `sequence` is stored only if the holder is new, or if
-    /// the updated claim worsens a conflict with another holder.
+    /// Adds or updates a holder, and returns its previous claim. An existing holder keeps its sequence number, unless
+    /// the new claim worsens a conflict with another holder. In that case it gets `sequence`, and so loses the
+    /// conflict.
     pub(crate) fn insert(
         &mut self,
         service: &ServiceKey,
@@ -297,7 +307,7 @@ impl HolderList {
                 Some(std::mem::replace(&mut holder.claim, claim))
             }
             Err(index) => {
-                // Grow by one, unless many Services share the address.
+                // Avoid spare capacity in short lists, to save memory.
                 if self.0.len() < 8 {
                     self.0.reserve_exact(1);
                 }

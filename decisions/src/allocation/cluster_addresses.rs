@@ -1,4 +1,4 @@
-//! Extracts from API objects the addresses that the cluster itself uses.
+//! Finds the addresses that the cluster itself uses, such as node IPs and cluster IPs, in Kubernetes objects.
 
 use std::net::IpAddr;
 

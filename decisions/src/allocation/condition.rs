@@ -1,23 +1,23 @@
-//! The condition that reports whether a Service has its addresses, and why not.
+//! The status condition that reports whether a Service has its addresses, and if not, why.
 //!
-//! Every managed Service has one condition of type [`CONDITION_TYPE`]. It is `True` if the Service has what it
-//! requests, and otherwise `False` with a reason and a message. It is written together with the address, or alone if
-//! there is none. The condition also records across restarts which events were emitted, so that none is repeated.
+//! Every managed Service has one condition of type [`CONDITION_TYPE`]. The condition is `True` if the request was met
+//! fully or in part, and `False` otherwise. The allocator writes the condition in the same update as the addresses.
+//! After a restart, the condition tells the allocator which events were already emitted, so that none is repeated.
 //!
 //! | Status | Reason | Meaning |
 //! |---|---|---|
-//! | `True` | `Assigned` | it has its addresses; the message names settings that they do not follow |
-//! | `True` | `Incomplete` | it has a part: `PreferDualStack` with one family, multi-pool with full ranges |
-//! | `False` | `UnknownPool`, `NoUsablePool` | the ServiceGroup does not exist, or is invalid |
-//! | `False` | `PoolExhausted`, `NoPoolOfFamily` | the group has no free address, or none of the family |
-//! | `False` | `InvalidAddresses`, `AddressNotInPool` | the requested address is invalid, or in no pool |
+//! | `True` | `Assigned` | the Service has its addresses; the message lists any settings that had no effect |
+//! | `True` | `Incomplete` | some addresses are missing, such as one family with `PreferDualStack` |
+//! | `False` | `UnknownPool`, `NoUsablePool` | the ServiceGroup does not exist, or cannot be used |
+//! | `False` | `PoolExhausted`, `NoPoolOfFamily` | the group has no free address, or no pool in the IP family |
+//! | `False` | `InvalidAddresses`, `AddressNotInPool` | the requested address is invalid, or outside all pools |
 //! | `False` | `PortConflict`, `SharingKeyConflict` | another Service has the address |
-//! | `False` | `AddressReserved` | the cluster uses the address, or no host can have it |
-//! | `False` | `NamespaceDenied`, `AmbiguousNamespaceDefault` | the group does not serve this namespace |
-//! | `False` | `ProviderUnavailable`, `ProviderRefused` | the group's provider does not answer, or refuses |
+//! | `False` | `AddressReserved` | the cluster uses the address, or it isn't a valid host address |
+//! | `False` | `NamespaceDenied`, `AmbiguousNamespaceDefault` | no group is allowed or chosen for the namespace |
+//! | `False` | `ProviderUnavailable`, `ProviderRefused` | the group's IPAM provider doesn't reply, or refuses |
 //! | `False` | `ProviderMistaken` | the provider's response is invalid |
 //! | `False` | `MultiPoolRefused` | multi-pool conflicts with another setting |
-//! | `False` | `StatusOverwritten` | another controller writes into its status, which is left alone |
+//! | `False` | `StatusOverwritten` | another controller wrote to the status; the allocator leaves its entries alone |
 
 use std::net::IpAddr;
 
@@ -36,10 +36,11 @@ use crate::allocation::refusal::Refusal;
 
 pub const CONDITION_TYPE: &str = record::ALLOCATED;
 
-/// Reason of the condition while another controller writes into the Service's status.
+/// The condition's reason when another controller has overwritten the Service's status.
 pub(crate) const REASON_OVERWRITTEN: &str = "StatusOverwritten";
 
-/// Other load balancers, each with the conditions or annotations that identify it and advice on how to stop it.
+/// Other load balancers that the allocator recognizes. Each entry lists the conditions or annotations that identify the
+/// load balancer, followed by advice on how to stop it.
 const KNOWN_CONTROLLERS: [(&[&str], &str); 3] = [
     (
         &["cilium.io/IPAMRequestSatisfied", "io.cilium/lb-ipam-request-satisfied"],
@@ -64,7 +65,7 @@ const KNOWN_CONTROLLERS: [(&[&str], &str); 3] = [
 /// Advice for when the Service's conditions and annotations don't identify the other controller.
 const UNKNOWN_CONTROLLER_ADVICE: &str = "Switch that controller off (K3s: --disable=servicelb)";
 
-/// Status, reason and message of the condition.
+/// The status, reason and message of a Service's `Allocated` condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AllocatedCondition {
     is_true: bool,
@@ -75,7 +76,7 @@ pub struct AllocatedCondition {
 }
 
 impl AllocatedCondition {
-    /// Truncates the texts to the maximum event length, because they may quote user input.
+    /// Truncates `message` and `cause` to the maximum event length, because they may quote user input.
     fn new(is_true: bool, reason: &'static str, message: &str, cause: &str) -> Self {
         Self {
             is_true,
@@ -99,8 +100,8 @@ impl AllocatedCondition {
         Self::new(true, "Incomplete", &shortfall.to_string(), &shortfall.message_prefix())
     }
 
-    /// The condition for a successful allocation. If some settings had no effect, the message starts with their
-    /// description, `unapplied`.
+    /// The condition for a successful allocation. `unapplied` describes any settings that had no effect, and goes at
+    /// the start of the message.
     pub fn for_grant(grant: &AddressGrant, unapplied: Option<&str>) -> Self {
         let plain = match &grant.shortfall {
             Some(refusal) => Self::incomplete(refusal),
@@ -123,7 +124,8 @@ impl AllocatedCondition {
         Self::new(false, reason, &refusal.to_string(), &refusal.message_prefix())
     }
 
-    /// The condition for a Service whose `managed` addresses another controller replaced with `foreign` entries.
+    /// The condition for a Service whose status was overwritten by another controller. `managed` lists the addresses
+    /// that the allocator assigned, and `foreign` lists the other controller's entries.
     pub fn overwritten(service: &Service, foreign: &[String], managed: &[IpAddr]) -> Self {
         let message = overwritten_message(service, foreign, managed);
         Self::new(false, REASON_OVERWRITTEN, &message, &message)
@@ -133,7 +135,7 @@ impl AllocatedCondition {
         if self.is_true { "True" } else { "False" }
     }
 
-    /// Whether the Service has a condition with this status, reason and cause.
+    /// Whether the Service already has this condition. Only the status, reason and stable message prefix are compared.
     pub fn is_set_on(&self, service: &Service) -> bool {
         allocated_condition(service).is_some_and(|current| {
             let has_cause = if self.cause == self.message {
@@ -145,7 +147,7 @@ impl AllocatedCondition {
         })
     }
 
-    /// Builds the Kubernetes condition. Returns the existing condition if its status, reason and cause match.
+    /// Builds the Kubernetes condition. Returns the Service's existing condition if [`Self::is_set_on`] is true.
     pub fn to_condition(&self, service: &Service, now: Timestamp) -> Condition {
         if let Some(current) = allocated_condition(service).filter(|_| self.is_set_on(service)) {
             return current.clone();
@@ -156,7 +158,8 @@ impl AllocatedCondition {
     }
 }
 
-/// Message if another controller has written `foreign` entries into a status that should have the `managed` addresses.
+/// The message for an overwritten status. `managed` lists the addresses that the allocator assigned, and `foreign`
+/// lists the other controller's entries.
 pub(crate) fn overwritten_message(service: &Service, foreign: &[String], managed: &[IpAddr]) -> String {
     let advice = other_controller_advice(service);
 
@@ -168,7 +171,7 @@ pub(crate) fn overwritten_message(service: &Service, foreign: &[String], managed
     )
 }
 
-/// How to stop the other controller that writes into a Service's status.
+/// Returns advice on how to stop another controller from writing to the Service's status.
 pub(crate) fn other_controller_advice(service: &Service) -> String {
     if let Some(class) = class::of(service) {
         return class_conflict_advice(class);
@@ -195,8 +198,8 @@ pub fn allocated_condition(service: &Service) -> Option<&Condition> {
     record::condition(service, CONDITION_TYPE)
 }
 
-/// A Service's conditions after replacing or adding `updates` and removing `removed_types`. `None` if that changes
-/// nothing.
+/// Returns the Service's conditions with `updates` applied and `removed_types` removed. Returns `None` if the
+/// conditions wouldn't change.
 pub fn merge_conditions(service: &Service, updates: Vec<Condition>, removed_types: &[&str]) -> Option<Vec<Condition>> {
     let current = record::conditions(service);
     let mut conditions: Vec<Condition> = Vec::with_capacity(current.len() + updates.len());

@@ -1,5 +1,5 @@
-//! Delays reports that something is missing, because agents and routing daemons publish their state gradually at
-//! startup.
+//! Delays warnings that something is missing. Agents and routing daemons publish their state gradually at startup, so a
+//! brief absence is normal.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

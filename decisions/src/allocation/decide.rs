@@ -1,4 +1,9 @@
-//! Chooses a Service's addresses, as a pure function of its request, its current addresses and the ledger.
+//! Chooses a Service's addresses, as a pure function of its request, its current addresses and the [`Ledger`].
+//!
+//! The result is either a *grant*, which lists the addresses, or a *refusal*, which says why there are none. A grant
+//! has a *shortfall* if some of the requested addresses are missing. A *pin* is a static IP that the Service requests.
+//! A *former* address is one that the Service had before it was restored from a backup. *Re-evaluation* is what the
+//! `purelb.io/re-evaluate` annotation triggers: the Service's addresses are checked against the current rules.
 
 mod former;
 pub mod offered;
@@ -18,7 +23,7 @@ use crate::allocation::refusal::{AmbiguousDefaultGroup, Refusal};
 use crate::allocation::request::AddressRequest;
 use crate::lists::unique;
 
-/// Addresses of one family for a Service, or the reason why it gets none.
+/// A Service's addresses in one IP family, or the reason why it gets none.
 type AddressResult = Result<Vec<IpAddr>, Refusal>;
 
 /// The addresses that a Service gets.
@@ -36,7 +41,7 @@ pub struct AddressGrant {
     pub skip_ipv6_dad: bool,
     /// Whether the Service should have one address from every range in its group.
     pub is_multi_pool: bool,
-    /// How the group of new addresses was chosen, if the Service names none.
+    /// How the group for the new addresses was chosen. Set only if the Service doesn't name a group.
     pub selection: Option<GroupSelection>,
     /// Why some of the requested addresses are missing.
     pub shortfall: Option<Refusal>,
@@ -62,13 +67,13 @@ struct CandidateGroup<'a> {
     is_multi_pool: bool,
 }
 
-/// A request with the groups that new addresses may come from.
+/// A Service's request, together with the groups that its new addresses may come from.
 struct AllocationContext<'a> {
     ledger: &'a Ledger,
     request: &'a AddressRequest,
     /// Never empty. An `Err` entry explains why that group cannot serve the Service.
     candidates: Vec<Result<CandidateGroup<'a>, Refusal>>,
-    /// If true, the Service gets an address from every candidate. Otherwise the first usable candidate wins.
+    /// If true, the Service gets an address from every candidate group. Otherwise, it uses the first group that works.
     wants_each_group: bool,
     ambiguity: Option<AmbiguousDefaultGroup>,
 }
@@ -84,17 +89,19 @@ struct AllocationDetails {
 
 /// Decides which addresses a Service gets.
 ///
-/// The Service keeps its `current` addresses as long as it requests their IP families and no other static IPs, even if
-/// their group changes or is deleted. With `re-evaluate`, it releases addresses that its group would no longer assign.
-/// If it needs a new address from a pool, it gets its former address if that is available.
+/// The Service keeps its `current` addresses, even if their group is changed or deleted. The exceptions are addresses
+/// in an IP family that it no longer requests, and addresses that a different static IP replaces. With `re-evaluate`,
+/// the Service also releases addresses that its group would no longer assign. When a restored Service needs an address
+/// from a pool, it gets the address that it had before the restore, if that address is available.
 ///
-/// With multi-pool, the Service gets one address from *every* range in the group. PureLB skips a local group's range if
-/// no live node advertises the subnet in its Lease. In Bellwether, only gossip members know which nodes are live, and
-/// the allocator is not a member. An extra range costs one address, which stays unannounced until a node in that subnet
-/// joins. Skipping the range would change the Service's addresses as nodes come and go.
+/// With multi-pool, the Service gets one address from *every* range in the group. This differs from PureLB, which skips
+/// a local group's range if no live node lists the subnet in its Lease. In Bellwether, only gossip members know which
+/// nodes are live, and the allocator is not a member. Skipping ranges would also change the Service's addresses as
+/// nodes come and go. The cost is one extra address per range, which stays unannounced until a node in that subnet
+/// joins.
 ///
 /// # Errors
-/// Returns why the Service gets no address. An error never releases its current addresses.
+/// Returns why the Service gets no address. An error never releases the Service's current addresses.
 pub fn decide_addresses(
     ledger: &Ledger,
     request: &AddressRequest,
@@ -114,7 +121,8 @@ pub fn decide_addresses(
     })
 }
 
-/// Chooses addresses. The caller must already have resolved IPv6 host parts and replaced addresses in old prefixes.
+/// Chooses a Service's addresses. The caller must first expand IPv6 host parts to full addresses, and translate
+/// addresses from old IPv6 prefixes to the current prefix.
 fn choose_addresses(ledger: &Ledger, request: &AddressRequest, current: &[IpAddr]) -> Result<AddressGrant, Refusal> {
     let ctx = AllocationContext::new(ledger, request);
     if request.re_evaluate {
@@ -220,7 +228,8 @@ fn candidate_group<'a>(
         return Err(Refusal::UnknownGroup { group, existing });
     };
 
-    // An external provider has its own ranges, and decides the number of addresses.
+    // Multi-pool doesn't apply to an external provider, which has its own ranges and decides how many addresses to
+    // assign.
     let has_ranges = request.pinned.is_empty() && !group.is_external();
     let is_multi_pool = has_ranges && request.multi_pool.unwrap_or(group.multi_pool);
     if is_multi_pool && group.balance_pools {
@@ -266,7 +275,7 @@ impl<'a> AllocationContext<'a> {
                 Ok(GroupCandidates { groups, ambiguity }) => {
                     let candidates = groups.into_iter().map(|(name, rule)| candidate(name, Some(rule), None));
                     (ctx.candidates, ctx.ambiguity) = (candidates.collect(), ambiguity);
-                    // The group `default` need not exist if there are other candidates.
+                    // If there are other candidates, it isn't an error that the `default` group doesn't exist.
                     if matches!(ctx.candidates.as_slice(), [_, .., Err(Refusal::UnknownGroup { .. })]) {
                         ctx.candidates.pop();
                     }
@@ -286,8 +295,8 @@ impl<'a> AllocationContext<'a> {
         containing.or_else(|| self.usable_groups().next())
     }
 
-    /// Whether a group refused only because it lacks one IP family, but supplied an address in the other family. Such a
-    /// refusal isn't reported as a shortfall.
+    /// Whether `refusal` only says that a group lacks one IP family, while that group did supply an address in the
+    /// other family. In that case, the Service isn't reported as missing an address.
     fn serves_other_family(&self, refusal: &Refusal, addresses: &[IpAddr]) -> bool {
         refusal.condition_reason() == "NoPoolOfFamily"
             && self.usable_groups().any(|candidate| {
@@ -301,7 +310,7 @@ impl<'a> AllocationContext<'a> {
         self.candidates.iter().flatten()
     }
 
-    /// Checks that there is a group that may serve this Service.
+    /// Checks that at least one of the groups that this Service may use is enabled.
     fn check_any_enabled(&self) -> Result<(), Refusal> {
         if self.usable_groups().any(|candidate| !candidate.group.is_disabled) {
             return Ok(());
@@ -319,8 +328,9 @@ impl<'a> AllocationContext<'a> {
         is_offered || is_in_ranges(candidate.group, ip)
     }
 
-    /// The IP families to allocate, in order. If the Service specifies none, they are taken from its static IPs, or
-    /// else from its current or former address. The last resort is IPv6 if an address is free, and otherwise IPv4.
+    /// The IP families to allocate, in order. If the Service specifies none, the families come from its static IPs, its
+    /// current address or its address before a restore, in that order. Failing that, the result is IPv6 if an IPv6
+    /// address is free, and IPv4 otherwise.
     fn wanted_families(&self, current: &[IpAddr]) -> Vec<Family> {
         if !self.request.families.is_empty() {
             return self.request.families.clone();
@@ -382,7 +392,8 @@ impl<'a> AllocationContext<'a> {
         config.map_or(Ok(()), |config| check_group_enabled(group, config))
     }
 
-    /// Like [`Ledger::check_claim`], but reports a deadlock separately, because it needs different advice.
+    /// Like [`Ledger::check_claim`], but detects Services that are waiting for each other's addresses. This deadlock
+    /// gets its own error, because the user needs different advice.
     fn check_pinned_claim(&self, ip: IpAddr) -> Result<(), Refusal> {
         let AddressRequest { service, claim, .. } = self.request;
         match self.ledger.check_claim(ip, service, claim) {
@@ -414,8 +425,8 @@ impl<'a> AllocationContext<'a> {
         offered::take_offered(ledger, request, candidate.name, Family::of(ip), Some(ip)).map(drop)
     }
 
-    /// Takes an address from every named group. Existing addresses from other groups are listed last, and are kept
-    /// until the Service is re-evaluated.
+    /// Takes an address from every group that the Service names. If the Service has addresses from other groups, it
+    /// keeps them until it is re-evaluated, and they are listed last.
     fn take_from_each_group(&self, family: Family, held: Vec<IpAddr>, notes: &mut AllocationDetails) -> AddressResult {
         let mut taken: Vec<IpAddr> = Vec::new();
         let mut refusals: Vec<Refusal> = Vec::new();
@@ -457,8 +468,8 @@ impl<'a> AllocationContext<'a> {
 
     /// Takes an address from the first group that can serve the Service, unless the Service already has an address.
     ///
-    /// A former address's group is tried first, even if that address is taken, because the higher-priority groups may
-    /// have been full when the backup was made.
+    /// For a restored Service, the group of its former address is tried first, even if that address is now taken. The
+    /// higher-priority groups may have been full when the backup was made.
     fn take_from_first_group(
         &self,
         family: Family,
@@ -509,8 +520,9 @@ impl<'a> AllocationContext<'a> {
         Err(self.combine_refusals(refusals))
     }
 
-    /// The `held` addresses that survive a re-evaluation because they are in the first group that can serve the Service
-    /// now. A shared address stays until the other Services have left it, unless the Service names another group.
+    /// Returns the `held` addresses that the Service keeps when it is re-evaluated: those in the first group that can
+    /// serve it now. The Service also keeps a shared address while other Services use it, unless the Service names a
+    /// different group.
     fn kept_on_reevaluation(&self, family: Family, held: &[IpAddr]) -> Vec<IpAddr> {
         let Self { ledger, request, .. } = self;
         for candidate in self.usable_groups().filter(|candidate| !candidate.group.is_disabled) {
@@ -529,7 +541,7 @@ impl<'a> AllocationContext<'a> {
         Vec::new()
     }
 
-    /// Combines the candidates' refusals when no group can serve the Service.
+    /// Combines each candidate group's error into a single error, for when no group can serve the Service.
     fn combine_refusals(&self, refusals: Vec<Refusal>) -> Refusal {
         match <[Refusal; 1]>::try_from(unique(refusals)) {
             Ok([only]) => only,
@@ -577,8 +589,8 @@ impl<'a> AllocationContext<'a> {
         self.available_former(|ip| Family::of(ip) == family && is_in_ranges(candidate.group, ip))
     }
 
-    /// With multi-pool, adds an address from every range that `held` doesn't cover yet. Existing addresses outside all
-    /// ranges are listed last. Sets `shortfall` if a range is full.
+    /// With multi-pool, adds an address from every range that has no address in `held` yet. Existing addresses that are
+    /// outside all ranges are listed last. Sets `shortfall` if a range is full.
     fn take_missing_ranges(
         &self,
         candidate: &CandidateGroup,

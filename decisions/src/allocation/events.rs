@@ -17,7 +17,7 @@ use crate::allocation::refusal::{self, Refusal};
 use crate::allocation::request::AddressRequest;
 use crate::allocation::{condition, last_addresses};
 
-/// Events about new addresses.
+/// The events for a change in a Service's addresses, covering both assigned and released addresses.
 pub fn addresses_assigned(service: &Service, request: &AddressRequest, grant: &AddressGrant) -> Vec<Notice> {
     let before = ingress(service);
     let added = grant.addresses.iter().filter(|ip| !before.contains(ip)).count();
@@ -87,7 +87,8 @@ pub fn former_addresses_lost(service: &Service, request: &AddressRequest, grant:
     Some(Notice::warning(Reason::AnnotationIgnored, message))
 }
 
-/// Explains why a Service keeps addresses despite `re-evaluate`. `None` if it keeps none.
+/// The event that explains why a Service keeps addresses despite `re-evaluate`. `None` if the Service isn't being
+/// re-evaluated, or keeps no address.
 pub fn addresses_kept(
     service: &Service,
     request: &AddressRequest,
@@ -162,7 +163,7 @@ pub fn allocation_incomplete(shortfall: &Refusal) -> Notice {
     Notice::warning(Reason::AllocationIncomplete, message)
 }
 
-/// The event for a Service that loses `ip` in a conflict. `instead` contains its addresses from now on.
+/// The event for a Service that loses `ip` in a conflict. `instead` lists the addresses that the Service has now.
 pub fn address_conflict(ip: IpAddr, refusal: &Refusal, instead: &[IpAddr]) -> Notice {
     let advice = if instead.is_empty() {
         "there is no other address for this Service now".to_owned()
@@ -182,7 +183,7 @@ pub fn address_conflict(ip: IpAddr, refusal: &Refusal, instead: &[IpAddr]) -> No
     Notice::warning(Reason::AddressConflict, message)
 }
 
-/// The ServiceGroup warning for when foreign hosts use more addresses than can be quarantined.
+/// The warning for a ServiceGroup when hosts outside the cluster use more of its addresses than can be quarantined.
 pub fn foreign_hosts_message(host_list: &str) -> String {
     format!(
         "hosts outside the cluster use too many addresses of this group: {host_list}. These Services keep their \
@@ -206,8 +207,8 @@ pub fn quarantine_limit_reached(ip: IpAddr, mac: Mac, node: &str, limit: Quarant
     Notice::warning(Reason::AddressConflict, message)
 }
 
-/// The event for when another controller overwrites the status. `managed` are the addresses that the allocator
-/// assigned.
+/// The event for a status that another controller has overwritten. `managed` lists the addresses that the allocator
+/// assigned, and `foreign` lists the other controller's entries.
 pub fn status_overwritten(service: &Service, foreign: &[String], managed: &[IpAddr]) -> Notice {
     let message = condition::overwritten_message(service, foreign, managed);
     Notice::warning(Reason::StatusOverwritten, message)
@@ -224,7 +225,8 @@ pub fn ip_mode_changed(addresses: &[IpAddr]) -> Notice {
     Notice::warning(Reason::StatusOverwritten, message)
 }
 
-/// The event for a Service in a served class whose status already contains another controller's addresses.
+/// The event for a Service that the allocator should handle, but whose status already has another controller's
+/// addresses.
 pub fn status_has_foreign_entries(service: &Service, entries: &[String]) -> Notice {
     let advice = condition::other_controller_advice(service);
     let message = format!(
@@ -276,7 +278,8 @@ pub fn release_impossible(group: &str, is_rejected: bool, finalizer: &str) -> No
     Notice::warning(Reason::ReleaseFailed, message)
 }
 
-/// The event for a Service with forged IPAM finalizers, which hide which providers have reservations for it.
+/// The event for a Service with forged IPAM finalizers. The forgeries keep the allocator from telling which providers
+/// have reserved addresses for the Service.
 pub fn forged_finalizers() -> Notice {
     let message = format!(
         "This Service has more than {MAX_IPAM_FINALIZERS} finalizers that begin with {IPAM_FINALIZER_PREFIX}, \
@@ -285,7 +288,8 @@ pub fn forged_finalizers() -> Notice {
     Notice::warning(Reason::AllocationFailed, message)
 }
 
-/// The event for a failed release at a provider. Set `is_deleted` if the failure blocks the Service's deletion.
+/// The event for a failure to return addresses to their provider. Set `is_deleted` if the failure blocks the Service's
+/// deletion.
 pub fn release_failed(refusal: &Refusal, is_deleted: bool) -> Notice {
     let suffix = if is_deleted {
         "; the Service's deletion waits for that"
@@ -305,7 +309,7 @@ pub fn update_failed(error: &impl std::fmt::Display) -> Notice {
     Notice::warning(Reason::NotWritten, message)
 }
 
-/// Whether the allocator emits the event `NotAnnounced` for this reason. For other reasons the nodes emit events.
+/// Whether the allocator emits the `NotAnnounced` event for this reason. The agents report all other reasons.
 pub fn is_reported_by_allocator(reason: &str) -> bool {
     ["NoAgent", "NoSubnet", "NoEndpoint", "NoInterface", "LinkDown"].contains(&reason)
 }

@@ -1,11 +1,12 @@
-//! Tracks which addresses have *served*, meaning that a node has announced them. Such an address may have clients, so
-//! it is never replaced because of a conflict report.
+//! Tracks which addresses have *served*, meaning that a node has announced them. An address that has served may have
+//! clients, so it is never replaced just because a node reports a conflict.
 //!
-//! There is one exception. A node that has probed an address in advance announces it immediately, and checks for
-//! conflicts in parallel. If that node reports a conflict within `FIRST_CHECK_TIME`, the address has failed its first
-//! check and still counts as new.
+//! There is one exception. If a node has probed an address in advance, it announces the address immediately and checks
+//! for conflicts in parallel. This is the address's *first check*. If that node reports a conflict within
+//! `FIRST_CHECK_TIME`, the address still counts as new and can be replaced.
 //!
-//! Served addresses are stored in the Service's status ([`Owners::served`]), so a restart loses only the exception.
+//! The Service's status lists the addresses that have served ([`Owners::served`]). First checks are tracked only in
+//! memory, so the exception doesn't apply to addresses that were announced before the allocator restarted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -18,17 +19,19 @@ use k8s_openapi::api::core::v1::Service;
 
 use crate::Uptime;
 
-/// A conflict check takes less than two seconds, unless `arpBurstRate` delays it. The remaining time allows the node's
-/// report to arrive.
+/// For this long after an address is first announced, a conflict report can still get the address replaced. A conflict
+/// check takes less than two seconds, unless `arpBurstRate` delays it. The rest is time for the report to arrive.
 const FIRST_CHECK_TIME: Duration = Duration::from_secs(5);
 
-/// The state of the first conflict check for each address that was first announced while this process was running.
+/// The state of each address's first conflict check. Covers only addresses that were first announced after this process
+/// started.
 #[derive(Debug, Default)]
 pub struct FirstChecks(BTreeMap<IpAddr, FirstCheck>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FirstCheck {
-    /// A node has announced the address. `node` is a digest of its name, since there is an entry for each address.
+    /// A node has announced the address. `node` is a hash of the node's name, which saves memory because every address
+    /// has an entry.
     Started {
         node: u64,
         at: Uptime,
@@ -37,7 +40,8 @@ enum FirstCheck {
 }
 
 impl FirstChecks {
-    /// Updates the checks for a Service's `addresses` from node reports. `conflicts` lists those that other hosts use.
+    /// Updates the first checks of a Service's `addresses` from the nodes' reports. `conflicts` lists the addresses
+    /// that nodes have found on other hosts.
     pub fn update<'a>(
         &mut self,
         now: Uptime,
@@ -62,7 +66,8 @@ impl FirstChecks {
         }
     }
 
-    /// Returns those `addresses` that a node has announced at some point and that didn't fail their first check.
+    /// Returns the `addresses` that a node has announced at some point, except those that failed their first conflict
+    /// check.
     pub fn served(&self, service: &Service, addresses: &[IpAddr]) -> BTreeSet<IpAddr> {
         let recorded = Owners::served(service);
         let has_served = |ip: &IpAddr| match self.0.get(ip) {
@@ -72,8 +77,9 @@ impl FirstChecks {
         addresses.iter().copied().filter(has_served).collect()
     }
 
-    /// Forgets an address that no Service holds any more. A failed check is kept, because the write that replaces the
-    /// address may fail, and the Service's status would then still show the address as announced.
+    /// Forgets an address that no Service holds any more, unless it failed its first check. The failure is remembered
+    /// in case the status update that replaces the address fails, because the status would then still show the address
+    /// as announced.
     pub(crate) fn forget(&mut self, ip: IpAddr) {
         if self.0.get(&ip) != Some(&FirstCheck::Failed) {
             self.0.remove(&ip);

@@ -1,14 +1,17 @@
-//! Quarantines addresses that are in use by hosts outside the cluster (*foreign hosts*), within limits.
+//! Quarantines addresses that are in use by hosts outside the cluster (*foreign hosts*).
 //!
-//! A node probes an address before it announces it, and any host on the link may answer. The Service then gets another
-//! address, and the old one is quarantined for [`QUARANTINE_PERIOD`]. There are limits: a Service moves at most
-//! `MAX_MOVES_PER_SERVICE` times in that period. One host (by its MAC address), and all hosts of one subnet together,
-//! block at most [`quarantine_limit`] of a pool. Beyond the limits the Service keeps its address, which is not
-//! announced while the host has it, and the ServiceGroup names the host. An address that
-//! [has served](crate::allocation::first_checks) always stays.
+//! A node probes an address before announcing it. If a foreign host replies, the Service gets another address, and the
+//! old address is *quarantined*: it is withheld from its pool for [`QUARANTINE_PERIOD`]. An address that [has already
+//! been announced](crate::allocation::first_checks) is never replaced.
 //!
-//! The limits do not count the former address of a restored Service. The cluster of the backup may still run on the same
-//! link, and a few of its nodes then have all of these addresses.
+//! Any host on the link can reply to a probe, so there are limits. A Service changes its address at most
+//! `MAX_MOVES_PER_SERVICE` times per quarantine period. [`quarantine_limit`] caps the number of addresses that are
+//! quarantined for one MAC address, and also for a whole subnet. Once a limit is reached, the Service keeps its
+//! address, and the ServiceGroup's status names the host. The address isn't announced while the host uses it.
+//!
+//! The limits don't apply to an address that a Service got back when it was restored from a backup (a *former*
+//! address). The original cluster may still be running on the same link, in which case a few of its nodes have all of
+//! the former addresses.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
@@ -21,9 +24,11 @@ use crds::pool::Pool;
 use ipnet::IpNet;
 use k8s_openapi::jiff::Timestamp;
 
-/// How long a conflicting address is withheld. Also the window in which a Service's moves are counted.
+/// How long an address is withheld from its pool after a conflict. Also the time window for counting a Service's
+/// address changes.
 pub const QUARANTINE_PERIOD: Duration = Duration::from_mins(10);
-/// How often a Service gets another address because of foreign hosts within [`QUARANTINE_PERIOD`].
+/// The maximum number of times per [`QUARANTINE_PERIOD`] that conflicts with foreign hosts can change a Service's
+/// address.
 pub(crate) const MAX_MOVES_PER_SERVICE: usize = 2;
 
 const BASE_QUARANTINE_LIMIT: u64 = 4;
@@ -67,7 +72,8 @@ pub enum QuarantineLimit {
 pub struct QuarantineTable {
     quarantined: BTreeMap<IpAddr, ForeignHost>,
     moves: HashMap<ServiceKey, Vec<Timestamp>>,
-    /// Former addresses that restored Services got back. An entry lasts while the address is assigned or quarantined.
+    /// Addresses that Services got back after a restore from a backup. An address stays in this set while it is
+    /// assigned or quarantined.
     former: BTreeSet<IpAddr>,
 }
 
@@ -88,18 +94,19 @@ impl QuarantineTable {
         self.is_former(ip) && self.quarantined.contains_key(&ip)
     }
 
-    /// Forgets a former address that no Service holds. If the address is quarantined, it is kept until that ends.
+    /// Removes the "former address" mark from an address that no Service holds any more. A quarantined address keeps
+    /// the mark until its quarantine ends.
     pub(crate) fn forget_former(&mut self, ip: IpAddr) {
         if !self.quarantined.contains_key(&ip) {
             self.former.remove(&ip);
         }
     }
 
-    /// Quarantines an address of `service` that `node` found on a foreign host. The Service then needs another address.
-    /// `pool` is the address's pool, unless it comes from an external provider.
+    /// Quarantines `ip` because `node` has detected that a foreign host uses it. `service` then needs another address.
+    /// `pool` is the address's pool, or `None` if the address comes from an external provider.
     ///
     /// # Errors
-    /// The limit that prevents the quarantine.
+    /// Returns the limit that prevents the quarantine.
     pub(crate) fn quarantine(
         &mut self,
         (service, ip, mac, node): (&ServiceKey, IpAddr, Mac, &str),
@@ -157,7 +164,7 @@ impl QuarantineTable {
         Ok(())
     }
 
-    /// Ends the quarantine of an address. Returns whether there was one.
+    /// Ends an address's quarantine. Returns whether the address was quarantined.
     pub fn release(&mut self, ip: IpAddr) -> bool {
         let was_quarantined = self.quarantined.remove(&ip).is_some();
         if was_quarantined {

@@ -1,7 +1,8 @@
-//! Adds what a Service requests in MetalLB's or Cilium's annotations to its request.
+//! Applies MetalLB's and Cilium's annotations (*foreign annotations*) to a Service's address request.
 //!
-//! Earlier releases ignored these annotations, so they may be stale. They therefore only choose new addresses, and
-//! Bellwether's own settings and `purelb.io/last-addresses` take precedence.
+//! Earlier releases ignored these annotations, so their values may be stale. They therefore affect only the choice of
+//! new addresses, and don't replace an existing address unless the Service is re-evaluated. Bellwether's own settings
+//! and `purelb.io/last-addresses` take precedence over them.
 
 mod remarks;
 
@@ -23,7 +24,8 @@ use crate::allocation::request::{
     requested_addresses,
 };
 
-/// Reads a Service, including its foreign annotations. The ledger must have the Service's current addresses.
+/// Parses a Service's request, including MetalLB's and Cilium's annotations. The Service's current addresses must
+/// already be in the ledger.
 pub fn read_service(service: &Service, classes: &Classes, ledger: &Ledger) -> ParsedService {
     let mut request = match parse_service(service, classes) {
         ParsedService::Request(request) => request,
@@ -35,7 +37,8 @@ pub fn read_service(service: &Service, classes: &Classes, ledger: &Ledger) -> Pa
     }
 }
 
-/// Parses a Service's claim, including foreign annotations. Works even if the rest of the request is invalid.
+/// Parses a Service's ports and sharing settings, including MetalLB's and Cilium's annotations. Works even if the rest
+/// of the request is invalid.
 pub fn read_claim(service: &Service, ledger: &Ledger) -> AddressClaim {
     ForeignRequest::new(service, ledger).claim()
 }
@@ -46,7 +49,8 @@ struct ForeignAnnotation<'a> {
     value: &'a str,
 }
 
-/// The Service's foreign annotations that correspond to Bellwether's annotation `equivalent`, in order of precedence.
+/// Returns the Service's MetalLB and Cilium counterparts of the Bellwether annotation `equivalent`, in order of
+/// precedence.
 fn foreign_annotations<'a>(
     service: &'a Service,
     equivalent: &'static str,
@@ -103,8 +107,8 @@ impl<'a> ForeignRequest<'a> {
         settings.to_claim(self.service)
     }
 
-    /// Whether the Service has a foreign sharing key and a static IP, without which the key is ignored. The IP isn't
-    /// validated, so neither a typo nor a changed group separates Services that share an address.
+    /// Whether the Service has both a MetalLB or Cilium sharing key and a static IP. Without a static IP, the key is
+    /// ignored. The IP isn't validated, so that a typo or a group change can't split up Services that share an address.
     pub(crate) fn has_sharing_key(&self) -> bool {
         self.sharing_key.is_some() && self.has_static_ip()
     }
@@ -147,8 +151,8 @@ impl<'a> ForeignRequest<'a> {
         ledger.group_of(pin).or_else(|| ledger.group_of_host_part(pin))
     }
 
-    /// The foreign pool name, if a group has that name. An invalid group counts too, so that a mistake in it doesn't
-    /// give an internal Service an address from the default pool.
+    /// The pool name in the foreign annotation, if a group has that name. Invalid groups count too, so that a mistake
+    /// in a group's spec can't give an internal Service an address from the default pool.
     fn existing_pool(&self) -> Option<&'a str> {
         let name = self.pool?.value.trim();
         (self.ledger.group(name).is_some() || self.ledger.rejection_reason(name).is_some()).then_some(name)
@@ -167,9 +171,10 @@ impl<'a> ForeignRequest<'a> {
         (named_groups(self.service).is_empty() && self.static_ip_outside(pool).is_none()).then_some(pool)
     }
 
-    /// The group of an address that the Service holds.
+    /// Returns the group that one of the Service's current addresses came from.
     fn origin_of(&self, ip: IpAddr) -> Option<String> {
-        // The plugin's ledger doesn't know the addresses of external providers.
+        // Fall back to the Service's status, because the kubectl plugin's ledger doesn't contain addresses from
+        // external providers.
         let recorded = || {
             let mut addresses = Granted::read(self.service)?.addresses.into_iter();
             addresses.find(|(recorded, _)| *recorded == ip)?.1
@@ -205,7 +210,8 @@ impl<'a> ForeignRequest<'a> {
         }
     }
 
-    /// For a Service without an address, the annotations are binding unless they contradict its former addresses.
+    /// Applies the foreign annotations to a Service that has no address yet. If the Service was restored from a backup
+    /// and the annotations contradict its former addresses, the former addresses take precedence.
     fn choose_new_addresses(&self, request: &mut AddressRequest) -> Result<(), Refusal> {
         let (pins, group) = (self.static_ips(), self.group());
         let is_contradicted = |ip: &IpAddr| {
@@ -225,21 +231,23 @@ impl<'a> ForeignRequest<'a> {
         let mut former = request.former.clone();
         former.retain(|ip| self.can_assign(request, *ip));
         if former.is_empty() {
-            // The Service is a copy, or its address is gone. It must not stay pending because of a stale static IP.
+            // No former address is available, for example because the Service is a copy of another. Ignore the static
+            // IPs if any is unavailable, so that a stale annotation can't leave the Service pending.
             let mut pins = pins.unwrap_or_default();
             if !pins.iter().all(|pin| self.can_assign(request, *pin)) {
                 pins.clear();
             }
             self.add_choice(request, pins, group);
         } else if request.pinned.is_empty() && request.groups.is_empty() {
-            // The former address may be in a group that only an earlier annotation value selected, so pin it.
+            // Request the former addresses as static IPs. Their group may have been selected by an earlier value of the
+            // annotation, and wouldn't be selected now.
             request.pinned = former;
             request.pin_source = Some(LAST_ADDRESSES);
         }
         Ok(())
     }
 
-    /// Whether the Service can get an address of a pool right now.
+    /// Whether `ip` is in a pool and can be assigned to the Service right now.
     fn can_assign(&self, request: &AddressRequest, ip: IpAddr) -> bool {
         let (ledger, AddressRequest { service, claim, .. }) = (self.ledger, request);
         let Some((name, _)) = ledger.pool_of(ip) else {
@@ -254,8 +262,8 @@ impl<'a> ForeignRequest<'a> {
             && !ledger.is_requested_by_other(ip, service, claim)
     }
 
-    /// Applies the annotations to a Service that already has addresses. Only settings that agree with those addresses
-    /// take effect, along with static IPs in a family that the Service lacks.
+    /// Applies the foreign annotations to a Service that already has addresses. A setting takes effect only if it
+    /// agrees with those addresses, or if it is a static IP in a family that the Service lacks.
     fn keep_addresses(&self, request: &mut AddressRequest, held: &[IpAddr]) {
         let listed = self.static_ips();
         let is_invalid = listed.is_err();
@@ -267,14 +275,16 @@ impl<'a> ForeignRequest<'a> {
             let mut known = held.iter().chain(&request.former).filter(is_in_family);
             let is_held = held.iter().any(|ip| lists(&[*pin], *ip));
             let adds_family = !is_stale && !held.iter().any(|ip| is_in_family(&ip));
-            // A static IP would keep the Service from following the ISP's prefix.
+            // Don't treat an address in an old IPv6 prefix as a static IP, because the Service would then not be
+            // renumbered into the new prefix.
             let is_in_old_prefix = self.ledger.old_prefix_address(*pin).is_some();
             known.all(|ip| lists(&listed, *ip)) && (is_held || adds_family) && !is_in_old_prefix
         };
         let pins: Vec<IpAddr> = listed.iter().copied().filter(is_compatible).collect();
         let is_in = |group: &str| held.iter().all(|ip| self.origin_of(*ip).as_deref() == Some(group));
 
-        // After an edit, the Service must not gain addresses from the default pool, or one from every range.
+        // If an annotation was edited and no longer matches the Service's addresses, the Service must not gain extra
+        // addresses, either from the default pool or through multi-pool.
         let has_unmet_pin = is_invalid || listed.iter().any(|pin| !held.iter().any(|ip| lists(&[*pin], *ip)));
         let has_several_ranges = held.len() > request.families.len().max(1);
         if has_unmet_pin && !has_several_ranges {
@@ -288,7 +298,7 @@ impl<'a> ForeignRequest<'a> {
         self.add_choice(request, pins, group.as_deref());
     }
 
-    /// Whether the Service would use this group without any annotation.
+    /// Whether `group` could be selected automatically for the Service, based on its namespace and labels.
     fn is_candidate(&self, request: &AddressRequest, group: &str) -> bool {
         let rules = self.ledger.namespace_rules();
         let candidates = rules.candidate_groups(&request.service.namespace, &request.labels);

@@ -1,18 +1,18 @@
 //! Decides which ServiceGroups a namespace may use, and selects groups for Services that don't name any.
 //!
-//! A group *serves* the namespaces it lists. Where one of the groups that serve a namespace enforces that,
-//! the namespace is *confined*: it may use only groups that serve it; and these are *closed* to namespaces
-//! they do not serve. These rules do not affect addresses that are assigned already.
+//! A group *serves* the namespaces it lists. If any group that serves a namespace sets `enforceNamespaces`, the
+//! namespace is *confined*: it may use only the groups that serve it. Those groups are then *closed*: only the
+//! namespaces they serve may use them. These rules don't affect addresses that are already assigned.
 //!
-//! A Service that names no group gets its address from the first of these that can serve it:
+//! If a Service names no group, the following tiers are tried until a group can assign an address:
 //!
-//! 1. groups with a `serviceSelector` for it,
-//! 2. groups that serve its namespace,
-//! 3. groups that are open to all, as they have an `order`,
-//! 4. the group `default`.
+//! 1. groups whose `serviceSelector` matches the Service,
+//! 2. groups that serve the Service's namespace,
+//! 3. groups that list no namespaces but have an `order`,
+//! 4. the `default` group.
 //!
-//! Within each of these the lowest `order` is first. A group without an `order` is the last that is tried: it has no
-//! fallback.
+//! Within each tier, groups are tried in ascending `order`. A group without an `order` comes last in its tier, and no
+//! further groups are tried after it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -27,7 +27,8 @@ use crate::allocation::request::{AddressRequest, DEFAULT_GROUP};
 #[derive(Debug, Default)]
 pub struct NamespaceRules {
     by_name: BTreeMap<String, NamespaceBinding>,
-    /// Groups that only their listed namespaces may use, each with the confinement that causes the restriction.
+    /// Groups that may be used only by the namespaces they list. The value identifies the `enforceNamespaces` setting
+    /// that causes the restriction.
     closed_groups: BTreeMap<String, Confinement>,
     /// The groups that can be selected automatically for Services that don't name a group.
     rules: Vec<SelectableGroup>,
@@ -35,7 +36,7 @@ pub struct NamespaceRules {
     is_default_selective: bool,
 }
 
-/// A namespace that at least one group serves.
+/// The groups that serve one namespace. There is always at least one.
 #[derive(Debug, Default)]
 struct NamespaceBinding {
     groups: Vec<String>,
@@ -74,7 +75,8 @@ pub struct GroupCandidates<'a> {
 }
 
 impl<'a> GroupCandidates<'a> {
-    /// Appends groups sorted by `order`. Returns true on reaching a group without an `order`, which ends the search.
+    /// Appends groups in ascending `order`, up to and including the first group that has no `order`. Returns true if
+    /// there was such a group, in which case no more groups may be added.
     fn add_in_order(
         &mut self,
         mut rules: Vec<&'a SelectableGroup>,
@@ -97,7 +99,8 @@ fn without_disabled<'a>(rules: impl Iterator<Item = &'a SelectableGroup>) -> Vec
     if enabled.is_empty() { disabled } else { enabled }
 }
 
-/// Explains why the choice among several `unordered` groups is ambiguous. `None` if exactly one default exists.
+/// Explains why no group can be chosen when several groups without an `order` serve a namespace. Returns `None` if
+/// exactly one group is the namespace's default.
 fn find_ambiguity(
     namespace: &str,
     defaults: &[&SelectableGroup],
@@ -157,10 +160,11 @@ impl NamespaceRules {
         }
     }
 
-    /// Selects groups by namespace and labels for a Service that doesn't name a group.
+    /// Selects groups for a Service that doesn't name one, based on its namespace and labels.
     ///
     /// # Errors
-    /// If the namespace is confined to several groups and has no single default, or if no group is open to the Service.
+    /// Fails if the namespace is restricted to several groups and has no single default, or if no group accepts the
+    /// Service.
     pub fn candidate_groups(
         &self,
         namespace_name: &str,
@@ -273,15 +277,16 @@ impl NamespaceRules {
         }
     }
 
-    /// The confinement that restricts `group` to its listed namespaces, if any.
+    /// If only the namespaces that `group` lists may use it, returns the setting that causes this restriction.
     pub fn closed_by(&self, group: &str) -> Option<&Confinement> {
         self.closed_groups.get(group)
     }
 
-    /// Checks that a namespace may use a group. `pinned` is the address that selected the group, for the refusal.
+    /// Checks that a namespace may use a group. `pinned` is the address that selected the group, if any, and is used
+    /// only in the error.
     ///
     /// # Errors
-    /// If the namespace is confined to other groups, or the group is closed to it.
+    /// Fails if the namespace is restricted to other groups, or if the group is restricted to other namespaces.
     pub fn check_access(&self, namespace_name: &str, group: &str, pinned: Option<IpAddr>) -> Result<(), Refusal> {
         let namespace = self.by_name.get(namespace_name);
         if namespace.is_some_and(|namespace| namespace.groups.iter().any(|name| name == group)) {

@@ -27,7 +27,7 @@ pub const OUT_OF_RANGE_CONDITION: &str = "AddressesOutside";
 /// Condition type that is set while a remote group overlaps a node subnet.
 pub const REMOTE_IN_SUBNET: &str = "RemoteInSubnet";
 
-/// Condition type that is set while Services use a group's routed addresses, but no agent sees a routing daemon.
+/// Condition type that is set while Services use a group's routed addresses, but no agent has found a routing daemon.
 pub const NO_ROUTING_DAEMON: &str = "NoRoutingDaemon";
 
 /// Condition type that is set while a group's `nodeSelector` matches no node.
@@ -36,7 +36,7 @@ pub const NO_NODE_SELECTED: &str = "NoNodeSelected";
 /// Inputs for a group's status that don't come from the ledger. Each message is set only while its problem exists.
 #[derive(Clone, Debug, Default)]
 pub struct GroupWarnings {
-    /// Foreign hosts have addresses that are not quarantined.
+    /// Hosts outside the cluster use more of the group's addresses than can be quarantined.
     pub foreign_hosts: Option<String>,
     /// Services keep addresses outside the group's ranges.
     pub out_of_range: Option<String>,
@@ -46,11 +46,11 @@ pub struct GroupWarnings {
     pub remote_in_subnet: Option<String>,
     /// The group's `nodeSelector` matches no node.
     pub no_node_selected: Option<String>,
-    /// Another group announces the same route with other attributes.
+    /// Another group advertises the same route with different BGP attributes.
     pub route_conflict: Option<String>,
     /// The subnets and IPv6 prefixes detected on nodes, for pools that don't specify them.
     pub detected: Option<DetectedSubnets>,
-    /// The group has pools of IPv6 host parts, but no prefix has been detected.
+    /// The group has pools that specify only IPv6 host parts, but no prefix has been detected to complete them.
     pub no_prefix: Option<String>,
     /// A field in the group's spec cannot be parsed.
     pub unreadable: Option<String>,
@@ -62,7 +62,7 @@ pub struct GroupWarnings {
     pub awaits_agents: bool,
 }
 
-/// A warning if a range of a local group is in none of the `subnets` of its nodes.
+/// Returns a warning if a local group has a range that is outside all of its nodes' `subnets`.
 pub fn no_subnet_warning(group: &Group, subnets: &BTreeSet<IpNet>) -> Option<String> {
     let pool = group
         .pools()
@@ -153,8 +153,8 @@ pub fn build_status(
     let (mut readiness, problem) = match find_fault(validity, namespace, &warnings) {
         Some((reason, message)) => (ObjectReadiness::NotReady(reason, message.clone()), Some(message)),
         None if warnings.lacks_agents => (ObjectReadiness::without_agents(), None),
-        // A v1 group outside all node subnets is routed. Warn if there is no routing daemon, but stay ready, because
-        // agents can't detect every daemon.
+        // A `purelb.io/v1` group is routed if it is outside all node subnets. If no routing daemon was found, warn but
+        // stay ready, because agents can't detect every daemon.
         None if is_auto => (ObjectReadiness::Ready, warnings.no_routing_daemon.clone()),
         None => (ObjectReadiness::Ready, None),
     };
@@ -197,7 +197,8 @@ pub fn build_status(
         })
         .chain([ready])
         .collect();
-    // For an external group, the kubectl plugin interprets any problem as "assigns no addresses".
+    // For an external group, report only an unreadable spec. The kubectl plugin takes any problem to mean that the
+    // group assigns no addresses.
     let problem = if group.is_external() {
         warnings.unreadable
     } else {

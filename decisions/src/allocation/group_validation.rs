@@ -1,4 +1,4 @@
-//! Validation of ServiceGroups: each is parsed, and checked for overlaps with older ones.
+//! Validates ServiceGroups by parsing each group and checking it for overlaps with older groups.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,7 +35,8 @@ pub enum GroupValidity {
 }
 
 impl GroupValidity {
-    /// Why the group assigns no addresses; `None` if it is valid. `namespace` is the group's.
+    /// Explains why the group assigns no addresses, or returns `None` if it is valid. `namespace` is the namespace that
+    /// the ServiceGroup is in.
     pub fn problem(&self, namespace: &str) -> Option<String> {
         match self {
             Self::Valid(_) => None,
@@ -80,7 +81,7 @@ impl GroupValidity {
 /// Validates all ServiceGroups. If two groups overlap, the older one stays valid, so a new group never takes addresses
 /// away from an existing group.
 ///
-/// `check_netbox` returns why the Netbox at a URL cannot be used.
+/// `check_netbox` takes a NetBox URL, and returns an error if that server cannot be used.
 pub fn validate_groups(
     objects: &BTreeMap<GroupKey, Arc<ServiceGroup>>,
     install_namespace: &str,
@@ -130,8 +131,8 @@ pub fn validate_groups(
     validities
 }
 
-/// Finds groups that advertise the same route with different attributes, and returns a problem for each group name.
-/// These groups still assign addresses.
+/// Finds groups that advertise the same route with different attributes, and returns a message for each, keyed by group
+/// name. The conflict doesn't stop a group from assigning addresses.
 pub fn conflicting_routes(
     objects: &BTreeMap<GroupKey, Arc<ServiceGroup>>,
     validities: &BTreeMap<GroupKey, GroupValidity>,
@@ -154,7 +155,7 @@ pub fn conflicting_routes(
     problems
 }
 
-/// The first overlap of a group's ranges with those of the `older` groups.
+/// Returns the first overlap between the group's ranges and the ranges of an `older` group.
 fn check_overlaps(group: &Group, older: &[(&GroupKey, Group)]) -> Option<GroupValidity> {
     let own_pools = group.pools().iter().chain(&group.following.pools);
     for ((_, name), other) in older {

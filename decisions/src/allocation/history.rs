@@ -1,16 +1,19 @@
-//! History of the addresses. Events last an hour; the history outlives them and the allocator.
+//! The history of address assignments, releases and moves between nodes. Unlike Kubernetes events, which expire after
+//! an hour, the history is kept until it runs out of room. It survives allocator restarts.
 //!
-//! The history is in `ConfigMap`s of the install namespace, which only the allocator writes. There are two rings of
-//! `SEGMENTS_PER_RING` objects: one for assignments and releases, one for moves between nodes. So reports of nodes
-//! never evict assignments. An object holds up to `MAX_SEGMENT_ENTRIES` entries and [`MAX_SEGMENT_BYTES`] bytes, as
-//! one line of JSON each. A write replaces one object, and batches the entries of several seconds.
+//! The history is stored in `ConfigMap`s in the install namespace, and only the allocator writes them. There are two
+//! ring buffers (*rings*), one for assignments and releases and one for moves, so that moves never evict assignments.
+//! Each ring consists of `SEGMENTS_PER_RING` `ConfigMap`s (*segments*). A segment holds one line of JSON per entry, up
+//! to `MAX_SEGMENT_ENTRIES` entries and [`MAX_SEGMENT_BYTES`] bytes. New entries are batched for several seconds, and
+//! each write replaces a whole segment.
 //!
-//! When a ring is full, a quarter of its entries is evicted. Each namespace (for moves: each node) has an equal share,
-//! and beyond that loses its oldest entries. So a busy one does not evict the entries of others.
+//! When a ring is full, a quarter of it is freed. All namespaces have the same quota, and a namespace that exceeds the
+//! quota loses its oldest entries. A busy namespace therefore can't evict a quiet namespace's entries. For moves, the
+//! quota is per node.
 //!
-//! The Services remain the source of truth: no decision depends on the history. If an allocator stops before it has
-//! written an entry, the next one finds the change by comparing the history with the Services, and marks it as
-//! `noticed`.
+//! The Services remain the source of truth, and no decision depends on the history. If an allocator stops before it has
+//! written an entry, the next allocator finds the change by comparing the history with the Services. It marks the new
+//! entry as `noticed`.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
@@ -32,11 +35,11 @@ pub(crate) const RING_NAMES: [&str; 2] = ["given", "moved"];
 pub const ENTRIES_KEY: &str = "entries";
 /// The `ConfigMap` data key that holds the sequence number. New entries go to the segment with the highest number.
 pub const SEQUENCE_KEY: &str = "number";
-/// Limit in bytes for the cause that a node reports.
+/// The maximum length, in bytes, of the cause that a node reports for a VIP move.
 const MAX_MOVE_CAUSE_LEN: usize = 32;
 const MAX_NODE_NAME_LEN: usize = 253;
 
-/// A change of an address, with its time.
+/// A timestamped event in an address's history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryEntry {
     pub time: Timestamp,
@@ -45,7 +48,7 @@ pub struct HistoryEntry {
     pub event: HistoryEvent,
 }
 
-/// A change of an address.
+/// What happened to an address.
 #[skip_serializing_none]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "what", rename_all = "lowercase")]
@@ -80,7 +83,7 @@ pub enum HistoryEvent {
     },
 }
 
-/// A move, as the new owner reports it.
+/// A VIP's move from one node to another, as reported by the new owner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VipMoveReport {
     pub time: Timestamp,
@@ -233,7 +236,7 @@ impl HistoryRing {
             }
         }
 
-        // The sequence number records that entries were evicted.
+        // Raise the sequence number to at least `SEGMENTS_PER_RING`, which is how `has_evicted` detects an eviction.
         if let Some(last) = segments.last_mut() {
             last.sequence = (last.sequence + 1).max(SEGMENTS_PER_RING as u64);
         }
@@ -261,7 +264,7 @@ impl HistoryRing {
 /// Drops the oldest entries of the busiest namespaces or nodes until one segment's worth of space is free. Each entry
 /// is paired with its encoded length.
 fn evict_over_quota(entries: &mut Vec<(usize, HistoryEntry)>) {
-    // An entry counts against both limits of a segment: bytes and entries.
+    // A segment limits both bytes and entries, so charge a short entry as if it had the average allowed size.
     let size = |length: usize| length.max(MAX_SEGMENT_BYTES / MAX_SEGMENT_ENTRIES);
     let mut sizes: BTreeMap<String, usize> = BTreeMap::new();
     for (length, entry) in entries.iter() {
@@ -284,14 +287,15 @@ fn evict_over_quota(entries: &mut Vec<(usize, HistoryEntry)>) {
     });
 }
 
-/// Index of a ring, and of a segment in it.
+/// Identifies a segment as (ring index, segment index within the ring).
 pub type SegmentIndex = (usize, usize);
 
 /// A pending `ConfigMap` write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentWrite {
     pub slot: SegmentIndex,
-    /// The new contents. Their `version` is the one to replace, or `None` if the `ConfigMap` must be created.
+    /// The new contents. The `version` field is the `resourceVersion` to replace, or `None` if the `ConfigMap` must be
+    /// created.
     pub contents: StoredSegment,
 }
 
@@ -313,19 +317,19 @@ pub struct AddressHistory {
     assignments: HistoryRing,
     moves: HistoryRing,
     held: BTreeMap<ServiceKey, HeldAddresses>,
-    /// The moves already in the ring, used to skip repeated reports.
+    /// The VIP moves that are already in the history, as (time, VIP, new owner). Used to skip repeated reports.
     seen_moves: HashSet<(Timestamp, IpAddr, String)>,
     is_loaded: bool,
 }
 
 impl AddressHistory {
-    /// Whether the stored history has been loaded. Nothing is written before that.
+    /// Whether the stored history has been loaded. Nothing is written until it has.
     pub const fn is_loaded(&self) -> bool {
         self.is_loaded
     }
 
-    /// Records the addresses of a Service with their groups. `since` is the time of its first record. Returns whether
-    /// there is something to write.
+    /// Records a Service's current addresses and their groups. `since` is when the allocator first recorded addresses
+    /// in the Service's status. Returns whether the history needs to be saved.
     pub fn record_addresses(
         &mut self,
         service: &ServiceKey,
@@ -359,7 +363,7 @@ impl AddressHistory {
         self.push_assignments(new_entries)
     }
 
-    /// Returns whether there were any entries.
+    /// Appends assignment and release entries. Returns false if `entries` is empty.
     fn push_assignments(&mut self, entries: Vec<HistoryEntry>) -> bool {
         let has_changes = !entries.is_empty();
         for entry in entries {
@@ -368,7 +372,7 @@ impl AddressHistory {
         has_changes
     }
 
-    /// Records the moves that a node reports. Returns whether there is something to write.
+    /// Records the VIP moves that a node reports. Returns whether the history needs to be saved.
     pub fn record_moves(&mut self, node: &str, moves: &[VipMoveReport], now: Timestamp) -> bool {
         if !self.is_loaded {
             return false;
@@ -386,7 +390,7 @@ impl AddressHistory {
         let mut reports: Vec<&VipMoveReport> = moves
             .iter()
             .filter(|report| oldest.is_none_or(|oldest| report.time > oldest))
-            // Ignore moves that are dated more than a minute ahead: the node's clock is wrong.
+            // Ignore moves that are dated a minute or more in the future, because the node's clock must be wrong.
             .filter(|report| report.time.duration_since(now).as_secs() < 60)
             .collect();
         reports.sort_by_key(|report| report.time);
@@ -422,8 +426,8 @@ impl AddressHistory {
         self.seen_moves = moves.collect();
     }
 
-    /// Loads the stored segments, given in the order of [`config_map_names`], and adds entries for address changes that
-    /// the history missed. Returns whether there is something to write.
+    /// Loads the stored segments, which must be in the order of [`config_map_names`]. Then adds entries for any address
+    /// changes that the history missed. Returns whether the history needs to be saved.
     pub fn load(&mut self, stored: Vec<StoredSegment>, now: Timestamp) -> bool {
         let mut stored = stored.into_iter();
         self.assignments = HistoryRing::from_stored(stored.by_ref().take(SEGMENTS_PER_RING));
@@ -450,7 +454,7 @@ impl AddressHistory {
                     continue;
                 }
                 let assigned_at = held.since.filter(|since| newest.is_none_or(|newest| *since > newest));
-                // The entry may have been evicted.
+                // Don't record an old assignment whose entry may simply have been evicted.
                 if assigned_at.is_none() && has_evicted {
                     continue;
                 }
@@ -468,7 +472,7 @@ impl AddressHistory {
         self.push_assignments(new_entries)
     }
 
-    /// Whether there is nothing to write.
+    /// Whether no segment is waiting to be written.
     pub fn is_saved(&self) -> bool {
         !self
             .assignments
@@ -497,7 +501,8 @@ impl AddressHistory {
         writes
     }
 
-    /// Records the result of a write: the new resourceVersion, or `None` if it failed and must be retried.
+    /// Records the result of a write. `version` is the new `resourceVersion`, or `None` if the write failed and must be
+    /// retried.
     pub fn finish_write(&mut self, (ring, index): SegmentIndex, version: Option<String>) {
         let ring = match ring {
             0 => &mut self.assignments,
@@ -511,12 +516,12 @@ impl AddressHistory {
         }
     }
 
-    /// All entries: assignments and releases, then moves.
+    /// Iterates over all entries: first the assignments and releases, and then the VIP moves.
     pub fn entries(&self) -> impl Iterator<Item = &HistoryEntry> {
         self.assignments.entries().chain(self.moves.entries())
     }
 
-    /// Assignments and releases, the latest first.
+    /// Iterates over assignments and releases, newest first.
     pub fn latest_assignments(&self) -> impl Iterator<Item = &HistoryEntry> {
         self.assignments.entries().rev()
     }

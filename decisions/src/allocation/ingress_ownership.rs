@@ -1,10 +1,12 @@
-//! Determines who assigned the addresses in a Service's status. They are managed (listed in the allocator's record),
-//! adopted, or foreign.
+//! Determines who assigned the addresses in a Service's status.
 //!
-//! Only the status counts ([`crds::record`]), since a Service's author can write everything else. A Service from
-//! another release, from PureLB or from a migration has no record. Its addresses are *adopted* once, by the rules of
-//! [`IngressOwnership::for_service`], and then recorded. After a rollback and another upgrade the record may be older
-//! than the status: see [`stale_record_time`].
+//! The allocator lists the addresses that it assigns in a status condition, called the *record* ([`crds::record`]).
+//! Only the status is trusted, because a Service's author can edit every other field. Addresses in the record are
+//! *managed*, and addresses that someone else assigned are *foreign*.
+//!
+//! A Service has no record if its addresses came from an older release, from PureLB or from a migration. If those
+//! addresses meet the rules in [`IngressOwnership::for_service`], the allocator *adopts* them by adding a record. After
+//! a rollback followed by an upgrade, the record may be older than the rest of the status: see [`stale_record_time`].
 
 use std::net::IpAddr;
 
@@ -20,20 +22,22 @@ use crate::allocation::condition;
 use crate::allocation::ledger::Ledger;
 use crate::lists::parse_valid;
 
-/// Ownership of a Service's addresses.
+/// Who assigned the addresses in a Service's status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IngressOwnership {
     /// The Service has no address.
     NoAddress,
-    /// The addresses in the allocator's record. The ingress list contains all or some of them, and nothing else.
+    /// The allocator assigned these addresses and recorded them in a status condition. The ingress list contains no
+    /// other entries.
     Managed(Vec<IpAddr>),
-    /// There is no record, but the addresses qualify for adoption.
+    /// The allocator has no record of these addresses, but may take them over.
     Adopted(Vec<IpAddr>),
-    /// There is a record, and another controller has written other entries.
+    /// The allocator has assigned addresses to the Service, but another controller has written different ingress
+    /// entries.
     Overwritten {
-        /// The addresses in the allocator's record.
+        /// The addresses that the allocator assigned.
         managed: Vec<IpAddr>,
-        /// The ingress entries that aren't in the record.
+        /// The ingress entries that the allocator didn't write.
         foreign: Vec<String>,
     },
     /// The entries were written by another controller or by hand.
@@ -41,21 +45,25 @@ pub enum IngressOwnership {
 }
 
 impl IngressOwnership {
-    /// Classifies a Service's addresses. Set `may_adopt` if this installation serves the Service's class. Addresses
-    /// without a record are adopted if all of these are true:
+    /// Classifies a Service's addresses. Set `may_adopt` if this installation serves the Service's class.
     ///
-    /// - The annotation `allocated-by` is `PureLB`, or the condition `purelb.io/Allocated` is `True`, or
-    ///   `purelb.io/Served` is the only condition left.
-    /// - Every entry of the status is an IP address.
-    /// - Each address that is in a pool belongs to a group that `allocated-from` names, if any of those has pools.
-    /// - For each other address, one of these is true:
-    ///   - A finalizer shows that an external group's provider reserves it.
-    ///   - `allocated-from` names a group that is external, invalid or in another namespace: PureLB assigned it.
-    ///   - The condition is `True`, which an earlier release wrote and no author can. So a Service keeps an address
-    ///     whose group is gone.
+    /// If the allocator has no record of the addresses, it adopts them when all of the following are true:
     ///
-    /// A class cannot be removed, so the addresses of a Service of another class are always foreign. If another
-    /// installation serves it, or this one did, those of its record are in use as well.
+    /// - The `allocated-by` annotation is `PureLB`, or the `purelb.io/Allocated` condition is `True`, or only the
+    ///   `purelb.io/Served` condition is left.
+    /// - Every ingress entry is an IP address.
+    /// - If the `allocated-from` annotation names groups that have pools, every address that is in a pool belongs to
+    ///   one of those groups.
+    /// - For every address outside the pools, one of the following is true:
+    ///   - A finalizer shows that an external provider has a reservation for the Service.
+    ///   - `allocated-from` names a group that is external, invalid or in another namespace. This means that PureLB
+    ///     assigned the address.
+    ///   - The `Allocated` condition is `True`. A Service's author can't write conditions, so an earlier release must
+    ///     have assigned the address. This lets a Service keep an address whose group is gone.
+    ///
+    /// If this installation doesn't serve the Service's class, the addresses are always foreign, because a Service's
+    /// class can't be removed. If another installation serves that Service, or this installation used to, the addresses
+    /// in its record also count as in use.
     pub fn for_service(service: &Service, ledger: &Ledger, classes: &Classes, may_adopt: bool) -> Self {
         if classes.excludes(service) {
             let mut entries: Vec<String> = ingress_entries(service).map(ingress_entry_text).collect();
@@ -94,7 +102,7 @@ impl IngressOwnership {
         }
     }
 
-    /// The addresses that the Service uses, managed or foreign.
+    /// All addresses that the Service uses, regardless of who assigned them.
     pub fn addresses_in_use(&self) -> Vec<IpAddr> {
         match self {
             Self::NoAddress => Vec::new(),
@@ -104,18 +112,18 @@ impl IngressOwnership {
         }
     }
 
-    /// Whether the status has entries of another controller.
+    /// Whether the status has ingress entries that the allocator neither wrote nor adopted.
     pub const fn has_foreign_entries(&self) -> bool {
         matches!(self, Self::Overwritten { .. } | Self::Foreign(_))
     }
 }
 
-/// Sort key for Services that claim the same address at allocator startup. The lowest key keeps the address, and the
-/// older Service wins a tie. The criteria, in order of priority:
+/// The sort key that decides between Services that have the same address at allocator startup. The Service with the
+/// lowest key keeps the address, and the older Service wins a tie. In order of priority, a Service is preferred if:
 ///
-/// 1. the condition `Allocated` is not `False`,
-/// 2. the status shows all addresses of the record,
-/// 3. there is a record.
+/// 1. its `Allocated` condition is not `False`,
+/// 2. its ingress list contains every address that the allocator recorded for it,
+/// 3. the allocator has recorded addresses for it.
 pub fn startup_priority(service: &Service) -> (bool, bool, bool) {
     let is_refused = condition::allocated_condition(service).is_some_and(|allocated| allocated.status == "False");
     let granted = Granted::read(service);
@@ -125,16 +133,17 @@ pub fn startup_priority(service: &Service) -> (bool, bool, bool) {
     (is_refused, !is_in_status, granted.is_none())
 }
 
-/// Returns the record's timestamp if the record is older than the rest of the status, and `None` if it is still valid.
+/// Checks whether the allocator's record (the [`GRANTED`] condition) is older than the rest of the Service's status.
+/// Returns the record's timestamp if so, and `None` otherwise.
 ///
-/// Releases without a record keep the condition [`GRANTED`] as it is while they give the Service other addresses or
-/// none. So a record that a rollback left behind is outdated if
+/// After a rollback, a release that predates the record can change the Service's addresses without updating the record.
+/// The record is therefore stale in either of these cases:
 ///
-/// - the status has other addresses, which can be adopted, and the allocator did not report them as another
-///   controller's, or
-/// - the status has no address, and the condition `Allocated` does not say that the Service has one.
+/// - The status has different addresses that can be adopted, and the allocator hasn't attributed them to another
+///   controller.
+/// - The status has no address, and the `Allocated` condition isn't `True`.
 ///
-/// This applies only at startup: while the allocator runs, no other release of it does.
+/// This check is needed only at startup, because no other release runs at the same time as this allocator.
 pub fn stale_record_time(service: &Service, ledger: &Ledger) -> Option<Time> {
     Granted::read(service)?;
     let allocated = condition::allocated_condition(service);
@@ -153,8 +162,8 @@ pub fn stale_record_time(service: &Service, ledger: &Ledger) -> Option<Time> {
     record.map(|record| record.last_transition_time.clone())
 }
 
-/// Invalidates a cached Service's record if its timestamp is `stale_time`. The condition is set to `False` rather than
-/// removed, so that the next patch replaces it.
+/// Invalidates the allocator's record in a cached Service, if the record's timestamp is `stale_time`. The condition is
+/// set to `False` rather than removed, so that the next patch replaces it.
 pub fn invalidate_record(service: &mut Service, stale_time: &Time) {
     let status = service.status.iter_mut();
     for condition in status.flat_map(|status| status.conditions.iter_mut().flatten()) {
@@ -167,8 +176,8 @@ pub fn invalidate_record(service: &mut Service, stale_time: &Time) {
 /// Earlier releases stored exactly this text in Services, so it must not be reworded.
 const STORED_POOL_GONE_MESSAGE: &str = "addresses of a pool that is gone";
 
-/// Whether `ip` evidently came from this allocator: a pool contains it, a provider has a reservation for the Service,
-/// or an earlier release reported that its group is gone.
+/// Whether there is a sign that this allocator assigned `ip`: a pool contains the address, a provider has a reservation
+/// for the Service, or an earlier release reported that the address's group is gone.
 fn is_from_allocator(service: &Service, ip: IpAddr, ledger: &Ledger) -> bool {
     ledger.pool_of(ip).is_some()
         || is_reserved_by_provider(service, ledger)
@@ -180,7 +189,7 @@ fn is_reserved_by_provider(service: &Service, ledger: &Ledger) -> bool {
     reservation_groups(service).any(|name| ledger.group(name).is_some_and(Group::is_external))
 }
 
-/// The entries of a Service's status that are not in the record.
+/// The Service's ingress entries that the allocator hasn't recorded as its own.
 pub fn foreign_entries(service: &Service) -> Vec<LoadBalancerIngress> {
     let granted = Granted::read(service);
     let foreign = ingress_entries(service).filter(|entry| {

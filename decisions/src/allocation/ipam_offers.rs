@@ -1,9 +1,9 @@
-//! Addresses that external providers reserve for Services.
+//! Addresses that external IPAM providers have reserved for Services.
 //!
-//! A group with `spec.external` or `spec.netbox` has no addresses of its own. Its provider is queried outside the loop
-//! (see [`crate::allocation::ipam_query`]), and the response is stored here as an offer. So the decision
-//! ([`crate::allocation::decide::offered`]) stays a pure function: it takes an offer, or waits for one
-//! ([`Refusal::Awaited`]). An offer that no Service uses is released.
+//! A group with `spec.external` or `spec.netbox` gets its addresses from a provider. The provider is queried outside
+//! the reconcile loop (see [`crate::allocation::ipam_query`]), and its response is stored here as an *offer*. This
+//! keeps address selection ([`crate::allocation::decide::offered`]) a pure function, which either takes an offer or
+//! returns [`Refusal::Awaited`] to wait for one. Offered addresses that no Service uses are returned to the provider.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -19,14 +19,15 @@ use crate::allocation::refusal::Refusal;
 pub struct IpamReservation {
     /// The reserved addresses, in the provider's order.
     pub addresses: Vec<IpAddr>,
-    /// Addresses whose release the provider has not confirmed. It may have assigned them to another client by now, so
-    /// the Service does not use them, and the release is repeated.
+    /// Addresses that were released without confirmation from the provider. The provider may have assigned them to
+    /// another client by now, so the Service doesn't use them. The release is retried.
     pub releasing: Vec<IpAddr>,
     /// The provider's last error. No queries are sent while this is set.
     pub error: Option<Refusal>,
-    /// The Service has addresses but no finalizer, as after a migration from PureLB, so the provider must confirm them.
+    /// True if the provider still has to confirm the Service's addresses. This happens when a Service has addresses but
+    /// no finalizer, for example after a migration from PureLB.
     pub is_unconfirmed: bool,
-    /// The provider has confirmed that it has no reservation for the Service, and hasn't been queried since.
+    /// True if the provider has confirmed that it has no reservation for the Service, and hasn't been queried since.
     pub is_clear: bool,
 }
 
@@ -34,7 +35,7 @@ pub struct IpamReservation {
 #[derive(Debug, Default)]
 pub struct IpamOffers {
     reservations: HashMap<ServiceKey, BTreeMap<String, IpamReservation>>,
-    /// Last statistics of each group's provider.
+    /// The latest statistics from each group's provider.
     stats: BTreeMap<String, IpamStats>,
 }
 
@@ -59,7 +60,7 @@ impl IpamOffers {
         }
     }
 
-    /// The groups in which a Service has a reservation entry, even an empty one.
+    /// The groups that have a reservation entry for the Service, including empty entries.
     pub fn groups(&self, service: &ServiceKey) -> impl Iterator<Item = &str> {
         self.reservations
             .get(service)
@@ -106,7 +107,7 @@ impl IpamOffers {
         addresses.len().try_into().unwrap_or(u64::MAX)
     }
 
-    /// Last statistics of a group's provider.
+    /// The latest statistics from a group's provider.
     pub fn stats(&self, group: &str) -> Option<&IpamStats> {
         self.stats.get(group)
     }

@@ -1,7 +1,7 @@
 //! Queries to external IPAM providers, their responses, and their errors.
 //!
-//! No provider is trusted. A response is accepted once [`IpamQuery::validate_response`] and `decide::offered` have
-//! checked it. Addresses of a bad response are released.
+//! Providers aren't trusted. A response is accepted only after [`IpamQuery::validate_response`] and `decide::offered`
+//! have checked it. If a response is invalid, its addresses are returned to the provider.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -20,7 +20,7 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of addresses in a response.
 pub const MAX_RESPONSE_ADDRESSES: usize = 16;
 
-/// A request to a provider for a Service.
+/// A request that asks an IPAM provider for a Service's addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IpamQuery {
     /// Name of the ServiceGroup.
@@ -31,7 +31,7 @@ pub struct IpamQuery {
     /// Addresses from this provider that other Services with the same sharing key use.
     pub shared: Vec<IpAddr>,
     pub requested: RequestedAddresses,
-    /// Whether the Service already has these addresses from a previous PureLB installation.
+    /// Whether the Service already has the requested addresses from a previous PureLB installation.
     pub is_held: bool,
     /// Whether a response with only some of the requested addresses is accepted.
     pub may_degrade: bool,
@@ -42,11 +42,12 @@ pub struct IpamQuery {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AvoidedAddresses {
     pub(crate) foreign_hosts: BTreeSet<IpAddr>,
-    /// Shared by all queries, because it grows with the cluster and thousands of queries can be waiting.
+    /// Ranges that the cluster itself uses. All queries share one list, because the list grows with the cluster and
+    /// thousands of queries can be waiting.
     pub(crate) reserved: Arc<[AddressRange]>,
     /// The pools of other groups, and the external IPs of other Services.
     pub(crate) claimed: Vec<AddressRange>,
-    /// Addresses that the Service may keep or share even if they are reserved or claimed.
+    /// Addresses that the Service may keep or share even if they are in `reserved` or `claimed`.
     pub(crate) exempt: Vec<IpAddr>,
 }
 
@@ -82,12 +83,12 @@ pub struct IpamResponse {
 pub enum ReleaseTarget {
     /// All of the Service's addresses.
     All,
-    /// One address, as the provider wrote it.
+    /// One address. This is a string so that a malformed address from the provider can be released too.
     One(String),
 }
 
 impl ReleaseTarget {
-    /// Whether an address is among those to release.
+    /// Whether `ip` is one of the addresses to release.
     pub fn includes(&self, ip: IpAddr) -> bool {
         match self {
             Self::All => true,
@@ -99,7 +100,7 @@ impl ReleaseTarget {
 /// Usage that a provider reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IpamStats {
-    /// The number of addresses that any client uses, as `[IPv4, IPv6]`.
+    /// The number of addresses in use by all of the provider's clients, as `[IPv4, IPv6]`.
     pub in_use: [u64; 2],
     /// The pool size as `[IPv4, IPv6]`, if known.
     pub size: Option<[u64; 2]>,
@@ -107,7 +108,8 @@ pub struct IpamStats {
     pub ranges: Vec<String>,
 }
 
-/// A provider failure or an invalid response. Messages put the provider's name before the error text.
+/// A provider failure or an invalid response. Each error text completes a sentence that starts with the provider's
+/// name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IpamError {
     /// The connection failed.
@@ -178,7 +180,8 @@ impl IpamError {
         self.is_unanswered() || matches!(self, Self::Exhausted(_) | Self::ConcurrentChange(_))
     }
 
-    /// The stable beginning of the message, which identifies the error. The rest may change without a new event.
+    /// The stable prefix of the message, which identifies the error. If only the rest of the message changes, no new
+    /// event is emitted.
     pub fn message_prefix(&self) -> String {
         match self {
             Self::Unreachable { endpoint, .. } => format!("cannot be reached at {endpoint}"),
@@ -198,7 +201,7 @@ impl IpamQuery {
     /// Parses a response, and checks that it matches this query.
     ///
     /// # Errors
-    /// The first fault of the response.
+    /// Returns the first problem found in the response.
     pub fn validate_response(&self, texts: &[String]) -> Result<IpamResponse, IpamError> {
         if texts.is_empty() || texts.len() > MAX_RESPONSE_ADDRESSES {
             return Err(IpamError::BadAddressCount(texts.len()));
@@ -246,7 +249,7 @@ pub fn sanitize_provider_text(text: &str) -> String {
     text.chars().filter(|c| !c.is_control()).take(64).collect()
 }
 
-/// The provider's name in messages.
+/// The name to use for the provider in messages.
 pub fn provider_name(source: &Source) -> &str {
     match source {
         Source::External(external) => &external.provider,

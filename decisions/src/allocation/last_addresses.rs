@@ -1,7 +1,9 @@
-//! The annotation `purelb.io/last-addresses`, which lets a restored Service get its former addresses back.
+//! The `purelb.io/last-addresses` annotation, which lets a Service get its addresses back when it is restored from a
+//! backup.
 //!
 //! Backups include a Service's annotations but usually not its status, so the allocator copies the addresses into this
-//! annotation. Users can write it too, so it is only a preference: see [`crate::allocation::decide`].
+//! annotation. Users can edit the annotation too, so the allocator treats it only as a preference: see
+//! [`crate::allocation::decide`].
 
 use std::net::IpAddr;
 
@@ -12,7 +14,8 @@ use k8s_openapi::api::core::v1::Service;
 use crate::allocation::message_parts::join_all;
 use crate::lists::unique;
 
-/// This many IPv6 addresses fit into [`MAX_MANAGED_VALUE_BYTES`].
+/// The maximum number of addresses in the annotation. Even full-length IPv6 addresses then fit into
+/// [`MAX_MANAGED_VALUE_BYTES`].
 pub(crate) const MAX_ADDRESSES: usize = 200;
 
 /// Parses the annotation. Returns `None` if it is too long or malformed, and an empty list if it is absent.
@@ -36,7 +39,7 @@ pub fn former_addresses(service: &Service) -> Vec<IpAddr> {
     unique(read(service).into_iter().flatten().filter(|ip| !current.contains(ip)))
 }
 
-/// The value of the annotation for these addresses.
+/// Formats `addresses` as the annotation's value.
 pub(crate) fn to_text<'a>(addresses: impl Iterator<Item = &'a IpAddr>) -> String {
     join_all(unique(addresses.take(MAX_ADDRESSES)), ",")
 }

@@ -1,7 +1,7 @@
-//! Status of each LBNodeAgent: its nodes, their interfaces, and its problems.
+//! Builds each LBNodeAgent's status, which shows its nodes, their interfaces and any problems.
 //!
-//! Each node selects its LBNodeAgent ([`crate::placement::config`]) and reports it in its LBNode. This module adds the
-//! problems that no node can see: the LBNodeAgent is in another namespace, or selects no node.
+//! Each node selects an LBNodeAgent ([`crate::placement::config`]) and reports the choice in its LBNode. This module
+//! adds the problems that no node can detect, such as an LBNodeAgent that is in the wrong namespace or selects no node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +28,7 @@ pub struct AgentConfigReport {
     pub has_routing_daemon: bool,
 }
 
-/// The status of an LBNodeAgent, and a warning if it has a problem that no node reports.
+/// Builds an LBNodeAgent's status. Also returns a warning event if there is a problem that no node reports.
 pub fn build_agent_status(
     agent: &LBNodeAgent,
     install_namespace: &str,
@@ -89,14 +89,16 @@ fn is_named_in(agent: &LBNodeAgent, problem: &str) -> bool {
     problem.starts_with(&format!("LBNodeAgent {namespace}/{}:", agent.name_any()))
 }
 
-/// Finds the problem of an LBNodeAgent in the install namespace, with an event if no node emits one.
+/// Returns the problem, if any, with an LBNodeAgent that is in the install namespace. Some problems that the nodes
+/// don't report come with an event.
 fn find_problem(
     agent: &LBNodeAgent,
     nodes: &BTreeMap<String, NodeLabels>,
     usages: &BTreeMap<String, AgentConfigReport>,
     users: &BTreeMap<&String, &AgentConfigReport>,
 ) -> Option<(String, Option<Notice>)> {
-    // A node does not count as a user of an LBNodeAgent that it rejects, or that has only spec.bgp.
+    // `users` omits nodes that reject the LBNodeAgent, and is empty if the LBNodeAgent has only `spec.bgp`. So look for
+    // a problem in the reports from all nodes.
     let mut reported = usages.values().filter_map(|usage| usage.problem.as_ref());
     if users.is_empty()
         && let Some(problem) = reported.find(|problem| is_named_in(agent, problem))
@@ -138,7 +140,8 @@ fn find_problem(
     problem_from_nodes(users)
 }
 
-/// Describes a `nodeSelector` that matches no node, including its `effect`. `None` if a node matches or none exist.
+/// Returns a message if a `nodeSelector` matches no node. `effect` describes the consequence. Returns `None` if a node
+/// matches, or if there are no nodes.
 pub fn unmatched_selector_problem(
     selector: &Selector,
     nodes: &BTreeMap<String, NodeLabels>,

@@ -1,8 +1,12 @@
-//! The ledger: which Service holds which address, sharing, and free addresses.
+//! The *ledger* tracks which Services have each address, and which addresses are free.
 //!
-//! The ledger mirrors the status of the Services, which is the source of truth (see docs/design.md). It makes no
-//! decisions and knows nothing of Kubernetes. A held address may lie in no pool, since changing or deleting a group
+//! The ledger mirrors the Services' status, which is the source of truth (see docs/design.md). It makes no decisions
+//! and doesn't talk to Kubernetes. An assigned address may be outside all pools, because changing or deleting a group
 //! never releases an address.
+//!
+//! A *holder* is a Service that has an address. Its *claim* consists of the ports and sharing settings that determine
+//! who else may use the address. *Sharing partners* are Services that have the same sharing key and allow each other's
+//! namespaces. A *former* address is one that a Service had before it was restored from a backup.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -33,7 +37,8 @@ use crate::allocation::request::AddressRequest;
 use crate::allocation::reserved::{ReservedAddresses, ReservedReason, ServiceSpecAddresses};
 use crate::allocation::unmet_requests::{UnmetRequest, UnmetRequests};
 
-/// Limits the search for a deadlock, because authors of Services control the length of a chain of requests.
+/// The maximum number of addresses to visit when checking for a deadlock. A limit is needed because users can create
+/// arbitrarily long chains of Services that wait for each other's addresses.
 const MAX_DEADLOCK_ADDRESSES: usize = 16;
 
 /// The state of a valid group's pools.
@@ -49,7 +54,7 @@ struct GroupPools {
 /// Why a Service must release an address that it holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HolderConflict {
-    /// The reason, with the Service that keeps the address.
+    /// The reason for the conflict, including who keeps the address.
     pub refusal: Refusal,
     /// True if the conflict doesn't harm traffic, so the Service may keep the address when no replacement is free.
     pub is_tolerable: bool,
@@ -61,9 +66,10 @@ pub struct OldPrefixAddress<'a> {
     pub group: &'a str,
     /// The old prefix.
     pub prefix: Ipv6Net,
-    /// The address with the same host part in the new prefix. It is reserved for the old address's holders.
+    /// The address with the same host part in the new prefix. It is reserved for the Services that have the old
+    /// address.
     pub successor: IpAddr,
-    /// Whether Services still keep the old address.
+    /// True during the grace period in which Services keep the old address.
     pub keeps_old: bool,
 }
 
@@ -80,13 +86,14 @@ pub struct Ledger {
     by_service: HashMap<ServiceKey, Vec<IpAddr>>,
     /// The addresses on which each sharing key is in use, by IP family.
     by_sharing_key: HashMap<(String, Family), BTreeSet<IpAddr>>,
-    /// Addresses that hosts outside the cluster have.
+    /// Addresses that are quarantined because hosts outside the cluster use them.
     foreign_hosts: QuarantineTable,
     first_checks: FirstChecks,
     /// Addresses that must not be assigned.
     reserved: ReservedAddresses,
     unmet_requests: UnmetRequests,
-    /// Incremented for each claim on an address, so that holders can be ordered by arrival.
+    /// A counter that is incremented whenever an address is recorded for a Service. It shows which Service had a shared
+    /// address first.
     sequence: u64,
     ignores_foreign_annotations: bool,
 }
@@ -104,7 +111,7 @@ impl Ledger {
     /// Replaces the groups. Services keep their addresses.
     pub fn set_groups(&mut self, groups: BTreeMap<String, Group>) {
         self.namespaces = NamespaceRules::new(&groups);
-        // Only local pools have broadcast and anycast addresses to reserve. Routed VIPs aren't on a link.
+        // Reserve broadcast and anycast addresses only in local pools, because routed VIPs aren't on a link.
         let local_groups = groups.values().filter(|group| group.announce != Announce::Remote);
         let subnets = local_groups.flat_map(Group::pools).map(|pool| pool.subnet);
         self.reserved.set_subnets(subnets.collect());
@@ -164,7 +171,8 @@ impl Ledger {
         pools.filter(move |(_, space)| space.family() == family)
     }
 
-    /// Marks an address as used or free in its pool. An address in an old prefix occupies its new-prefix equivalent.
+    /// Marks an address as used or free in its pool. While an address in an old IPv6 prefix is assigned, its equivalent
+    /// in the new prefix counts as used.
     fn update_usage(&mut self, ip: IpAddr) {
         let ip = self.old_prefix_address(ip).map_or(ip, |retired| retired.successor);
         let is_used = self.holders.contains_key(&ip) || self.old_prefix_aliases(ip).next().is_some();
@@ -194,7 +202,7 @@ impl Ledger {
         found.filter(|_| self.pool_of(ip).is_none())
     }
 
-    /// The assigned addresses in old prefixes that are renumbered to `ip`.
+    /// The assigned addresses in old IPv6 prefixes whose equivalent in the current prefix is `ip`.
     fn old_prefix_aliases(&self, ip: IpAddr) -> impl Iterator<Item = IpAddr> {
         let following = self.groups.values().map(|entry| &entry.group.following);
         let following = following.filter(move |following| following.current_address(ip) == Some(ip));
@@ -203,7 +211,7 @@ impl Ledger {
             .filter(|old| self.holders.contains_key(old) && self.pool_of(*old).is_none())
     }
 
-    /// The group with a pool that contains a host part such as `::1:7`.
+    /// Returns the group whose pool contains the IPv6 host part `host`, such as `::1:7`.
     pub(crate) fn group_of_host_part(&self, host: IpAddr) -> Option<&str> {
         let (name, _) = self
             .groups
@@ -220,12 +228,12 @@ impl Ledger {
             .current_address(host)
     }
 
-    /// Whether `service` may hold an address, and no foreign host has it.
+    /// Whether `service` may have `ip`, and no host outside the cluster is known to use it.
     pub(crate) fn is_available(&self, ip: IpAddr, service: &ServiceKey, claim: &AddressClaim) -> bool {
         self.check_claim(ip, service, claim).is_ok() && !self.foreign_hosts.by_address().contains_key(&ip)
     }
 
-    /// The group whose pool contains an address, in the current prefix or an old one.
+    /// The group whose pool contains `ip`. Also finds addresses in a group's old IPv6 prefixes.
     pub fn group_of(&self, ip: IpAddr) -> Option<&str> {
         let current = self.pool_of(ip).map(|(group, _)| group);
         current.or_else(|| Some(self.old_prefix_address(ip)?.group))
@@ -255,8 +263,8 @@ impl Ledger {
         is_in_pool
     }
 
-    /// Records the addresses on a node's interfaces that its agent did not add. [`Ledger::apply_reservations`] applies
-    /// them.
+    /// Records the addresses on a node's interfaces, other than those that its agent added. The change takes effect
+    /// after a call to [`Ledger::apply_reservations`].
     pub fn set_interface_addresses(&mut self, now: Uptime, node: &str, addresses: &[IpAddr]) {
         self.reserved.set_interfaces(now, node, addresses.to_vec());
         for ip in addresses {
@@ -285,7 +293,7 @@ impl Ledger {
         })
     }
 
-    /// The Services that hold a reserved address which they must release.
+    /// The Services that must release an address because it is reserved.
     pub fn holders_of_reserved(&self) -> Vec<ServiceKey> {
         let by_address = self.holders.iter();
         let holders = by_address.flat_map(|(ip, holders)| holders.iter().map(move |holder| (ip, &holder.service)));
@@ -295,7 +303,7 @@ impl Ledger {
             .collect()
     }
 
-    /// Reserved addresses of a group's pools with the reason.
+    /// The reserved ranges in a group's pools, each with the reason why it is reserved.
     pub fn excluded_ranges(&self, group: &str) -> impl Iterator<Item = &(AddressRange, ReservedReason)> {
         self.groups
             .get(group)
@@ -304,7 +312,8 @@ impl Ledger {
             .flatten()
     }
 
-    /// Up to `limit` addresses in a group's pools that are reserved, but that their current holders may keep.
+    /// Returns up to `limit` reserved addresses in a group's pools that are already assigned, and that their Services
+    /// may keep.
     pub fn held_reserved_addresses(&self, group: &str, limit: usize) -> Vec<IpAddr> {
         let held = self
             .excluded_ranges(group)
@@ -317,7 +326,7 @@ impl Ledger {
         retained.map(|(ip, _)| *ip).take(limit).collect()
     }
 
-    /// Replaces the invalid groups: their names and reasons.
+    /// Replaces the list of invalid groups. `rejected` maps each group's name to the reason why it is invalid.
     pub fn set_rejected_groups(&mut self, rejected: BTreeMap<String, String>) {
         self.rejected = rejected;
     }
@@ -348,8 +357,8 @@ impl Ledger {
         &self.unmet_requests
     }
 
-    /// Records the pinned and the former addresses of a Service, except those that it holds. Returns whether that may
-    /// begin or end a deadlock.
+    /// Records the addresses that a Service wants but doesn't have: its static IPs, and its addresses from before a
+    /// restore. Returns whether the change may create or resolve a deadlock between Services.
     pub fn set_requested_addresses(&mut self, service: &ServiceKey, request: Option<&AddressRequest>) -> bool {
         let mut unmet = request.map_or_else(UnmetRequest::default, |request| UnmetRequest {
             pinned: request.pinned.clone(),
@@ -371,8 +380,8 @@ impl Ledger {
         self.unmet_requests.set(service, unmet)
     }
 
-    /// Whether the holders of `ip` would release it, but are waiting for an address of `service`, directly or through
-    /// other Services.
+    /// Whether `service` is deadlocked waiting for `ip`. This happens if the Services that have `ip` want to leave it,
+    /// but are waiting for an address that `service` has, either directly or through other Services.
     pub(crate) fn is_deadlocked(&self, ip: IpAddr, service: &ServiceKey, claim: &AddressClaim) -> bool {
         let unmet = &self.unmet_requests;
         let mut visited = BTreeSet::from([ip]);
@@ -402,8 +411,8 @@ impl Ledger {
         false
     }
 
-    /// Whether `ip` is a free pool address that another Service is waiting for as its static IP. That Service counts
-    /// only if it may use the group and doesn't have the same sharing key.
+    /// Whether `ip` is a free pool address that another Service has requested as its static IP. The other Service is
+    /// ignored if it isn't allowed to use the group, or if it has the same sharing key as `service`.
     pub(crate) fn is_requested_by_other(&self, ip: IpAddr, service: &ServiceKey, claim: &AddressClaim) -> bool {
         let Some((group, _)) = self.pool_of(ip).filter(|_| self.holder_count(ip) == 0) else {
             return false;
@@ -427,7 +436,7 @@ impl Ledger {
         offered_by.or_else(|| self.group_of(ip))
     }
 
-    /// The name of a group's provider in messages.
+    /// The name to use for a group's IPAM provider in messages.
     pub(crate) fn provider_name(&self, group: &str) -> String {
         let source = self.group(group).map(|group| &group.source);
         source.map_or("its provider", ipam_query::provider_name).to_owned()
@@ -445,7 +454,7 @@ impl Ledger {
         })
     }
 
-    /// All pools of a family, each with its group's name.
+    /// All pools in an IP family, each with its group's name.
     pub fn pools(&self, family: Family) -> impl Iterator<Item = (&str, &Pool)> {
         let pools = self
             .groups
@@ -484,10 +493,10 @@ impl Ledger {
             })
     }
 
-    /// The address that a group assigns next in a family.
+    /// The address that a group would assign next in an IP family.
     pub(crate) fn next_free_address(&self, group: &str, family: Family, order: SearchOrder) -> Option<IpAddr> {
         let mut pools: Vec<_> = self.pool_allocators(group, family).collect();
-        // The sorts are stable, so the order of the ranges breaks ties.
+        // The sorts are stable, so ranges that tie stay in the order of the group's spec.
         match (order, self.group(group)?.balance_pools) {
             (SearchOrder::LowestFirst, false) => {}
             (SearchOrder::LowestFirst, true) => pools.sort_by_key(|(_, space)| space.used_count()),
@@ -503,7 +512,7 @@ impl Ledger {
         self.next_free_address(group, family, SearchOrder::LowestFirst)
     }
 
-    /// The pools of a group in a family, in order, each with the address that it assigns next.
+    /// A group's pools in one IP family, in order. Each comes with its next free address, or `None` if it is full.
     pub(crate) fn pools_with_next_free(
         &self,
         group: &str,
@@ -514,9 +523,11 @@ impl Ledger {
         pools.map(move |(pool, space)| (pool, self.first_free_address(&[(pool, space)], order)))
     }
 
-    /// The first free address in `pools`. Addresses that other Services are waiting for are used only as a last resort:
-    /// first their former addresses, then their static IPs. A top-down search also avoids special addresses, such as
-    /// x.x.x.255, because most CIDR ranges end in one.
+    /// Returns the first free address in `pools` that no other Service is waiting for. If there is none, falls back to
+    /// an address that another Service had before a restore, and finally to another Service's requested static IP.
+    ///
+    /// When allocating from the top, special addresses such as x.x.x.255 are also avoided, because they are at the top
+    /// of most CIDR ranges.
     fn first_free_address(&self, pools: &[(&Pool, &PoolAllocator)], order: SearchOrder) -> Option<IpAddr> {
         let unmet = &self.unmet_requests;
         let is_unwanted = |ip: IpAddr| !unmet.is_pinned(ip) && !unmet.is_former(ip);
@@ -534,17 +545,18 @@ impl Ledger {
             .or_else(|| free().next())
     }
 
-    /// Whether `ip` is outside all the groups that the Service names. Always false if the Service has static IPs or
+    /// Whether `ip` comes from a group that the Service doesn't name. Always false if the Service has static IPs or
     /// names no group.
     pub(crate) fn is_in_unnamed_group(&self, ip: IpAddr, request: &AddressRequest) -> bool {
         let is_unnamed = |group: &str| request.groups.iter().all(|name| name != group);
         request.pinned.is_empty() && !request.groups.is_empty() && self.source_group(ip).is_some_and(is_unnamed)
     }
 
-    /// The addresses that the Service could join through its sharing key. Conflict-free addresses come first, and among
-    /// those, the Service's former addresses.
+    /// The addresses that the Service could share through its sharing key. Addresses without a conflict come first.
+    /// Ties go to addresses that the Service had before a restore.
     ///
-    /// A Service with a static IP in one family doesn't share the other family with Services on a different IP.
+    /// If the Service has a static IP in one family, it doesn't share an address in the other family with Services that
+    /// have a different IP in the first family.
     pub(crate) fn joinable_addresses(&self, request: &AddressRequest, family: Family) -> Vec<IpAddr> {
         let AddressRequest { service, claim, .. } = request;
         let has_pinned_family = |ip: &IpAddr| request.pinned.iter().any(|pin| Family::of(*pin) == Family::of(*ip));
@@ -567,7 +579,8 @@ impl Ledger {
         addresses
     }
 
-    /// Whether a sharing partner on `ip` holds or requests one of a request's static IPs.
+    /// Whether a Service that could share `ip` with the requester also has, or requests, one of the requester's static
+    /// IPs.
     pub(crate) fn has_partner_on_pinned_address(&self, ip: IpAddr, request: &AddressRequest) -> bool {
         self.sharing_partners(ip, &request.service, &request.claim)
             .any(|partner| {
@@ -579,12 +592,13 @@ impl Ledger {
             })
     }
 
-    /// The first address in a family that a sharing partner of `service` holds.
+    /// The first address that [`Ledger::shared_addresses`] returns.
     pub(crate) fn shared_address(&self, service: &ServiceKey, claim: &AddressClaim, family: Family) -> Option<IpAddr> {
         self.shared_addresses(service, claim, family).next()
     }
 
-    /// All addresses in a family that sharing partners of `service` hold.
+    /// The addresses in `family` that belong to other Services with the same sharing key. The Services must allow each
+    /// other's namespaces.
     pub(crate) fn shared_addresses(
         &self,
         service: &ServiceKey,
@@ -597,10 +611,10 @@ impl Ledger {
             .into_iter()
             .flatten()
             .filter(|ip| self.has_sharing_partners(**ip, service, claim));
-        // Skip quarantined former addresses, because the sharing partners are about to leave them.
+        // Skip restored addresses that are now quarantined, because the Services that share them are about to move.
         let bound = bound.filter(|ip| !self.foreign_hosts.is_quarantined_former(**ip));
 
-        // Sharing partners may still be in an old IPv6 prefix. Use the address that they will move to.
+        // The other Services may still have an address in an old IPv6 prefix. Use its equivalent in the new prefix.
         let old = bound.clone().filter_map(|ip| self.old_prefix_address(*ip));
         let successors = old.map(|old| old.successor);
         let successors = successors.filter(|ip| self.is_available(*ip, service, claim));
@@ -608,7 +622,8 @@ impl Ledger {
         current.copied().chain(successors)
     }
 
-    /// Whether an address has another holder that shares with `service`.
+    /// Whether `ip` is assigned to another Service with the same sharing key. The Services must allow each other's
+    /// namespaces.
     pub(crate) fn has_sharing_partners(&self, ip: IpAddr, service: &ServiceKey, claim: &AddressClaim) -> bool {
         self.sharing_partners(ip, service, claim).next().is_some()
     }
@@ -624,8 +639,9 @@ impl Ledger {
         })
     }
 
-    /// The sharing partners of `service` that neither hold nor request one of `addresses`, each with its address. Only
-    /// the families of `addresses` count.
+    /// Finds Services that could share with `service` through its sharing key, but that neither have nor request one of
+    /// `addresses`. Each is returned with the address that it has instead. Only the IP families in `addresses` are
+    /// checked.
     pub fn partners_elsewhere(
         &self,
         service: &ServiceKey,
@@ -646,7 +662,7 @@ impl Ledger {
         })
     }
 
-    /// Addresses that a Service holds, in the order of their assignment.
+    /// The addresses that a Service holds, in the order in which they were assigned.
     pub fn addresses_of(&self, service: &ServiceKey) -> &[IpAddr] {
         self.by_service.get(service).map_or(&[], Vec::as_slice)
     }
@@ -658,8 +674,8 @@ impl Ledger {
         holders.any(|holder| holder.claim.is_foreign)
     }
 
-    /// Whether the Service's sharing key is in use on an address of a group, but in a namespace that it may not share
-    /// with.
+    /// Whether missing namespace permission keeps the Service from sharing one of the group's addresses, even though
+    /// the sharing keys match.
     pub(crate) fn lacks_consent_to_share(
         &self,
         group: &str,
@@ -674,7 +690,8 @@ impl Ledger {
             .any(|ip| self.holders_lacking_consent(*ip, service, claim).next().is_some())
     }
 
-    /// The holders of `ip` that have the same sharing key as `service`, but lack mutual namespace permission.
+    /// The Services on `ip` that have the same sharing key as `service`, but can't share with it because at least one
+    /// side doesn't allow the other's namespace.
     pub fn holders_lacking_consent(
         &self,
         ip: IpAddr,
@@ -724,7 +741,7 @@ impl Ledger {
         group.is_some_and(|group| group.announce == Announce::Local)
     }
 
-    /// Whether any group's `serviceSelector` uses a label.
+    /// Whether any group's `serviceSelector` refers to `label`.
     pub fn selects_on_label(&self, label: &str) -> bool {
         self.group_names()
             .filter_map(|name| self.group(name))
@@ -737,7 +754,8 @@ impl Ledger {
     /// # Errors
     /// Returns why the claim is refused. The message names only Services in the same namespace as `service`.
     pub fn check_claim(&self, ip: IpAddr, service: &ServiceKey, claim: &AddressClaim) -> Result<(), Refusal> {
-        // Nodes may route through a Service's VIP, such as an egress gateway's. It can still be shared.
+        // A node's gateway may be a Service's VIP, such as an egress gateway's VIP. Other Services may still share that
+        // VIP.
         let is_vip_gateway = |reason: &_| matches!(reason, ReservedReason::Gateway(_)) && self.holder_count(ip) > 0;
         if let Some(reason) = self.reserved.reason_to_refuse_claim(ip, service, claim)
             && !is_vip_gateway(reason)
@@ -755,7 +773,8 @@ impl Ledger {
         Ok(())
     }
 
-    /// Picks the most fundamental obstacle to report: first the sharing key, then the namespace, then any other.
+    /// Builds the error for a Service that can't share `ip`. Only one obstacle is reported. A sharing key mismatch has
+    /// the highest priority, followed by a namespace mismatch.
     fn refusal_for_obstacles(
         &self,
         ip: IpAddr,
@@ -802,11 +821,13 @@ impl Ledger {
             .map(|(holder, _)| &holder.service)
     }
 
-    /// The addresses that `service` must release, each with the reason: the address is reserved, a foreign host uses
-    /// it, or a conflicting Service had it first or belongs to another controller.
+    /// The addresses that `service` must release, each with the reason. An address must be released if it is reserved,
+    /// or if a host outside the cluster uses it. It must also be released if it conflicts with a Service that had it
+    /// first or that another controller manages.
     ///
-    /// The allocator never assigns an address twice. Such a conflict comes from a status that was restored or written
-    /// by hand, or from a changed claim. In the latter case the Service that changed gives way, whatever its age.
+    /// The allocator never creates a conflict between Services. Conflicts arise when a status is restored or written by
+    /// hand, or when a Service's ports or sharing settings change. After such a change, the edited Service loses the
+    /// address even if it is older.
     pub fn contested_addresses(&self, service: &ServiceKey, claim: &AddressClaim) -> BTreeMap<IpAddr, HolderConflict> {
         let conflicts = self
             .addresses_of(service)
@@ -834,16 +855,18 @@ impl Ledger {
         conflict(Refusal::ForeignHost { ip, host }, true)
     }
 
-    /// Lets Services that share an address at startup continue to do so: earlier releases allowed more sharing.
+    /// Marks the addresses that are assigned at startup, so that Services that already share one may keep sharing it.
+    /// Earlier releases had looser sharing rules.
     pub fn finish_initial_sync(&mut self) {
         for holder in self.holders.values_mut().flat_map(HolderList::iter_mut) {
             holder.held_at_startup = true;
         }
     }
 
-    /// Sets the addresses of `service` to exactly `addresses`, and releases any others. Returns whether pending
-    /// Services should be retried, because an address was freed, a claim changed, or an address gained a holder with a
-    /// sharing key.
+    /// Sets the addresses of `service` to exactly `addresses`, and releases any others.
+    ///
+    /// Returns whether pending Services should be retried. That is the case if an address was freed, if the Service's
+    /// ports or sharing settings changed, or if a Service with a sharing key got a new address.
     pub fn hold_addresses(&mut self, service: &ServiceKey, addresses: &[IpAddr], claim: &AddressClaim) -> bool {
         let before = self.by_service.remove(service).unwrap_or_default();
         let mut made_room = false;
@@ -854,7 +877,7 @@ impl Ledger {
 
         for &ip in addresses {
             self.sequence += 1;
-            // End the quarantine for a new holder, so that the address is probed again.
+            // If the address is newly assigned, end its quarantine, so that a node checks it for conflicts again.
             if !before.contains(&ip) {
                 self.end_quarantine(ip);
             }
@@ -865,7 +888,8 @@ impl Ledger {
             let is_local = claim.sharing.is_some() && self.is_in_local_group(ip);
             let holders = self.holders.entry(ip).or_default();
             let old = holders.insert(service, claim.clone(), self.sequence, is_local);
-            // A re-evaluated Service may keep an address as soon as another Service shares it.
+            // Retry waiting Services, because a Service that is being re-evaluated may keep its address once another
+            // Service shares it.
             made_room |= old.is_none() && claim.sharing.is_some();
             if let Some(old) = old.filter(|old| old != claim) {
                 made_room = true;
@@ -885,10 +909,11 @@ impl Ledger {
         made_room
     }
 
-    /// Quarantines an address of `service` that `node` found on a foreign host.
+    /// Quarantines `ip`, one of the addresses of `service`, because `node` has detected that a host outside the cluster
+    /// uses it.
     ///
     /// # Errors
-    /// The limit that prevents the quarantine.
+    /// Returns the limit that prevents the quarantine.
     pub fn quarantine(
         &mut self,
         service: &ServiceKey,
@@ -909,14 +934,15 @@ impl Ledger {
         self.foreign_hosts.mark_former(ip);
     }
 
-    /// Whether a newly assigned address may be replaced when a foreign host turns out to use it. A shared address is
-    /// replaced only if it was restored as a former address and no holder requests it as a static IP.
+    /// Whether a newly assigned address may be replaced if a host outside the cluster turns out to use it. A shared
+    /// address may be replaced only if it was restored from a backup and none of its Services requests it as a static
+    /// IP.
     pub fn is_replaceable(&self, ip: IpAddr) -> bool {
         let is_pinned = || self.holders_of(ip).any(|holder| holder.claim.requests_to_share(ip));
         self.holder_count(ip) == 1 || (self.foreign_hosts.is_former(ip) && !is_pinned())
     }
 
-    /// Ends the quarantine of an address. Returns whether there was one.
+    /// Ends an address's quarantine. Returns whether the address was quarantined.
     pub fn end_quarantine(&mut self, ip: IpAddr) -> bool {
         if !self.foreign_hosts.release(ip) {
             return false;
@@ -932,7 +958,7 @@ impl Ledger {
         true
     }
 
-    /// Quarantined addresses with their hosts.
+    /// The quarantined addresses, and the hosts outside the cluster that use them.
     pub const fn foreign_hosts(&self) -> &QuarantineTable {
         &self.foreign_hosts
     }
@@ -945,7 +971,7 @@ impl Ledger {
         &mut self.first_checks
     }
 
-    /// Quarantined addresses of a group in a family, at most `limit`.
+    /// Returns up to `limit` of a group's quarantined addresses in `family`, each with the host that uses it.
     pub(crate) fn foreign_hosts_in(&self, group: &str, family: Family, limit: usize) -> Vec<(IpAddr, ForeignHost)> {
         let pools = self.pool_allocators(group, family);
         let hosts = self.foreign_hosts.by_address();
@@ -975,7 +1001,7 @@ impl Ledger {
         }
     }
 
-    /// Forgets that the claim's sharing key is in use on `ip`, unless another holder still has it.
+    /// Forgets that the sharing key in `removed` is in use on `ip`, unless another Service on `ip` has the same key.
     fn unbind_sharing_key(&mut self, ip: IpAddr, removed: &AddressClaim) {
         let Some(key) = removed.sharing_key() else { return };
         if self.holders_of(ip).any(|other| other.claim.sharing_key() == Some(key)) {

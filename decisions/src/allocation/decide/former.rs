@@ -1,5 +1,7 @@
-//! Gives a Service that was restored from a backup its former addresses back. A former address is only a preference: it
-//! is used if the Service would otherwise get a new address from the same group.
+//! Gives a restored Service its *former* addresses back: the addresses that it had when the backup was made.
+//!
+//! A former address is only a preference. It is used only if the Service would otherwise get a new address from the
+//! same group.
 
 use std::net::IpAddr;
 
@@ -10,29 +12,31 @@ use crate::allocation::message_parts::RedactedServices;
 use crate::allocation::pool_allocator::SearchOrder;
 use crate::allocation::refusal::Refusal;
 
-/// Former addresses that the Service did not get back.
+/// Addresses that a Service had before it was restored from a backup, and did not get back.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MissingFormer {
-    /// Addresses that the Service may still get, because it has no replacement for them yet.
+    /// Addresses that the Service may still get back, because it hasn't been assigned a replacement yet.
     pub pending: Vec<IpAddr>,
     /// Addresses that the Service won't get back, each with a reason that completes the sentence "ADDRESS …".
     pub lost: Vec<(IpAddr, String)>,
 }
 
 impl AllocationContext<'_> {
-    /// The Service's former addresses that it doesn't have, plus those that it got back but is losing to a foreign
-    /// host.
+    /// The addresses from before a restore that the Service hasn't regained. Also includes regained addresses that are
+    /// now quarantined because a host outside the cluster uses them.
     pub(super) fn former_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let held = self.ledger.addresses_of(&self.request.service).iter();
         let quarantined = held.filter(|ip| self.ledger.foreign_hosts().is_quarantined_former(**ip));
         self.request.former.iter().chain(quarantined).copied()
     }
 
-    /// Searches from the top of the pool after a restore or an address conflict, and otherwise from the bottom.
+    /// Returns which end of the pool to allocate from: the top after a restore or an address conflict, and otherwise
+    /// the bottom.
     ///
-    /// Pools fill from the bottom, so during a restore the lowest free address probably belongs to a Service that has
-    /// not been created yet. Taking it would displace that Service, which would displace the next one. Hosts are also
-    /// numbered from the bottom, so the address after a foreign host's is probably in use too.
+    /// Pools fill from the bottom, so during a restore the lowest free address probably belongs to a Service that
+    /// hasn't been restored yet. Taking it would displace that Service, which would in turn displace another. Hosts
+    /// outside the cluster are also numbered from the bottom, so after a conflict, the next address up is probably in
+    /// use too.
     pub(super) fn search_order(&self) -> SearchOrder {
         let quarantined = self.ledger.foreign_hosts().by_address();
         let held = self.ledger.addresses_of(&self.request.service);
@@ -43,7 +47,7 @@ impl AllocationContext<'_> {
         }
     }
 
-    /// The first former address that `is_in_scope` accepts, and that the Service can get.
+    /// Returns the first of the Service's pre-restore addresses that is available and passes `is_in_scope`.
     pub(super) fn available_former(&self, is_in_scope: impl Fn(IpAddr) -> bool) -> Option<IpAddr> {
         self.request
             .former

@@ -1,4 +1,4 @@
-//! Addresses that external providers offer to a Service, and queries for more.
+//! Checks the addresses that external IPAM providers offer to a Service, and builds the queries that request them.
 
 use std::net::IpAddr;
 
@@ -11,10 +11,12 @@ use crate::allocation::refusal::Refusal;
 use crate::allocation::request::AddressRequest;
 use crate::allocation::reserved::ReservedReason;
 
-/// Limits the size of a query, because any Service's author can list external IPs.
+/// The maximum number of `externalIPs` that a query tells the provider to avoid. A limit is needed because anyone who
+/// can create a Service can list external IPs.
 const MAX_AVOIDED_EXTERNAL_IPS: usize = 256;
 
-/// Takes the addresses that a group's provider offers to a Service: `pin` if set, and otherwise all in `family`.
+/// Takes the addresses that a group's IPAM provider offers to a Service. If `pin` is set, takes only that static IP.
+/// Otherwise, takes every offered address in `family`.
 ///
 /// # Errors
 /// Returns [`Refusal::Awaited`] if the provider hasn't replied yet. Also fails if the provider reported an error or
@@ -29,7 +31,7 @@ pub fn take_offered(
     let service = &request.service;
     let mut offered = ledger.offers().offered_addresses(service, group).to_vec();
     offered.retain(|ip| match pin {
-        // Accept a static IP even if it is quarantined. The node will probe it again.
+        // Accept a static IP even if it is quarantined. A node will check it for conflicts again.
         Some(pin) => pin == *ip,
         None => Family::of(*ip) == family && !ledger.foreign_hosts().by_address().contains_key(ip),
     });
@@ -54,14 +56,15 @@ fn provider_refusal(ledger: &Ledger, group: &str, error: IpamError) -> Refusal {
     }
 }
 
-/// Refuses an offered address that a host outside the cluster uses. `None` if no such host is known.
+/// Returns the error for an offered address that a host outside the cluster is known to use, and `None` otherwise.
 pub fn foreign_host_refusal(ledger: &Ledger, group: &str, ip: IpAddr) -> Option<Refusal> {
     let host = ledger.foreign_hosts().by_address().get(&ip)?;
     let error = IpamError::UsedByForeignHost(ip, host.clone());
     Some(provider_refusal(ledger, group, error))
 }
 
-/// Checks that a Service may take an offered address. It must be free or shareable, and in no pool of another group.
+/// Checks that a Service may take an address that a provider has offered. The address must be free or shareable, and
+/// outside the pools of all other groups.
 pub fn check_offer(
     ledger: &Ledger,
     service: &ServiceKey,
@@ -70,7 +73,8 @@ pub fn check_offer(
     ip: IpAddr,
 ) -> Result<(), Refusal> {
     let refuse = |error| provider_refusal(ledger, group, error);
-    // An address that the Service holds was checked on assignment. Adding a pool later must not revoke it.
+    // If the Service already has the address, it was checked when it was assigned. A pool that was added later must not
+    // revoke it.
     let is_api_address = ledger.reserved().reason_to_revoke(ip, service) == Some(&ReservedReason::ApiAddress);
     if ledger.addresses_of(service).contains(&ip) && !is_api_address {
         return Ok(());

@@ -1,5 +1,5 @@
-//! Renumbers Services when the IPv6 prefix changes. A Service gets the same host part in the new prefix, and keeps its
-//! old address for a grace period.
+//! Renumbers Services when the IPv6 prefix changes. A Service gets an address in the new prefix with the same *host
+//! part* (the bits after the prefix), and keeps its old address for a grace period.
 
 use std::net::IpAddr;
 
@@ -10,20 +10,20 @@ use crate::allocation::ledger::Ledger;
 use crate::allocation::request::AddressRequest;
 use crate::lists::unique;
 
-/// A request and the addresses of its Service, translated to the prefixes in use.
+/// A Service's request and addresses, translated to the current IPv6 prefixes.
 pub(super) struct RenumberedRequest {
     /// The request, with host parts expanded to full addresses.
     pub(super) request: AddressRequest,
-    /// The Service's addresses, with those in old prefixes replaced by their equivalents in the new prefix.
+    /// The Service's addresses. Each address in an old prefix is replaced by its equivalent in the new prefix.
     pub(super) current: Vec<IpAddr>,
-    /// Addresses in old prefixes, each with a flag that is true while the Service should keep it.
+    /// The Service's addresses in old prefixes. The flag is true if the Service should keep the address for now.
     old_addresses: Vec<(IpAddr, bool)>,
 }
 
 impl RenumberedRequest {
     /// Returns `None` if the Service neither requests a host part nor holds an address in an old prefix.
     pub(super) fn new(ledger: &Ledger, request: &AddressRequest, held: &[IpAddr]) -> Option<Self> {
-        // An address that the Service requests in full is never renumbered.
+        // A static IP is never renumbered if the Service requests the full address rather than just a host part.
         let retired = |ip: &IpAddr| ledger.old_prefix_address(*ip).filter(|_| !request.pinned.contains(ip));
         if !request.pinned.iter().any(|ip| is_host_part(*ip)) && held.iter().all(|ip| retired(ip).is_none()) {
             return None;
@@ -32,7 +32,8 @@ impl RenumberedRequest {
         let staying: Vec<IpAddr> = held.iter().copied().filter(|ip| retired(ip).is_none()).collect();
         let mut current = staying.clone();
         let mut old_addresses = Vec::new();
-        // Pairs of new pool and old prefix. Only the most recent old prefix is carried over into each pool.
+        // The (new pool, old prefix) pairs that have been renumbered. Each pool takes addresses only from the most
+        // recent old prefix.
         let mut followed = Vec::new();
         for (ip, retired) in held.iter().filter_map(|ip| Some((*ip, retired(ip)?))) {
             old_addresses.push((ip, retired.keeps_old && !request.re_evaluate));
@@ -59,7 +60,8 @@ impl RenumberedRequest {
         })
     }
 
-    /// Appends the old addresses that the Service keeps. They outlive the grace period if there is no new IPv6 address.
+    /// Appends the old-prefix addresses that the Service keeps. If the Service has no new IPv6 address, it keeps them
+    /// even after the grace period.
     pub(super) fn append_old_addresses(&self, mut addresses: Vec<IpAddr>) -> Vec<IpAddr> {
         if self.request.accepts(Family::V6) {
             let has_new = addresses.iter().any(IpAddr::is_ipv6);

@@ -1,5 +1,5 @@
-//! Selects the shared address for a Service with a sharing key. One key can be in use on several addresses, because it
-//! never overrides a static IP or a named group.
+//! Selects the shared address for a Service that has a sharing key. The same key can be in use on several addresses,
+//! because a key never overrides a Service's static IP or named group.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,8 @@ use super::{AddressResult, AllocationContext, CandidateGroup, check_group_enable
 use crate::allocation::refusal::Refusal;
 
 impl AllocationContext<'_> {
-    /// The shared address that the Service must join instead of taking a free address from `candidate`, if any.
+    /// Returns the shared address that the Service must use, or `None` if it should get a free address from
+    /// `candidate`.
     pub(super) fn address_to_share(&self, candidate: &CandidateGroup, family: Family) -> Option<IpAddr> {
         let Self { ledger, request, .. } = self;
         request.claim.sharing_key()?;
@@ -31,14 +32,16 @@ impl AllocationContext<'_> {
             return first_in(candidate).or_else(|| joinable.iter().copied().find(has_same_pin));
         }
 
-        // A Service with neither a static IP nor a named group joins its key's address in any group.
+        // If the Service has neither a static IP nor a named group, it shares an address that has its key, regardless
+        // of that address's group.
         self.available_former(|ip| joinable.contains(&ip))
             .or_else(|| first_in(candidate))
             .or_else(|| self.usable_groups().find_map(first_in))
             .or_else(|| ledger.shared_address(&request.service, &request.claim, family))
     }
 
-    /// Refuses a move to `requested` that would leave a sharing partner behind on one of the `held` addresses.
+    /// Checks that the Service may move to the static IP `requested`. Fails if another Service that shares one of the
+    /// `held` addresses would be left behind.
     pub(super) fn check_partners_follow(&self, held: &[IpAddr], requested: IpAddr) -> Result<(), Refusal> {
         let Self { ledger, request, .. } = self;
         let Some(key) = request.claim.binding_key() else {
@@ -74,7 +77,8 @@ impl AllocationContext<'_> {
         if let Some((name, group)) = origin.and_then(|name| Some((name, ledger.group(name)?))) {
             check_group_enabled(name, group)?;
             if group.is_external() {
-                // The provider must record each Service that shares the address. The query names the shared address.
+                // The provider must record every Service that shares the address, so it is queried for this Service
+                // too. The query includes the shared address.
                 return offered::take_offered(ledger, request, name, Family::of(ip), None);
             }
         }

@@ -285,7 +285,7 @@ fn reevaluation_moves_to_shared_address() {
     first.re_evaluate = true;
     assert_eq!(allocate(&mut ledger, &first).unwrap(), shared);
 
-    // Without a named group, only the last holder is free to move.
+    // If the Service names no group, it can leave a shared address only after all other Services have left.
     first.groups.clear();
     assert_eq!(allocate(&mut ledger, &first).unwrap(), shared);
     assert!(ledger.release(&service_key("two")));
@@ -363,7 +363,8 @@ fn sharing_key_binds_services_to_one_address() {
     );
 }
 
-/// A ledger with the single-address groups `a`, `b`, `c` and `default`. Each gets one of `rules` added to its spec.
+/// A ledger with the single-address groups `a`, `b`, `c` and `default`. `rules` has extra spec fields for each group,
+/// in that order.
 fn ledger_with_rules(rules: [&str; 4]) -> Ledger {
     let pool = |n: usize, rule: &str| {
         let separator = if rule.is_empty() { "" } else { ", " };
@@ -486,7 +487,7 @@ fn disabled_group_neither_assigns_nor_releases() {
         }
     }
 
-    // On re-evaluation, a Service that names no group leaves a disabled group if there is another.
+    // On re-evaluation, a Service that names no group leaves a disabled group if another group is available.
     let specs: Vec<(&str, String)> = specs
         .iter()
         .map(|(name, spec)| {
@@ -539,7 +540,7 @@ fn several_groups_assign_one_address_each() {
     let both = ips(&["10.2.0.1", "10.0.0.1"]);
     assert_eq!(allocate(&mut ledger, &named("s2", &["c", "a"])).unwrap(), both);
 
-    // An address stays until the Service is re-evaluated.
+    // The Service keeps the address from a group that it no longer names until it is re-evaluated.
     assert_eq!(allocate(&mut ledger, &named("s2", &["a"])).unwrap(), both);
     let reevaluated = AddressRequest {
         re_evaluate: true,

@@ -27,7 +27,7 @@ fn grant_of(addresses: &[&str], is_multi_pool: bool) -> AddressGrant {
     }
 }
 
-/// Events of an IPv4 Service that had the addresses `before` and gets `grant`.
+/// Returns the events for an IPv4 Service whose addresses change from `before` to those in `grant`.
 fn assignment_events(before: &[&str], grant: &AddressGrant) -> Vec<(Kind, &'static str, String)> {
     let events = addresses_assigned(
         &service_with_ingress(before),

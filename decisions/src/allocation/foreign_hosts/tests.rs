@@ -121,7 +121,8 @@ fn external_pool_uses_base_limit() {
 }
 
 proptest! {
-    /// For any reports, no Service moves more than twice in ten minutes, and the pool's limit holds.
+    /// Whatever conflicts are reported, no Service changes its address more than twice in ten minutes, and the pool's
+    /// quarantine limit is never exceeded.
     #[test]
     fn limits_hold_for_any_reports(reports in prop::collection::vec((0u8..6, 0u8..4, 0u8..32, 0i64..4), 0..200)) {
         let mut hosts = QuarantineTable::default();

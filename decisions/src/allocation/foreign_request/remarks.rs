@@ -1,4 +1,5 @@
-//! Explains foreign annotations that have no effect. The commands contain no annotation values, which are users' text.
+//! Warnings about MetalLB and Cilium annotations that have no effect. The suggested shell commands never include
+//! annotation values, because those are untrusted input.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -29,7 +30,8 @@ impl ForeignAnnotation<'_> {
         format!("{} is {value:?} and has no effect, because {cause}", self.key)
     }
 
-    /// The warning for an annotation that `winner` overrides. `command` is a command that would make it take effect.
+    /// The warning for an annotation that is overridden by the setting `winner`. `command`, if given, is a shell
+    /// command that makes the annotation take effect.
     fn is_overridden_by(self, winner: &str, command: Option<String>) -> String {
         let start = self.has_no_effect(&format!("{winner} takes precedence"));
         match command {
@@ -126,7 +128,8 @@ impl ForeignRequest<'_> {
         let foreign = self.pool?;
         let named = named_groups(self.service);
         let Some(pool) = self.existing_pool() else {
-            // No warning if a group is named: `kubectl purelb move` writes a renamed pool into that annotation.
+            // Don't warn if `purelb.io/service-group` is set. When a pool was renamed during migration,
+            // `kubectl purelb move` writes the new name there.
             let cause = format!("no ServiceGroup has that name: correct it, or use {SERVICE_GROUP}");
             return named.is_empty().then(|| foreign.has_no_effect(&cause));
         };
@@ -177,7 +180,8 @@ impl ForeignRequest<'_> {
         }
     }
 
-    /// Says how to move a Service that keeps `addresses`, although its annotations would choose others.
+    /// If the Service keeps `addresses` even though its foreign annotations request others, returns a message that
+    /// explains how to apply the annotations.
     pub(crate) fn describe_unapplied(&self, request: &AddressRequest, addresses: &[IpAddr]) -> Option<String> {
         if request.re_evaluate || addresses.is_empty() {
             return None;
@@ -199,14 +203,15 @@ impl ForeignRequest<'_> {
         })
     }
 
-    /// If the foreign static IP isn't applied, returns its annotation and any reason why re-evaluation would fail.
+    /// If the Service doesn't have the static IP that a foreign annotation requests, returns that annotation. The
+    /// second value is the reason why a re-evaluation would fail, if any.
     fn unapplied_static_ip(
         &self,
         request: &AddressRequest,
         addresses: &[IpAddr],
     ) -> Option<(ForeignAnnotation<'_>, Option<Refusal>)> {
         let (foreign, pins) = (self.addresses?, self.static_ips().ok()?);
-        // A missing family is a shortfall, which has its own message.
+        // Skip static IPs in a family in which the Service has no address, because that problem has its own message.
         let is_replaced = |pin: &IpAddr| {
             let has_family = addresses.iter().any(|ip| Family::of(*ip) == Family::of(*pin));
             has_family && !addresses.iter().any(|ip| lists(&[*pin], *ip))

@@ -1,7 +1,7 @@
 use super::*;
 use crate::fixtures::parse_groups;
 
-/// Builds the rules from pairs of group name and extra spec fields.
+/// Builds the rules from (group name, extra spec fields) pairs.
 fn namespace_rules(rules: &[(&str, &str)]) -> NamespaceRules {
     let specs: Vec<(&str, String)> = rules
         .iter()
@@ -77,7 +77,7 @@ fn namespace_uses_its_bound_group() {
     }
 }
 
-/// Groups that a Service tries in the namespace `ns`, with and without the label.
+/// Returns the groups that are tried for a Service in the namespace `ns`, with and without the label `app=web`.
 fn tried_groups(rules: &[(&str, &str)]) -> [String; 2] {
     let namespaces = namespace_rules(rules);
     let web = BTreeMap::from([("app".to_owned(), "web".to_owned())]);

@@ -95,7 +95,7 @@ fn assignments_survive_restart() {
     ];
     assert_eq!(history_lines(&history), expected);
 
-    // The next allocator finds no changes.
+    // A restarted allocator finds no changes to record.
     let mut restarted = server.start_allocator([(service_key(1), 2, 1)], 10);
     assert_eq!(history_lines(&restarted), expected);
     assert_eq!(restarted.take_unsaved(), []);
@@ -290,7 +290,7 @@ fn moves_are_unique_and_evict_only_moves() {
     assert_eq!(history_lines(&restarted)[0], lines[0]);
     let bytes: usize = server.stored.values().map(|saved| saved.entries.len()).sum();
     assert!(bytes <= (SEGMENTS_PER_RING + 1) * MAX_SEGMENT_BYTES, "{bytes}");
-    // An evicted move does not come back.
+    // An evicted move isn't recorded again if the node repeats its report.
     assert!(!restarted.record_moves("b", &[move_report(7, 1)], timestamp(20_000)));
     assert!(restarted.seen_moves.len() <= SEGMENTS_PER_RING * MAX_SEGMENT_ENTRIES);
 }
