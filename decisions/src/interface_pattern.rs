@@ -1,9 +1,9 @@
-//! A ServiceGroup's `interface`, which is a name or a regular expression.
+//! Parses a ServiceGroup's `interface` field, which is either an interface name or a regular expression.
 
 use regex::Regex;
 
-/// Whether a pattern is meant as an exact interface name. On a node without `eth1`, that pattern must not match `eth10`
-/// or `veth1a`.
+/// Whether `pattern` is meant as an exact interface name rather than a regular expression. For example, `eth1` must not
+/// match `eth10` or `veth1a`, even on a node that has no `eth1`.
 pub fn is_plain_name(pattern: &str) -> bool {
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '.' | '-' | '_');
     pattern.chars().all(is_plain) && pattern.ends_with(|letter: char| letter.is_ascii_digit())

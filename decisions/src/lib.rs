@@ -1,5 +1,5 @@
-//! The decision logic that the allocator and the agent run, and that `kubectl purelb` uses to explain them. It uses no
-//! clock, socket or API server, and compiles on every operating system.
+//! The decision logic of the allocator and the agent. `kubectl purelb` runs the same logic to explain their decisions.
+//! This crate uses no clock, socket or API server, and compiles on every operating system.
 
 pub mod allocation;
 #[cfg(test)]

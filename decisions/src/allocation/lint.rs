@@ -1,7 +1,7 @@
 //! Detects mistakes in a Service: unknown annotations, invalid values and misspelt classes.
 //!
-//! None of these is an error, since a Service may carry any annotation. But each has an effect that its author does not
-//! expect, such as an address from the wrong group. So they are reported once, in one event.
+//! These mistakes aren't errors, because a Service may carry any annotation. But they can surprise the Service's
+//! author, for example with an address from the wrong group. They are therefore reported once, in a single event.
 
 use crds::annotations::{self as keys, IgnoredAnnotation, MAX_USER_VALUE_BYTES, USER_KEYS, normalize_name};
 use crds::event::{Notice, Reason, sanitize_line};
@@ -17,15 +17,15 @@ use crate::allocation::ledger::Ledger;
 use crate::allocation::message_parts::{join_limited, truncate_quoted};
 use crate::allocation::request::{has_too_many_ports, overridden_load_balancer_ip, requested_addresses};
 
-/// Further warnings are only counted, to keep the event short.
+/// The event lists this many warnings and only counts the rest, so that it stays short.
 const MAX_WARNINGS_PER_EVENT: usize = 5;
 
-/// Like [`lint_metadata`], in a cluster without ServiceGroups.
+/// Like [`lint_metadata`], but assumes that the cluster has no ServiceGroups.
 pub fn lint_annotations(service: &Service) -> Option<Notice> {
     lint_metadata(service, &Ledger::default())
 }
 
-/// Event about annotations and labels that have no effect; `None` if there are none.
+/// Builds a warning event about the annotations and labels that have no effect. Returns `None` if there are none.
 pub fn lint_metadata(service: &Service, ledger: &Ledger) -> Option<Notice> {
     let annotations = service.annotations();
     let foreign = ForeignRequest::new(service, ledger);
@@ -34,7 +34,8 @@ pub fn lint_metadata(service: &Service, ledger: &Ledger) -> Option<Notice> {
     for (key, value) in annotations {
         let is_bare = !key.contains('/');
         remarks.extend(match unread_key(key, ledger) {
-            // Left over from another load balancer, and the Service has the equivalent annotation too.
+            // Don't warn about another load balancer's leftover annotation if the Service also has Bellwether's
+            // equivalent.
             Some(IgnoredAnnotation::Foreign { ours: equivalent, .. }) if annotations.contains_key(equivalent) => None,
             Some(IgnoredAnnotation::Misspelt { meant: Some(meant) }) if is_bare && annotations.contains_key(meant) => {
                 None
@@ -68,7 +69,7 @@ pub fn lint_metadata(service: &Service, ledger: &Ledger) -> Option<Notice> {
     (!remarks.is_empty()).then(|| Notice::warning(Reason::AnnotationIgnored, remarks.join("; ")))
 }
 
-/// Guesses what an annotation key that this installation ignores was meant to be.
+/// If this installation ignores the annotation `key`, guesses which annotation the user meant.
 pub fn unread_key(key: &str, ledger: &Ledger) -> Option<IgnoredAnnotation> {
     if ledger.reads_foreign_annotations() && keys::compatible_key(key).is_some() {
         return None;
@@ -78,7 +79,8 @@ pub fn unread_key(key: &str, ledger: &Ledger) -> Option<IgnoredAnnotation> {
 
 /// Warns about a label that was probably meant to be an annotation.
 fn misplaced_label_warning(service: &Service, label: &str) -> Option<String> {
-    // Stricter than for annotations: users invent labels of their own for a group's `serviceSelector`.
+    // A label must match more closely than an annotation would, because users invent their own labels for a group's
+    // `serviceSelector`.
     let is_similar = |key: &&str| label.starts_with("purelb") && strsim::osa_distance(truncate_quoted(label), key) <= 2;
     let own = USER_KEYS.into_iter().find(is_similar);
     let foreign = keys::FOREIGN_KEYS.into_iter().find(|(key, ..)| *key == label);
@@ -119,7 +121,7 @@ fn overridden_settings(service: &Service) -> Vec<String> {
     remarks
 }
 
-/// The event for a `loadBalancerClass` that looks like a misspelling of one of the served `classes`.
+/// Builds a warning event if the Service's `loadBalancerClass` looks like a misspelling of one of `classes`.
 pub fn lint_class(service: &Service, classes: &Classes) -> Option<Notice> {
     let class = crds::class::of(service)?;
     let is_valid = classes.serves(Some(class)) || keys::LOAD_BALANCER_CLASSES.contains(&class);

@@ -1,5 +1,5 @@
-//! Parts of messages, with bounded length: an event has room for 1 KiB, and users control the number and content of
-//! objects.
+//! Helpers that limit the length of lists and quoted text in messages. An event message can hold only 1 KiB, and users
+//! control how many objects there are and what they contain.
 
 use std::fmt;
 
@@ -7,10 +7,10 @@ use crds::ServiceKey;
 use crds::event::truncate;
 use crds::lbnode::MAX_TEXT_BYTES;
 
-/// At most this many names are listed.
+/// Maximum number of items that a message lists.
 pub const MAX_LISTED: usize = 8;
 
-/// This many bytes of an annotation's key or value are quoted.
+/// Maximum number of bytes that a message quotes from an annotation's key or value.
 const MAX_QUOTED_LEN: usize = 80;
 
 pub(crate) fn truncate_quoted(text: &str) -> &str {
@@ -34,7 +34,8 @@ pub(crate) fn truncate_node_text(text: &str) -> String {
     truncate(text, MAX_TEXT_BYTES)
 }
 
-/// A list of Services for a message on another Service. Services in other namespaces are counted but not named.
+/// A list of Services, for use in a message about another Service. Services outside that Service's namespace are
+/// counted but not named.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RedactedServices {
     named: Box<[ServiceKey]>,
@@ -43,7 +44,8 @@ pub struct RedactedServices {
 }
 
 impl RedactedServices {
-    /// Takes the first [`MAX_LISTED`] `services`, and hides the names of those outside the namespace of `service`.
+    /// Takes the first [`MAX_LISTED`] entries of `services`, and hides the name of any that isn't in the same namespace
+    /// as `service`.
     pub fn visible_to<'a>(service: &ServiceKey, services: impl IntoIterator<Item = &'a ServiceKey>) -> Self {
         let mut services = services.into_iter();
         let first: Vec<&ServiceKey> = services.by_ref().take(MAX_LISTED).collect();

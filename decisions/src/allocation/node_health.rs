@@ -1,9 +1,9 @@
-//! Detects node-level problems that no Service event covers: an isolated or unresponsive agent, an unresponsive routing
-//! daemon, or a BGP session that is down. One event is emitted when a problem persists, and another when it is
-//! resolved.
+//! Detects node problems that don't show up in any Service's events, such as an isolated or unresponsive agent, an
+//! unresponsive routing daemon, or a BGP session that is down. One event is emitted when a problem persists, and
+//! another when it is resolved.
 //!
-//! Some problems can only be detected by comparing LBNodes. For example, an agent without peers is isolated only if
-//! other agents are still updating their LBNodes.
+//! Some problems can only be detected by comparing LBNodes. For example, an agent that reaches no peers counts as
+//! *isolated* only if other agents are still updating their LBNodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -66,10 +66,11 @@ fn truncate_daemon_status(daemon: &RoutingDaemon) -> RoutingDaemon {
 const ALIVE_TIMEOUT: Duration = Duration::from_secs(RENEW_SECONDS * 5 / 2);
 /// An agent is considered unresponsive after this long without an LBNode update. Agents renew once a minute.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(RENEW_SECONDS * 3 / 2);
-/// Member count changes on two nodes within this window are attributed to the same network partition.
+/// If two nodes' gossip member counts change within this time of each other, the same network partition is assumed to
+/// have caused both changes.
 const PARTITION_WINDOW: Duration = Duration::from_secs(10);
 
-/// A kind of problem, with the reasons of its events and the delays before them.
+/// A kind of node problem. Each kind has its own event reasons, and its own delays before the events are emitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
 enum HealthCheckKind {
     Isolated,
@@ -92,8 +93,9 @@ impl HealthCheckKind {
         }
     }
 
-    /// How long a problem must last before it is reported. A starting agent reaches its peers within three seconds, and
-    /// a routing daemon restores its sessions within ten. After an API server outage, agents write within a minute.
+    /// How long a problem must last before it is reported. The delays allow for normal recovery. A starting agent
+    /// reaches its peers within three seconds, and a routing daemon restores its sessions within ten. After an API
+    /// server outage, agents update their LBNodes within a minute.
     const fn report_delay(self) -> Duration {
         match self {
             Self::Isolated => Duration::from_secs(5),
@@ -102,8 +104,8 @@ impl HealthCheckKind {
         }
     }
 
-    /// How long a problem must be gone before it counts as resolved. Isolation needs the longest delay: if only one
-    /// direction is blocked, the agent briefly reaches its peers every few seconds.
+    /// How long a problem must be gone before it counts as resolved. Isolation needs the longest delay, because if
+    /// traffic is blocked in only one direction, the agent briefly reaches its peers every few seconds.
     const fn resolve_delay(self) -> Duration {
         match self {
             Self::Isolated => Duration::from_secs(20),
@@ -115,7 +117,7 @@ impl HealthCheckKind {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum CheckResult {
-    /// A problem, with its message.
+    /// The check found a problem. Contains the event message.
     Failed(String),
     Healthy,
     Unknown,
@@ -124,7 +126,7 @@ enum CheckResult {
 #[derive(Debug)]
 struct MonitoredNode {
     health: HealthReport,
-    /// When the LBNode was last updated. `None` if it has only been seen in the initial list.
+    /// When the LBNode was last updated. `None` if it hasn't been updated since the allocator listed it at startup.
     written_at: Option<Uptime>,
     /// When the LBNode was last updated or listed.
     seen_at: Uptime,
@@ -140,8 +142,9 @@ impl MonitoredNode {
                 .is_some_and(|at| now.saturating_duration_since(at) < ALIVE_TIMEOUT)
     }
 
-    /// Whether this node was evidently running while `isolated` had no peers. That is the case if it has updated its
-    /// LBNode since, or if it reported fewer than `alive` members at about the same time.
+    /// Whether this node was evidently running while the node `isolated` had no peers. There are two signs: this node
+    /// has updated its LBNode since `isolated` lost its peers, or its own member count changed at about the same time
+    /// and is now below `alive`, the number of live agents.
     fn confirms_isolation_of(&self, isolated: &Self, alive: usize) -> bool {
         let wrote_since = self.written_at > Some(isolated.members_changed_at);
         let lacks_members = usize::try_from(self.health.members).is_ok_and(|members| members < alive);
@@ -213,7 +216,8 @@ impl NodeProblemTracker {
         self.problems.remove(node);
     }
 
-    /// Marks the problems that exist at startup as reported, because the previous allocator emitted their events.
+    /// Marks the problems that exist at startup as reported, because the previous allocator process has already emitted
+    /// their events.
     pub fn finish_initial_sync(&mut self, now: Uptime) {
         for (node, check, result) in self.run_checks(now) {
             if let CheckResult::Failed(message) = result {
@@ -223,7 +227,7 @@ impl NodeProblemTracker {
         }
     }
 
-    /// Returns the events that are due, with their nodes.
+    /// Returns the events that are due, each with the name of its node.
     pub fn due_events(&mut self, now: Uptime) -> Vec<(String, Notice)> {
         let mut events = Vec::new();
         for (node, check, result) in self.run_checks(now) {
@@ -261,7 +265,7 @@ impl NodeProblemTracker {
         events
     }
 
-    /// The next time after `now` at which an event may be due without a new report.
+    /// The next time after `now` at which an event may become due, even if no new report arrives.
     pub fn next_deadline(&self, now: Uptime) -> Option<Uptime> {
         let deadlines = self
             .problems
@@ -279,7 +283,8 @@ impl NodeProblemTracker {
             .min()
     }
 
-    /// Runs all checks on all nodes. Returns only failures and the results for problems that are being tracked.
+    /// Runs all checks on all nodes. Returns every failure, plus the result of each check whose problem is already
+    /// being tracked.
     fn run_checks(&self, now: Uptime) -> Vec<(String, HealthCheckKind, CheckResult)> {
         let mut results = Vec::new();
         for (name, node) in &self.nodes {
@@ -346,7 +351,7 @@ impl NodeProblemTracker {
     }
 }
 
-/// Problem that the agent reports about its own node.
+/// Fails if the agent reports a problem with its own node.
 fn check_node_problem(node: &MonitoredNode) -> CheckResult {
     let problem = node.health.problem.clone();
     problem.map_or(CheckResult::Healthy, CheckResult::Failed)
@@ -407,7 +412,7 @@ fn check_bgp_sessions(name: &str, node: &MonitoredNode) -> CheckResult {
     ))
 }
 
-/// Message when a problem is resolved.
+/// Builds the message for the event that says a problem is resolved.
 fn resolved_message(check: HealthCheckKind, node: &str, health: &HealthReport) -> String {
     let daemon = health.daemon.as_ref();
     let daemon = daemon.map_or("the routing daemon", |daemon| &daemon.name);

@@ -1,12 +1,17 @@
-//! Indexes the agents' reports by address. A report names the announcing node, a conflicting host, or the reason why
-//! the address is unannounced.
+//! Indexes the agents' reports by address. A report says that a node announces the address, that a host outside the
+//! cluster (a *foreign host*) uses it, or why it isn't announced.
 //!
-//! Each node reports in its LBNode. Only the allocator writes the reports into Services, as two conditions and as the
-//! annotations that PureLB's tools read. The latest report about an address counts: a dead node's last report stays,
-//! but its successor's is newer. At startup the LBNodes are ordered by their time of renewal.
+//! Each agent writes its reports to its node's LBNode. The allocator copies them into the Services, as conditions and
+//! as the annotations that PureLB's tools read. The most recent report about an address wins. A dead node's last report
+//! stays in its LBNode, but the new owner's report overrides it. At startup, the LBNodes' renewal times decide which
+//! report is the most recent.
 //!
-//! A node's influence is limited. It can claim an address in a Service's condition, and it can report a foreign host,
-//! within the limits of [`crate::allocation::foreign_hosts`]. Reports about addresses that no Service has are dropped.
+//! A compromised node can do only limited harm. It can have itself listed as an address's owner in a Service's
+//! condition, and it can report a foreign host, within the limits of [`crate::allocation::foreign_hosts`]. Reports
+//! about unassigned addresses are dropped.
+//!
+//! A node is *withdrawn* if it announces no VIPs, because its agent is stopping or because a label or taint excludes
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -43,19 +48,21 @@ use crate::lists::parse_valid;
 /// `IFNAMSIZ` (linux/if.h) without the terminating NUL.
 const MAX_INTERFACE_NAME_LEN: usize = 15;
 const MAX_SUBNETS: usize = 64;
-/// How long the next owner has to report a released address. With 10,000 addresses, agents write every few seconds.
+/// How long the allocator waits for a new owner to report an address that its previous owner has released. With 10,000
+/// addresses, agents update their LBNodes only every few seconds.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Reasons why a routing daemon advertises no route. An agent of another version may report others.
+/// The known reasons why a routing daemon doesn't advertise a route. Agents from other releases may report different
+/// reasons.
 const UNADVERTISED_REASONS: [&str; 3] = ["NoAnswer", "NoSession", "NotExported"];
 
-/// Report of a node about an address.
+/// A node's report about one address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AddressReport {
-    /// Announced by the node on this interface.
+    /// The node announces the address on this interface.
     Announced(SmolStr),
-    /// Not announced, since another host has the address.
+    /// The node doesn't announce the address, because the host with this MAC address already uses it.
     Conflict(Mac),
-    /// Not announced, with reason and message.
+    /// The node doesn't announce the address. Contains the reason and message.
     Unannounced(AnnouncementProblem, String),
     /// The node has the address, but its routing daemon doesn't advertise it. Contains the reason and message.
     Unadvertised(&'static str, String),
@@ -82,7 +89,7 @@ pub struct NodeReport {
 }
 
 impl NodeReport {
-    /// Reads an LBNode. Malformed parts are left out.
+    /// Parses an LBNode, skipping malformed entries.
     pub fn from_lbnode(object: &LBNode) -> Self {
         let Some(status) = &object.status else {
             return Self::default();
@@ -114,7 +121,7 @@ impl NodeReport {
         }
     }
 
-    /// The addresses on the node's interfaces that its agent did not add.
+    /// The addresses on the node's interfaces, except those that its agent added.
     pub fn interface_addresses(&self) -> &[IpAddr] {
         &self.addresses
     }
@@ -128,7 +135,7 @@ impl NodeReport {
         &self.api_addresses
     }
 
-    /// The interfaces on which the node announces.
+    /// The interfaces on which the node can announce VIPs.
     pub const fn links(&self) -> &NodeLinks {
         &self.links
     }
@@ -151,28 +158,28 @@ impl NodeReport {
         self.uid.as_deref()
     }
 
-    /// Report about the LBNodeAgent that the node uses.
+    /// The node's report about the LBNodeAgent that it uses.
     pub const fn config_report(&self) -> &AgentConfigReport {
         &self.config_report
     }
 
-    /// Report about the node itself.
+    /// The node's report about its own health.
     pub const fn health(&self) -> &HealthReport {
         &self.health
     }
 }
 
-/// The valid addresses on a node's interfaces that its agent did not add.
+/// Parses the addresses on a node's interfaces, skipping malformed entries. VIPs that the agent added aren't included.
 pub fn parse_addresses(status: &LBNodeStatus) -> Vec<IpAddr> {
     parse_valid(status.addresses.iter().take(MAX_HOST_ADDRESSES)).collect()
 }
 
-/// The valid gateways of a node.
+/// Parses a node's gateway addresses, skipping malformed entries.
 pub fn parse_gateways(status: &LBNodeStatus) -> Vec<IpAddr> {
     parse_valid(status.gateways.iter().take(MAX_GATEWAYS)).collect()
 }
 
-/// The latest moves to a node. Malformed ones are skipped.
+/// Parses the most recent VIP moves to this node, skipping malformed entries.
 fn parse_moves(status: &LBNodeStatus) -> Vec<VipMoveReport> {
     let moves = status.moves.iter().take(MAX_MOVES).filter_map(|moved| {
         Some(VipMoveReport {
@@ -186,7 +193,7 @@ fn parse_moves(status: &LBNodeStatus) -> Vec<VipMoveReport> {
     moves.collect()
 }
 
-/// Parses the node's interfaces and their subnets. Returns none if the node is withdrawn.
+/// Parses the node's interfaces and their subnets. The result is empty if the node is withdrawn.
 fn parse_links(status: &LBNodeStatus) -> NodeLinks {
     let deprecated: Vec<IpNet> = parse_valid(status.deprecated_prefixes.iter().take(MAX_SUBNETS)).collect();
     let interfaces = status.interfaces.iter().take(MAX_SUBNETS);
@@ -252,31 +259,32 @@ fn is_valid_interface_name(name: &str) -> bool {
 
 fn is_about_agent_config(problem: &NodeProblem) -> bool {
     let reason = match problem.known_reason() {
-        // The routing daemon's sidecar reports the problems of LBNodeAgents and of ServiceGroups in one text.
+        // The routing daemon's sidecar uses the same reason for LBNodeAgent problems and ServiceGroup problems, so only
+        // the message tells them apart.
         Some(ProblemReason::Bgp) => legacy_text::parse_problem(&problem.message).known_reason(),
         reason => reason,
     };
     reason == Some(ProblemReason::Configuration)
 }
 
-/// Reports of all nodes.
+/// The current reports from all nodes.
 #[derive(Debug, Default)]
 pub struct NodeReports {
     nodes: BTreeMap<String, ReportedNodeState>,
-    /// LBNodes that were read during the initial sync.
+    /// LBNodes that were read during the initial sync. They are applied when the sync finishes.
     pending: BTreeMap<String, NodeReport>,
     is_synced: bool,
-    /// Sequence number of the latest report about an address.
+    /// A counter that numbers the address reports in order of arrival, so that the most recent one can be found.
     sequence: u64,
     summary: NodeReportSummary,
-    /// Addresses that their owner has stopped reporting, each with the deadline for a new owner to report it. The
-    /// deadline is `None` until the next call to `expire_moves`.
+    /// Addresses that their owner no longer reports, each with the deadline for a new owner to report it. The deadline
+    /// is `None` until the next call to `expire_moves`.
     released: BTreeMap<IpAddr, Option<Uptime>>,
-    /// Released addresses that no node has reported in time.
+    /// Addresses that lost their owner and got no new owner before the deadline.
     abandoned: BTreeSet<IpAddr>,
 }
 
-/// Properties of all nodes together.
+/// Cluster-wide facts that are derived from all nodes' reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct NodeReportSummary {
     /// Whether at least one node is not withdrawn.
@@ -311,16 +319,16 @@ impl Default for AddressesToRecheck {
     }
 }
 
-/// Reports about the addresses of a Service.
+/// What the nodes report about one Service's addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AnnouncementReports {
     /// Who announces each address.
     pub announced: Announced,
-    /// The addresses that foreign hosts use.
+    /// The addresses that are in use by hosts outside the cluster.
     pub conflicts: BTreeMap<IpAddr, Conflict>,
-    /// Why routers send packets of an address to a node that drops them.
+    /// Addresses whose traffic is routed to a node that drops it, each with a message that explains why.
     pub misrouted: Vec<(IpAddr, String)>,
-    /// The addresses that have been announced successfully before: see [`crate::allocation::first_checks`].
+    /// The addresses that have been announced successfully at some point. See [`crate::allocation::first_checks`].
     pub served: BTreeSet<IpAddr>,
 }
 
@@ -332,7 +340,7 @@ enum LatestReport<'a> {
 }
 
 impl NodeReports {
-    /// Whether all LBNodes were read once. No reports are returned before that.
+    /// Whether the initial list of LBNodes has been read. No reports are returned until then.
     pub const fn is_synced(&self) -> bool {
         self.is_synced
     }
@@ -382,7 +390,8 @@ impl NodeReports {
         self.update_summary(ips)
     }
 
-    /// Returns the released addresses that no new owner has reported in time, and when to call this again.
+    /// Returns the addresses that lost their owner and got no new owner in time. Also returns when to call this method
+    /// again.
     pub fn expire_moves(&mut self, now: Uptime) -> (BTreeSet<IpAddr>, Option<Uptime>) {
         let mut overdue: BTreeSet<IpAddr> = self
             .released
@@ -405,7 +414,7 @@ impl NodeReports {
         self.update_summary(node.reports.into_keys().collect())
     }
 
-    /// Applies the listed LBNodes in the order of their renewal.
+    /// Applies the LBNodes from the initial list, from the least to the most recently renewed.
     pub fn finish_initial_sync(&mut self, is_held: impl Fn(IpAddr) -> bool) {
         let mut pending: Vec<_> = std::mem::take(&mut self.pending).into_iter().collect();
         pending.sort_by_key(|(_, lbnode)| lbnode.renewed);
@@ -481,8 +490,8 @@ impl NodeReports {
         Some(reports)
     }
 
-    /// The addresses of a Service that foreign hosts use. During the initial sync, the Service's condition is
-    /// used.
+    /// Returns those of a Service's `addresses` that are in use by hosts outside the cluster. Until all LBNodes have
+    /// been read, returns the conflicts that the Service's condition already records.
     pub fn conflicts(&self, service: &Service, addresses: &[IpAddr]) -> BTreeMap<IpAddr, Conflict> {
         let before = conflict::read(service);
         if !self.is_synced {
@@ -497,7 +506,7 @@ impl NodeReports {
         addresses.iter().filter_map(conflict).collect()
     }
 
-    /// A node that reports an address as announced, even if another node has a later report.
+    /// The node that most recently reported announcing `ip`, even if another node has since reported a problem with it.
     pub fn announcing_node(&self, ip: IpAddr) -> Option<&str> {
         let announcing = self
             .reports_about(ip)
@@ -523,7 +532,8 @@ impl NodeReports {
             None => {}
         }
 
-        // Agents from earlier releases don't write LBNodes, so keep a recorded owner that has no LBNode.
+        // Agents from earlier releases don't write LBNodes. So if the Service's status names an owner that has no
+        // LBNode, keep that owner.
         if let Some((node, interface)) = owner.filter(|(node, _)| !self.nodes.contains_key(node)) {
             return Some(announced_by_node(node, interface));
         }
@@ -557,8 +567,8 @@ impl NodeReports {
         }
     }
 
-    /// A routed address counts as announced unless all routing nodes report a problem with it. If any node has a
-    /// routing daemon, nodes without one are assumed to advertise nothing.
+    /// Determines the status of a routed address. It counts as announced unless every node that could advertise it
+    /// reports a problem with it. If any node has a routing daemon, nodes without one are assumed to advertise nothing.
     fn routed_status(&self, ip: IpAddr) -> Announcer {
         if self.summary.lacks_routing_daemon {
             let message = "all nodes with a routing daemon are drained, or their agents have stopped. Undrain one, or \
@@ -608,7 +618,7 @@ impl NodeReports {
         ))
     }
 
-    /// A warning if a group's addresses are routed, and no agent has found a routing daemon.
+    /// Warns if a group's addresses are routed but no agent has found a routing daemon.
     pub fn no_routing_daemon_warning(&self, group: &Group) -> Option<String> {
         let NodeReportSummary { has_agent, subnets, .. } = &self.summary;
         if !has_agent || self.has_routing_daemon() {
@@ -676,7 +686,7 @@ impl NodeReports {
         latest.map(|(_, latest)| latest)
     }
 
-    /// The first node that has a problem with an address, and its message.
+    /// The name and message of the first node that reports a problem with `ip`.
     fn first_problem(&self, ip: IpAddr) -> Option<(&str, &str)> {
         self.reports_about(ip).find_map(|(node, (_, report))| match report {
             AddressReport::Unannounced(_, message) | AddressReport::Unadvertised(_, message) => {
@@ -693,7 +703,7 @@ impl NodeReports {
         })
     }
 
-    /// The first problem that keeps a node from announcing an address on its own interface.
+    /// The first reason and message that any node gives for not announcing `ip`.
     fn first_local_problem(&self, ip: IpAddr) -> Option<(AnnouncementProblem, &str)> {
         self.reports_about(ip).find_map(|(_, (_, report))| match report {
             AddressReport::Unannounced(reason, message) => Some((*reason, message.as_str())),
@@ -725,7 +735,7 @@ fn announced_by_nobody(reason: &'static str, message: &str) -> Announcer {
 }
 
 impl AnnouncementReports {
-    /// The addresses that are not announced, each with reason and message.
+    /// The addresses that aren't announced, each with a reason and a message.
     pub fn unannounced(&self) -> impl Iterator<Item = (IpAddr, &'static str, &str)> {
         self.announced
             .0
@@ -736,7 +746,8 @@ impl AnnouncementReports {
             })
     }
 
-    /// The conditions for these reports by type; `None` for one that must be removed.
+    /// Builds the Service's conditions from these reports, as (type, condition) pairs. `None` means that the condition
+    /// must be removed.
     pub fn conditions(&self, service: &Service, now: Timestamp) -> [(&'static str, Option<Condition>); 3] {
         let announced = (!self.announced.0.is_empty()).then(|| self.announced.condition(service, now));
         // Keep the list of previously announced addresses even while no node reports anything.
@@ -774,8 +785,8 @@ impl AnnouncementReports {
         owners.collect()
     }
 
-    /// Builds the announcement annotations. Set `is_short` for `purelb.io/v1` groups: as in PureLB, the value then
-    /// omits the IP if its family has only one address.
+    /// Builds the announcement annotations. Set `is_short` for `purelb.io/v1` groups to get PureLB's short format,
+    /// which omits the IP if the Service has only one announced address in that IP family.
     pub fn annotations(&self, is_short: bool) -> [(&'static str, Option<String>); 3] {
         let announcing = |family| self.announcing_annotation(family, is_short);
         [

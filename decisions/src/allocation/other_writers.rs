@@ -1,7 +1,7 @@
-//! Builds the event for when another client keeps reverting the allocator's changes to a Service.
+//! Builds the warning event that is emitted when another client keeps reverting the allocator's changes to a Service.
 //!
-//! The API server does not record who removes a field. So the event names the controller that owns the Service, and the
-//! field managers of its other fields.
+//! The API server doesn't record who removes a field. The event therefore lists the likely culprits: the controller
+//! that owns the Service, and the Service's other field managers.
 
 use std::cmp::Reverse;
 
@@ -12,7 +12,8 @@ use serde::Deserialize;
 use crate::allocation::message_parts::join_all;
 use crate::lists::unique;
 
-/// These limits are needed because users control the length and number of owner and field manager names.
+/// These three limits are needed because users control how many owners and field managers a Service has, and how long
+/// their names are.
 const MAX_NAME_BYTES: usize = 64;
 const MAX_READ_ENTRIES: usize = 64;
 const MAX_NAMED_MANAGERS: usize = 4;
@@ -25,7 +26,7 @@ pub enum UndonePart {
     Finalizers,
 }
 
-/// The fields of a Service that show who else writes it.
+/// The metadata that shows which other clients write to a Service.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct OtherWriters {
@@ -45,7 +46,7 @@ struct WriterMetadata {
 #[serde(default)]
 struct FieldManager {
     manager: String,
-    /// In UTC, so that it sorts as text.
+    /// When the manager last changed the Service. The timestamp is in UTC, so it can be sorted as a string.
     time: Option<String>,
 }
 

@@ -10,16 +10,16 @@ use crds::record::Granted;
 use crate::allocation::ledger::Ledger;
 use crate::allocation::message_parts;
 
-/// Which Services have addresses outside of the ranges of a group.
+/// For each group, the Services whose addresses are outside the group's ranges.
 #[derive(Debug, Default)]
 pub struct OutOfRangeTracker {
     groups: BTreeMap<String, BTreeMap<ServiceKey, BTreeSet<IpAddr>>>,
-    /// For each group, the addresses that an event has already reported.
+    /// For each group, the out-of-range addresses that have already been reported in an event.
     reported: BTreeMap<String, BTreeSet<IpAddr>>,
 }
 
 impl OutOfRangeTracker {
-    /// Updates the addresses of a Service. Returns whether a group's warning changes.
+    /// Records which of a Service's addresses are out of range. Returns whether that may change a group's warning.
     pub fn update_service(&mut self, service: &ServiceKey, granted: Option<&Granted>, ledger: &Ledger) -> bool {
         let mut current: BTreeMap<String, BTreeSet<IpAddr>> = BTreeMap::new();
         for (ip, group) in granted.into_iter().flat_map(|granted| &granted.addresses) {
@@ -63,7 +63,8 @@ impl OutOfRangeTracker {
     }
 
     /// Marks a group's out-of-range addresses as reported, and returns whether any are new and need an event. Set
-    /// `is_in_status` if the group already has the condition, which means that a previous allocator emitted the event.
+    /// `is_in_status` if the group's status already shows the warning, which means that a previous allocator process
+    /// emitted the event.
     pub fn mark_reported(&mut self, group: &str, is_in_status: bool) -> bool {
         let current: BTreeSet<IpAddr> = self
             .groups

@@ -1,5 +1,5 @@
-//! Patches of a Service, as plain values. Each contains only what differs, and is guarded by the resourceVersion that
-//! the decision was based on.
+//! Builds JSON merge patches for Services. A patch contains only the fields that change. It also carries the
+//! `resourceVersion` that the decision was based on, so the API server rejects it if the Service has changed since.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -20,7 +20,7 @@ use crate::allocation::last_addresses;
 use crate::allocation::ledger::Ledger;
 use crate::allocation::node_reports::{AnnouncementReports, NodeReports};
 
-/// The types of the conditions that a Service has only while it has addresses.
+/// The condition types that a Service has only while it holds addresses.
 const ADDRESS_CONDITIONS: [&str; 5] = [
     record::GRANTED,
     record::ANNOUNCED,
@@ -32,16 +32,17 @@ const ADDRESS_CONDITIONS: [&str; 5] = [
 /// New annotation values by key. `None` removes the annotation.
 type AnnotationChanges<'a> = BTreeMap<&'a str, Option<String>>;
 
-/// The inputs for a patch, other than the Service and its grant.
+/// The inputs for a patch, other than the Service and the addresses granted to it.
 #[derive(Clone, Copy, Debug)]
 pub struct PatchContext<'a> {
     /// Namespace of this installation.
     pub namespace: &'a str,
     pub nodes: &'a NodeReports,
-    /// If false, announcement reports that earlier agents left in the Service are removed.
+    /// Whether this installation runs agents. If it doesn't, any announcement reports that earlier agents left in the
+    /// Service are removed.
     pub has_agents: bool,
     pub ledger: &'a Ledger,
-    /// Time of the decision.
+    /// When the decision was made.
     pub now: Timestamp,
 }
 
@@ -85,7 +86,8 @@ pub fn status_patch(
     changes.retain(|key, value| annotation(service, key) != value.as_deref());
 
     let mut status = Map::new();
-    // Don't touch another controller's entries, or the two controllers would overwrite each other forever.
+    // If another controller has overwritten the ingress list, leave it alone. Otherwise the two controllers would
+    // overwrite each other forever.
     let is_overwritten = Granted::read(service).is_some() && !foreign_entries(service).is_empty();
     if (ingress(service) != grant.addresses || !non_vip_ingress(service).is_empty()) && !is_overwritten {
         status.insert("loadBalancer".into(), load_balancer_status(&grant.addresses));
@@ -102,7 +104,7 @@ pub fn status_patch(
     (!is_unchanged).then(|| guarded_patch(service, &changes, status))
 }
 
-/// The annotations that show a grant to users and to PureLB's tools.
+/// Builds the annotations that tell users and PureLB's tools which addresses were granted, and from which groups.
 fn grant_annotations(grant: &AddressGrant, granted: &Granted) -> AnnotationChanges<'static> {
     let pool_type = match granted.announce {
         Announce::Local => Some("local"),
@@ -115,7 +117,7 @@ fn grant_annotations(grant: &AddressGrant, granted: &Granted) -> AnnotationChang
     let last = grant.addresses.iter().chain(&grant.missing_former.pending);
     changes.insert(annotations::LAST_ADDRESSES, Some(last_addresses::to_text(last)));
 
-    // If no group is known, these annotations stay as they are.
+    // If the addresses are in no known group, the group-related annotations below stay as they are.
     let groups = granted.groups();
     if !groups.is_empty() {
         changes.insert(annotations::ALLOCATED_FROM, Some(groups.join(", ")));
@@ -127,7 +129,8 @@ fn grant_annotations(grant: &AddressGrant, granted: &Granted) -> AnnotationChang
     changes
 }
 
-/// Builds the status record for a grant. If a group no longer exists, the previous record's values are kept.
+/// Builds the record of the granted addresses that is stored in the Service's status. If a group no longer exists, the
+/// previous record's values are kept.
 pub fn grant_record(service: &Service, grant: &AddressGrant) -> Granted {
     let before = Granted::read(service);
     let recorded_group = |ip: IpAddr| {
@@ -139,7 +142,8 @@ pub fn grant_record(service: &Service, grant: &AddressGrant) -> Granted {
     let origins = grant.origins.iter().cloned().chain(std::iter::repeat(None));
     let addresses = grant.addresses.iter().zip(origins);
 
-    // If an adopted Service has neither a group nor a record, take the announcement mode from its annotation.
+    // A Service that is adopted from an earlier installation may have neither a group nor a record. In that case, take
+    // the announcement mode from its annotation.
     let adopted = match annotation(service, annotations::POOL_TYPE) {
         Some("local") => Announce::Local,
         Some("remote") => Announce::Remote,
@@ -155,7 +159,8 @@ pub fn grant_record(service: &Service, grant: &AddressGrant) -> Granted {
     }
 }
 
-/// The node selectors of a Service's groups. For a deleted or invalid group, the recorded selector is kept.
+/// The node selectors of a Service's groups. If a group is deleted or invalid, the selector that the Service's status
+/// records for it is kept.
 fn node_selectors(service: &Service, granted: &Granted, ledger: &Ledger) -> NodeSelectors {
     let NodeSelectors(mut recorded) = NodeSelectors::read(service);
     let selectors = granted.groups().into_iter().filter_map(|name| {
@@ -174,15 +179,15 @@ pub fn load_balancer_status(addresses: &[IpAddr]) -> Value {
     json!({"ingress": if entries.is_empty() { Value::Null } else { entries.into() }})
 }
 
-/// Builds a patch that removes everything the allocator wrote from a Service that it no longer manages. Other
-/// controllers' entries are kept. Returns `None` if there is nothing to remove.
+/// Builds the patch for a Service that the allocator no longer manages. The patch removes everything that the allocator
+/// wrote, and keeps other controllers' entries. Returns `None` if there is nothing to remove.
 pub fn cleanup_patch(service: &Service, classes: &Classes) -> Option<Value> {
     let mut removals = AnnotationChanges::from(annotations::MANAGED_KEYS.map(|key| (key, None)));
     let managed_types = [&ADDRESS_CONDITIONS[..], &[condition::CONDITION_TYPE, class::SERVED]].concat();
     let conditions = condition::merge_conditions(service, Vec::new(), &managed_types);
 
-    // Keep `last-addresses` on a restored Service in another class. It may be waiting for another installation, or for
-    // this installation to be configured for its class.
+    // Keep `last-addresses` if the Service was restored from a backup and has a class that this installation doesn't
+    // serve. It may be waiting for another installation, or for this one to be configured for its class.
     if conditions.is_some() || !is_load_balancer(service) {
         removals.insert(annotations::LAST_ADDRESSES, None);
     }
@@ -204,8 +209,8 @@ pub fn cleanup_patch(service: &Service, classes: &Classes) -> Option<Value> {
     Some(guarded_patch(service, &removals, status))
 }
 
-/// Builds a merge patch for the annotations and, if non-empty, the status. The API server rejects the patch with 409
-/// Conflict if the Service has changed since it was read.
+/// Builds a merge patch from the annotations and the status, omitting the status if it is empty. The API server rejects
+/// the patch with 409 Conflict if the Service has changed since it was read.
 fn guarded_patch(service: &Service, annotations: &AnnotationChanges<'_>, status: Map<String, Value>) -> Value {
     let metadata = json!({"resourceVersion": service.metadata.resource_version, "annotations": annotations});
     if status.is_empty() {

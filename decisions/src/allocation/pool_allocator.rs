@@ -1,7 +1,8 @@
-//! The free space of one pool, and its lowest and highest free addresses.
+//! Tracks the free addresses in one pool, and finds the lowest or highest of them.
 //!
-//! A pool is never materialized. Only the intervals of unavailable addresses are stored, merged where they touch. So
-//! the next free address is found in O(log n) of the number of intervals, whatever the pool's size.
+//! A pool's addresses are never enumerated. Only the intervals of unavailable addresses are stored, and adjacent
+//! intervals are merged. Finding the next free address therefore takes O(log n) time for n intervals, regardless of the
+//! pool's size.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,8 +18,8 @@ pub(crate) enum SearchOrder {
     HighestFirst,
 }
 
-/// Whether clients or routers may not treat an address as an ordinary host: an IPv4 address that ends in 0 or 255, or a
-/// reserved IPv6 subnet anycast address (RFC 2526).
+/// Whether `ip` is an address that some clients or routers don't treat as an ordinary host. This applies to IPv4
+/// addresses that end in .0 or .255, and to reserved IPv6 subnet anycast addresses (RFC 2526).
 pub(crate) fn is_special_address(ip: IpAddr, subnet: IpNet) -> bool {
     const ANYCAST_ID_MASK: u128 = 0x7f;
     const LAST_EUI64_ANYCAST: u128 = 0xfdff_ffff_ffff_ffff;
@@ -91,7 +92,7 @@ impl IntervalSet {
     }
 }
 
-/// The unavailable addresses of one range: used ones and excluded ones.
+/// Tracks which addresses in one range are unavailable, because they are either in use or excluded from assignment.
 #[derive(Clone, Debug)]
 pub struct PoolAllocator {
     range: AddressRange,
@@ -107,7 +108,7 @@ pub struct PoolAllocator {
 }
 
 impl PoolAllocator {
-    /// A range in which all addresses are free, except those in `excluded`.
+    /// Creates an allocator in which every address in `range` is free, except those in `excluded`.
     pub fn new(range: AddressRange, excluded: impl IntoIterator<Item = AddressRange>) -> Self {
         let mut space = Self {
             range,
@@ -297,7 +298,7 @@ mod tests {
     }
 
     proptest! {
-        /// The model is a set of used addresses and a set of excluded ones.
+        /// Compares the allocator with a simple model: one set of used addresses and one set of excluded addresses.
         #[test]
         fn pool_allocator_matches_set_model(
             ranges in prop::collection::vec((0u8..40, 0u8..6), 0..4),

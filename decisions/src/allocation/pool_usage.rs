@@ -1,9 +1,9 @@
 //! Address usage statistics for a ServiceGroup.
 
-/// A group's address counts in one IP family.
+/// The numbers of used, free and excluded addresses that a group has in one IP family.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PoolUsage {
-    /// Addresses that Services have.
+    /// Addresses that are assigned to Services.
     pub used: u64,
     /// Free addresses, saturating at `u64::MAX`.
     pub free: u64,

@@ -1,4 +1,4 @@
-//! The condition `Ready` of ServiceGroups and LBNodeAgents, which `kubectl wait` and deployment tools read.
+//! Builds the `Ready` condition of ServiceGroups and LBNodeAgents, which `kubectl wait` and deployment tools read.
 
 use crds::event::{MAX_MESSAGE_BYTES, truncate};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
@@ -6,26 +6,26 @@ use k8s_openapi::jiff::Timestamp;
 
 pub const READY: &str = "Ready";
 
-/// Whether an object works.
+/// Whether a ServiceGroup or LBNodeAgent is ready for use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ObjectReadiness {
     Ready,
-    /// The nodes may not have reported about this generation yet.
+    /// The nodes may not have reported on the object's current generation yet.
     Pending,
     /// Contains the condition's reason and message.
     NotReady(&'static str, String),
 }
 
 impl ObjectReadiness {
-    /// The state of an object for which no node has an active agent.
+    /// The state of an object when none of its nodes has an active agent.
     pub fn without_agents() -> Self {
         let message = "no node can announce addresses for it. Check that the lbnodeagent Pods are running, and see \
             the PROBLEM and DRAINED columns of kubectl get lbnodes -A";
         Self::NotReady("NoAgent", message.to_owned())
     }
 
-    /// Replaces a failure with [`Self::Pending`] if the agents' first reports could resolve it. A failure that the
-    /// `old` conditions already show is kept.
+    /// Replaces a failure with [`Self::Pending`] if it may only mean that the agents haven't reported yet. The failure
+    /// is kept if the `old` conditions already show it.
     #[must_use]
     pub fn until_agents_report(self, old: Option<&[Condition]>) -> Self {
         match self {
@@ -62,7 +62,7 @@ pub fn ready_condition(conditions: Option<&[Condition]>) -> Option<&Condition> {
     conditions?.iter().find(|condition| condition.type_ == READY)
 }
 
-/// The reason of the condition, if it is `False`.
+/// The `Ready` condition's reason, if its status is `False`.
 pub fn not_ready_reason(conditions: Option<&[Condition]>) -> Option<&str> {
     let failed = ready_condition(conditions).filter(|condition| condition.status == "False")?;
     Some(&failed.reason)

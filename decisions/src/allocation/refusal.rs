@@ -13,7 +13,7 @@ use crate::allocation::foreign_hosts::ForeignHost;
 use crate::allocation::ipam_query::IpamError;
 use crate::allocation::message_parts::{RedactedServices, join_limited};
 
-/// A reason to refuse. Its message names the object and, if there is one, the fix.
+/// A reason why a Service gets no address. The message names the object concerned, and suggests a fix if there is one.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The requested group does not exist or was rejected.
@@ -55,7 +55,8 @@ pub enum Refusal {
         excluded: u64,
         /// The first few quarantined addresses. One extra entry signals that the list is truncated.
         foreign_hosts: Box<[(IpAddr, ForeignHost)]>,
-        /// Whether a Service in another namespace has an address with the same sharing key.
+        /// Whether a Service in another namespace holds an address with the same sharing key, but the two Services
+        /// haven't both allowed sharing across namespaces.
         lacks_consent: bool,
     },
     /// The group has no range in the requested IP family.
@@ -68,7 +69,7 @@ pub enum Refusal {
         family: Family,
         service: ServiceKey,
     },
-    /// The group has pools of IPv6 host parts, but no prefix has been detected.
+    /// The group's pools specify only the host part of IPv6 addresses, and the nodes' prefix hasn't been detected yet.
     #[error(
         "ServiceGroup \"{0}\" is waiting for the nodes' IPv6 prefix: see the PROBLEM column of kubectl get \
         servicegroups"
@@ -83,7 +84,7 @@ pub enum Refusal {
          purelb.io/service-group"
     )]
     NotSelected(String),
-    /// Several groups were tried, and all of them refused.
+    /// Several groups were tried, and none of them could assign an address.
     #[error(
         "no ServiceGroup can serve {service}: {}; name another one in purelb.io/service-group, or add a range to one \
          of these",
@@ -129,7 +130,8 @@ pub enum Refusal {
         /// Whether the Service or a holder has a sharing key.
         has_key: bool,
     },
-    /// The holders of the address are waiting for an address of this Service, directly or through other Services.
+    /// The Services that hold the requested address are themselves waiting for an address that this Service holds,
+    /// either directly or through other Services.
     #[error(
         "deadlock: {ip} is in use by {holders}, and the Services are waiting for each other's addresses. To swap them, \
          move one Service to a spare address first, and then request its final address"
@@ -138,14 +140,15 @@ pub enum Refusal {
     /// A host outside the cluster has the address.
     #[error("{ip} is in use by {host}: remove it from that host, or request another address")]
     ForeignHost { ip: IpAddr, host: ForeignHost },
-    /// The address must not be assigned.
+    /// The address is reserved, for example because a node uses it.
     #[error("{ip} {reason} and cannot be assigned: request another address")]
     Reserved {
         ip: IpAddr,
         /// A phrase that follows the address in the message, such as "is a loopback address".
         reason: String,
     },
-    /// A Service in another namespace holds the address, and the two don't allow each other's namespace.
+    /// A Service in another namespace holds the address, and at least one of the two Services doesn't allow sharing
+    /// with the other's namespace.
     #[error(
         "can't change sharing key for \"{service}\", address also in use by a Service in another namespace (to share \
          {ip}, each Service must list the other's namespace in purelb.io/allow-shared-ip-namespaces). For this \
@@ -153,7 +156,8 @@ pub enum Refusal {
         service.namespace, service.name
     )]
     OtherNamespace { service: ServiceKey, ip: IpAddr },
-    /// One of the Services has `externalTrafficPolicy: Local`, and the other has a different policy or different Pods.
+    /// One of the two Services that would share the address has `externalTrafficPolicy: Local`, and the other has a
+    /// different policy or different Pods.
     #[error(
         "{ip} cannot be shared with {holder}: if one Service has externalTrafficPolicy Local, all must have it and \
          select the same Pods. Use Cluster, or another key in purelb.io/allow-shared-ip"
@@ -167,10 +171,11 @@ pub enum Refusal {
     PortInUse {
         port: ServicePort,
         ip: IpAddr,
-        /// The Service with this port.
+        /// The Service that already uses the port.
         holder: RedactedServices,
     },
-    /// The Service shares its address with another Service that does not request the new one.
+    /// The Service requests a new address, but shares its current address with a Service that doesn't request the new
+    /// one.
     #[error(
         "sharing key \"{key}\" is bound to {bound}, cannot use {requested}: request the same address in all Services \
          that share it, or use another key"
@@ -181,7 +186,8 @@ pub enum Refusal {
         bound: IpAddr,
         requested: IpAddr,
     },
-    /// The group is restricted to a confined namespace, and doesn't list the Service's namespace.
+    /// The group lists a namespace that is confined by `enforceNamespaces`. That closes the group to namespaces that it
+    /// doesn't list, including this Service's namespace.
     #[error(
         "{}namespace denied: ServiceGroup \"{group}\" serves a confined namespace and does not serve \"{namespace}\": \
          {}",
@@ -191,10 +197,10 @@ pub enum Refusal {
         confinement: Box<Confinement>,
         group: String,
         namespace: String,
-        /// The pinned address that selected this group.
+        /// The requested static IP, if the group was chosen because it contains that IP.
         pinned: Option<IpAddr>,
     },
-    /// The Service's namespace is confined to other groups.
+    /// `enforceNamespaces` confines the Service's namespace to other groups.
     #[error(
         "{}namespace denied: namespace \"{namespace}\" may only use [{}], not ServiceGroup \"{group}\", because \
          ServiceGroup \"{enforced_by}\" confines it. For other addresses, create a second group that lists only this \
@@ -207,37 +213,38 @@ pub enum Refusal {
         allowed_groups: Vec<String>,
         enforced_by: Box<str>,
         group: String,
-        /// The pinned address that selected this group.
+        /// The requested static IP, if the group was chosen because it contains that IP.
         pinned: Option<IpAddr>,
     },
-    /// The namespace is confined to several groups, and has no single default.
+    /// The Service's namespace is confined to several groups, and either none or more than one of them sets
+    /// `namespaceDefault`.
     #[error("ambiguous namespace default: {0}")]
     Ambiguous(AmbiguousDefaultGroup),
-    /// Multi-pool and `balancePools` are both set.
+    /// Multi-pool allocation is enabled, but the group also sets `balancePools`.
     #[error(
         "multi-pool and balancePools allocation are mutually exclusive for pool {0}: unset balancePools there, or \
          purelb.io/multi-pool here"
     )]
     MultiPoolBalanced(String),
-    /// Multi-pool and a sharing key are both set.
+    /// Multi-pool allocation is enabled, but the Service also has a sharing key.
     #[error(
         "multi-pool allocation cannot be combined with IP sharing (annotation purelb.io/allow-shared-ip): remove it, \
          or set purelb.io/multi-pool to \"false\""
     )]
     MultiPoolShared,
-    /// Multi-pool, and some of the ranges have no free address.
+    /// Multi-pool allocation needs an address from each range, but some ranges are full.
     #[error(
         "no free address in {} of pool \"{group}\"; add a range to the ServiceGroup or delete a Service",
         ranges.join(", ")
     )]
     RangesFull {
         group: String,
-        /// The ranges as written.
+        /// The ranges that are full, as they are written in the ServiceGroup.
         ranges: Vec<String>,
     },
 }
 
-/// The beginning of [`Refusal::Exhausted`].
+/// The message prefix for [`Refusal::Exhausted`].
 fn exhausted_prefix(group: &str, service: &ServiceKey, lacks_consent: bool) -> String {
     let detail = if lacks_consent {
         ", whose sharing key is in use in another namespace"
@@ -264,7 +271,8 @@ pub struct Confinement {
 }
 
 impl Confinement {
-    /// Explains why `group` is closed to namespaces that it doesn't list, and suggests a fix that is safe for them.
+    /// Explains why `group` is closed to namespaces that it doesn't list. The message suggests a fix that won't confine
+    /// those namespaces too.
     pub fn explain_closure(&self, group: &str) -> String {
         let Self { namespace, enforced_by } = self;
         if enforced_by == group {
@@ -302,13 +310,13 @@ pub enum AmbiguousDefaultGroup {
         /// The groups that serve the namespace.
         groups: Vec<String>,
     },
-    /// Several set `namespaceDefault`.
+    /// More than one of the groups sets `namespaceDefault`.
     #[error("namespace \"{namespace}\": [{}] all set namespaceDefault; exactly one must", groups.join(" "))]
     SeveralDefaults { namespace: String, groups: Vec<String> },
 }
 
 impl Refusal {
-    /// The reason in `status.conditions`.
+    /// The `reason` for the Service's `Allocated` condition.
     pub fn condition_reason(&self) -> &'static str {
         match self {
             Self::UnknownGroup { .. } => "UnknownPool",
@@ -348,8 +356,8 @@ impl Refusal {
         }
     }
 
-    /// The stable beginning of the message, which identifies the cause. The rest, such as the number of used addresses,
-    /// may change without a new event.
+    /// The fixed start of the message, which identifies the cause. A change in the rest of the message, such as the
+    /// number of used addresses, doesn't cause a new event.
     pub fn message_prefix(&self) -> String {
         match self {
             Self::UnknownGroup { group, .. } => format!("unknown pool \"{group}\""),
@@ -416,13 +424,14 @@ impl Refusal {
         }
     }
 
-    /// Picks the refusal to report for several groups: the first exhausted group, or else the first refusal.
+    /// Picks the refusal to report when several groups have refused. This is the first refusal due to an exhausted pool
+    /// or, if there is none, simply the first refusal.
     fn most_relevant(refusals: &[Self]) -> Option<&Self> {
         let full = refusals.iter().find(|one| one.condition_reason() == "PoolExhausted");
         full.or(refusals.first())
     }
 
-    /// The label `reason` of `purelb_address_pool_allocation_rejected_total`.
+    /// The value of the `reason` label in the `purelb_address_pool_allocation_rejected_total` metric.
     pub fn metric_label(&self) -> &'static str {
         match self {
             Self::UnknownGroup { .. } => "unknown_pool",
@@ -472,7 +481,7 @@ fn pinned_address_label(ip: Option<IpAddr>) -> String {
     ip.map(|ip| format!("{ip}: ")).unwrap_or_default()
 }
 
-/// Describes what uses a group's addresses of a family.
+/// Describes how a group's addresses in one IP family are used, to explain why none is free.
 fn describe_usage(
     group: &str,
     family: Family,

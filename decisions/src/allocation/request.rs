@@ -1,4 +1,4 @@
-//! Parses a Service into its request, or into the reason why that is invalid.
+//! Parses a Service into an address request, or into the reason why its request is invalid.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,34 +16,34 @@ use crate::allocation::last_addresses::former_addresses;
 use crate::allocation::refusal::Refusal;
 use crate::lists::{parse_valid, unique};
 
-/// The fallback group for a Service that doesn't name a group and that no other group serves.
+/// The group that a Service uses if it doesn't name one and no other group applies to it.
 pub(crate) const DEFAULT_GROUP: &str = "default";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddressRequest {
     pub service: ServiceKey,
-    /// The groups that the Service names. It gets an address from each. If empty, groups are selected by namespace and
-    /// labels.
+    /// The groups that the Service names. The Service gets an address from each of them. If the list is empty, groups
+    /// are selected by the Service's namespace and labels.
     pub groups: Vec<String>,
     pub labels: BTreeMap<String, String>,
     /// The static IPs that the Service requests.
     pub pinned: Vec<IpAddr>,
-    /// The annotation that `pinned` came from, unless it is one of Bellwether's own static IP settings. If this is set,
-    /// `pinned` doesn't override `groups`.
+    /// The annotation that `pinned` was read from, or `None` for `purelb.io/addresses` and `spec.loadBalancerIP`. Only
+    /// those two settings override `groups`.
     pub pin_source: Option<&'static str>,
     /// The addresses that the Service had before it was restored from a backup. They are preferred over other free
     /// addresses.
     pub former: Vec<IpAddr>,
     /// The requested IP families, in order. If empty, the Service gets one address in any family.
     pub families: Vec<Family>,
-    /// `PreferDualStack`: fewer families than requested are accepted.
+    /// Whether the Service accepts fewer IP families than it requests (`PreferDualStack`).
     pub may_degrade: bool,
-    /// Overrides the group's `multiPool`, which assigns one address of every range.
+    /// Overrides the group's `multiPool` setting, which assigns one address from each range.
     pub multi_pool: Option<bool>,
-    /// Whether the Service's current addresses are reconsidered too (`purelb.io/re-evaluate`).
+    /// Whether the Service's current addresses are reconsidered instead of simply kept (`purelb.io/re-evaluate`).
     pub re_evaluate: bool,
     pub claim: AddressClaim,
-    /// Events about the form of the request, such as a deprecated field.
+    /// Events about how the request is written, for example because it uses a deprecated field.
     pub events: Vec<Notice>,
 }
 
@@ -53,18 +53,18 @@ impl AddressRequest {
         self.pinned.contains(&ip) || self.pinned.contains(&crds::prefix::host_part(ip))
     }
 
-    /// Whether the Service may have addresses of a family.
+    /// Whether the Service accepts addresses in this IP family.
     pub(crate) fn accepts(&self, family: Family) -> bool {
         self.families.is_empty() || self.families.contains(&family)
     }
 }
 
-/// Result of reading a Service.
+/// The result of parsing a Service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ParsedService {
     /// The Service belongs to another controller or isn't eligible for an address. Its addresses stay unchanged.
     Unmanaged,
-    /// The Service has this type instead of LoadBalancer. Its addresses are released.
+    /// The Service's type isn't LoadBalancer, so its addresses are released. Contains the actual type.
     OtherType(String),
     /// The Service requests addresses.
     Request(AddressRequest),
@@ -80,7 +80,8 @@ const IGNORED_SERVICES: [(&str, &str); 4] = [
     ("kube-system", "kube-scheduler"),
 ];
 
-/// Reads Bellwether's own settings of a Service. `classes` are those that this installation serves.
+/// Parses a Service, ignoring other load balancers' annotations. `classes` lists the load balancer classes that this
+/// installation serves.
 pub fn parse_service(service: &Service, classes: &Classes) -> ParsedService {
     let key = ServiceKey::of(service);
     let Some(spec) = &service.spec else {
@@ -142,7 +143,8 @@ fn parse_request(service: &Service, spec: &ServiceSpec, key: ServiceKey) -> Resu
         events,
     };
 
-    // An explicit static IP or re-evaluation takes precedence over former addresses.
+    // A static IP or `purelb.io/re-evaluate` takes precedence over the addresses that the Service had before it was
+    // restored from a backup.
     if !request.re_evaluate {
         let is_pinned = |family| request.pinned.iter().any(|pin| Family::of(*pin) == family);
         let mut former = former_addresses(service);
@@ -161,12 +163,13 @@ pub(crate) fn load_balancer_ip(service: &Service) -> Option<&str> {
     text.filter(|text| !text.is_empty())
 }
 
-/// The addresses that a Service requests, as written.
+/// The static IPs that a Service requests, as unparsed text.
 pub fn requested_addresses(service: &Service) -> Option<&str> {
     annotated_addresses(service).or_else(|| load_balancer_ip(service))
 }
 
-/// `spec.loadBalancerIP`, if the annotation takes precedence and has other addresses.
+/// Returns `spec.loadBalancerIP` if it is overridden by a `purelb.io/addresses` annotation that doesn't include that
+/// IP.
 pub(crate) fn overridden_load_balancer_ip(service: &Service) -> Option<&str> {
     let field = load_balancer_ip(service)?;
     let annotated: Vec<IpAddr> = parse_valid(split_list(annotated_addresses(service)?)).collect();
@@ -187,12 +190,13 @@ fn parse_family(name: &str) -> Option<Family> {
     }
 }
 
-/// Parses a Service's claim, ignoring foreign annotations. Works even if the rest of the request is invalid.
+/// Parses a Service's ports and sharing rules, ignoring other load balancers' annotations. This works even if the rest
+/// of the request is invalid.
 pub fn parse_claim(service: &Service) -> AddressClaim {
     SharingSettings::read(service).to_claim(service)
 }
 
-/// The settings for sharing an address, as they are written.
+/// A Service's address sharing settings, before they are parsed.
 pub(crate) struct SharingSettings<'a> {
     pub(crate) key: Option<&'a str>,
     pub(crate) is_permissive: bool,
@@ -212,7 +216,8 @@ impl<'a> SharingSettings<'a> {
     }
 
     pub(crate) fn to_claim(&self, service: &Service) -> AddressClaim {
-        // Overlong keys and Services with too many ports are read only in part, so they cannot share.
+        // An overlong key or port list is truncated when the Service is read. Sharing can't be checked in that case, so
+        // it isn't allowed.
         let is_complete = |key: &&str| !annotations::is_too_long(key) && !has_too_many_ports(service);
         let namespaces = split_list(self.namespaces.unwrap_or_default());
         let sharing = self.key.filter(is_complete).map(|key| SharingRules {
@@ -231,18 +236,18 @@ impl<'a> SharingSettings<'a> {
     }
 }
 
-/// The values in a list, which are separated by commas or blanks.
+/// Splits a list at commas and whitespace.
 pub(crate) fn split_list(text: &str) -> impl Iterator<Item = &str> {
     text.split(|letter: char| letter == ',' || letter.is_whitespace())
         .filter(|value| !value.is_empty())
 }
 
-/// The values in an annotation that is a list.
+/// Splits the value of a Service's annotation into list items.
 fn annotation_list<'a>(service: &'a Service, key: &str) -> impl Iterator<Item = &'a str> {
     split_list(annotation(service, key).unwrap_or_default())
 }
 
-/// The groups that a Service names, each once.
+/// The groups that a Service names in `purelb.io/service-group`, without duplicates.
 pub fn named_groups(service: &Service) -> Vec<String> {
     unique(annotation_list(service, annotations::SERVICE_GROUP).map(str::to_owned))
 }
@@ -253,7 +258,8 @@ pub(crate) fn has_too_many_ports(service: &Service) -> bool {
     ports.is_some_and(|ports| ports.len() > MAX_PORTS)
 }
 
-/// The Service's effective endpoint policy. A layer 2 VIP is served by Pods on all nodes, so it counts as `Cluster`.
+/// The Service's effective external traffic policy. A Service with a layer 2 VIP counts as `Cluster`, because Pods on
+/// all nodes serve that VIP.
 fn endpoint_policy(service: &Service) -> EndpointPolicy {
     let is_node = |(node, _): &(String, String)| node != FOREIGN_OWNER;
     if !is_traffic_local(service) || Announced::owners(service).values().any(is_node) {
@@ -271,7 +277,8 @@ fn parse_ports(spec: &ServiceSpec) -> PortSet {
     ports.collect()
 }
 
-/// Parses a list of static IPs and removes duplicates. Fails if an IP is invalid or outside a non-empty `families`.
+/// Parses a list of static IPs and removes duplicates. Fails if an IP is invalid or its family isn't in `families`. An
+/// empty `families` allows both families.
 pub(crate) fn parse_pinned(
     text: Option<&str>,
     families: &[Family],

@@ -1,14 +1,15 @@
-//! Addresses that must not be assigned, whatever the ServiceGroups contain: those that the cluster uses, and those that
-//! no host can have.
+//! Tracks the addresses that must not be assigned even if a ServiceGroup contains them, because the cluster uses them
+//! or because no host can use them.
 //!
-//! There are two kinds. An address that is certainly in use or unusable (a Node's, the API server's, a cluster IP, a
-//! multicast address) is revoked from a Service that holds it. All others are only withheld from new assignments:
+//! There are two kinds. Some addresses are certainly in use or unusable, such as Node addresses, API server addresses,
+//! cluster IPs and multicast addresses. They are *revoked*: a Service that holds one must release it. The remaining
+//! addresses are withheld from new assignments, but a Service that already holds one keeps it:
 //!
-//! - networks that addresses *may* come from (that of Services, those of Pods),
-//! - addresses that an agent reports, on its node's interfaces or as its gateways,
-//! - addresses that the author of some Service claims for it (`spec.externalIPs`),
-//! - addresses that are special in a subnet or were reserved by an RFC and work all the same, such as the last one of a
-//!   subnet that is part of a larger network. Earlier releases gave them out, and their Services keep them.
+//! - addresses in the Service CIDRs and Pod CIDRs, which the cluster *may* use,
+//! - the interface addresses and gateways that agents report,
+//! - addresses that a Service lists in `spec.externalIPs`,
+//! - addresses that are special in a subnet or reserved by an RFC, but that can still work. An example is the last
+//!   address of a subnet that is part of a larger network. Earlier releases assigned these addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -25,7 +26,7 @@ use crate::Uptime;
 use crate::allocation::claim::AddressClaim;
 
 /// Why an address is reserved. `Display` yields a phrase that follows the address in a message. Unlike
-/// `ReservedReason::message_for`, it names Services in any namespace.
+/// `ReservedReason::message_for`, `Display` doesn't hide the names of Services in other namespaces.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReservedReason {
     /// An address that no host can use. Contains a description with the RFC number.
@@ -36,29 +37,30 @@ pub enum ReservedReason {
     Unusual(&'static str),
     /// The broadcast address of an IPv4 subnet (RFC 922).
     Broadcast(IpNet),
-    /// The first address of an IPv6 subnet, which all routers on it have (RFC 4291, 2.6.1).
+    /// The first address of an IPv6 subnet, which is the anycast address of the subnet's routers (RFC 4291, 2.6.1).
     SubnetRouterAnycast(IpNet),
     /// One of the last addresses of an IPv6 subnet, which are reserved for anycast (RFC 2526).
     Anycast(IpNet),
-    /// An address of the named Node. Only the Node's initial addresses are revoked from Services. Otherwise a
-    /// compromised kubelet could take away any Service's address by listing it.
+    /// An address of the named Node. It is revoked from a Service only if the Node has listed it from the start.
+    /// Otherwise a compromised kubelet could take away any Service's address by listing it.
     Node(String, AddressFirstSeen),
     /// An API server endpoint.
     ApiServer,
-    /// A cluster IP of this Service.
+    /// A cluster IP of the named Service.
     ClusterIp(ServiceKey),
     /// An address in a Service CIDR.
     ServiceNetwork(IpNet),
     /// An address in the named Node's Pod CIDR.
     PodNetwork(IpNet, String),
-    /// In `spec.externalIPs` of this Service.
+    /// An address in the named Service's `spec.externalIPs`.
     ExternalIp(ServiceKey),
     /// An address that is, or [recently was](MOVE_GRACE_PERIOD), on one of the named Node's interfaces. Excludes VIPs
     /// that the agent or another load balancer added.
     Interface(String),
-    /// A control-plane VIP reported by a node without the control-plane label. Such a node can't revoke addresses.
+    /// A control-plane VIP reported by a node without the control-plane label. The report isn't trusted enough to
+    /// revoke the address from a Service.
     UnconfirmedApiAddress,
-    /// A gateway of this Node, as its agent reports.
+    /// A gateway address that the named Node's agent reports.
     Gateway(String),
 }
 
@@ -167,16 +169,18 @@ const fn ipv6_net(first: u16, sixth: u16, last: u16, prefix: u8) -> IpNet {
     IpNet::V6(Ipv6Net::new_assert(address, prefix))
 }
 
-/// Kubelets list two or three addresses. The limit keeps a compromised one from claiming a pool.
+/// Maximum number of addresses that one Node can reserve. Kubelets normally list two or three. The limit stops a
+/// compromised kubelet from reserving a whole pool.
 const MAX_NODE_ADDRESSES: usize = 8;
-/// Allows one control-plane VIP per IP family, plus one correction each. The limit keeps a compromised node from
-/// claiming a pool.
+/// Maximum number of control-plane VIPs that one node can reserve. This allows one VIP per IP family, and one later
+/// change to each. The limit stops a compromised node from reserving a whole pool.
 const MAX_API_ADDRESSES_PER_NODE: usize = 4;
-/// Pod networks with shorter prefixes than these (IPv4, IPv6) are a mistake or an attack.
+/// Minimum prefix lengths of a Pod CIDR, as (IPv4, IPv6). A larger network is ignored, because it must be a mistake or
+/// an attack.
 const MIN_POD_PREFIX_LEN: (u8, u8) = (12, 48);
 
-/// How long an address stays reserved after it left a node's interface. It may be moving to another node, which reports
-/// it later.
+/// How long an address stays reserved after it is removed from a node's interface. The address may be moving to another
+/// node that hasn't reported it yet.
 pub const MOVE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Addresses and networks of a Node.
@@ -201,17 +205,18 @@ pub struct ReservedAddresses {
     api_addresses: BTreeMap<String, BTreeSet<IpAddr>>,
     service_networks: BTreeMap<String, Vec<IpNet>>,
     services: BTreeMap<ServiceKey, ServiceSpecAddresses>,
-    /// Addresses on each node's interfaces that its agent did not add.
+    /// The addresses on each node's interfaces, except those that its agent added.
     interfaces: BTreeMap<String, Vec<IpAddr>>,
-    /// Addresses that were removed from interfaces, with the node and the end of the grace period.
+    /// Addresses that were recently removed from an interface, each with the node's name and the end of its grace
+    /// period.
     recently_removed: BTreeMap<IpAddr, (String, Uptime)>,
-    /// Addresses on interfaces that another load balancer added for a Service. The Service may keep them when it
-    /// migrates.
+    /// VIPs that another load balancer has added to node interfaces. They aren't reserved, so that their Services can
+    /// keep them when they migrate to Bellwether.
     foreign_vips: BTreeSet<IpAddr>,
     gateways: BTreeMap<String, Vec<IpAddr>>,
     /// The subnets of the local pools.
     subnets: Vec<IpNet>,
-    /// Single reserved addresses, except those of Services and interfaces.
+    /// Individual reserved addresses, except those in `service_ips`, `interface_ips` and `gateway_ips`.
     single_addresses: BTreeMap<IpAddr, ReservedReason>,
     /// Cluster IPs and external IPs.
     service_ips: BTreeMap<IpAddr, BTreeSet<ReservedReason>>,
@@ -223,11 +228,12 @@ pub struct ReservedAddresses {
     is_stale: bool,
 }
 
-/// Reserved networks. Those that RFCs reserve are always among them.
+/// The reserved networks. They always include the special-purpose networks that RFCs define.
 #[derive(Debug)]
 struct ReservedNetworks {
     reasons: BTreeMap<IpNet, ReservedReason>,
-    /// The prefix lengths in `reasons`. A lookup tries each of them.
+    /// The prefix lengths that occur in `reasons`. To find the networks that contain an address, a lookup tries each
+    /// length.
     prefix_lengths: BTreeSet<(Family, u8)>,
 }
 
@@ -259,12 +265,13 @@ impl ReservedNetworks {
     }
 }
 
-/// Addresses of a Service that the allocator did not assign.
+/// The cluster IPs and external IPs in a Service's spec. The allocator doesn't assign these addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceSpecAddresses {
     pub cluster_ips: Vec<IpAddr>,
     pub external_ips: Vec<IpAddr>,
-    /// The Service's claim, if it has external IPs and a sharing key. Its sharing partners may be assigned those IPs.
+    /// The Service's ports and sharing rules, if it has both external IPs and a sharing key. Other Services that
+    /// satisfy the rules may be assigned those external IPs.
     pub claim: Option<Box<AddressClaim>>,
 }
 
@@ -279,7 +286,7 @@ impl ServiceSpecAddresses {
 }
 
 impl ReservedAddresses {
-    /// Whether there is a Node of this name.
+    /// Whether a Node with this name exists.
     pub fn has_node(&self, name: &str) -> bool {
         self.nodes.contains_key(name)
     }
@@ -289,7 +296,7 @@ impl ReservedAddresses {
         self.nodes.get(name).map_or(&[], |node| &node.addresses)
     }
 
-    /// Updates a Node, or removes it with `None`.
+    /// Updates a Node's addresses, or removes the Node if `node` is `None`.
     pub fn set_node(&mut self, name: &str, node: Option<NodeAddresses>) {
         if self.nodes.get(name) == node.as_ref() {
             return;
@@ -319,7 +326,7 @@ impl ReservedAddresses {
         }
     }
 
-    /// Updates the API server's addresses in one EndpointSlice. An empty list removes it.
+    /// Updates the API server addresses from one EndpointSlice. An empty list removes the slice's entry.
     pub fn set_api_server(&mut self, slice: &str, addresses: Vec<IpAddr>) {
         self.is_stale |= set_or_remove(&mut self.api_server, slice, addresses);
     }
@@ -333,7 +340,7 @@ impl ReservedAddresses {
         is_new
     }
 
-    /// Updates the networks of a `ServiceCIDR`. An empty list removes it.
+    /// Updates the networks of a `ServiceCIDR` object. An empty list removes the object's entry.
     pub fn set_service_network(&mut self, name: &str, networks: Vec<IpNet>) {
         self.is_stale |= set_or_remove(&mut self.service_networks, name, networks);
     }
@@ -343,8 +350,8 @@ impl ReservedAddresses {
         self.is_stale |= set_or_remove(&mut self.gateways, node, gateways);
     }
 
-    /// Updates the addresses on a node's interfaces that its agent did not add. An address that left all interfaces
-    /// stays reserved for [`MOVE_GRACE_PERIOD`].
+    /// Updates the addresses on a node's interfaces, not counting the VIPs that its agent added. An address that is no
+    /// longer on any node stays reserved for [`MOVE_GRACE_PERIOD`].
     pub(crate) fn set_interfaces(&mut self, now: Uptime, node: &str, addresses: Vec<IpAddr>) {
         let before = self.interfaces.get(node).cloned().unwrap_or_default();
         if !set_or_remove(&mut self.interfaces, node, addresses) {
@@ -367,7 +374,8 @@ impl ReservedAddresses {
         self.is_stale = true;
     }
 
-    /// Forgets addresses that left the interfaces [`MOVE_GRACE_PERIOD`] ago. Returns the next deadline.
+    /// Ends the reservation of addresses that were removed from an interface at least [`MOVE_GRACE_PERIOD`] ago.
+    /// Returns when the next reservation expires.
     pub fn expire_removed(&mut self, now: Uptime) -> Option<Uptime> {
         let count = self.recently_removed.len();
         self.recently_removed.retain(|_, (_, expires_at)| now < *expires_at);
@@ -389,8 +397,8 @@ impl ReservedAddresses {
         self.subnets = subnets;
     }
 
-    /// Updates a Service's cluster IPs and external IPs. Returns those that changed, or that other Services may share
-    /// from now on.
+    /// Updates a Service's cluster IPs and external IPs. Returns the IPs that were added or removed. If the Service's
+    /// ports or sharing rules have changed, its existing IPs are returned too.
     pub fn set_service(&mut self, service: &ServiceKey, addresses: ServiceSpecAddresses) -> Vec<IpAddr> {
         let cached = self.services.get(service).cloned().unwrap_or_default();
         if cached == addresses {
@@ -522,7 +530,8 @@ impl ReservedAddresses {
         self.reason_to_refuse_claim(ip, service, &AddressClaim::default())
     }
 
-    /// Like [`Self::reason_to_refuse`]. The external IPs of Services that may share with `claim` are not reserved.
+    /// Like [`Self::reason_to_refuse`], but allows another Service's external IP if `claim` permits sharing an address
+    /// with that Service.
     pub(crate) fn reason_to_refuse_claim(
         &self,
         ip: IpAddr,
@@ -550,15 +559,17 @@ impl ReservedAddresses {
         self.single_addresses.contains_key(&ip) || self.interface_ips.contains_key(&ip)
     }
 
-    /// Why `service` must release an address; `None` if it may keep it.
+    /// Returns why `service` must release `ip`, or `None` if it may keep the address.
     pub(crate) fn reason_to_revoke(&self, ip: IpAddr, service: &ServiceKey) -> Option<&ReservedReason> {
         self.reason_to_refuse(ip, service)
             .filter(|reason| reason.revokes_address())
     }
 
-    /// Reserved parts of a range, by address, each with its reason. The `spec.externalIPs` of one namespace, the
-    /// interface addresses of one node, and the gateways of one node each count only up to
-    /// [`crate::allocation::foreign_hosts::quarantine_limit`]. So nobody can empty a pool by listing its addresses.
+    /// Returns the reserved parts of `range` in address order, each with its reason.
+    ///
+    /// Three sources are each limited to [`crate::allocation::foreign_hosts::quarantine_limit`] addresses: one
+    /// namespace's `spec.externalIPs`, one node's interface addresses, and one node's gateways. This stops a single
+    /// user or node from exhausting a pool by listing its addresses.
     pub(crate) fn in_range(&self, range: &AddressRange) -> Vec<(AddressRange, &ReservedReason)> {
         let mut claimed: BTreeMap<(&str, &str), u64> = BTreeMap::new();
         let limit = crate::allocation::foreign_hosts::quarantine_limit(range.size());

@@ -1,7 +1,8 @@
-//! Detects the subnet for pools that don't specify one, and the IPv6 prefix for pools of host parts.
+//! Detects the subnet of pools that don't specify one, and the IPv6 prefix of pools that specify only the host part of
+//! their addresses. Each node *votes* for the subnets that it has, unless they are deprecated.
 //!
-//! The result is written to the group's status, and takes effect only once it is read back. This ensures that no
-//! Service gets an address in a prefix that a restarted allocator wouldn't know about.
+//! The result is written to the group's status, and takes effect only after the allocator has read it back from the API
+//! server. This ensures that no Service gets an address in a prefix that a restarted allocator wouldn't know about.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +24,7 @@ use crate::interface_pattern::{is_plain_name, parse_pattern};
 
 /// A node's report expires if its agent doesn't renew it within this time.
 const REPORT_TTL: Duration = Duration::from_secs(RENEW_SECONDS * 5 / 2);
-/// A Service keeps addresses in at most this many old prefixes.
+/// After the IPv6 prefix changes, a Service keeps its addresses in at most this many old prefixes.
 const MAX_ACTIVE_OLD_PREFIXES: usize = 3;
 
 /// Maps each subnet to true if it is preferred, or false if it is deprecated.
@@ -35,7 +36,7 @@ pub type NodeLinks = BTreeMap<String, NodeLink>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeLink {
     pub(crate) subnets: Subnets,
-    /// Subnets that a group assigns to the link, and in which the node has no address.
+    /// Subnets that a ServiceGroup assigns to this link, although the node has no address in them.
     pub(crate) unnumbered_subnets: Vec<IpNet>,
 }
 
@@ -54,20 +55,20 @@ impl NodeLink {
 #[derive(Debug, Default)]
 struct ReportedLinks {
     links: NodeLinks,
-    /// The links that have had a global IPv6 prefix at some point. If such a link loses its prefix, the ISP is down or
-    /// is renumbering.
+    /// The links that have had a global IPv6 prefix at some point. If one of these links loses its prefix, the ISP is
+    /// assumed to be down or renumbering.
     global_links: BTreeSet<String>,
     reported_at: Uptime,
 }
 
 impl ReportedLinks {
-    /// The subnets of the links that match.
+    /// The subnets of all links whose names satisfy `matches`.
     fn subnets(&self, matches: impl Fn(&str) -> bool) -> Subnets {
         let links = self.links.iter().filter(|(name, _)| matches(name));
         links.flat_map(|(_, link)| link.subnets.clone()).collect()
     }
 
-    /// The subnets of a group's `interface`. `None` if the node lacks that interface.
+    /// The subnets on the link that a group's `interface` field selects. `None` if the node has no matching link.
     fn subnets_of_interface(&self, group: &Group, name: &str, pattern: Option<&Regex>) -> Option<Subnets> {
         let pattern = pattern.filter(|_| !self.links.contains_key(name));
         let matches = |link: &str| link == name || pattern.is_some_and(|pattern| pattern.is_match(link));
@@ -80,7 +81,8 @@ impl ReportedLinks {
         }
     }
 
-    /// The subnets of the link with a group's IPv4 pool, or else with the node IP.
+    /// The subnets to use for a group that names no interface. They come from the link that has the group's IPv4 pool
+    /// or, failing that, the link that has the node IP.
     fn subnets_of_implied_link(&self, group: &Group, node_ips: &[IpAddr]) -> Subnets {
         let with_pool = self.links.iter().find(|(_, link)| link.has_ipv4_pool_of(group));
         let with_node_ip = || self.links.iter().find(|(_, link)| link.has_any_of(node_ips));
@@ -92,7 +94,8 @@ impl ReportedLinks {
             return link.subnets.clone();
         }
 
-        // The node may have IPv6, or its global prefix, only on another NIC.
+        // This link has never had a global IPv6 prefix, so consider the other NICs too. The node may have IPv6, or a
+        // global prefix, only on one of them.
         if link.subnets.keys().any(|net| followable_prefix(*net).is_some()) {
             all.retain(|net, _| is_global_prefix(*net) || link.subnets.contains_key(net));
         }
@@ -111,14 +114,14 @@ fn is_global_prefix(net: IpNet) -> bool {
     followable_prefix(net).is_some_and(prefix::is_global)
 }
 
-/// The subnets of all nodes.
+/// The subnets that each node has reported.
 #[derive(Debug, Default)]
 pub struct NodeSubnetReports {
     nodes: BTreeMap<String, ReportedLinks>,
-    /// Time of the last report of any node.
+    /// When the most recent report from any node arrived.
     last_report_at: Uptime,
-    /// When reports last resumed after a gap from all nodes. The API server may have been unreachable during the gap,
-    /// so reports expire no earlier than `REPORT_TTL` after this time.
+    /// When reports last resumed after a period in which no node reported. The API server may have been unreachable
+    /// during that period, so no report expires until `REPORT_TTL` after this time.
     resumed_at: Uptime,
 }
 
@@ -175,18 +178,19 @@ impl NodeSubnetReports {
     }
 }
 
-/// The subnets that a group's nodes have.
+/// For each subnet, how many of a group's nodes have it.
 #[derive(Debug, Default)]
 pub struct SubnetVotes {
     all_links: VoteCount,
-    /// Votes from the group's own link. Only these elect a prefix, because routers give each VLAN a different prefix.
+    /// Counts only the subnets on the link that the group uses. The IPv6 prefix is chosen from these subnets alone,
+    /// because routers give each VLAN a different prefix.
     own_link: VoteCount,
 }
 
 #[derive(Debug, Default)]
 struct VoteCount {
     nodes: usize,
-    /// Number of nodes that prefer each subnet.
+    /// For each subnet, the number of nodes on which it is preferred, meaning not deprecated.
     by_subnet: BTreeMap<IpNet, usize>,
 }
 
@@ -251,18 +255,19 @@ pub fn detect_subnets(group: &Group, stored: &DetectedSubnets, votes: &SubnetVot
     detected
 }
 
-/// Elects a prefix that more than half of the nodes prefer. If several qualify, a global prefix wins, then the prefix
-/// in use, then the lowest.
+/// Chooses an IPv6 prefix that is preferred (not deprecated) on more than half of the nodes. If several prefixes
+/// qualify, a global prefix wins, then the prefix in use, then the lowest.
 fn elect_prefix(votes: &VoteCount, previous: Option<Ipv6Net>) -> Option<Ipv6Net> {
     let with_majority = votes.by_subnet.iter().filter(|(_, count)| 2 * **count > votes.nodes);
     let candidates = with_majority.filter_map(|(net, _)| followable_prefix(*net));
-    // During an ISP outage, only the unique local (ULA) prefix remains. Don't switch from a global prefix to it.
+    // During an ISP outage, only the unique local (ULA) prefix remains, so never switch from a global prefix to a ULA
+    // prefix.
     candidates
         .filter(|net| prefix::is_global(*net) || !previous.is_some_and(prefix::is_global))
         .max_by_key(|net| (prefix::is_global(*net), Some(*net) == previous, Reverse(*net)))
 }
 
-/// Time until Services give up the next old prefix.
+/// The time until the next old prefix expires, at which point Services release their addresses in it.
 pub fn next_prefix_expiry(detected: &DetectedSubnets, now: Timestamp) -> Option<Duration> {
     let deadlines = detected.old_prefixes.iter().filter_map(|old| old.until.as_ref());
     deadlines

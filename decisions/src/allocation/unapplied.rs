@@ -1,7 +1,8 @@
 //! Finds settings that don't match a Service's addresses, and explains how to apply them.
 //!
-//! A Service keeps its addresses until it requests others, so changing its group, labels, sharing key or
-//! `purelb.io/multi-pool` may have no effect. The condition, the event and the kubectl plugin all use this text.
+//! A Service keeps its addresses until it requests different ones, so changing its group, labels, sharing key or
+//! `purelb.io/multi-pool` may have no effect. The Service's condition, its event and the kubectl plugin all show the
+//! explanation that this module builds.
 
 use std::net::IpAddr;
 
@@ -23,15 +24,15 @@ use crate::lists::parse_valid;
 /// The settings of a Service that have no effect on its addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnappliedSettings {
-    /// Causes and next steps.
+    /// Explains why the settings have no effect, and how to apply them.
     pub message: String,
-    /// True if an explicit setting is unapplied. False if the only finding is that a new Service would get other
-    /// addresses.
+    /// True if a setting that the user wrote has no effect. False if the only finding is that an identical new Service
+    /// would get different addresses.
     pub is_requested: bool,
 }
 
 impl UnappliedSettings {
-    /// Compares a request with the addresses that the Service has or gets; `None` if they agree.
+    /// Compares a request with the addresses granted to the Service. Returns `None` if they agree.
     pub fn find(ledger: &Ledger, service: &Service, request: &AddressRequest, grant: &AddressGrant) -> Option<Self> {
         let ctx = ComparedService {
             ledger,
@@ -40,7 +41,8 @@ impl UnappliedSettings {
             grant,
         };
         let foreign = ForeignRequest::new(service, ledger).describe_unapplied(request, &grant.addresses);
-        // Skip these checks if a foreign annotation is unapplied, because they assume that there is none.
+        // Skip these two checks if another load balancer's annotation hasn't been applied, because they don't take that
+        // annotation into account.
         let implied = match foreign {
             Some(_) => [None, None],
             None => [ctx.check_selected_groups(), ctx.check_surplus()],
@@ -76,7 +78,7 @@ struct ComparedService<'a> {
 }
 
 impl ComparedService<'_> {
-    /// The addresses that a valid group contains, each with that group.
+    /// The Service's addresses that belong to a valid group, each with the group's name.
     fn grouped_addresses(&self) -> impl Iterator<Item = (IpAddr, &str)> {
         self.grant
             .addresses
@@ -85,7 +87,7 @@ impl ComparedService<'_> {
             .filter_map(|(ip, origin)| Some((*ip, origin.as_deref()?)))
     }
 
-    /// The step that moves a Service from `ip` to the address that it would get today.
+    /// Tells the user how to move the Service from `ip` to the address that it would get today.
     fn next_step(&self, ip: IpAddr) -> &'static str {
         if self.request.claim.sharing.is_some() && !self.ledger.is_in_unnamed_group(ip, self.request) {
             "give all Services that share it a new key in purelb.io/allow-shared-ip, together with \
@@ -95,7 +97,8 @@ impl ComparedService<'_> {
         }
     }
 
-    /// Finds an address of a group that `purelb.io/service-group` does not name.
+    /// Returns a message if the Service has an address from a group that isn't listed in its `purelb.io/service-group`
+    /// annotation.
     fn check_named_groups(&self) -> Option<String> {
         let Self { ledger, request, .. } = self;
         let is_named = |group: &String| request.groups.contains(group);
@@ -109,7 +112,8 @@ impl ComparedService<'_> {
             return None;
         }
 
-        // If no group contains an address, get its group from the record or, for an adopted address, the annotation.
+        // If no group contains an address any more, take the group's name from the Service's status. For an address
+        // that was adopted from an earlier installation, take it from the `allocated-from` annotation.
         let adopted_from = || allocated_from(self.service).next().map(ToOwned::to_owned);
         let mut recorded = grant_record(self.service, self.grant)
             .addresses
@@ -139,7 +143,8 @@ impl ComparedService<'_> {
         })
     }
 
-    /// For a Service that names no group, finds an address from a group that would no longer be selected.
+    /// Returns a message if the Service names no group, and has an address from a group that would no longer be
+    /// selected for it.
     fn check_selected_groups(&self) -> Option<String> {
         let Self { ledger, request, .. } = self;
         if !request.groups.is_empty() || !request.pinned.is_empty() || ledger.group_names().nth(1).is_none() {
@@ -178,8 +183,8 @@ impl ComparedService<'_> {
         has_family && check_group(self.ledger, self.request, name).is_ok()
     }
 
-    /// Explains why `purelb.io/multi-pool: "true"` adds no addresses. The `lint` module covers Services with static
-    /// IPs.
+    /// Returns a message if `purelb.io/multi-pool: "true"` can't add any addresses. Services with static IPs are
+    /// skipped, because the `lint` module warns about them.
     fn check_multi_pool(&self) -> Option<String> {
         let Self { ledger, request, .. } = self;
         if request.multi_pool != Some(true) || !request.pinned.is_empty() {
@@ -195,7 +200,8 @@ impl ComparedService<'_> {
         Some(format!("{} has no effect: {cause}", annotations::MULTI_POOL))
     }
 
-    /// Finds a second address of one group and family that the Service does not request.
+    /// Returns a message if the Service has several addresses from the same group and IP family, although it would get
+    /// only one today.
     fn check_surplus(&self) -> Option<String> {
         let Self { ledger, request, .. } = self;
         if self.grant.addresses.len() < 2 {
@@ -220,8 +226,8 @@ impl ComparedService<'_> {
         ))
     }
 
-    /// Finds a Service with the same sharing key on another address, unless this Service's static IP or named group
-    /// explains that, or it shares its address already.
+    /// Returns a message if another Service has the same sharing key but a different address. There is no message if
+    /// this Service's static IP or named group explains the difference, or if it already shares its address.
     fn check_sharing_key(&self) -> Option<String> {
         let Self { ledger, request, .. } = self;
         let key = request.claim.binding_key()?;
@@ -245,7 +251,7 @@ impl ComparedService<'_> {
         ))
     }
 
-    /// Reports that the node affinity annotation has no effect because the Service shares an address.
+    /// Returns a message if the node affinity annotation has no effect because the Service shares an address.
     fn check_node_affinity(&self) -> Option<String> {
         annotation(self.service, annotations::NODE_AFFINITY)?;
         let ip = self
@@ -259,7 +265,7 @@ impl ComparedService<'_> {
         ))
     }
 
-    /// Finds a pool address that is listed in `spec.externalIPs`, but is neither assigned nor requested.
+    /// Returns a message if `spec.externalIPs` lists a pool address that the Service neither holds nor requests.
     fn check_external_ips(&self) -> Option<String> {
         let listed = parse_valid(self.service.spec.as_ref()?.external_ips.as_ref()?);
         let mut missing =

@@ -1,4 +1,5 @@
-//! Addresses that Services request or had before a restore, and do not hold yet.
+//! Tracks the addresses that Services are waiting for. These are requested static IPs (*pinned* addresses), and the
+//! addresses that a Service had before it was restored from a backup (*former* addresses).
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -7,10 +8,11 @@ use std::net::IpAddr;
 use crds::ServiceKey;
 use crds::prefix::host_part;
 
-/// Addresses beyond this limit aren't tracked, which bounds memory use and the search for a free address.
+/// Maximum number of addresses that are tracked in each of a Service's lists. This bounds memory use and the time that
+/// it takes to find a free address.
 const MAX_ADDRESSES_PER_SERVICE: usize = 16;
 
-/// What a Service wants and does not hold.
+/// The addresses that one Service wants but doesn't hold yet.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct UnmetRequest {
     pub pinned: Vec<IpAddr>,
@@ -20,9 +22,9 @@ pub struct UnmetRequest {
     pub outgoing: Vec<IpAddr>,
 }
 
-/// The addresses that Services are waiting for. Other Services get such an address only if their group has no other
-/// free address. A request therefore doesn't depend on the order in which Services are updated, and a request that
-/// can't be met doesn't block an address.
+/// The addresses that Services are waiting for. Another Service gets one of them only if its group has no other free
+/// address. As a result, the outcome of a request doesn't depend on the order in which Services are updated, and a
+/// request that can't be met doesn't block an address.
 #[derive(Debug, Default)]
 pub struct UnmetRequests {
     by_service: HashMap<ServiceKey, UnmetRequest>,
@@ -31,7 +33,8 @@ pub struct UnmetRequests {
 }
 
 impl UnmetRequests {
-    /// Replaces the request of a Service. Returns whether that may begin or end a deadlock.
+    /// Replaces a Service's unmet request. Returns whether the change may start or end a deadlock, in which Services
+    /// wait for each other's addresses.
     pub fn set(&mut self, service: &ServiceKey, mut request: UnmetRequest) -> bool {
         request.pinned.truncate(MAX_ADDRESSES_PER_SERVICE);
         request.former.truncate(MAX_ADDRESSES_PER_SERVICE);
@@ -50,7 +53,7 @@ impl UnmetRequests {
         affects_deadlocks
     }
 
-    /// Whether a Service releases an address once it gets those that it requests.
+    /// Whether `service` will release `ip` once it gets the static IPs that it requests.
     pub fn is_leaving(&self, service: &ServiceKey, ip: IpAddr) -> bool {
         self.get(service).is_some_and(|request| request.outgoing.contains(&ip))
     }
@@ -75,7 +78,7 @@ impl UnmetRequests {
         self.former.0.contains_key(&ip)
     }
 
-    /// Whether any Service lacks a former address.
+    /// Whether any Service is still waiting for an address that it had before it was restored from a backup.
     pub fn has_former(&self) -> bool {
         !self.former.0.is_empty()
     }

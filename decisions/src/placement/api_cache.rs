@@ -52,7 +52,7 @@ pub const SLICE_LABEL_SELECTOR: &str = "!service.kubernetes.io/headless";
 /// The label on Services that are handled by a proxy other than kube-proxy.
 const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 
-/// Maximum number of addresses that one Node can reserve. The allocator has the same limit.
+/// Maximum number of a Node's listed addresses that are treated as reserved. The allocator has the same limit.
 const MAX_RESERVED_PER_NODE: usize = 8;
 
 /// The few fields that are stored for every watched Service. They are kept small, because each agent caches all
@@ -65,12 +65,12 @@ struct CachedService {
     pending_adoption: PendingAdoption,
 }
 
-/// Whether a Service has addresses from an earlier installation that the allocator has yet to record or refuse.
+/// Whether a Service has addresses from an earlier installation that the allocator hasn't adopted or refused yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum PendingAdoption {
     No,
     Yes,
-    /// Pending only if all these addresses are in a pool.
+    /// Adoption is pending only if every one of these addresses is in a pool.
     IfInPool(Box<[IpAddr]>),
 }
 
@@ -113,9 +113,10 @@ pub struct ApiCache {
     valid_groups: GroupIndex,
     /// This node's labels.
     local_labels: BTreeMap<String, String>,
-    /// The names of all existing nodes, by the hash that slices store.
+    /// The names of all existing nodes, keyed by hash, because cached EndpointSlices store only the hash of a node's
+    /// name.
     node_names: BTreeMap<NodeNameHash, SmolStr>,
-    /// The slices that have usable or draining endpoints, by Service and slice name.
+    /// The EndpointSlices that have usable or draining endpoints, keyed by Service and then by slice name.
     endpoints: BTreeMap<ServiceKey, BTreeMap<SmolStr, Arc<CachedSlice>>>,
     /// Pending changes for [`Self::take_removed`].
     removed: RemovedObjects,
@@ -135,8 +136,9 @@ pub struct RemovedObjects {
     pub services: Vec<ServiceKey>,
 }
 
-/// Applies an event to a small store, and returns whether any spec changed or a listing finished. Status changes are
-/// ignored, because the allocator writes them whenever Services or nodes come and go.
+/// Applies an event to a store, and returns whether any spec changed or a listing finished. Status changes are ignored,
+/// because the allocator updates the status whenever Services or nodes come and go. This function copies every spec, so
+/// use it only for small stores.
 fn apply_and_compare_specs<K, Spec>(store: &mut Store<K>, event: watcher::Event<K>, spec: fn(&K) -> &Spec) -> bool
 where
     K: Resource<DynamicType = ()>,
@@ -186,8 +188,8 @@ impl ApiCache {
         &self.managed
     }
 
-    /// Counts the Services that the allocator has yet to adopt: their annotations say that they got addresses from an
-    /// earlier release or from PureLB.
+    /// Counts the Services that the allocator has yet to adopt. According to their annotations, these Services got
+    /// their addresses from an earlier release or from PureLB.
     pub fn pending_adoption_count(&self) -> usize {
         let services = self.services.objects().values();
         let pools: Vec<_> = self.valid_groups.values().flat_map(Group::pools).collect();
@@ -225,8 +227,8 @@ impl ApiCache {
     /// The addresses that must not be announced, because they belong to a node or an API server.
     ///
     /// A node address that is also a Service's VIP is left out, because a kubelet without `--node-ip` can mistake a VIP
-    /// for its own address. Only the allocator knows which of the two had the address first. If the Node did, the
-    /// allocator takes it away from the Service.
+    /// for its own address. Only the allocator knows whether the Node or the Service had the address first. If the Node
+    /// did, the allocator revokes the address from the Service.
     pub fn reserved_addresses(&self) -> BTreeMap<IpAddr, ReservedBy> {
         let listed = self.listed_node_addresses().map(|(_, ip)| (ip, ReservedBy::Node));
         let listed = listed.filter(|(ip, _)| !self.managed.has_vip(*ip));
@@ -241,7 +243,8 @@ impl ApiCache {
             .flat_map(|(name, node)| node.addresses().take(MAX_RESERVED_PER_NODE).map(move |ip| (name, ip)))
     }
 
-    /// The API servers' addresses, except for announced VIPs of Services that front the API servers.
+    /// The API servers' addresses. An address is left out if it is also an announced VIP, as happens when a Service
+    /// fronts the API servers.
     pub fn api_server_addresses(&self) -> impl Iterator<Item = IpAddr> {
         // This slice can be trusted, because only API servers write it.
         let slice = self.slices.get(&("default".into(), "kubernetes".into()));
@@ -259,8 +262,8 @@ impl ApiCache {
             .any(|(_, service)| service.recorded_owner(ip).is_some_and(|node| self.node(node).is_some()))
     }
 
-    /// Whether this local VIP was assigned after the first listing of Services, and no Service has reported an owner
-    /// for it since.
+    /// Whether `ip` is a new local VIP. A VIP is new if it was assigned after the agent first listed the Services. It
+    /// stays new until a Service's status names its owner.
     pub fn is_new_vip(&self, ip: IpAddr) -> bool {
         self.new_vips.contains(&ip)
     }
@@ -327,7 +330,7 @@ impl ApiCache {
         std::mem::take(&mut self.removed)
     }
 
-    /// Returns and clears the scope that must be reconciled.
+    /// Returns and clears the set of VIPs that must be reconciled because of changes since the last call.
     pub fn take_dirty_scope(&mut self) -> ReconcileScope {
         std::mem::take(&mut self.dirty_scope)
     }
@@ -345,7 +348,8 @@ impl ApiCache {
         }
     }
 
-    /// Whether a VIP follows its Pods, and the set of nodes with those Pods has changed since the VIP's last election.
+    /// Whether the set of nodes that run a VIP's Pods has changed since the VIP's last election. This is tracked only
+    /// for Services with `externalTrafficPolicy: Local` or with node affinity to their endpoints.
     pub fn have_pods_moved(&self, vip: IpAddr) -> bool {
         self.vips_with_moved_pods.contains(&vip)
     }
@@ -387,8 +391,8 @@ impl ApiCache {
             .collect()
     }
 
-    /// Parses the groups again, and recomputes which nodes each one selects. Returns whether an election could now have
-    /// a different result.
+    /// Parses the groups again, and recomputes which nodes each group selects. Returns whether a VIP election could now
+    /// have a different result.
     fn rebuild_groups(&mut self) -> bool {
         let groups = self
             .groups
@@ -509,8 +513,8 @@ impl ApiCache {
             }
         }
 
-        // During the first listing, rankings are only rebuilt at the end. Most label changes affect no selector, and so
-        // need no new election.
+        // While the Nodes are first being listed, the rankings aren't rebuilt until the list is complete. Most label
+        // changes affect no selector, so they need no new election.
         let rankings_changed = self.nodes.is_synced() && labels_changed && self.rebuild_groups();
         if rankings_changed || state_changed || local_labels_changed {
             self.dirty_scope = ReconcileScope::All;
@@ -524,8 +528,8 @@ impl ApiCache {
         }
     }
 
-    /// Applies an EndpointSlice event. If the slice's label now names another Service, it is removed from its previous
-    /// Service.
+    /// Applies an EndpointSlice event. If the slice's label now names a different Service, the slice is removed from
+    /// the previous Service.
     fn apply_slice_event(&mut self, event: watcher::Event<SlimEndpointSlice>) {
         let before = applied_object(&event).and_then(|slice| {
             let key = (slice.namespace().unwrap_or_default().into(), slice.name_any().into());
@@ -607,8 +611,8 @@ impl ApiCache {
     /// Returns the nodes that have a ready endpoint or, if there are none, the nodes with a terminating endpoint that
     /// is still serving.
     ///
-    /// kube-proxy has the same fallback per node (KEP-1669). Here it applies to the whole cluster, so that traffic
-    /// moves to a ready endpoint elsewhere before the terminating one stops.
+    /// kube-proxy applies the same fallback on each node (KEP-1669). This method applies it across the whole cluster,
+    /// so that traffic moves to a ready endpoint on another node before the terminating endpoint stops.
     fn endpoint_nodes(&self, key: &ServiceKey) -> BTreeSet<SmolStr> {
         let has_ready = self.endpoints(key).any(|slice| !slice.ready.is_empty());
         let nodes = self
@@ -618,10 +622,12 @@ impl ApiCache {
     }
 }
 
-/// Determines whether a Service has addresses that the allocator has yet to record or refuse.
+/// Determines whether a Service has addresses from an earlier installation that the allocator hasn't adopted or refused
+/// yet.
 ///
-/// The Service's author can forge the `allocated-by` annotation, so on its own it counts only for addresses in a pool.
-/// The allocator always records or refuses those, whereas it may never act on another controller's addresses.
+/// The Service's author can forge the `allocated-by` annotation, so the annotation alone is trusted only if the
+/// addresses are in a pool. The allocator always adopts or refuses addresses in a pool. Other addresses may belong to
+/// another controller, and could stay pending forever.
 fn pending_adoption(service: &Service) -> PendingAdoption {
     let ingress = ingress(service);
     let is_marked = annotation(service, annotations::ALLOCATED_BY) == Some(annotations::BRAND);
@@ -649,8 +655,8 @@ fn parse_service(service: &Service, namespace: &str) -> Option<ManagedService> {
     let spec = service.spec.as_ref()?;
     let granted = Granted::read(service)?;
 
-    // If another controller has overwritten the ingress list, it announces its own addresses, so drop the VIPs that it
-    // removed. An empty list drops nothing, because the allocator will restore it.
+    // If another controller has overwritten the ingress list, that controller announces its own addresses, so drop the
+    // VIPs that are no longer listed. If the list is empty, keep all VIPs, because the allocator will restore it.
     let ingress_ips = ingress(service);
     let mut vips: Vec<IpAddr> = granted.addresses.iter().map(|(ip, _)| *ip).collect();
     vips.retain(|ip| ingress_ips.is_empty() || ingress_ips.contains(ip));

@@ -17,7 +17,7 @@ use crate::placement::node_problem::join_or_none;
 const DEFAULT_GARP_COUNT: u8 = 3;
 const DEFAULT_GARP_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Which interfaces hold local VIPs.
+/// Selects the interfaces that local VIPs can be added to.
 #[derive(Clone, Debug)]
 pub enum InterfaceSelector {
     /// The interfaces that have a default route or one of the Node's addresses, chosen separately for each IP family.
@@ -37,7 +37,7 @@ pub struct NodeConfig {
     pub dummy_interface: String,
     /// The schedule for gratuitous ARP and neighbour advertisements, or `None` if they are disabled.
     pub announcements: Option<AnnounceSchedule>,
-    /// Whether ownership is checked again before each announcement.
+    /// Whether the agent checks that it still owns a VIP before it sends each announcement.
     pub verify_before_send: bool,
     /// Whether a VIP is probed for address conflicts before it is announced for the first time.
     pub detects_conflicts: bool,
@@ -54,11 +54,13 @@ pub struct AddressSettings {
     pub valid: AddressLifetime,
     /// The preferred lifetime, if one is configured. Local IPv6 VIPs are always deprecated, regardless of this value.
     pub preferred: Option<AddressLifetime>,
-    /// Whether to suppress the kernel's prefix route, if that is configured.
+    /// Whether to stop the kernel from adding a route for the VIP's prefix (`noprefixroute`). `None` if this isn't
+    /// configured.
     pub no_prefix_route: Option<bool>,
 }
 
-/// Minimum valid lifetime of a VIP. It limits the refresh rate, because a VIP is refreshed after half its lifetime.
+/// Minimum valid lifetime of a VIP. The agent refreshes a VIP after half its lifetime, so this minimum limits the
+/// refresh rate.
 const MIN_LIFETIME_SECS: u32 = 60;
 
 impl AddressSettings {
@@ -74,7 +76,7 @@ impl AddressSettings {
         }
     }
 
-    /// Applies these settings to a VIP on a node's own interface.
+    /// Applies these settings to a local (layer 2) VIP.
     pub fn apply_to_local(&self, vip: VipAddress) -> VipAddress {
         VipAddress {
             valid: self.valid,
@@ -85,7 +87,7 @@ impl AddressSettings {
         }
     }
 
-    /// Applies these settings to a VIP on the dummy interface.
+    /// Applies these settings to a routed VIP, which is on the dummy interface.
     pub fn apply_to_routed(&self, vip: VipAddress) -> VipAddress {
         VipAddress {
             is_deprecated: vip.is_deprecated && self.preferred.is_none(),
@@ -116,13 +118,13 @@ pub enum ConfigError {
         /// The names of the node's interfaces.
         available: String,
     },
-    /// The named LBNodeAgent has the same precedence, and comes first by name.
+    /// The named LBNodeAgent is used instead, because it has equal precedence and its name sorts first.
     #[error("LBNodeAgent {0} takes precedence")]
     Ignored(String),
 }
 
-/// Selects the LBNodeAgent for a node with these labels. One with a matching selector takes precedence over one without
-/// a selector, and ties are broken by name.
+/// Selects the LBNodeAgent for a node with these labels. An LBNodeAgent with a matching selector takes precedence over
+/// one without a selector. Ties are broken by name.
 ///
 /// Also returns the LBNodeAgents that are ignored because their selector is invalid or they lost a tie.
 pub fn select_agent<'a>(
@@ -132,7 +134,7 @@ pub fn select_agent<'a>(
     select_agent_by(agents, |selector| selector.matches(labels))
 }
 
-/// Like [`select_agent`], with a function that matches selectors against the node.
+/// Like [`select_agent`], but calls `selects` to test whether a selector matches the node.
 pub(crate) fn select_agent_by<'a>(
     agents: impl IntoIterator<Item = &'a LBNodeAgent>,
     selects: impl Fn(&Selector) -> bool,
@@ -192,8 +194,8 @@ impl NodeConfig {
         })
     }
 
-    /// Returns an error if `localInterface` is a pattern, and neither it nor the extra names match any interface.
-    /// Interfaces that are down count too.
+    /// Returns an error if `localInterface` is a pattern, and no interface matches either the pattern or a name in
+    /// `extra_interfaces`. An interface counts as a match even if it is down.
     pub fn check_interfaces_exist(&self, kernel: &KernelSnapshot) -> Option<ConfigError> {
         let InterfaceSelector::Matching(pattern) = &self.local_interfaces else {
             return None;

@@ -86,7 +86,8 @@ fn legacy_sharing_stays_but_refuses_new_services() {
     };
     assert_eq!(contested(&ledger, &claim_b), (0, 0));
 
-    // Changing to an unused port keeps the address shared. Changing to the other Service's port causes a conflict.
+    // If the Service changes to an unused port, the address stays shared. If it changes to the other Service's port,
+    // there is a conflict.
     for (port, expected) in [(82, (0, 0)), (80, (0, 1)), (83, (0, 0))] {
         let changed = AddressClaim {
             ports: claim("k", port).ports,
@@ -118,7 +119,8 @@ fn local_policy_shares_only_with_same_pods() {
         (ServiceKey::new(namespace, port.to_string()), claim)
     };
 
-    // All cases may share a layer 2 VIP, because its owner forwards connections to nodes with Pods.
+    // In every case, the two Services may share a layer 2 VIP, because the VIP's owner forwards connections to the
+    // nodes that have Pods.
     for (name, selector, other, on_remote) in [
         ("neither", None, ("default", None), true),
         ("one", Some("app=a"), ("default", None), false),
@@ -197,7 +199,7 @@ fn changed_claim_loses_the_conflict() {
                 "{name}, {first} first"
             );
 
-            // The result changes only if b makes the conflict worse.
+            // Service b isn't blamed for the conflict unless its own change makes the conflict worse.
             if name == "another key" {
                 ledger.hold_addresses(&service_key("b"), &[ip("10.0.0.1")], &claim("k", 83));
                 assert!(
@@ -308,7 +310,8 @@ fn quarantined_address_is_excluded_until_pinned() {
     assert_eq!(ledger.usage("g", Family::V4), usage(1, 28, 1));
     assert_eq!(ledger.lowest_free_address("g", Family::V4), Some(ip("10.0.0.2")));
 
-    // A Service that pins the address gets it, and it is probed again.
+    // A Service that requests the quarantined address as a static IP gets it. This ends the quarantine, so that the
+    // address is probed again.
     assert!(
         ledger
             .check_claim(ip("10.0.0.0"), &service_key("b"), &claim("", 80))

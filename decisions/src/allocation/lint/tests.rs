@@ -95,7 +95,8 @@ fn misspellings(name: &str) -> Vec<String> {
         }
     }
 
-    // Drop names that the API server would reject, and swaps of identical letters, which change nothing.
+    // Drop the names that the API server would reject. Also drop the original name, which results from swapping two
+    // identical letters.
     let is_name = |text: &String| text.starts_with(char::is_alphanumeric) && text.ends_with(char::is_alphanumeric);
     variants.retain(|text| text != name && is_name(text));
     variants
@@ -163,7 +164,7 @@ fn valid_and_unrelated_keys_are_not_reported() {
         "purelb.io/allocated-from": "default", "purelb.io/pool-type": "local", "purelb.io/announcing-IPv4": "n,eth0",
         "purelb.io/announcing-IPv6": "n,eth0", "purelb.io/address-conflict": "x", "example.org/service-groups": "x",
         "metallb.io/ip-allocated-from-pool": "x",
-        // Left over from another load balancer, beside the equivalent annotations.
+        // These leftover annotations cause no warning, because the Service also has Bellwether's equivalents.
         "metallb.io/address-pool": "x", "kube-vip.io/loadbalancerIPs": "x", "service-group": "x",
     });
 

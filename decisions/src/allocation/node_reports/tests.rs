@@ -8,7 +8,7 @@ use crate::fixtures::{ip, parse_group};
 const LOCAL_VIP: &str = "10.0.0.1";
 const ROUTED_VIP: &str = "10.9.0.1";
 
-/// Report of an LBNode with this status, in the subnet of `LOCAL_VIP`.
+/// Builds the report of a node in the subnet of `LOCAL_VIP`, with `extra_fields` added to its LBNode's status.
 fn node_report(extra_fields: &Value) -> NodeReport {
     let mut status = json!({"interfaces": [{"name": "eth0", "subnets": ["10.0.0.250/24"]}]});
     status
@@ -37,7 +37,7 @@ fn unadvertised_report() -> NodeReport {
     node_report(&json!({"routed": 1, "unadvertised": no_route}))
 }
 
-/// State after these reports, in their order.
+/// Applies the reports in order, and returns the resulting state.
 fn apply_reports(reports: Vec<(&str, NodeReport)>) -> NodeReports {
     let mut nodes = NodeReports::default();
     nodes.finish_initial_sync(|_| true);

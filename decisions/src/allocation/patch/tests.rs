@@ -13,7 +13,7 @@ fn grant_of(addresses: &[&str]) -> AddressGrant {
     }
 }
 
-/// A merge patch (RFC 7386), as the API server applies it.
+/// Applies a JSON merge patch (RFC 7386), as the API server would.
 fn apply_merge_patch(target: &mut Value, patch: &Value) {
     let Value::Object(patch) = patch else {
         *target = patch.clone();
@@ -246,7 +246,7 @@ fn cleanup_removes_only_managed_fields() {
         assert_eq!(ingress(&cleaned), left);
         assert_eq!(cleanup_patch(&cleaned, &classes), None);
 
-        // Each managed annotation is also removed if it is the only leftover.
+        // Each managed annotation is removed even if it is the only thing left to clean up.
         for key in annotations::MANAGED_KEYS {
             let marked = patched_service(&cleaned, &json!({"metadata": {"annotations": {key: "x"}}}));
             let cleaned = patched_service(&marked, &cleanup_patch(&marked, &classes).unwrap());

@@ -22,8 +22,8 @@ const GROUP_SPECS: [(&str, &str); 3] = [
 /// A request, the address that it competes for, and that address's holders.
 type RefusalCase<'a> = (AddressRequest, &'a str, Vec<(&'a ServiceKey, AddressClaim)>);
 
-/// The kind of a refusal that mentions other Services; `None` for all others. The match has no wildcard, so each
-/// new variant must be classified.
+/// Returns a label for a refusal that can mention other Services, and `None` for any other refusal. The match has no
+/// wildcard, so each new variant must be classified.
 const fn kind_if_naming_services(refusal: &Refusal) -> Option<&'static str> {
     match refusal {
         Refusal::Exhausted { .. } => Some("full"),
@@ -59,7 +59,7 @@ const fn kind_if_naming_services(refusal: &Refusal) -> Option<&'static str> {
     }
 }
 
-/// All refusals that `default/web` gets because of Services in `namespace`.
+/// Provokes every refusal that `default/web` can get because of Services in `namespace`.
 fn provoke_refusals(namespace: &str) -> Vec<Refusal> {
     let others: Vec<ServiceKey> = (0..12)
         .map(|n| ServiceKey::new(namespace, format!("hidden-{n}")))
@@ -164,7 +164,7 @@ fn provoke_refusals(namespace: &str) -> Vec<Refusal> {
     found
 }
 
-/// Returns the refusal for when `default/web` and `other` request each other's addresses.
+/// Returns the refusal that results when `default/web` and `other` request each other's addresses.
 fn provoke_deadlock(other: &ServiceKey) -> Refusal {
     let mut ledger = Ledger::default();
     ledger.set_groups(parse_groups(&GROUP_SPECS));

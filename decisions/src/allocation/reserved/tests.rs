@@ -124,8 +124,9 @@ fn cluster_addresses_are_reserved_with_reason() {
         );
     }
 
-    // The first address of an IPv4 subnet works. A subnet of two has no broadcast or router address. A Pod network
-    // of /0 is ignored. A Service's own external IP does not block it.
+    // These addresses aren't reserved. The first address of an IPv4 subnet is usable. A subnet with only two addresses
+    // has no broadcast or router anycast address. A /0 Pod CIDR is ignored. A Service may be assigned its own external
+    // IP.
     for address in [
         "10.31.0.0",
         "10.9.0.1",
@@ -226,7 +227,7 @@ fn interface_address_reserved_unless_foreign_vip() {
         "nothing is taken away for it"
     );
 
-    // The other load balancer's VIP stays unreserved during a migration, while no Service holds it.
+    // During a migration, the other load balancer's VIP stays unreserved even though no Service holds it.
     assert_eq!(reason_for(&reserved, kube_vip), None);
     let range: AddressRange = "10.0.0.90-10.0.0.110".parse().unwrap();
     assert_eq!(reserved.in_range(&range).len(), 1);
@@ -252,7 +253,7 @@ fn interface_address_reserved_unless_foreign_vip() {
         Some("is on an interface of Node n2")
     );
 
-    // If the former foreign VIP reappears on an interface, it is reserved like any other address.
+    // If the other load balancer's old VIP reappears on an interface, it is reserved like any other address.
     reserved.set_interfaces(Uptime::from_secs(2), "n1", vec![kube_vip]);
     reserved.refresh();
     assert!(reason_for(&reserved, kube_vip).is_some());

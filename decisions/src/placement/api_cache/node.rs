@@ -25,22 +25,22 @@ const FALSE_LABEL_VALUES: [&str; 6] = ["false", "False", "FALSE", "f", "F", "0"]
 pub(super) const TO_BE_DELETED_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
 /// The condition that cloud controllers and CNI plugins set while a node has no Pod network.
 const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
-/// The taint on a node where Cilium isn't running yet. It is needed because Cilium doesn't set [`NETWORK_UNAVAILABLE`]
-/// again after a reboot.
+/// The taint on a node where Cilium isn't running yet. The agent checks this taint because Cilium doesn't set
+/// [`NETWORK_UNAVAILABLE`] again after a reboot.
 const CILIUM_NOT_READY_TAINT: &str = "node.cilium.io/agent-not-ready";
 /// Text that the kubelet puts into the `Ready` condition's message during a graceful node shutdown.
 const SHUTDOWN_MESSAGE: &str = "node is shutting down";
-/// Maximum number of addresses per type, and of Pod CIDRs, that are read from a Node. The limit is needed because a
-/// kubelet can write its own Node.
+/// Maximum number of InternalIPs, external IPs or Pod CIDRs that are read from a Node. The limit is needed because a
+/// compromised kubelet can write any number of addresses to its own Node.
 const MAX_ADDRESSES: usize = 64;
 
-/// A Node from the API server, reduced while it is deserialised.
+/// A Node from the API server. Fields that the agent doesn't need are dropped during deserialisation.
 #[derive(Clone, Debug, Deserialize, Resource)]
 #[resource(inherit = Node)]
 #[serde(from = "RawNode")]
 pub struct SlimNode {
     metadata: ObjectMeta,
-    /// The fields that depend on `metadata` are only filled in when the Node is stored.
+    /// The parsed Node. Its fields that come from `metadata` aren't filled in until the Node is stored in the cache.
     node: CachedNode,
 }
 
@@ -165,8 +165,8 @@ impl CachedNode {
         self.internal_ips.iter().chain(&self.external_ips).copied()
     }
 
-    /// Whether two versions of a Node are equivalent for planning, as they are after a kubelet heartbeat. `labels` and
-    /// `is_shutting_down` aren't compared.
+    /// Whether two versions of a Node are equivalent for VIP placement, for example because only the kubelet's
+    /// heartbeat has changed. `labels` and `is_shutting_down` aren't compared.
     pub(crate) fn has_same_state(&self, other: &Self) -> bool {
         let flags = |node: &Self| (node.has_exclude_label, node.is_to_be_deleted, node.lacks_network);
         (flags(self), &self.uid, &self.plugin_ips) == (flags(other), &other.uid, &other.plugin_ips)

@@ -368,7 +368,7 @@ fn node_address_is_reserved_unless_vip() {
     assert_eq!(cache.reserved_addresses().get(&ip("10.0.0.1")), None);
     assert_eq!(cache.reserved_addresses()[&ip("10.9.0.2")], ReservedBy::ApiServer);
 
-    // The VIP's previous owner still lists it as a node address.
+    // The VIP's previous owner still lists the VIP as a node address.
     apply_node(&mut cache, listing("former", &both[1..]));
     assert_eq!(cache.reserved_addresses().get(&ip("10.0.0.1")), None);
 
