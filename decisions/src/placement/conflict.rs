@@ -1,13 +1,20 @@
-//! Address conflict detection: decides when to probe whether a host outside the cluster uses a VIP, and interprets the
-//! replies.
+//! Address conflict detection. This module decides when to probe a VIP with ARP or NDP, and interprets the replies. A
+//! conflict exists if a *foreign host*, meaning a host outside the cluster, uses the VIP.
 //!
 //! A VIP is probed before it is first announced anywhere in the cluster. If its Service's status shows that it is
 //! already announced, a new owner doesn't wait for a probe. The status can lag, so a node that replaces a failed owner
 //! doesn't wait either, and probes after announcing.
 //!
-//! If a foreign host has a VIP that isn't announced yet, the owner reports the host in its LBNode and repeats the probe
-//! periodically. If the VIP is newly assigned, the allocator replaces it. If a foreign host claims a VIP that is
-//! already announced, the owner defends it and reports the conflict.
+//! If a foreign host uses a VIP that isn't announced yet, the VIP is *blocked*. Its owner reports the host in the
+//! node's LBNode and repeats the probe periodically. If the VIP was only just assigned, the allocator gives the Service
+//! another address.
+//!
+//! A host *claims* an address by sending an ARP or NDP packet that presents the address as its own. If a foreign host
+//! claims a VIP that is already announced, the owner reports the conflict and *defends* the VIP by announcing it again.
+//!
+//! There are also two kinds of routine probe, which are rate limited. A *recheck* probes a VIP that is already
+//! announced. A *preprobe* checks a free pool address in advance, so that the Service that gets the address doesn't
+//! have to wait.
 //!
 //! This module does no I/O, and takes the time as a parameter.
 
@@ -25,26 +32,27 @@ use crate::placement::neighbor::frame::Mac;
 use crate::placement::neighbor::{RoutinePace, RoutineSender};
 use crate::placement::reconcile_scope::{LinkAddress, ReconcileScope};
 
-/// Interval between probes of a VIP that a foreign host has. It is also the minimum time between two defences of an
-/// announced VIP (`DEFEND_INTERVAL` in RFC 5227).
+/// How often a VIP is probed while a foreign host is using it. This is also the minimum time between two announcements
+/// that defend a VIP against another host (`DEFEND_INTERVAL` in RFC 5227).
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Delay before the first probe of a VIP that this node took over or adopted. It gives the takeover time to finish.
+/// Delay before the first probe of a VIP that this node announced without probing, as after a takeover or an agent
+/// restart. The delay gives a takeover time to finish.
 const FIRST_PROBE_DELAY: Duration = Duration::from_secs(5);
 /// Time between probes of an announced address.
 const RECHECK_INTERVAL: Duration = Duration::from_mins(10);
 
 /// Interval between preprobes, which check a free address before any Service gets it.
 const PREPROBE_INTERVAL: Duration = Duration::from_mins(2);
-/// How long a foreign host's claim still counts as a conflict if that host doesn't reply to probes.
+/// How long a conflict lasts after a foreign host last claimed the VIP, if that host doesn't reply to probes.
 const FOREIGN_CLAIM_TTL: Duration = Duration::from_mins(1);
-/// How long a preprobe's result stays valid.
+/// How long the result of probing a free pool address stays valid.
 const PREPROBE_RESULT_TTL: Duration = Duration::from_mins(3);
 
-/// Lifetime of the addresses that a stopping agent leaves on its node for the next one.
+/// When an agent stops and leaves its VIPs on the node for the next agent, they expire after this many seconds.
 pub const RETAINED_ADDRESS_SECONDS: u32 = 15 * 60;
-/// How long a node without an agent may keep replying for a VIP before an event is reported. A normal agent restart
-/// takes less time.
+/// How long a node without an agent may keep replying for a VIP before the VIP's owner reports an event. A normal agent
+/// restart takes less time.
 const RETAINED_REPORT_DELAY: Duration = Duration::from_secs(10);
 
 /// Minimum time between probe batches, so that a thousand new Services cause only a few batches.
@@ -66,16 +74,17 @@ pub enum ProbeResult {
 /// another node becomes the owner, so each new owner probes again.
 #[derive(Debug, Default)]
 pub struct ConflictDetector {
-    /// The VIPs that this node owns, by address and link.
+    /// The VIPs that this node owns, keyed by address and link index.
     owned: BTreeMap<(IpAddr, u32), ProbeState>,
-    /// The free addresses that Services will get next, by address and link.
+    /// The free pool addresses that will be assigned next, keyed by address and link index.
     upcoming: BTreeMap<(IpAddr, u32), ProbeState>,
-    /// Announced VIPs whose recheck is waiting for a turn from `pace`, ordered by the time at which it became due.
+    /// Announced VIPs that are due to be probed again but are held back by the rate limiter, `pace`. Each IP family has
+    /// its own queue, ordered by due time.
     overdue: BTreeMap<Family, BTreeSet<(Uptime, LinkAddress)>>,
-    /// When the last batch of probes was sent, not counting rechecks and preprobes.
+    /// When the last batch of probes was sent. Routine probes of announced VIPs and of free addresses don't count.
     last_batch_at: Option<Uptime>,
     blocked_slots: ProbeSlots,
-    /// Rate limiter for routine probes, which don't hold up any announcement.
+    /// Rate limiter for routine probes. Delaying those probes is harmless, because no VIP is waiting for their results.
     pub pace: RoutinePace,
 }
 
@@ -87,12 +96,12 @@ struct ProbeState {
     slot: Option<Uptime>,
     is_probing: bool,
     confidence: ProbeConfidence,
-    /// When a host last claimed the address without being asked. `claim_checked_at` is when such a claim last triggered
-    /// a probe.
+    /// When another host last claimed the address in an unsolicited packet. `claim_checked_at` is the last time that a
+    /// claim triggered a probe.
     claimed_at: Option<Uptime>,
     claim_checked_at: Option<Uptime>,
-    /// The MAC address of a node that has no agent but still replies for the address, and when that began. See
-    /// [`ConflictDetector::record_retained`].
+    /// Set if a node without an agent still replies for the address. Holds that node's MAC address and the time of its
+    /// first reply. See [`ConflictDetector::record_retained`].
     retained_by: Option<(Mac, Uptime)>,
 }
 
@@ -102,10 +111,11 @@ enum ProbeConfidence {
     /// The address was probed when this node was about to announce it.
     #[default]
     Confirmed,
-    /// The address was only preprobed, or was taken over from a failed node. It is announced immediately and probed
-    /// afterwards.
+    /// The address was last probed while it was still unassigned, or it was taken over from a failed node. It is
+    /// announced immediately and probed afterwards.
     Provisional,
-    /// The probe after a provisional announcement found another host, so the address must be withdrawn.
+    /// The address was announced provisionally, and the probe that followed found another host using it. The address
+    /// must be withdrawn.
     Refuted,
 }
 
@@ -116,7 +126,7 @@ impl ConflictDetector {
         state.and_then(|state| state.result)
     }
 
-    /// The foreign host that has an address on a link.
+    /// Returns the MAC address of the foreign host that is using an address on a link, if a probe has found one.
     pub fn foreign_host(&self, (link, ip): LinkAddress) -> Option<Mac> {
         match self.result_for(link, ip)? {
             ProbeResult::Taken(mac) => Some(mac),
@@ -138,12 +148,12 @@ impl ConflictDetector {
         state.confidence = ProbeConfidence::Provisional;
     }
 
-    /// Records that another node replied for a VIP, which its stopped agent may have left there. The VIP stays
-    /// unannounced and is probed again. This isn't treated as a conflict yet, because that could cost the Service its
-    /// address.
+    /// Records that another cluster node replied to a probe for a VIP. That node's agent may have left the VIP behind
+    /// when it stopped. This node doesn't announce the VIP yet, and probes it again. The reply isn't treated as a
+    /// conflict, because a conflict could make the allocator change the Service's address.
     ///
-    /// Returns false if the VIP isn't tracked, or if the node has been replying for longer than a retained VIP can
-    /// last.
+    /// Returns false if the VIP isn't tracked, or if the other node has been replying for longer than
+    /// [`RETAINED_ADDRESS_SECONDS`], by which time a leftover VIP would have expired.
     pub fn record_retained(&mut self, now: Uptime, (link, ip): LinkAddress, mac: Mac) -> bool {
         let Some(state) = self.owned.get_mut(&(ip, link)) else {
             return false;
@@ -167,7 +177,7 @@ impl ConflictDetector {
         (state.probed_at >= since + RETAINED_REPORT_DELAY).then_some(mac)
     }
 
-    /// Discards preprobe results that are too old.
+    /// Discards outdated probe results for free pool addresses.
     pub fn expire(&mut self, now: Uptime) {
         for state in self.upcoming.values_mut() {
             if now.saturating_duration_since(state.probed_at) >= PREPROBE_RESULT_TTL {
@@ -176,7 +186,7 @@ impl ConflictDetector {
         }
     }
 
-    /// Returns the `upcoming` addresses that must be preprobed now, and the time until the next one is due.
+    /// Returns the free addresses in `upcoming` that must be probed now, and the time until the next probe is due.
     pub fn due_preprobes(
         &mut self,
         now: Uptime,
@@ -225,9 +235,9 @@ impl ConflictDetector {
     /// Returns the VIPs that must be probed now, and the VIPs that must be planned again later, each with its delay.
     /// Both lists can include VIPs outside `scope`.
     ///
-    /// `owned` has the VIPs in `scope` that this node has won. `pending` is the subset that can't be announced until a
-    /// probe finds it free, and the rest are already announced. Only routine rechecks of announced VIPs have to wait
-    /// for a turn from `pace`.
+    /// `owned` contains the VIPs in `scope` whose election this node has won. Those that are also in `pending` can't be
+    /// announced until a probe finds them free. The rest are already announced, and only their routine probes are
+    /// subject to the rate limiter, `pace`.
     pub fn due_probes(
         &mut self,
         now: Uptime,
@@ -299,12 +309,12 @@ impl ConflictDetector {
         (due, waits)
     }
 
-    /// Gives each IP family's next turn to the recheck that has waited longest. Only the first VIP that is still
-    /// waiting needs a timer.
+    /// Starts the overdue probes of announced VIPs, oldest first, as fast as each IP family's rate limit allows. Only
+    /// the first VIP left in each queue needs a timer.
     fn take_overdue(&mut self, now: Uptime, due: &mut Vec<LinkAddress>, waits: &mut Vec<(IpAddr, Duration)>) {
         for queue in self.overdue.values_mut() {
             while let Some(&(_, (link, ip))) = queue.first() {
-                // A foreign claim may have started a probe of this VIP in the meantime.
+                // Skip the VIP if another host's claim has already triggered a probe while the VIP was queued.
                 if let Some(state) = self.owned.get_mut(&(ip, link)).filter(|state| !state.is_probing) {
                     let wait = self.pace.take_turn(now, RoutineSender::Rechecks, ip, PROBE_FRAMES);
                     if !wait.is_zero() {
@@ -319,7 +329,7 @@ impl ConflictDetector {
         }
     }
 
-    /// Drops the state of VIPs in `scope` that this node no longer owns, unless a probe is still running.
+    /// Forgets each VIP in `scope` that this node no longer owns, unless the VIP is still being probed.
     fn drop_unowned(&mut self, scope: &ReconcileScope, owned: &BTreeSet<LinkAddress>) {
         let is_obsolete =
             |(ip, link): &(IpAddr, u32), state: &mut ProbeState| !owned.contains(&(*link, *ip)) && !state.is_probing;
@@ -334,8 +344,8 @@ impl ConflictDetector {
         }
     }
 
-    /// Records that another host has claimed a VIP that this node announces. Returns whether to check now if that host
-    /// is a cluster node.
+    /// Records that another host has claimed a VIP that this node announces. Returns true if the caller should now
+    /// check whether that host is a cluster node.
     ///
     /// A VIP is checked and defended at most once per `DEFEND_INTERVAL` (RFC 5227 section 2.4 (c)), so that two hosts
     /// can't flood the link.
@@ -354,7 +364,8 @@ impl ConflictDetector {
         is_due
     }
 
-    /// Records the results of a probe batch. `taken` has the `probed` addresses for which a foreign host replied.
+    /// Records the results of a probe batch. `probed` lists every address in the batch. `taken` maps each address that
+    /// is in use to the MAC address of the foreign host that replied.
     pub fn record_results(&mut self, now: Uptime, probed: &[LinkAddress], taken: &BTreeMap<IpAddr, Mac>) {
         for &(link, ip) in probed {
             let key = (ip, link);

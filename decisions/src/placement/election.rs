@@ -1,7 +1,7 @@
 //! Elects a VIP's owner, as a pure function of the candidates and the VIP.
 //!
-//! Each agent computes the result independently, and all reach the same one without coordination or the API server. The
-//! ranking depends on the VIP rather than the Service, so Services that share a VIP get the same owner.
+//! Each agent runs the election independently. All agents elect the same owner without coordinating or contacting the
+//! API server. The ranking depends on the VIP rather than the Service, so Services that share a VIP get the same owner.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -25,16 +25,18 @@ pub fn sort_by_rank<T>(candidates: &mut [T], name: impl Fn(&T) -> &str, ip: IpAd
     candidates.sort_by_cached_key(|candidate| node_vip_digest(name(candidate), &key));
 }
 
-/// Number of top-ranked nodes that are cached per VIP. Lower ranks matter only if none of these nodes is eligible.
+/// Number of top-ranked nodes that are cached per VIP. The rest of the ranking is needed only if no cached node is
+/// eligible.
 const CACHED_RANKS: usize = 8;
 /// Maximum number of cached rankings, each of which takes about 40 bytes. The cache is cleared when it is full.
 const MAX_CACHED_VIPS: usize = 1 << 16;
 
-/// Caches the first nodes of [`rank_nodes`] for each VIP, since a ranking costs one digest per node.
+/// Caches the top of each VIP's ranking, because [`rank_nodes`] has to compute a SHA-256 digest for every node.
 #[derive(Debug, Default)]
 pub struct ElectionCache {
     nodes: Vec<String>,
-    /// Indexes into `nodes`. Unused slots are out of range.
+    /// Each VIP's top-ranked nodes, as indexes into `nodes`. If there are too few nodes, the array is padded with
+    /// `u16::MAX`.
     top_ranks: RefCell<HashMap<IpAddr, [u16; CACHED_RANKS]>>,
 }
 
@@ -146,7 +148,7 @@ mod tests {
             }
         }
 
-        /// Removing a node moves only the VIPs that it owned, each to its standby.
+        /// When a node is removed, each of its VIPs moves to that VIP's standby, and no other VIP moves.
         #[test]
         fn only_vips_of_lost_node_move(
             ip: std::net::Ipv4Addr,

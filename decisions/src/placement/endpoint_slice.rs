@@ -1,7 +1,8 @@
-//! Parses an EndpointSlice into the nodes that have endpoints, plus a limited number of the endpoints themselves.
+//! Parses an EndpointSlice into a compact summary: the nodes that have endpoints, and a limited number of the endpoints
+//! themselves.
 //!
-//! Anyone who can write EndpointSlices controls their number and size, so little is stored: a thousand endpoints on ten
-//! nodes become ten hashes and a hundred addresses.
+//! The summary is kept small, because anyone who can write EndpointSlices controls their number and size. For example,
+//! a slice with a thousand endpoints on ten nodes is reduced to ten node name hashes and a hundred addresses.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -20,8 +21,8 @@ use smol_str::SmolStr;
 
 use crate::lists::parse_valid;
 
-/// A hash of a node name. Names aren't stored, because a slice's author can make them long, or name nodes that don't
-/// exist.
+/// A hash of a node name. The names themselves aren't stored, because a slice's author could waste memory with long or
+/// made-up names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NodeNameHash(NonZeroU64);
 
@@ -39,7 +40,7 @@ impl<'de> Deserialize<'de> for NodeNameHash {
     }
 }
 
-/// An EndpointSlice from the API server, reduced while it is deserialised.
+/// An EndpointSlice from the API server. Fields that aren't needed are dropped during deserialisation.
 #[derive(Clone, Debug, Deserialize, Resource)]
 #[resource(inherit = EndpointSlice)]
 #[serde(from = "RawSlice")]
@@ -103,7 +104,7 @@ impl From<RawSlice> for SlimEndpointSlice {
     }
 }
 
-/// Maximum number of addresses that are read from the API servers' slice.
+/// Maximum number of addresses to read from `default/kubernetes`, the EndpointSlice that lists the API servers.
 const MAX_API_SERVER_ADDRESSES: usize = 64;
 /// Maximum number of endpoints that are kept per slice. This is also the EndpointSlice controller's default limit.
 const MAX_ENDPOINTS: usize = 100;
@@ -124,7 +125,7 @@ pub fn protocol_number(name: Option<&str>) -> Option<u8> {
     }
 }
 
-/// Whether this slice lists the API servers.
+/// Whether a namespace and name identify the EndpointSlice that lists the API servers.
 pub(super) fn is_api_server_slice(namespace: &str, name: &str) -> bool {
     namespace == "default" && name == "kubernetes"
 }
@@ -133,7 +134,7 @@ pub(super) fn is_api_server_slice(namespace: &str, name: &str) -> bool {
 #[derive(Debug)]
 pub struct CachedSlice {
     version: u64,
-    /// The name of the slice's Service, which is in the same namespace.
+    /// The name of the Service that the slice belongs to. The Service is in the slice's namespace.
     pub service: Option<SmolStr>,
     pub endpoints: SliceEndpoints,
 }
@@ -175,9 +176,10 @@ pub struct SliceEndpoints {
     pub draining: Box<[NodeNameHash]>,
     /// Whether any endpoint can receive traffic: it is ready, or terminating but still serving.
     pub has_usable: bool,
-    /// The first few endpoint addresses, whether usable or not. Kept only for the API servers' slice.
+    /// The addresses of the first few endpoints, whether or not they can receive traffic. Empty except in the slice
+    /// that lists the API servers.
     pub addresses: Box<[IpAddr]>,
-    /// The usable endpoints, up to the limit per slice.
+    /// The endpoints that can receive traffic, limited to `MAX_ENDPOINTS`.
     pub endpoints: Box<[Endpoint]>,
     /// The slice's ports, which apply to all its endpoints.
     pub ports: SlicePorts,
@@ -239,8 +241,8 @@ impl NamedPort {
         (&self.name, self.protocol)
     }
 
-    /// Whether this is the FTP or TFTP control port. Their data connections use other ports, and only the node that saw
-    /// the control connection expects them.
+    /// Whether this is the FTP or TFTP control port. Both protocols transfer data on other ports. Only the node that
+    /// saw the control connection has a conntrack expectation for the data connection.
     pub const fn needs_conntrack_helper(&self) -> bool {
         matches!((self.protocol, self.port), (TCP, 21) | (UDP, 69))
     }
@@ -261,7 +263,7 @@ struct RawEndpoint {
     hints: Option<IgnoredAny>,
 }
 
-/// Parses endpoints one at a time, so that only one is in memory.
+/// Parses a slice's endpoints one at a time, so that the full list is never in memory.
 fn deserialize_endpoints<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SliceEndpoints, D::Error> {
     struct EndpointsVisitor;
 

@@ -1,30 +1,32 @@
-//! A node's health in one subnet, as published by gossip. Poor health lowers a node's rank in elections, but never
-//! excludes it.
+//! A node's health in one subnet, as published by gossip. A node that fails a health check *demotes* itself: it ranks
+//! lower in VIP elections, but is never excluded from them. A demoted node is *recovering* if the check passes again
+//! but the demotion hasn't been lifted yet.
 
 use strum::VariantArray;
 
-/// A check of a node's ability to serve traffic, ordered from the least to the most serious failure. The order defines
-/// the bits in the gossip, so it must not change.
+/// A check of a node's ability to serve traffic. The variants are ordered from the least to the most serious failure.
+/// Their order also determines each check's bit in gossip messages, so it must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
 pub enum HealthCheck {
-    /// The link loses few packets.
+    /// Passes if packet loss on the link is low.
     PacketLoss,
-    /// The node has a route to a router, and its gateway replies.
+    /// Passes if the node has a route through a gateway, and the gateway replies.
     Gateway,
-    /// The node's firewall passes forwarded packets.
+    /// Passes if the node's firewall accepts forwarded packets.
     Firewall,
-    /// The kernel forwards packets.
+    /// Passes if IP forwarding is enabled in the kernel.
     IpForward,
-    /// At least one other host replies on the link.
+    /// Passes if at least one other host replies on the link.
     Link,
 }
 
 /// A node's check results in one subnet. Each field is a bit set with one bit per [`HealthCheck`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SubnetHealth {
-    /// The checks that pass now. Other nodes compare their own results with these.
+    /// The checks that currently pass. Other nodes read this field to compare their own results with this node's.
     pub passed: u8,
-    /// The checks for which the node has demoted itself. A check that is also in `passed` is recovering.
+    /// The checks that caused the node to demote itself. If a check is also in `passed`, the node is recovering from
+    /// that failure.
     pub demoted: u8,
 }
 
@@ -35,20 +37,21 @@ impl HealthCheck {
 }
 
 impl SubnetHealth {
-    /// The health of a node whose link hasn't been proven to work yet. It ranks like a recovering node, using a bit
-    /// that belongs to no check.
+    /// The health of a node whose link hasn't been proven to work yet. The node ranks like one that is recovering from
+    /// a failed check. The bit `0x80` isn't used by any [`HealthCheck`].
     pub const PROBATION: Self = Self {
         passed: 0x80,
         demoted: 0x80,
     };
-    /// The worst rank: the node is cut off from the node network, so it can't reach Pods on other nodes.
+    /// The health of a node that is cut off from the node network, and so can't reach Pods on other nodes. This is the
+    /// worst rank.
     pub const DETACHED: Self = Self {
         passed: 0,
         demoted: 0x40,
     };
-    /// A detached node whose gateway still replies, so that it can serve its own Pods. It ranks like a node with packet
-    /// loss, and therefore above one that has lost its gateway. To distinguish it from packet loss, the
-    /// [`Self::DETACHED`] bit is set in both fields.
+    /// The health of a node that is cut off from the node network but still reaches its gateway, and so can serve its
+    /// own Pods. The node ranks like one with packet loss, and therefore above one that has lost its gateway. The
+    /// [`Self::DETACHED`] bit is set in both fields to distinguish this state from real packet loss.
     pub const DETACHED_WITH_GATEWAY: Self = Self {
         passed: Self::DETACHED.demoted,
         demoted: Self::DETACHED.demoted | HealthCheck::PacketLoss.bit(),
@@ -67,8 +70,8 @@ impl SubnetHealth {
         }
     }
 
-    /// Keeps only the bits that affect elections, DSR and the bypass, by clearing the passed checks that aren't
-    /// recovering.
+    /// Returns only the bits that affect the node's rank. A check stays in `passed` only if it is also in `demoted`,
+    /// which means that the node is recovering. The other bits of `passed` don't affect elections, DSR or the bypass.
     #[must_use]
     pub const fn rank(self) -> Self {
         Self {
@@ -77,7 +80,7 @@ impl SubnetHealth {
         }
     }
 
-    /// The health of a node that is demoted by this check.
+    /// The health of a node that is demoted because it fails `check`.
     pub const fn failing(check: HealthCheck) -> Self {
         Self {
             passed: 0,
@@ -89,7 +92,7 @@ impl SubnetHealth {
         self.passed & check.bit() != 0
     }
 
-    /// Whether the node is demoted by this check, and has not begun to recover.
+    /// Whether the node is demoted because of `check`, and still fails it.
     pub const fn fails(self, check: HealthCheck) -> bool {
         self.demoted & !self.passed & check.bit() != 0
     }

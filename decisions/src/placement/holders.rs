@@ -1,4 +1,5 @@
-//! The local VIPs that each node reports holding. With `preempt: false`, the election starts from this table.
+//! Tracks which local VIPs each node says it holds. A node *holds* a VIP if the VIP is on one of its interfaces. In
+//! groups with `preempt: false`, the election prefers a VIP's current holder, which it looks up here.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,10 +7,11 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-/// The local VIPs of one node.
+/// The local (layer 2) VIPs that one node holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HeldVips {
-    /// A logical clock. If two nodes hold a VIP, the one with the higher epoch keeps it.
+    /// A logical clock that advances when the node takes a VIP. If two nodes hold the same VIP, the node with the
+    /// higher epoch keeps it.
     pub epoch: u64,
     pub vips: BTreeSet<IpAddr>,
     /// VIPs that the node lost when its link went down, and that no other node has taken since.
@@ -21,7 +23,7 @@ impl HeldVips {
         self.vips.is_empty() && self.suspended.is_empty()
     }
 
-    /// Whether the VIP is held or suspended.
+    /// Whether the VIP is in either `vips` or `suspended`.
     pub fn contains(&self, vip: IpAddr) -> bool {
         self.vips.contains(&vip) || self.suspended.contains(&vip)
     }
@@ -32,12 +34,12 @@ impl HeldVips {
 pub enum ListStatus {
     /// The peer's agent reports every change, and decides for itself when to release a VIP.
     Current,
-    /// The list may be outdated, and a new one has been requested.
+    /// The list may be outdated, and this node has asked the peer for an update.
     Awaited,
-    /// The node's agent is not running or not reachable.
+    /// The peer's agent is stopped or unreachable, so the last list that it sent is used.
     #[default]
     LastKnown,
-    /// The node's agent is running, but its lists don't arrive.
+    /// The peer's agent is running, but its VIP lists don't reach this node.
     Unavailable,
 }
 
@@ -53,12 +55,14 @@ pub struct HolderTable {
     pub peers: BTreeMap<String, HolderEntry>,
     /// Whether this agent has just started, in which case its peers may be about to start too.
     pub has_just_started: bool,
-    /// The subnets that this node has just regained. Its peers may be about to regain them too.
+    /// Subnets that have just become usable again on this node, for example after a switch restart. They may be about
+    /// to become usable on its peers too.
     pub regained_subnets: BTreeSet<IpNet>,
 }
 
 impl HolderTable {
-    /// The nodes that report holding a VIP, in order of precedence. Nodes that have suspended the VIP come last.
+    /// The nodes that report holding a VIP, highest epoch first. Nodes that lost the VIP when their link went down
+    /// ([`HeldVips::suspended`]) come last.
     pub fn holders_of<'a>(&'a self, local_node: &'a str, vip: IpAddr) -> Vec<&'a str> {
         let lists = self
             .peers

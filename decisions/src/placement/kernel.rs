@@ -1,4 +1,4 @@
-//! A snapshot of a node's links and addresses, and the changes that give the node its desired VIPs.
+//! Models a node's links and addresses, and computes the address changes needed to configure its VIPs.
 
 mod diff;
 mod snapshot;

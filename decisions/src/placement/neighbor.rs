@@ -21,7 +21,7 @@ pub struct AnnounceTarget {
 }
 
 impl AnnounceTarget {
-    /// Returns `None` if the VIP can't be announced on this link, because it is loopback, doesn't use ARP or has no MAC
+    /// Returns `None` if the link can't carry announcements: it is a loopback link, doesn't use ARP, or has no MAC
     /// address.
     pub fn new(link: &Link, ip: IpAddr) -> Option<Self> {
         let mac = link.mac?;
@@ -48,15 +48,17 @@ impl AnnounceTarget {
 }
 
 /// Rate limiter for routine frames, which are sent even when no VIP moves: periodic announcements and repeated conflict
-/// probes. It allows at most three frames in any second per IP family. The sender that has waited longest gets the next
-/// turn.
+/// probes. It allows at most three frames in any second per IP family.
+///
+/// Senders take turns. A *turn* is permission to send the frames of one announcement or probe, and goes to the sender
+/// that has waited longest.
 #[derive(Clone, Debug, Default)]
 pub struct RoutinePace {
     v4: TurnQueue,
     v6: TurnQueue,
 }
 
-/// A source of routine frames, which competes for turns.
+/// A kind of routine traffic. All kinds share the rate limit that [`RoutinePace`] enforces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RoutineSender {
     Announcements,
@@ -69,18 +71,18 @@ pub enum RoutineSender {
 #[derive(Clone, Debug, Default)]
 struct TurnQueue {
     next_at: Uptime,
-    /// The senders that are waiting for a turn, longest wait first.
+    /// The senders that are waiting for permission to send, in the order in which they asked.
     waiting: Vec<RoutineSender>,
 }
 
 impl RoutinePace {
     pub const FRAME_SPACING: Duration = Duration::from_millis(500);
-    /// How long a turn is reserved for a waiting sender. The reservation must expire, because that sender may have
-    /// nothing left to send.
+    /// How long other senders wait for the sender at the head of the queue before skipping it. Without this timeout, a
+    /// sender with nothing left to send would block the queue.
     const TURN_TIMEOUT: Duration = Duration::from_millis(500);
 
-    /// Asks for a turn to send `frames` frames in the IP family of `ip`. Returns zero if the sender may send now, and
-    /// otherwise the time to wait before asking again.
+    /// Asks for permission to send `frames` frames in the IP family of `ip`. Returns zero if the sender may send now.
+    /// Otherwise, returns how long to wait before asking again.
     pub fn take_turn(&mut self, now: Uptime, sender: RoutineSender, ip: IpAddr, frames: u32) -> Duration {
         let queue = if ip.is_ipv4() { &mut self.v4 } else { &mut self.v6 };
         if !queue.waiting.contains(&sender) {
@@ -102,7 +104,7 @@ impl RoutinePace {
     }
 }
 
-/// The timing of a VIP's announcement rounds.
+/// How many times a VIP is announced, and when. Each repetition is called a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AnnounceSchedule {
     /// Delay before the first round.

@@ -1,4 +1,5 @@
-//! Programs that autodetect their node's IP, and the Node annotations that show which address they chose.
+//! Programs that autodetect their node's IP and can pick a VIP by mistake. This module also parses the Node annotations
+//! that show which address each program chose.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -22,7 +23,7 @@ const ANNOTATIONS: [(IdentityProgram, &str); 4] = [
     (IdentityProgram::Flannel, "flannel.alpha.coreos.com/public-ipv6"),
 ];
 
-/// Reads the node IPs that CNI plugins have chosen from a Node's annotations.
+/// Parses a Node's annotations to find out which address each CNI plugin has chosen as the node IP.
 pub fn annotated_identities(annotations: &BTreeMap<String, String>) -> impl Iterator<Item = (IdentityProgram, IpAddr)> {
     ANNOTATIONS.into_iter().filter_map(|(program, key)| {
         let address = annotations.get(key)?.split('/').next()?;

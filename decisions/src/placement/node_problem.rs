@@ -1,4 +1,4 @@
-//! Node problem messages that both the agent and the plugin use.
+//! Messages that describe problems on a node. The agent and the kubectl plugin both use them.
 
 use std::fmt::Display;
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use crate::placement::neighbor::Mac;
 
-/// The [`ProbeTarget::link`] value for a peer that shares no subnet with this node.
+/// The value of [`ProbeTarget::link`] if the peer shares no subnet with this node.
 pub const OFF_LINK_INDEX: u32 = 0;
 
 pub type PeerStates = BTreeMap<ProbeTarget, PeerState>;
@@ -23,29 +23,31 @@ pub struct ProbeTarget {
     pub node: String,
     /// Index of this node's link in the peer's subnet.
     pub link: u32,
-    /// The peer's own address in that subnet.
+    /// The peer's own IP address, which the probes are sent to.
     pub address: IpAddr,
 }
 
-/// An ARP or NDP probe that checks whether a peer's kernel still has an address while the peer's agent isn't replying.
+/// Parameters for an ARP or NDP probe. When a peer's agent stops replying, this probe checks whether the peer's kernel
+/// still has an address.
 ///
-/// The probe goes to the MAC address that the peer published by gossip, and only replies from that address count.
+/// The probe goes to the MAC address that the peer published by gossip, and only replies from that MAC address count.
 /// Another host with the same IP therefore can't make the peer look alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NeighborProbeParams {
-    /// The address to ask for: the peer's own IP while it is a gossip member, and one of its VIPs after it has
-    /// departed.
+    /// The IP address to probe. While the peer is a gossip member, this is the peer's own IP. Once gossip has declared
+    /// the peer down, it is one of the peer's VIPs.
     pub ip: IpAddr,
     /// The peer's MAC address on this link.
     pub mac: Mac,
     /// The Ethernet address of this node's link.
     pub own_mac: Mac,
-    /// This node's own address in the subnet, or the unspecified address to send an RFC 5227 ARP probe.
+    /// The probe's source IP. This is normally this node's own address in the subnet. The unspecified address makes it
+    /// an RFC 5227 ARP probe.
     pub own_ip: IpAddr,
 }
 
-/// The peers that this node must monitor for its VIPs. Each has the parameters for probing its kernel, or `None` if
-/// that isn't possible, for example on a link without ARP.
+/// The peers that this node must monitor because it may have to take over their VIPs. Each value holds the parameters
+/// for an ARP or NDP probe, or is `None` if the peer's kernel can't be probed, for example on a link without ARP.
 pub type ProbeTargets = BTreeMap<ProbeTarget, Option<NeighborProbeParams>>;
 
 /// Result of probing a peer. The names of the variants appear in logs.

@@ -1,9 +1,10 @@
 //! Plans which VIPs this node's kernel must have, as a pure function of the Services, gossip members, interfaces and
 //! configuration.
 //!
-//! Whether a VIP is local or routed is decided for the whole cluster. If any candidate has the VIP's subnet on a usable
-//! interface, one such node announces it. Otherwise, every eligible node adds it to the dummy interface, unless its
-//! group is local.
+//! A *candidate* is a node that may own VIPs. Whether a VIP is local or routed is decided for the whole cluster. If any
+//! candidates have the VIP's subnet on a usable interface, the VIP is local, and one of those candidates announces it.
+//! Otherwise, the VIP is routed, and every eligible node adds it to the dummy interface. The exception is a VIP from a
+//! local group, which stays unannounced if no candidate has its subnet.
 //!
 //! A node's subnets are those of its own addresses, plus any that a ServiceGroup assigns to one of its interfaces. Each
 //! agent publishes its subnets by gossip, so all agents reach the same decision.
@@ -66,24 +67,26 @@ pub use crate::placement::reconcile_scope::{LinkAddress, ReconcileScope};
 #[derive(Debug)]
 pub struct PlanInput<'a> {
     pub local_node: &'a str,
-    /// The Services that have managed VIPs.
+    /// The Services whose VIPs Bellwether manages.
     pub services: &'a ServiceIndex,
     /// The valid ServiceGroups.
     pub groups: &'a GroupIndex,
     /// The nodes that can own VIPs, by name. This node is included once it takes part in elections.
     pub candidates: &'a BTreeMap<String, CandidateNode>,
-    /// Cached hash rankings, which must include every candidate.
+    /// Each VIP's cached node ranking. The cache must include every node in `candidates`.
     pub election: &'a ElectionCache,
     /// Results of the failure detector.
     pub peer_states: &'a PeerStates,
-    /// The IP families in which this node is cut off from the network. In those families, it holds only the
-    /// `uncontested` local VIPs.
+    /// The IP families in which this node is cut off from the network. In those families, the node gives up every local
+    /// VIP that isn't in `uncontested`.
     pub isolated_families: &'a BTreeSet<Family>,
-    /// The VIPs in the isolated families for which no other host replies.
+    /// The VIPs in `isolated_families` that this node may still announce, because no other host is known to be using
+    /// them.
     pub uncontested: &'a BTreeSet<IpAddr>,
-    /// Links on which no host responds to this node. It keeps its VIPs there, but takes no others.
+    /// Links on which this node gets no reply from any host. The node keeps the VIPs that it already has on these
+    /// links, but doesn't take over any more.
     pub blocked_links: &'a BTreeSet<u32>,
-    /// The VIPs that nodes report holding, for groups with `preempt: false`.
+    /// The VIPs that each node says it holds. Only groups with `preempt: false` use this table.
     pub holders: &'a HolderTable,
     /// The result of the last election.
     pub previous_placements: &'a BTreeMap<IpAddr, Placement>,
@@ -91,21 +94,22 @@ pub struct PlanInput<'a> {
     pub config: &'a NodeConfig,
     /// Results of the address conflict probes.
     pub conflicts: &'a ConflictDetector,
-    /// Addresses that must not be announced, according to the API server and the gossip.
+    /// Addresses that must not be announced because the cluster uses them for something else. They are learned from the
+    /// API server and from gossip.
     pub reserved: &'a BTreeMap<IpAddr, ReservedBy>,
 }
 
 impl PlanInput<'_> {
-    /// Whether a node is alive, isn't withdrawn and has the VIP's subnet.
+    /// Whether a node is alive, is willing to take VIPs, and has the VIP's subnet.
     fn can_announce_locally(&self, name: &str, candidate: &CandidateNode, vip: IpAddr) -> bool {
         !candidate.is_withdrawn && candidate.has_subnet_of(vip) && candidate.counts_as_alive(name, self.peer_states)
     }
 
     /// Whether all agents apply the node selectors of ServiceGroups and Services.
     ///
-    /// Agents from older releases ignore selectors. While one of them takes part, all agents must ignore selectors too,
-    /// or a VIP could end up on two nodes or on none. A stopped agent also counts, because its kernel may keep its VIPs
-    /// for a while.
+    /// Agents from older releases ignore selectors. While an older agent takes part in elections, all agents must
+    /// ignore selectors, or a VIP could end up on two nodes or on none. An older agent that has stopped still counts,
+    /// because its VIPs may stay on its node for a while.
     fn all_support_selectors(&self) -> bool {
         self.active_peers().all(|candidate| !candidate.ignores_selectors)
     }
@@ -158,7 +162,7 @@ impl PlanInput<'_> {
     }
 }
 
-/// Number of free addresses per pool that are probed for conflicts before a Service gets them.
+/// Number of free addresses per pool that are probed for conflicts in advance, before they are assigned to Services.
 const PREPROBES_PER_POOL: usize = 8;
 
 /// Where a VIP belongs, from this node's point of view.
@@ -187,7 +191,7 @@ impl Placement {
         }
     }
 
-    /// The link and the address, if this node is the elected owner.
+    /// The VIP's link index and IP, if this node is the elected owner.
     const fn owned_address(&self) -> Option<LinkAddress> {
         match self {
             Self::Local(placed) | Self::PendingProbe(placed) | Self::Conflict(placed, _) => {
@@ -198,29 +202,33 @@ impl Placement {
     }
 }
 
-/// Why this node doesn't announce a VIP, when it can't name another owner.
+/// Why this node doesn't announce a VIP. If another node is known to own the VIP, [`Placement::OtherNode`] is used
+/// instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum UnannouncedReason {
     /// The VIP's group is local, and no live node has its subnet.
     NoSubnet,
     /// The group's `nodeSelector` selects no live node that could announce the VIP.
     NotSelected,
-    /// The traffic policy is `Local` and no eligible node has an endpoint, or the Service has no endpoints and asks not
-    /// to be announced without them.
+    /// The Service lacks the endpoints that it needs. Either its traffic policy is `Local` and no eligible node has an
+    /// endpoint, or it has no endpoints at all and is configured to be announced only while it has some.
     NoEndpoint,
-    /// Only other nodes route the VIP, because they have its endpoints, are selected by its group, or are healthier.
+    /// Other nodes route the VIP, but this node doesn't. This node has no endpoint for the VIP, isn't selected by the
+    /// VIP's group, or is less healthy than a node that advertises the VIP.
     EndpointElsewhere,
-    /// This node is withdrawn, so it takes no VIPs.
+    /// This node takes no VIPs, for example because it is excluded or its agent is about to stop.
     Withdrawn,
-    /// The VIP is only on nodes that advertise no routes.
+    /// The VIP is routed, but none of the nodes that have it advertises any routes.
     NotAdvertised,
     /// The dummy interface is missing.
     NoDummy,
-    /// Another program has mistaken a routed VIP in this IP family for the node IP.
+    /// This node adds no routed VIPs in this IP family, because another program has mistaken a routed VIP for the node
+    /// IP.
     Withheld,
-    /// This node is cut off from all other hosts, and one of them may have the VIP.
+    /// This node is cut off from the network, so another node may have taken over the VIP.
     Isolated,
-    /// This node won the election, but the owner may only seem dead because this node's own link is faulty.
+    /// This node won the election, but no host replies on its link. The previous owner may only seem dead because this
+    /// node's own link is faulty.
     TakeoverBlocked,
     /// The VIP's group has `preempt: false`, and a peer has yet to report whether it holds the VIP.
     HolderUnknown,
@@ -278,16 +286,17 @@ pub struct VipPlan {
     pub placements: BTreeMap<IpAddr, Placement>,
     /// The peers that this node must monitor, because it is the standby for their VIPs.
     pub probe_targets: ProbeTargets,
-    /// Routed VIPs whose packets this node would drop if an aggregate route led them here, each with that route's
-    /// prefix length.
+    /// Routed VIPs that this node can't serve, but that an aggregate route could still send here. The node would drop
+    /// their packets. Each value is the prefix length of the aggregate route.
     pub dropped_vips: BTreeMap<IpAddr, u8>,
-    /// VIPs taken over from failed owners, which this node announces first and probes for conflicts afterwards.
+    /// VIPs that this node is taking over from failed owners. They are announced first, and probed for conflicts
+    /// afterwards.
     pub postponed_probes: Vec<LinkAddress>,
 }
 
 impl VipPlan {
-    /// Replaces the placements of `vips` with those from a partial plan, and adds its probe targets. Obsolete probe
-    /// targets stay until the next full plan.
+    /// Merges `update`, a plan for only `vips`, into this plan. The placements of `vips` are replaced. Probe targets
+    /// are only added, so obsolete targets stay until all VIPs are planned again.
     pub fn merge(&mut self, vips: &BTreeSet<IpAddr>, update: Self) {
         for vip in vips {
             self.placements.remove(vip);
@@ -310,8 +319,8 @@ impl VipPlan {
             .collect()
     }
 
-    /// Returns the local VIPs that this node has won, and the subset that is waiting for a conflict probe to find it
-    /// free.
+    /// Returns two sets: all local VIPs whose election this node has won, and the subset that can't be announced until
+    /// a conflict probe finds them free.
     pub fn conflict_probe_addresses(&self) -> (BTreeSet<LinkAddress>, BTreeSet<LinkAddress>) {
         let is_pending = |placement: &&Placement| !matches!(placement, Placement::Local(_));
         let owned = self.placements.values().filter_map(Placement::owned_address);
@@ -360,16 +369,18 @@ pub fn plan_vips(input: &PlanInput<'_>, vips: impl IntoIterator<Item = IpAddr>) 
     }
 
     VipPlan {
-        // Collecting packs the B-tree's nodes, whereas inserting in sorted order would leave them half empty.
+        // `collect` builds a compact B-tree. Inserting the entries one by one in sorted order would leave the tree's
+        // nodes half empty.
         placements: placements.into_iter().collect(),
         ..plan
     }
 }
 
-/// Returns the free addresses that Services will get next and that this node would own as local VIPs. These are among
-/// the lowest free addresses of each pool, because the allocator assigns those first.
+/// Returns the free addresses that this node should probe for conflicts in advance. Only the lowest free addresses of
+/// each pool are considered, because the allocator assigns those first. An address is included if this node would own
+/// it as a local VIP.
 pub fn addresses_to_preprobe(input: &PlanInput<'_>) -> BTreeSet<LinkAddress> {
-    // Ignore blocked links, because probing an address doesn't take it over.
+    // `blocked_links` only prevents takeovers. Probing an address isn't a takeover, so clear the set.
     let input = &PlanInput {
         blocked_links: &BTreeSet::new(),
         ..*input
@@ -408,7 +419,8 @@ pub fn addresses_to_preprobe(input: &PlanInput<'_>) -> BTreeSet<LinkAddress> {
     upcoming
 }
 
-/// Returns the local VIPs that this node would own in the IP families in which it is cut off, each with its link.
+/// Returns the local VIPs that this node would own if it weren't cut off from the network, each with its link. Only
+/// VIPs in `input.isolated_families` are included.
 pub fn isolated_vips(input: &PlanInput<'_>, plan: &VipPlan) -> Vec<LinkAddress> {
     let subnets = LocalSubnets::new(input.kernel, input.config);
     let mut vips = Vec::new();
@@ -458,7 +470,7 @@ pub fn moves_break_connections(input: &PlanInput<'_>, plan: &VipPlan) -> bool {
     })
 }
 
-/// Whether any running candidate that satisfies `accepts` is eligible to route a VIP.
+/// Whether any live gossip member satisfies `accepts` and is eligible to route a VIP.
 pub fn is_routed_by_peer(input: &PlanInput<'_>, ip: IpAddr, accepts: impl Fn(&CandidateNode) -> bool) -> bool {
     let vip = SharedVip::for_routing(input.services, ip);
     let is_selected = node_selector_filter(input, &vip);
@@ -492,8 +504,8 @@ fn place_vip(input: &PlanInput<'_>, subnets: &LocalSubnets, shared: &SharedVip<'
     if announce == Some(Announce::Local) {
         return Placement::Unannounced(UnannouncedReason::NoSubnet);
     }
-    // While this node's own link is down, it sees no candidate with the VIP's subnet. That must not turn the VIP into a
-    // routed one.
+    // While this node's link in the VIP's subnet is down, the node may see no candidate with that subnet. The VIP is
+    // still local, and must not be added as a routed VIP.
     if subnets.is_on_down_link(vip) {
         return Placement::Unannounced(UnannouncedReason::LinkDown);
     }
@@ -502,7 +514,7 @@ fn place_vip(input: &PlanInput<'_>, subnets: &LocalSubnets, shared: &SharedVip<'
     place_routed(input, shared, prefix_len)
 }
 
-/// Whether the DSR table has room for all ports of the Services that share a VIP.
+/// Whether the Services that share a VIP have few enough ports in total to fit in the DSR table.
 fn fits_forwarding_table(services: &[&ManagedService]) -> bool {
     services.iter().map(|service| service.ports.len()).sum::<usize>() <= crds::slim_service::MAX_PORTS
 }
@@ -521,7 +533,8 @@ pub fn is_ungrouped(groups: &GroupIndex, service: &ManagedService, ip: IpAddr) -
     find_pool(groups, service, ip).is_none() && !named.any(Group::is_external)
 }
 
-/// For a VIP that no longer belongs to a group, returns the group's last `nodeSelector`, as recorded in its Services.
+/// If a VIP no longer belongs to a group, returns its former group's `nodeSelector`, which is recorded in the VIP's
+/// Services.
 fn recorded_selector<'a>(input: &PlanInput<'a>, shared: &SharedVip<'_>) -> Option<&'a Selector> {
     let mut recorded = input
         .services
@@ -532,7 +545,7 @@ fn recorded_selector<'a>(input: &PlanInput<'a>, shared: &SharedVip<'_>) -> Optio
     shared.services.iter().all(has_no_group).then_some(selector)
 }
 
-/// Returns a predicate that tells whether the `nodeSelector` of a VIP's group allows a node.
+/// Returns a predicate that takes a node name, and tests the node against the `nodeSelector` of the VIP's group.
 fn node_selector_filter<'a>(input: &PlanInput<'a>, shared: &SharedVip<'_>) -> impl Fn(&str) -> bool + use<'a> {
     let groups = input.groups;
     let ranking = group_ranking(input, shared);
@@ -540,19 +553,21 @@ fn node_selector_filter<'a>(input: &PlanInput<'a>, shared: &SharedVip<'_>) -> im
     move |name| groups.admits(ranking, recorded, name)
 }
 
-/// If a Service's VIP no longer belongs to a group, returns the `nodeSelector` that the Service has recorded for it.
+/// If a Service's VIP no longer belongs to a group, returns its former group's `nodeSelector`, which is recorded in the
+/// Service.
 pub fn fallback_selector<'a>(groups: &GroupIndex, service: &'a ManagedService, vip: IpAddr) -> Option<&'a Selector> {
     let (_, selector) = service.node_selectors.iter().find(|(ip, _)| *ip == vip)?;
     is_ungrouped(groups, service, vip).then_some(selector)
 }
 
-/// The name of the group whose node rules apply to a Service's VIP.
+/// The name of the group whose node selector and node preferences apply to a Service's VIP.
 pub fn selecting_group<'a>(groups: &'a GroupIndex, service: &'a ManagedService, vip: IpAddr) -> Option<&'a str> {
     let pooled = find_pool(groups, service, vip).map(|(name, ..)| name);
     pooled.or_else(|| service.groups.first().map(SmolStr::as_str))
 }
 
-/// Builds the message for a VIP whose group selects no node that could announce it.
+/// Builds the message that explains why a VIP is unannounced: its group's `nodeSelector` matches no node that could
+/// announce it.
 pub fn not_selected_message(ip: IpAddr, service: &ManagedService) -> String {
     let groups = service.groups.join(", ");
     format!(
@@ -561,8 +576,9 @@ pub fn not_selected_message(ip: IpAddr, service: &ManagedService) -> String {
     )
 }
 
-/// Whether a group turns off conflict probes for an IP family. The Service annotation with the same name is only
-/// informational, because otherwise a Service's author could take any host's address.
+/// Whether a group turns off conflict probes (duplicate address detection) for an IP family. Only the group's setting
+/// counts. The corresponding Service annotation is ignored here, because a Service's author could otherwise use it to
+/// take any host's address.
 fn skips_dad(group: &Group, family: Family) -> bool {
     family == Family::V6 && group.skip_ipv6_dad
 }
@@ -575,7 +591,8 @@ fn place_routed(input: &PlanInput<'_>, shared: &SharedVip<'_>, prefix_len: u8) -
 
     let is_selected = node_selector_filter(input, shared);
     if local.is_withdrawn || !is_selected(input.local_node) || !shared.is_routed_by(input.local_node) {
-        // Work out the cluster-wide reason even on a drained node, because any member may be the one that reports it.
+        // Check for a cluster-wide reason even if this node is drained, because any gossip member may have to report
+        // why the VIP is unannounced.
         let active = input.candidates.iter().filter(|(_, other)| !other.is_withdrawn);
         let mut selected = active.clone().filter(|(name, _)| is_selected(name)).peekable();
         return Placement::Unannounced(if active.clone().next().is_none() {
@@ -609,8 +626,8 @@ fn place_routed(input: &PlanInput<'_>, shared: &SharedVip<'_>, prefix_len: u8) -
     })
 }
 
-/// The prefix length for a routed VIP that is in no pool, because its group was deleted or uses external IPAM. Without
-/// a group, only a host route is safe.
+/// The prefix length for a routed VIP that isn't in any pool, because its group was deleted or uses external IPAM. An
+/// external group supplies its own prefix length. If the group was deleted, only a host route is safe.
 fn fallback_prefix_len(input: &PlanInput<'_>, shared: &SharedVip<'_>) -> u8 {
     let family = Family::of(shared.ip);
     let external = shared.external_group(input.groups);
@@ -628,8 +645,8 @@ pub fn opens_node_ports(groups: &GroupIndex, service: &ManagedService, vip: IpAd
 
 /// Finds the pool that contains a VIP, and returns the group's name, the group and the pool.
 ///
-/// The groups that the Service names are searched first. All other groups follow, because a group may have been renamed
-/// while its Services kept their addresses.
+/// The Service's own groups are searched first. All other groups are searched next, because a group may have been
+/// renamed while its Services kept their addresses.
 fn find_pool<'a>(
     groups: &'a BTreeMap<String, Group>,
     service: &ManagedService,
@@ -639,8 +656,8 @@ fn find_pool<'a>(
         let pool = group.pools().iter().find(|pool| pool.range.contains(vip))?;
         Some((name.as_str(), group, pool))
     };
-    // Agents may not know the IPv6 prefix of a pool that specifies only host parts. Such a pool therefore counts only
-    // if the Service names its group.
+    // Some IPv6 pools specify only the host part of their addresses, and agents may not know the prefix. The host part
+    // alone could match an unrelated VIP, so these pools are searched only in the Service's own groups.
     let in_host_part_pool =
         |(name, group): (&'a String, &'a Group)| Some((name.as_str(), group, group.following.pool_of(vip)?));
 

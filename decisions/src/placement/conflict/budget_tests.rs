@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
-/// Time for a probe, plus the requests that identify a host that replied.
+/// How long a probe takes, including the follow-up requests that identify the replying host.
 const PROBE_TIME: Duration = Duration::from_millis(1300);
 const MAC: Mac = [2; 6];
 
@@ -13,7 +13,7 @@ fn addresses(range: u8, count: u8) -> BTreeSet<LinkAddress> {
     (0..count).map(|host| (2, [10, 0, range, host].into())).collect()
 }
 
-/// Drives a detector as the agent does: a VIP is planned only when its timer is due or its probe has finished.
+/// Drives a conflict detector the way the agent does: a VIP is planned only when its timer fires or its probe finishes.
 #[derive(Default)]
 struct Node {
     detector: ConflictDetector,
@@ -24,13 +24,14 @@ struct Node {
     foreign: BTreeMap<IpAddr, Mac>,
     timers: BTreeMap<IpAddr, Uptime>,
     preprobe_at: Option<Uptime>,
-    /// When the periodic announcements next ask for a turn. They compete for every one.
+    /// When the periodic announcements will next ask the rate limiter for permission to send. They ask as often as
+    /// possible, to compete with the probes.
     announce_at: Option<Uptime>,
     announcements: Vec<Uptime>,
     /// The running probes, each with its end time, its addresses and the foreign hosts that existed when it started.
     running: Vec<(Uptime, Vec<LinkAddress>, BTreeMap<IpAddr, Mac>)>,
     probes: BTreeMap<LinkAddress, Vec<Uptime>>,
-    /// The send times of all routine frames.
+    /// When each rate-limited frame was sent.
     routine_frames: Vec<Uptime>,
 }
 
@@ -118,7 +119,7 @@ impl Node {
         }
     }
 
-    /// The longest gap between these times, including the gaps at the start and end of the run.
+    /// The longest gap between consecutive `times`, including the gaps at the start and end of the run.
     fn longest_gap(&self, times: &[Uptime]) -> Duration {
         let starts = [Uptime::ZERO].into_iter().chain(times.iter().copied());
         let ends = times.iter().copied().chain([self.now]);
@@ -129,8 +130,8 @@ impl Node {
     }
 }
 
-/// Builds a node whose VIPs arrive `spacing` apart. Foreign hosts have both the `blocked` VIPs, which aren't announced
-/// yet, and the `contested` ones, which are.
+/// Builds a node that gets its VIPs at intervals of `spacing`. `blocked` and `contested` are numbers of VIPs that
+/// foreign hosts are using. The contested VIPs are already announced, and the blocked VIPs aren't.
 fn busy_node(blocked: u8, contested: u8, upcoming: u8, spacing: Duration) -> Node {
     let mut node = Node {
         announced: addresses(0, contested),
@@ -194,7 +195,7 @@ proptest! {
         let mut node = busy_node(blocked, contested, upcoming, Duration::from_millis(spacing));
         node.run_until(Uptime::ZERO + Duration::from_mins(15));
 
-        // Each of the three senders gets at least one turn in this time.
+        // Within this time, the rate limiter lets announcements, rechecks and preprobes each send at least once.
         let round = 5 * SECOND;
         prop_assert!(node.longest_gap(&node.announcements) <= round);
         for (group, interval) in [(&node.announced, DEFEND_INTERVAL), (&node.upcoming, PREPROBE_INTERVAL)] {

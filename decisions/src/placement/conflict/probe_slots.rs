@@ -1,4 +1,5 @@
-//! Spreads the repeated probes of blocked VIPs over time, because some switches limit ARP packets per second.
+//! Spreads out the repeated probes of VIPs that foreign hosts are using, because some switches limit the rate of ARP
+//! packets. Time is divided into short slots, and each probe is assigned to a slot.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,17 +7,17 @@ use std::time::Duration;
 use crate::Uptime;
 
 const SLOT_LENGTH: Duration = Duration::from_millis(500);
-/// Target number of probes per slot. A slot gets more only if all slots before the deadline are full, because a probe
-/// is never postponed.
+/// Target number of probes per time slot. A probe is never postponed, so a slot exceeds this number if all slots before
+/// the probe's deadline are full.
 const PROBES_PER_SLOT: usize = 2;
 
-/// The number of planned probes, by the start of their time slot.
+/// The number of probes scheduled in each time slot, keyed by the slot's start time.
 #[derive(Debug, Default)]
 pub(super) struct ProbeSlots(BTreeMap<Uptime, usize>);
 
 impl ProbeSlots {
-    /// Reserves a slot for a probe, and returns its start time. It picks the latest slot up to `deadline` that has
-    /// room, or else the emptiest one.
+    /// Reserves a time slot for a probe, and returns the slot's start time. Picks the latest slot that has room and
+    /// starts no later than `deadline`. If all of those slots are full, picks the one with the fewest probes.
     pub(super) fn reserve(&mut self, now: Uptime, deadline: Uptime) -> Uptime {
         self.0.retain(|start, _| *start > now);
 

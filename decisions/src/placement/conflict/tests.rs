@@ -18,7 +18,7 @@ fn link_addresses(hosts: &[u8]) -> BTreeSet<LinkAddress> {
     hosts.iter().map(|host| (2, IpAddr::from([10, 0, 0, *host]))).collect()
 }
 
-/// Returns the `addresses` that a foreign host has.
+/// Returns the IPs in `addresses` that a foreign host is using.
 fn taken_addresses(detector: &ConflictDetector, addresses: &[LinkAddress]) -> Vec<IpAddr> {
     let is_taken = |address: &&LinkAddress| detector.foreign_host(**address).is_some();
     addresses.iter().filter(is_taken).map(|(_, ip)| *ip).collect()
@@ -214,7 +214,7 @@ fn preprobe_result_is_used_and_rechecked() {
     );
     assert_eq!(detector.late_conflict_mac(2, ip), None);
 
-    // A host took the address between the two probes.
+    // A foreign host took the address after it was probed as a free pool address, but before it was probed as a VIP.
     for now in [now, now + DEFEND_INTERVAL] {
         refuted.record_results(now, &due, &BTreeMap::from([(ip, MAC)]));
         assert_eq!(refuted.late_conflict_mac(2, ip), Some(MAC));
@@ -229,7 +229,7 @@ fn preprobe_result_is_used_and_rechecked() {
         (None, Some(ProbeResult::Free))
     );
 
-    // Once the result is confirmed, a later conflict no longer withdraws the VIP.
+    // Once a probe has confirmed that the VIP is free, a later conflict doesn't withdraw the VIP.
     refuted.record_results(now, &due, &BTreeMap::from([(ip, MAC)]));
     assert_eq!(refuted.late_conflict_mac(2, ip), None);
 }

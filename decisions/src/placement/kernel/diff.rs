@@ -1,6 +1,9 @@
 //! Compares the desired VIPs with the kernel's addresses, and computes the changes to make.
 //!
 //! This module does no I/O. Other modules decide which VIPs are desired, and apply the changes.
+//!
+//! The agent *marks* each address that it adds with a special address protocol or route metric. Marked addresses are
+//! called *managed*, and only managed addresses are changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,8 +22,8 @@ pub enum AddressLifetime {
 }
 
 impl AddressLifetime {
-    /// Whether an address that expires in `expires_in` seconds needs no refresh. It must have between half and all of
-    /// this lifetime left.
+    /// Whether an address that expires in `expires_in` seconds can be left as it is. With a finite lifetime, the
+    /// remaining time must be at least half the lifetime and no more than the whole lifetime.
     fn is_fresh(self, expires_in: Option<u32>) -> bool {
         match (self, expires_in) {
             (Self::Forever, None) => true,
@@ -42,7 +45,7 @@ pub struct VipAddress {
     /// Prefix length in bits. A local VIP normally uses the length of the interface's subnet, and a routed VIP uses its
     /// pool's aggregation.
     pub prefix_len: u8,
-    /// The valid lifetime. [`diff_addresses`] refreshes the address after half of it has passed.
+    /// The valid lifetime. [`diff_addresses`] refreshes the address when half of this lifetime has passed.
     pub valid: AddressLifetime,
     /// The preferred lifetime, which is never longer than `valid`.
     pub preferred: AddressLifetime,
@@ -52,8 +55,9 @@ pub struct VipAddress {
     pub is_deprecated: bool,
     /// Adds no route to the prefix (`IFA_F_NOPREFIXROUTE`).
     pub no_prefix_route: bool,
-    /// Adds an IPv4 address with scope `link`. Otherwise, the kernel could pick the VIP as the source IP for packets
-    /// over a link that has no address, such as a Pod's, because it takes the first global address on any link.
+    /// Adds an IPv4 address with scope `link`, so that the kernel doesn't use the VIP as a source IP on other links.
+    /// When sending over a link that has no address, such as a Pod's veth, the kernel picks the first global address
+    /// that it finds on any link.
     pub is_link_scoped: bool,
 }
 
@@ -92,7 +96,7 @@ impl VipAddress {
         }
     }
 
-    /// The address that the kernel reports after this VIP has been added.
+    /// The address as the kernel will report it once this VIP has been added.
     pub const fn to_kernel_address(&self) -> KernelAddress {
         KernelAddress {
             is_managed: true,
@@ -115,14 +119,14 @@ impl VipAddress {
     }
 
     /// Whether an existing address has the right prefix length and flags, so that the kernel can update it in place.
-    /// Its lifetimes and the agent's mark may still differ.
+    /// The address may still have the wrong lifetimes, or not be marked as managed by the agent.
     pub fn has_same_flags(&self, actual: &KernelAddress) -> bool {
         let same_deprecation = !self.ip.is_ipv6() || self.is_deprecated == actual.is_deprecated;
         self.prefix_len == actual.prefix_len && self.no_prefix_route == actual.has_no_prefix_route && same_deprecation
     }
 
-    /// Time until this VIP must be refreshed, or `None` if it never expires. `actual` is the address before the latest
-    /// changes, if it existed.
+    /// Time until this VIP must be refreshed, or `None` if it never expires. `actual` is the kernel's address as it was
+    /// before the latest changes were applied, or `None` if the VIP has just been added.
     fn time_to_refresh(&self, actual: Option<&KernelAddress>) -> Option<Duration> {
         let AddressLifetime::Seconds(lifetime) = self.valid else {
             return None;
@@ -137,10 +141,11 @@ impl VipAddress {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AddressChange {
     Add(VipAddress),
-    /// The address exists, but has the wrong lifetimes or lacks the agent's mark. It is updated in place.
+    /// Updates an existing address in place, because it has the wrong lifetimes or isn't yet marked as managed by the
+    /// agent.
     Refresh(VipAddress),
-    /// The address exists, but has the wrong prefix length or flags, or has displaced the node IP as the subnet's
-    /// primary address.
+    /// Replaces an existing address that has the wrong prefix length or flags, or that has displaced the node IP as the
+    /// subnet's primary address.
     Replace {
         /// The existing address's prefix length.
         old_prefix_len: u8,
@@ -174,10 +179,11 @@ impl AddressChange {
     }
 }
 
-/// Computes the changes that turn the kernel's managed addresses into the desired ones. Other addresses are left alone.
+/// Computes the changes needed to make the kernel's managed addresses match `desired`. Addresses that the agent doesn't
+/// manage are left alone.
 ///
-/// Additions come first, then refreshes and replacements, then removals, so that a VIP which moves to another link is
-/// never missing. Each group is sorted by link and IP.
+/// Additions come first, then refreshes and replacements, then removals. A VIP that moves to another link is therefore
+/// never absent from the node. Within each of the three phases, changes are sorted by link and IP.
 pub fn diff_addresses(desired: &BTreeSet<VipAddress>, actual: &KernelSnapshot) -> Vec<AddressChange> {
     let wanted: BTreeMap<(u32, IpAddr), &VipAddress> = desired.iter().map(|vip| ((vip.link, vip.ip), vip)).collect();
     let key_of = |address: &KernelAddress| (address.link, address.ip);
@@ -189,7 +195,7 @@ pub fn diff_addresses(desired: &BTreeSet<VipAddress>, actual: &KernelSnapshot) -
     let mut replacements = Vec::new();
     let mut removals = Vec::new();
     for (key, vip) in &wanted {
-        // IPv4 allows the same address several times with different prefix lengths. Keep only one of them.
+        // A link can have several copies of an IPv4 address with different prefix lengths. Keep only one copy.
         let first = held.partition_point(|address| key_of(address) < *key);
         let present = held
             .iter()
@@ -200,8 +206,8 @@ pub fn diff_addresses(desired: &BTreeSet<VipAddress>, actual: &KernelSnapshot) -
             present.partition(|address| vip.is_satisfied_by(address) && !misplaced.contains(key));
 
         if matching.is_empty() {
-            // Prefer the copy that has the desired prefix length. If another copy were replaced instead, removing this
-            // one would delete the replacement.
+            // Keep the copy that already has the desired prefix length. If another copy were changed to that length,
+            // the later removal of the surplus copy would delete the VIP.
             others.sort_by_key(|address| address.prefix_len == vip.prefix_len);
             match others.pop() {
                 None => additions.push(AddressChange::Add(**vip)),
@@ -222,8 +228,8 @@ pub fn diff_addresses(desired: &BTreeSet<VipAddress>, actual: &KernelSnapshot) -
     additions.into_iter().chain(replacements).chain(removals).collect()
 }
 
-/// Time until the next desired address must be refreshed, or `None` if none expires. `actual` is the kernel's state
-/// before the latest changes.
+/// Time until the next address in `desired` must be refreshed, or `None` if they never expire. `actual` is the kernel's
+/// state before the latest changes were applied.
 pub fn next_refresh_in(desired: &BTreeSet<VipAddress>, actual: &KernelSnapshot) -> Option<Duration> {
     let mut expiring = desired
         .iter()

@@ -1,7 +1,10 @@
 //! A snapshot of the kernel's links, addresses and default routes, as plain values.
 //!
-//! It supports queries such as the default interface or a link's subnets. This module doesn't use netlink, so tests can
-//! build a [`KernelSnapshot`] directly.
+//! Callers can look up the default interface or a link's subnets, for example. This module doesn't use netlink, so
+//! tests can build a [`KernelSnapshot`] directly.
+//!
+//! A *managed* address is one that the agent may change or remove. The agent recognises its addresses by a *mark* that
+//! it sets when adding them: [`ADDRESS_PROTOCOL`] or, on older kernels, [`ADDRESS_METRIC`].
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -10,20 +13,20 @@ use crds::Family;
 use crds::pool::AddressRange;
 use ipnet::IpNet;
 
-/// The interface to which kube-proxy adds all Service addresses in IPVS mode.
+/// In IPVS mode, kube-proxy adds all Service addresses to this interface.
 pub const IPVS_INTERFACE: &str = "kube-ipvs0";
 
 /// The address protocol (`IFA_PROTO` in `linux/if_addr.h`, since Linux 5.18) that marks an address as managed by the
 /// agent. The kernel itself uses only the values 1 to 3. `ip address show proto 0x50` lists the managed addresses.
 pub const ADDRESS_PROTOCOL: u8 = 0x50;
 
-/// The prefix route metric (`IFA_RT_PRIORITY`, since Linux 4.18) that marks an address as managed on kernels without
-/// address protocols. The value is `PuLB` in ASCII. It is unlikely to be set by chance, and is so high that other
-/// routes take precedence.
+/// Marks an address as managed by the agent on kernels that lack `IFA_PROTO`. The value is set as the metric of the
+/// address's prefix route (`IFA_RT_PRIORITY`, since Linux 4.18), and spells `PuLB` in ASCII. It is unlikely to be set
+/// by chance, and is so high that other routes take precedence.
 pub const ADDRESS_METRIC: u32 = 0x5075_4c42;
 
-/// The protocol and metric that mark the control-plane VIP, which `lbnodeagent api-address` manages. They differ from
-/// the marks for Service VIPs, so that node agents never remove it.
+/// The address protocol and metric that mark the control-plane VIP, which `lbnodeagent api-address` manages. Service
+/// VIPs use different values, so that node agents never remove the control-plane VIP.
 pub const API_ADDRESS_PROTOCOL: u8 = 0x51;
 pub const API_ADDRESS_METRIC: u32 = 0x5075_4c43;
 
@@ -41,8 +44,8 @@ pub struct Link {
     pub is_up: bool,
     /// `IFF_LOWER_UP`: the link has carrier. A dummy link that is up always does.
     pub has_carrier: bool,
-    /// The previous carrier state, which overrides `has_carrier` while the takeover delay or link damping holds back a
-    /// change.
+    /// The previous carrier state, if the agent isn't acting on a carrier change yet because of the takeover delay or
+    /// flap damping. While set, it overrides `has_carrier`.
     pub delayed_carrier: Option<bool>,
     /// `IFF_LOOPBACK`.
     pub is_loopback: bool,
@@ -50,7 +53,7 @@ pub struct Link {
     pub is_noarp: bool,
     /// The MAC address, or `None` if the link has no six-byte hardware address.
     pub mac: Option<[u8; 6]>,
-    /// `IFLA_MTU`: the longest IP packet, in bytes.
+    /// `IFLA_MTU`: the maximum IP packet size, in bytes.
     pub mtu: Option<u32>,
     /// `IFLA_MASTER`: index of the bridge, bond or VRF that this link belongs to.
     pub master: Option<u32>,
@@ -76,12 +79,14 @@ pub struct KernelAddress {
     pub ip: IpAddr,
     /// Length of the prefix in bits.
     pub prefix_len: u8,
-    /// `IFA_PROTO`: what added the address. `None` if it isn't set, as on kernels before 5.18.
+    /// `IFA_PROTO`: identifies the program or kernel mechanism that added the address. `None` if the attribute isn't
+    /// set, as on kernels before 5.18.
     pub protocol: Option<u8>,
-    /// Whether the agent manages the address, because it has the agent's mark or was adopted by
-    /// [`KernelSnapshot::adopt_unmarked`].
+    /// Whether the agent may change or remove the address. True if the address is marked with [`ADDRESS_PROTOCOL`] or
+    /// [`ADDRESS_METRIC`], or was adopted by [`KernelSnapshot::adopt_unmarked`].
     pub is_managed: bool,
-    /// Whether the address was adopted by [`KernelSnapshot::adopt_unmarked`], and doesn't have the agent's mark yet.
+    /// Whether [`KernelSnapshot::adopt_unmarked`] has made this a managed address, although it isn't marked as one in
+    /// the kernel yet.
     pub is_adopted: bool,
     /// Whether this is the control-plane VIP, marked by [`API_ADDRESS_PROTOCOL`] or [`API_ADDRESS_METRIC`].
     pub is_api_address: bool,
@@ -125,7 +130,7 @@ impl KernelAddress {
         IpNet::new(self.ip, self.prefix_len).ok().map(|net| net.trunc())
     }
 
-    /// Whether another address is in the same subnet of the same link.
+    /// Whether both addresses are on the same link and in the same subnet.
     pub fn is_in_same_subnet(&self, other: &Self) -> bool {
         self.link == other.link && self.prefix_len == other.prefix_len && self.subnet() == other.subnet()
     }
@@ -135,15 +140,15 @@ impl KernelAddress {
         self.prefix_len == Family::of(self.ip).bits()
     }
 
-    /// Whether this address shows that its link can reach the address's subnet.
+    /// Whether this address is a reliable sign that its link is connected to its subnet.
     fn makes_subnet_usable(&self) -> bool {
         let link_local = match self.ip {
             IpAddr::V4(ip) => ip.is_link_local(),
             IpAddr::V6(ip) => ip.is_unicast_link_local(),
         };
 
-        // A prefix that the router has deprecated keeps working until it expires (RFC 4862). Any other deprecated
-        // address is assumed to be another program's VIP.
+        // A prefix that the router has deprecated keeps working until it expires (RFC 4862), so an expiring /64 still
+        // counts. Any other deprecated IPv6 address is assumed to be another program's VIP.
         let is_expiring = self.expires_in.is_some() && self.prefix_len == crds::prefix::LENGTH;
         let is_unreliable =
             self.ip.is_ipv6() && (self.is_tentative || self.is_dad_failed || self.is_deprecated && !is_expiring);
@@ -159,11 +164,12 @@ pub struct DefaultRoute {
     pub link: u32,
     /// The route's metric (`RTA_PRIORITY`), or 0 if it has none. The lowest metric wins.
     pub metric: u32,
-    /// The next hop, if it is in the route's own IP family.
+    /// The next hop. `None` if the route has no next hop, or if the next hop is in the other IP family.
     pub gateway: Option<IpAddr>,
 }
 
-/// An address range whose ServiceGroup sets an interface or gateway, with the link that it uses on this node.
+/// An address range from a ServiceGroup that specifies an interface or a gateway, together with the link that this node
+/// uses for the range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupRange {
     pub range: AddressRange,
@@ -184,20 +190,21 @@ pub struct KernelSnapshot {
     pub addresses: Vec<KernelAddress>,
     /// The default routes of the main table, in the kernel's order.
     pub default_routes: Vec<DefaultRoute>,
-    /// Additional links that are treated as if they had a default route, in the order in which they are tried.
+    /// Additional links that are treated as if they had a default route, in order of preference.
     pub fallback_links: Vec<(Family, u32)>,
     /// Links that have had a default route since the agent started.
     pub known_uplinks: BTreeSet<(Family, u32)>,
-    /// The subnets of a deleted link that had the node IP. They are remembered until another link gets a node IP.
+    /// The subnets of the node IP's link, if that link has been deleted. They are remembered until another link gets a
+    /// node IP, so that their VIPs aren't mistaken for routed VIPs.
     pub deleted_subnets: BTreeSet<IpNet>,
-    /// Subnets that the node temporarily doesn't offer for VIPs, because their link has just come up or is flapping.
+    /// Subnets in which the node temporarily takes no VIPs, because their link has just come up or is flapping.
     pub damped_subnets: BTreeSet<(u32, IpNet)>,
-    /// Subnets on working links whose traffic the kernel sends through another link that has no carrier. This happens
-    /// because Linux keeps a link's routes when it loses carrier.
+    /// Subnets that are on a working link, but that the kernel routes through another link without carrier. This can
+    /// happen because Linux keeps a link's routes when the link loses carrier.
     pub misrouted_subnets: BTreeSet<(u32, IpNet)>,
     /// The ranges that ServiceGroups assign to this node's links.
     pub group_ranges: Vec<GroupRange>,
-    /// The IP families whose routed VIPs are withheld from this node, because another program has mistaken one of them
+    /// The IP families in which this node must not add routed VIPs, because another program has mistaken a routed VIP
     /// for the node IP.
     pub withheld_routed: BTreeSet<Family>,
 }
@@ -211,7 +218,7 @@ impl KernelSnapshot {
         self.links.iter().find(|link| link.index == index)
     }
 
-    /// The links whose name the predicate accepts, except for loopback.
+    /// The links whose names satisfy `accepts`, excluding loopback.
     pub(crate) fn links_matching(&self, accepts: impl Fn(&str) -> bool) -> impl Iterator<Item = &Link> {
         self.links
             .iter()
@@ -219,8 +226,8 @@ impl KernelSnapshot {
             .filter(move |link| accepts(&link.name))
     }
 
-    /// The link of the default route with the lowest metric in an IP family. In a tie, the route that the kernel lists
-    /// first wins.
+    /// The link used by an IP family's lowest-metric default route. In a tie, the route that the kernel lists first
+    /// wins.
     pub fn default_interface(&self, family: Family) -> Option<&Link> {
         let first = self
             .default_routes
@@ -230,7 +237,7 @@ impl KernelSnapshot {
         self.link(first.link)
     }
 
-    /// The links of all default routes in an IP family, lowest metric first.
+    /// The links that have a default route in an IP family, lowest metric first.
     pub fn default_interfaces(&self, family: Family) -> Vec<&Link> {
         let mut routes: Vec<&DefaultRoute> = self
             .default_routes
@@ -241,7 +248,7 @@ impl KernelSnapshot {
         routes.into_iter().filter_map(|route| self.link(route.link)).collect()
     }
 
-    /// The links of all default routes in an IP family, followed by the fallback links.
+    /// The links that have a default route in an IP family, followed by that family's [`Self::fallback_links`].
     pub(crate) fn default_or_fallback_links(&self, family: Family) -> Vec<&Link> {
         let fallbacks = self
             .fallback_links
@@ -251,7 +258,8 @@ impl KernelSnapshot {
         self.default_interfaces(family).into_iter().chain(fallbacks).collect()
     }
 
-    /// The [`Self::group_ranges`] whose link is up and has carrier, and whose subnet isn't misrouted.
+    /// The [`Self::group_ranges`] that can be used now: the link is up and has carrier, and the range isn't in one of
+    /// the [`Self::misrouted_subnets`].
     pub fn usable_group_ranges(&self) -> impl Iterator<Item = (&GroupRange, &Link)> {
         let is_misrouted = |range: &GroupRange| {
             self.misrouted_subnets
@@ -269,7 +277,7 @@ impl KernelSnapshot {
         self.addresses.iter().filter(move |address| address.link == link)
     }
 
-    /// The addresses that the agent has added or adopted.
+    /// The addresses that the agent manages. See [`KernelAddress::is_managed`].
     pub fn managed_addresses(&self) -> impl Iterator<Item = &KernelAddress> {
         self.addresses.iter().filter(|address| address.is_managed)
     }
@@ -298,12 +306,13 @@ impl KernelSnapshot {
         foreign.map(|address| address.ip).collect()
     }
 
-    /// The subnets in which a link can announce VIPs, derived from the node's own addresses on that link. Damped and
-    /// misrouted subnets are left out, and these addresses don't count:
+    /// The subnets in which a link can announce VIPs, derived from the node's own addresses on that link.
+    /// [`Self::damped_subnets`] and [`Self::misrouted_subnets`] are left out. The following addresses are ignored:
     ///
     /// - managed VIPs and the control-plane VIP, because a VIP doesn't prove that its subnet is reachable
     /// - link-local addresses
-    /// - IPv6 addresses that are tentative, are duplicates, or are deprecated outside an expiring /64
+    /// - IPv6 addresses that are tentative or have failed duplicate address detection
+    /// - deprecated IPv6 addresses, unless they are in a /64 and have a finite lifetime
     /// - a /32 or /128, if the link has a wider subnet in the same IP family
     /// - addresses on the IPVS interface, which belong to Services
     pub fn usable_subnets(&self, link: u32) -> BTreeSet<IpNet> {
@@ -321,9 +330,11 @@ impl KernelSnapshot {
         subnets.filter(|subnet| !is_withheld((link, *subnet))).collect()
     }
 
-    /// Finds candidates for [`Self::misrouted_subnets`]: subnets on working links where the node's address also lies in
-    /// the subnet of a link without carrier. Each result has the working link, its subnet, and another address in both
-    /// subnets whose route can be looked up.
+    /// Finds subnets that may belong in [`Self::misrouted_subnets`]. A subnet on a working link qualifies if the node's
+    /// address in it also falls within the subnet of a link that has no carrier.
+    ///
+    /// Each result contains the working link, its subnet, and a non-local IP that lies in both subnets. The caller can
+    /// look up the route to that IP to see which link the kernel uses.
     pub fn subnets_shared_with_dead_links(&self) -> Vec<(u32, IpNet, IpAddr)> {
         let subnets_of = |has_carrier: bool| {
             self.links
@@ -350,8 +361,9 @@ impl KernelSnapshot {
         shared
     }
 
-    /// The node's own address in one of the [`KernelSnapshot::usable_subnets`]. This is the one that the kernel sends
-    /// from: the first that it lists, preferring IPv6 addresses that aren't deprecated.
+    /// The node's own address in `subnet`, which should be one of the [`KernelSnapshot::usable_subnets`]. If the node
+    /// has several, returns the kernel's choice of source IP: the first address listed, with deprecated IPv6 addresses
+    /// as a last resort.
     pub fn own_address_in(&self, link: u32, subnet: IpNet) -> Option<IpNet> {
         let own = self.addresses_on(link).filter(|address| address.makes_subnet_usable());
         let address = own
@@ -373,8 +385,9 @@ impl KernelSnapshot {
         master.is_some_and(|master| ["bridge", "bond", "team", "openvswitch"].contains(&master.kind.as_str()))
     }
 
-    /// Treats unmarked addresses as managed, such as those that another load balancer left behind.
-    /// [`super::diff_addresses`] then marks the desired ones and removes the others.
+    /// Treats the unmanaged addresses that satisfy `should_adopt` as managed, for example to take over VIPs that
+    /// another load balancer left behind. [`super::diff_addresses`] then marks each adopted address as the agent's if
+    /// it is a desired VIP, and removes it otherwise.
     pub fn adopt_unmarked(&mut self, should_adopt: impl Fn(&KernelAddress) -> bool) {
         for address in self.addresses.iter_mut().filter(|address| !address.is_managed) {
             address.is_managed = !address.is_api_address && should_adopt(address);
@@ -382,8 +395,8 @@ impl KernelSnapshot {
         }
     }
 
-    /// Finds managed IPv4 VIPs that come before the node's own address in the same subnet, and returns their links and
-    /// IPs.
+    /// Finds managed IPv4 VIPs that the kernel lists before the node's own address in the same subnet. Returns each
+    /// VIP's link and IP.
     ///
     /// The first address in a subnet is the primary one, which the node uses as its source IP. A VIP becomes primary if
     /// the node's own address is removed and added again, as DHCP clients and network managers do.

@@ -13,21 +13,25 @@ pub fn format_mac(mac: Mac) -> String {
 
 /// `ff:ff:ff:ff:ff:ff`.
 const BROADCAST: Mac = [0xff; 6];
-/// The Ethernet address of `ff02::1`: 33:33 and its last four bytes (RFC 2464 section 7).
+/// The multicast MAC address for `ff02::1`: 33:33 followed by the last four bytes of the IPv6 address (RFC 2464 section
+/// 7).
 const ALL_NODES_MAC: Mac = [0x33, 0x33, 0, 0, 0, 1];
 /// The link-local all-nodes group (RFC 4291 section 2.7.1).
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 
-/// Length of an ARP frame for IPv4 over Ethernet in bytes: header 14, ARP 28. The driver pads it to the minimum of 60.
+/// Length in bytes of an ARP frame: 14 for the Ethernet header and 28 for ARP. The driver pads the frame to Ethernet's
+/// minimum of 60 bytes.
 pub(crate) const ARP_FRAME_LEN: usize = 42;
-/// Length of a neighbour solicitation frame without options in bytes: Ethernet 14, IPv6 40, `ICMPv6` 24.
+/// Length in bytes of a neighbour solicitation frame that has no options: 14 for Ethernet, 40 for IPv6 and 24 for
+/// `ICMPv6`.
 pub(crate) const NS_FRAME_LEN: usize = 78;
 /// Length in bytes of a neighbour solicitation frame that includes the 8-byte source link-layer address option.
 pub(crate) const UNICAST_NS_FRAME_LEN: usize = 86;
-/// Length of a neighbour advertisement frame in bytes: Ethernet 14, IPv6 40, `ICMPv6` 24, option 8.
+/// Length in bytes of a neighbour advertisement frame: 14 for Ethernet, 40 for IPv6, 24 for `ICMPv6` and 8 for the
+/// target link-layer address option.
 pub(crate) const NA_FRAME_LEN: usize = 86;
 
-/// Builds a gratuitous ARP request, which makes every host that has an ARP entry for the VIP update it.
+/// Builds a gratuitous ARP request. Hosts that already have an ARP entry for the VIP update that entry.
 ///
 /// The frame is broadcast, with the VIP as both the sender and target IP, and a zero target MAC address. RFC 826
 /// defines the format, and RFC 5227 section 2.3 ("ARP announcement") the content.
@@ -35,13 +39,14 @@ pub fn gratuitous_arp_request(mac: Mac, ip: Ipv4Addr) -> [u8; ARP_FRAME_LEN] {
     arp_frame(BROADCAST, 1, (mac, ip), ([0; 6], ip))
 }
 
-/// Builds an ARP probe, to which the host that has `ip` replies. Its sender IP is zero, so it changes no ARP cache (RFC
-/// 5227 section 2.1.1). It is broadcast unless `to` names one host.
+/// Builds an ARP probe, which asks whether any host has `ip`. The sender IP is zero, so the probe changes no ARP cache
+/// (RFC 5227 section 2.1.1). The frame is sent to `to`, or broadcast if `to` is `None`.
 pub fn arp_probe(mac: Mac, ip: Ipv4Addr, to: Option<Mac>) -> [u8; ARP_FRAME_LEN] {
     arp_request(mac, Ipv4Addr::UNSPECIFIED, ip, to)
 }
 
-/// An ARP request from `source` (RFC 826). It is broadcast, unless `to` names one host.
+/// Builds an ARP request for `ip` with `source` as the sender IP (RFC 826). The frame is sent to `to`, or broadcast if
+/// `to` is `None`.
 pub fn arp_request(mac: Mac, source: Ipv4Addr, ip: Ipv4Addr, to: Option<Mac>) -> [u8; ARP_FRAME_LEN] {
     arp_frame(to.unwrap_or(BROADCAST), 1, (mac, source), ([0; 6], ip))
 }
@@ -60,8 +65,9 @@ fn arp_frame(to: Mac, operation: u8, sender: (Mac, Ipv4Addr), target: (Mac, Ipv4
     concat_bytes(&[&ethernet, &header, &addresses])
 }
 
-/// Builds an unsolicited neighbour advertisement from a VIP to all nodes (RFC 4861 sections 4.4 and 7.2.6). It has the
-/// target link-layer address option, and the Override flag so that it replaces existing neighbour entries.
+/// Builds an unsolicited neighbour advertisement from a VIP to all nodes (RFC 4861 sections 4.4 and 7.2.6). It includes
+/// the target link-layer address option. The Override flag is set, so that receivers update their existing neighbour
+/// entries.
 ///
 /// `is_router` should say whether the node forwards IPv6 for other hosts. If the Router flag is clear, hosts that use
 /// the VIP as a router stop doing so.
@@ -70,14 +76,15 @@ pub fn unsolicited_na(mac: Mac, ip: Ipv6Addr, is_router: bool) -> [u8; NA_FRAME_
     const OVERRIDE_FLAG: u8 = 0x20;
     let flags = OVERRIDE_FLAG | if is_router { ROUTER_FLAG } else { 0 };
 
-    // Type 136, code 0, checksum placeholder, flags and reserved bits; the target; option 2 with a length of 8 bytes.
+    // The four parts are the header (type 136, code 0, checksum placeholder, flags and reserved bits), the target IP,
+    // the option header (type 2, length 8 bytes) and the MAC address.
     let message: [u8; 32] = concat_bytes(&[&[136, 0, 0, 0, flags, 0, 0, 0], &ip.octets(), &[2, 1], &mac]);
     icmpv6_frame((mac, ip), (ALL_NODES_MAC, ALL_NODES), message)
 }
 
 /// Builds the neighbour solicitation for duplicate address detection (RFC 4862 section 5.4.2, RFC 4861 section 4.3). It
-/// is sent from the unspecified address to the solicited-node group of `ip`, and a host that has `ip` replies to all
-/// nodes. The frame goes to the group's MAC address unless `to` names one host.
+/// is sent from the unspecified address to the solicited-node group of `ip`. A host that has `ip` replies to the
+/// all-nodes group. The destination MAC address is `to`, or the solicited-node group's if `to` is `None`.
 pub fn dad_solicitation(mac: Mac, ip: Ipv6Addr, to: Option<Mac>) -> [u8; NS_FRAME_LEN] {
     let (group_mac, group) = solicited_node_group(ip);
 
@@ -100,14 +107,15 @@ fn solicited_node_group(ip: Ipv6Addr) -> (Mac, Ipv6Addr) {
     ([0x33, 0x33, 0xff, x, y, z], group)
 }
 
-/// A neighbor solicitation from `source`. It goes to the solicited-node group, unless `to` names one host.
+/// Builds a neighbour solicitation for `ip` with `source` as the source IP. The frame is unicast to `to`, or sent to
+/// the solicited-node group if `to` is `None`.
 pub fn solicitation(mac: Mac, source: Ipv6Addr, ip: Ipv6Addr, to: Option<Mac>) -> [u8; UNICAST_NS_FRAME_LEN] {
     let destination = to.map_or_else(|| solicited_node_group(ip), |to| (to, ip));
     let message: [u8; 32] = concat_bytes(&[&[135, 0, 0, 0, 0, 0, 0, 0], &ip.octets(), &[1, 1], &mac]);
     icmpv6_frame((mac, source), destination, message)
 }
 
-/// Fills in the checksum of an `ICMPv6` message, and puts the Ethernet and IPv6 headers before it.
+/// Fills in an `ICMPv6` message's checksum, and prepends the Ethernet and IPv6 headers.
 fn icmpv6_frame<const MESSAGE_LEN: usize, const FRAME_LEN: usize>(
     (source_mac, source): (Mac, Ipv6Addr),
     (destination_mac, destination): (Mac, Ipv6Addr),
@@ -125,11 +133,11 @@ fn icmpv6_frame<const MESSAGE_LEN: usize, const FRAME_LEN: usize>(
     concat_bytes(&[&ethernet, &header, &source.octets(), &destination.octets(), &message])
 }
 
-/// Returns the IP address that a frame claims, and the claiming host's MAC address. Returns `None` if the frame claims
-/// nothing or is malformed.
+/// Returns the IP address that a frame claims, and the sender's MAC address. A claim shows that the sender uses the IP
+/// address or is about to. Returns `None` if the frame is malformed or makes no claim.
 ///
-/// An ARP packet claims its sender IP. An ARP probe (RFC 5227 section 2.1.1), a neighbour advertisement and a
-/// solicitation for duplicate address detection claim their target IP.
+/// An ordinary ARP packet claims its sender IP. ARP probes (RFC 5227 section 2.1.1), neighbour advertisements and
+/// solicitations for duplicate address detection claim their target IP instead.
 pub fn parse_address_claim(frame: &[u8]) -> Option<(IpAddr, Mac)> {
     let (ethernet, packet) = frame.split_first_chunk::<14>()?;
     match ethernet {
@@ -167,7 +175,8 @@ fn parse_icmpv6_claim(packet: &[u8], mac: Mac) -> Option<(IpAddr, Mac)> {
     let is_unspecified_source = source.starts_with(&[0; 16]);
     match head {
         [135, 0, ..] if is_unspecified_source => Some((target, mac)),
-        // Prefer the MAC address in the option, because that is where other hosts will send their traffic.
+        // Prefer the MAC address in the target link-layer address option, because that is where other hosts will send
+        // their traffic.
         [136, 0, ..] => match rest.get(16..).and_then(<[u8]>::first_chunk::<8>) {
             Some([2, 1, advertised @ ..]) => Some((target, *advertised)),
             _ => Some((target, mac)),

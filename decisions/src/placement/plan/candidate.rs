@@ -1,4 +1,8 @@
-//! A node that may own VIPs: its gossip metadata, and whether it counts as alive.
+//! Candidates, which are the nodes that may own VIPs. This module holds each candidate's gossip metadata, and decides
+//! whether the candidate counts as alive.
+//!
+//! A node has *departed* if the gossip protocol has declared it down. A departed node may still have its VIPs, for
+//! example while its agent restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -15,8 +19,8 @@ use crate::placement::reconcile_scope::LinkAddress;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(clippy::struct_excessive_bools)] // Independent flags.
 pub struct CandidateNode {
-    /// The node's own addresses on its usable interfaces, with their prefix lengths. It can announce VIPs in these
-    /// subnets.
+    /// The node's own addresses on its usable interfaces, with their prefix lengths. The node can announce VIPs in the
+    /// subnets of these addresses.
     pub addresses: BTreeSet<IpNet>,
     /// The address that the node uses for gossip, if it is known.
     pub gossip_address: Option<IpAddr>,
@@ -24,36 +28,38 @@ pub struct CandidateNode {
     pub macs: BTreeMap<IpAddr, Mac>,
     /// Subnets in which the node can announce VIPs without having an address of its own.
     pub unnumbered_subnets: BTreeSet<IpNet>,
-    /// The MAC addresses of the links with unnumbered subnets.
+    /// The MAC addresses of the links that serve `unnumbered_subnets`.
     pub unnumbered_macs: BTreeSet<Mac>,
-    /// MAC addresses that the node published before it lost a link. They are remembered because, when the link returns,
-    /// the node's announcements arrive before its gossip does.
+    /// MAC addresses that the node published before it lost a link. When the link returns, the node's ARP or NDP
+    /// announcements arrive before its gossip update does, and these addresses identify their sender.
     pub former_macs: BTreeSet<Mac>,
     /// The node takes no VIPs, because its agent is about to stop or the node is excluded.
     pub is_withdrawn: bool,
     /// The agent is from an older release that ignores the node selectors of ServiceGroups and Services.
     pub ignores_selectors: bool,
-    /// The agent is from an older release that ignores the selectors recorded in Services.
+    /// The agent is from an older release that ignores the copy of a group's node selector that is recorded in each
+    /// Service. The copy applies when a VIP no longer belongs to a group.
     pub ignores_recorded_selectors: bool,
     /// The agent is from an older release that ignores `preempt: false`.
     pub always_preempts: bool,
-    /// The agent is from an older release that doesn't prefer nodes with a Pod for VIPs with the `Local` policy.
+    /// The agent is from an older release that ignores where a Service's Pods run when it elects an owner. Newer agents
+    /// prefer a node with a Pod if the traffic policy is `Local`.
     pub ignores_pod_nodes: bool,
     /// DSR is unavailable on this candidate or on the local node.
     pub lacks_forwarding: bool,
     /// The agent is from an older release that uses DSR without checking that it works.
     pub ignores_evidence: bool,
-    /// This candidate or the local node has evidence that DSR is failing.
+    /// This candidate or the local node has detected that DSR is failing.
     pub lacks_evidence: bool,
-    /// The node's health in each of its subnets. Empty unless all agents rank by health.
+    /// The node's health in each of its subnets. Empty unless every agent supports ranking nodes by health.
     pub health: BTreeMap<IpNet, SubnetHealth>,
-    /// Routers wouldn't learn routed VIPs from this node.
+    /// Routers wouldn't learn routed VIPs from this node, because its routing daemon is missing or advertises nothing.
     pub lacks_routes: bool,
     /// The node's agent finds no routing daemon to query.
     pub has_no_daemon: bool,
     /// The node's routing daemon is known to advertise all its routed VIPs.
     pub advertises_all: bool,
-    /// The node has departed, and its new agent isn't taking part in elections yet.
+    /// Gossip declared the node down, and its agent has since restarted but isn't taking part in elections yet.
     pub is_restarting: bool,
     pub state: MemberState,
 }
@@ -68,24 +74,25 @@ pub enum MemberState {
     Departed(DepartureAge),
 }
 
-/// How long ago the gossip declared a node down.
+/// How long ago the gossip protocol declared a node down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DepartureAge {
-    /// The node has only just departed, so it may not have been probed yet.
+    /// The node has only just been declared down, so it may not have been probed yet.
     JustNow,
-    /// The node departed so recently that its agent may be restarting while its kernel keeps its VIPs.
+    /// The node was declared down recently. Its agent may just be restarting, in which case its kernel still has its
+    /// VIPs.
     Recently,
-    /// The node has been gone for longer than a restart takes. Only replies from its agent count, not those from its
-    /// kernel.
+    /// The node has been down for longer than an agent restart takes. It counts as alive only if its agent replies to
+    /// probes. Replies from its kernel are no longer enough.
     LongAgo,
 }
 
-/// Which VIPs of a subnet a node may own.
+/// Whether a node counts as alive in a subnet, which determines the VIPs that it may own there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Alive,
-    /// The node may keep the VIPs that it already announces, but gets no others. Its agent is absent or starting, or
-    /// its first probe hasn't finished.
+    /// The node may keep the VIPs that it already announces, but can't take any more. This applies while its agent is
+    /// absent or starting, or until the first probe of the node has finished.
     KeepsOwn,
     Gone,
 }
@@ -93,8 +100,8 @@ pub(super) enum Verdict {
 impl CandidateNode {
     /// The node's own address in a VIP's subnet. If several subnets contain the VIP, the narrowest one is used.
     ///
-    /// If the node has two NICs in that subnet, its gossip address is preferred. The spare NIC is a poor probe target,
-    /// because it still replies to ARP while the kernel sends traffic through a dead NIC.
+    /// If the node has two NICs in that subnet, its gossip address is preferred. The other NIC is a poor probe target:
+    /// it keeps replying to ARP even if the NIC that carries the node's traffic is dead.
     pub fn address_in_subnet_of(&self, vip: IpAddr) -> Option<IpAddr> {
         let containing = self.addresses.iter().filter(|net| net.contains(&vip));
         let best = containing.max_by_key(|net| (net.prefix_len(), Some(net.addr()) == self.gossip_address));
@@ -109,7 +116,7 @@ impl CandidateNode {
             .any(|net| net.contains(&vip))
     }
 
-    /// Whether the node has any subnet. Without one, it takes no part in elections.
+    /// Whether the node has any subnets. A node without subnets takes no part in elections.
     pub fn has_subnets(&self) -> bool {
         !self.addresses.is_empty() || !self.unnumbered_subnets.is_empty()
     }
@@ -122,8 +129,8 @@ impl CandidateNode {
             .map(|(_, health)| *health)
     }
 
-    /// The node's [`SubnetHealth::penalty`] for a VIP. A routed VIP has no subnet on the node, so the healthiest subnet
-    /// in its IP family is used.
+    /// The node's [`SubnetHealth::penalty`] in a VIP's subnet. A routed VIP isn't in any of the node's subnets, so it
+    /// gets the lowest penalty among the subnets in its IP family.
     pub fn penalty(&self, vip: IpAddr) -> u32 {
         if let Some(health) = self.health_at(vip) {
             return health.penalty();
@@ -141,10 +148,11 @@ impl CandidateNode {
         self.macs.values().chain(&self.unnumbered_macs).chain(&self.former_macs)
     }
 
-    /// Combines a peer's gossip state and probe result into a verdict. No other function makes this decision.
+    /// Decides from a peer's gossip state and probe result whether the peer may own VIPs. No other function makes this
+    /// decision.
     ///
-    /// `probe` is the result in the VIP's subnet. `has_better_link` means that the local node fails a link, gateway or
-    /// packet loss check there that the peer passes.
+    /// `probe` is the result of probing the peer in the VIP's subnet. `has_better_link` means that the peer passes a
+    /// link, gateway or packet loss check in that subnet, while the local node fails the same check.
     ///
     /// A peer whose agent replies is never `Gone`, and the ranking uses only what each node publishes. Two nodes that
     /// can hear each other therefore agree on the owner.
@@ -161,8 +169,8 @@ impl CandidateNode {
         }
     }
 
-    /// Whether this candidate passes a link, gateway or packet loss check in a VIP's subnet for which `local` is
-    /// demoted.
+    /// Whether this candidate passes a health check that `local` fails in the VIP's subnet. Only the link, gateway and
+    /// packet loss checks count.
     pub fn has_better_link(&self, local: &Self, vip: IpAddr) -> bool {
         self.health_at(vip)
             .zip(local.health_at(vip))
@@ -174,8 +182,8 @@ impl CandidateNode {
             })
     }
 
-    /// Returns a probe target at which this candidate has stopped replying, if there is one. If the candidate is probed
-    /// in the VIP's subnet, only that target counts.
+    /// Returns one of this candidate's probed addresses that has stopped replying, if any has. If the candidate is
+    /// probed in the VIP's subnet, its addresses in other subnets are ignored.
     pub fn silent_target(&self, name: &str, states: &PeerStates, vip: LinkAddress) -> Option<ProbeTarget> {
         let first = ProbeTarget {
             node: name.to_owned(),
@@ -192,13 +200,14 @@ impl CandidateNode {
         decisive.find_map(|(target, state)| (*state == PeerState::Silent).then(|| target.clone()))
     }
 
-    /// Whether the node may be holding VIPs. Any rule that all agents must apply alike considers exactly these nodes.
+    /// Whether the node may be holding VIPs. When all agents must agree on a rule, such as whether to apply node
+    /// selectors, they consider only the nodes that pass this test.
     pub(super) fn takes_part(&self) -> bool {
         !self.is_withdrawn && self.has_subnets() && self.state != MemberState::Departed(DepartureAge::LongAgo)
     }
 
-    /// Whether the node counts as alive, so that its subnets are considered. A departed node does only while it replies
-    /// to probes, or if it has only just departed.
+    /// Whether the node counts as alive when deciding if a VIP is local or routed. A node that gossip has declared down
+    /// counts only if that has just happened, or if the node still replies to probes.
     pub(super) fn counts_as_alive(&self, name: &str, peer_states: &PeerStates) -> bool {
         let any_target = |counts: fn(PeerState) -> bool| {
             peer_states
@@ -213,8 +222,8 @@ impl CandidateNode {
         }
     }
 
-    /// Builds the probe that checks whether this candidate's kernel has `ip`. The probe goes over the local `link` to
-    /// the NIC that has `address`.
+    /// Builds an ARP or NDP probe that checks whether this candidate's kernel has `ip`. The probe is sent over the
+    /// local node's `link` to the candidate's NIC that has `address`.
     ///
     /// Returns `None` if the link has no ARP, the local node has no address in that subnet, or the candidate hasn't
     /// published its MAC address.
@@ -228,7 +237,8 @@ impl CandidateNode {
         let mac = *self.macs.get(&address)?;
         let own_mac = AnnounceTarget::new(kernel.link(link)?, ip)?.mac;
 
-        // Never probe from a VIP, because the peer would then keep sending that VIP's traffic to this node.
+        // Never use a VIP as the probe's source IP. The peer would cache this node's MAC address for the VIP, and keep
+        // sending the VIP's traffic here after the VIP has moved.
         let addresses = kernel.addresses_on(link);
         let mut fixed = addresses.filter(|own| !own.is_managed && !own.is_api_address);
         let own = fixed.find(|own| own.subnet().is_some_and(|net| net.contains(&address)))?;
@@ -268,7 +278,8 @@ mod tests {
             Some(Unheard),
             Some(Silent),
         ];
-        // Membership, whether a new agent is starting, and whether the peer has the better link.
+        // Each row has the membership state, `is_restarting`, `has_better_link`, and the expected verdict for each
+        // entry in `probes`.
         #[rustfmt::skip]
         let rows = [
             (Member,             false, false, [Alive,    Alive,    Alive,    Alive,    Alive, Gone]),

@@ -1,4 +1,5 @@
-//! The last step of an election: whether this node holds a local VIP, and if not, why.
+//! The last step of a local VIP's election: decides whether this node announces the VIP, and gives the reason if it
+//! doesn't.
 //!
 //! [`decide_placement`] is the only function that turns an election result into a [`Placement`]. No caller changes its
 //! result.
@@ -21,23 +22,25 @@ pub(super) enum ConflictCheck {
     Free,
     /// The probe has no result yet.
     Pending,
-    /// The probe has no result yet, but the previous owner has failed and its clients are waiting.
+    /// The probe has no result yet, but the VIP is announced anyway, because the previous owner has failed and clients
+    /// are waiting.
     Postponed,
     Taken(Mac),
 }
 
-/// What this node may do with a VIP on its link, whichever node wins.
+/// Whether this node may take or keep a VIP on its link, regardless of which node wins the election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LinkAccess {
     Open,
-    /// The node may keep the VIP, but not take it.
+    /// The node may keep the VIP if it already has it, but may not take it over.
     KeepOnly(UnannouncedReason),
-    /// The node may not hold the VIP, and its view of the other nodes is unreliable.
+    /// The node must not hold the VIP. It doesn't name another owner either, because its view of the other nodes is
+    /// unreliable.
     Closed(UnannouncedReason),
 }
 
-/// Turns an election's winner into this node's placement. `is_held` says whether the VIP is already on this node's
-/// link.
+/// Determines a VIP's placement on this node from the election's winner. `is_held` says whether the VIP is already on
+/// this node's link.
 pub(super) fn decide_placement(winner: Winner<'_>, access: LinkAccess, is_held: bool) -> Placement {
     use ConflictCheck::{Free, Pending, Postponed, Taken};
 

@@ -1,5 +1,5 @@
-//! Decides whether DSR can be relied on for a VIP. If it can, a VIP with the `Local` policy may be on a node that has
-//! none of its Pods.
+//! Decides whether elections can rely on DSR for a VIP. If they can, a node may own the VIP without running any of the
+//! Service's Pods, even if the traffic policy is `Local`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,16 +12,16 @@ use crate::placement::endpoint_slice::{NamedPort, TCP, UDP};
 /// The `directServerReturn` setting that applies to a Service's VIPs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ForwardingMode {
-    /// Set to `false`.
+    /// `directServerReturn` is `false`, so DSR is never used.
     Never,
-    /// Not set, so DSR is used only while there is evidence that it works.
+    /// `directServerReturn` isn't set, so DSR is used only while probes and connections show that it works.
     Auto,
-    /// Set to `true`.
+    /// `directServerReturn` is `true`, so DSR is used without proof that it works.
     Always,
 }
 
 impl ForwardingMode {
-    /// The most cautious setting among a Service's groups.
+    /// Returns the most restrictive mode among a Service's groups.
     pub fn for_service(groups: &GroupIndex, service: &ManagedService) -> Self {
         let service_groups = service.groups.iter().filter_map(|name| groups.get(name.as_str()));
         let modes = service_groups.map(|group| match (group.returns_directly, group.forces_forwarding) {
@@ -32,8 +32,8 @@ impl ForwardingMode {
         modes.min().unwrap_or(Self::Auto)
     }
 
-    /// Whether DSR may be used for a port in this mode. `Auto` leaves out UDP, because it has no handshake that would
-    /// reveal a failure. QUIC is allowed, because its clients fall back to TCP, which does.
+    /// Whether DSR may be used for a port in this mode. `Auto` excludes UDP, which has no handshake that would reveal a
+    /// failure. QUIC is an exception, because its clients fall back to TCP, where a failure is detected.
     pub fn is_safe_for(self, port: &NamedPort) -> bool {
         match port.protocol {
             _ if port.needs_conntrack_helper() => false,
@@ -45,7 +45,7 @@ impl ForwardingMode {
 
 impl ManagedService {
     /// Whether the Service has the FTP control port. Passive FTP opens data connections to the Service's other ports,
-    /// and they must reach the same Pod.
+    /// and those connections must reach the same Pod as the control connection.
     pub fn has_ftp_port(&self) -> bool {
         self.ports
             .iter()
@@ -53,14 +53,15 @@ impl ManagedService {
     }
 }
 
-/// Whether flow queries can find all of a Service's open connections after its VIP has moved.
+/// Whether all of a Service's open connections can survive a move of its VIP. The new owner must be able to find each
+/// connection with a flow query, which asks another node whether it serves the connection.
 pub fn connections_can_follow(service: &ManagedService) -> bool {
     let is_found = |port: &NamedPort| matches!(port.protocol, TCP | UDP) && !port.needs_conntrack_helper();
     !service.has_other_proxy && service.ports.iter().all(is_found)
 }
 
-/// Provides the DSR state for each VIP. Nodes forward packets to each other's addresses in the VIP's subnet, so DSR is
-/// off in any subnet where some node has no address.
+/// Provides the DSR state for each VIP. DSR forwards packets to a node's own address in the VIP's subnet, so it is
+/// disabled in a subnet if any node announces VIPs there without having an address of its own.
 pub(super) struct ForwardingByVip {
     pub(super) state: ClusterForwardingState,
     pub(super) unnumbered_subnets: BTreeSet<IpNet>,
@@ -81,12 +82,12 @@ impl ForwardingByVip {
 pub(super) enum ClusterForwardingState {
     /// At least one node can't use DSR.
     Incomplete,
-    /// All nodes can use DSR, but an agent from an older release ignores evidence in its elections. All other agents
-    /// must do the same, or a VIP could end up on two nodes or on none.
+    /// All nodes can use DSR, but at least one agent is from an older release whose elections assume that DSR works.
+    /// All other agents must make the same assumption, or a VIP could end up on two nodes or on none.
     Unconditional,
-    /// All nodes can use DSR, but one has evidence that it is failing.
+    /// All nodes can use DSR, but at least one node has detected that DSR is failing.
     Suspect,
-    /// All nodes can use DSR, and none has evidence that it is failing.
+    /// All nodes can use DSR, and no node has detected a failure.
     Working,
 }
 
@@ -105,20 +106,20 @@ impl ClusterForwardingState {
         }
     }
 
-    /// Whether flow queries between nodes are expected to work.
+    /// Whether a node can expect a reply when it asks a peer about a connection (a flow query).
     pub(super) const fn can_query_peers(self) -> bool {
         matches!(self, Self::Unconditional | Self::Working)
     }
 
-    /// Whether a node that has none of a Service's Pods forwards its packets to a node that does.
+    /// Whether a node without any of a Service's Pods uses DSR to forward the Service's packets to a node with a Pod.
     pub(super) fn forwards(self, groups: &GroupIndex, service: &ManagedService) -> bool {
         self != Self::Incomplete
             && ForwardingMode::for_service(groups, service) != ForwardingMode::Never
             && service.ports.iter().all(|port| matches!(port.protocol, TCP | UDP))
     }
 
-    /// Whether elections may rely on DSR for a Service. If `directServerReturn` isn't set, they do so only for traffic
-    /// whose failure the agents would notice: TCP without session affinity.
+    /// Whether elections may rely on DSR for a Service. If `directServerReturn` isn't set, the Service must use only
+    /// TCP and have no session affinity, because the agents wouldn't notice DSR failing for other traffic.
     pub(super) fn is_reliable(self, groups: &GroupIndex, service: &ManagedService) -> bool {
         let is_observable = !service.is_sticky && service.ports.iter().all(|port| port.protocol == TCP);
         let is_trusted = match ForwardingMode::for_service(groups, service) {
@@ -163,7 +164,8 @@ mod tests {
 
     #[test]
     fn forwarding_is_trusted_if_working_or_forced() {
-        // `directServerReturn`, the port, session affinity, and the states in which elections rely on DSR.
+        // Each row has the `directServerReturn` setting, the port, whether the Service has session affinity, and the
+        // states in which elections rely on DSR.
         let rows: [(_, _, _, &[ClusterForwardingState]); 8] = [
             (None, (TCP, 80), false, &[Unconditional, Working]),
             (None, (UDP, 53), false, &[Unconditional]),

@@ -1,4 +1,5 @@
-//! The valid ServiceGroups, and the nodes that each one selects and prefers.
+//! An index of the valid ServiceGroups. It also records which nodes each group selects, and which of those nodes the
+//! group prefers.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -15,21 +16,23 @@ use crate::placement::election::ElectionCache;
 #[derive(Debug, Default)]
 pub struct GroupIndex {
     by_name: BTreeMap<String, Group>,
-    /// Node rankings by group name. Only groups with a node selector or preferences have one.
+    /// Node rankings, keyed by group name. A group has a ranking only if it has a node selector or node preferences.
     rankings: BTreeMap<String, NodeRanking>,
     /// Labels of all nodes.
     labels: BTreeMap<String, LabelDigests>,
     has_non_preempting_group: bool,
-    /// Groups that overlap an older one. Their settings still apply to the VIPs that they assigned earlier.
+    /// Groups that were rejected because their pools overlap an older group's. A rejected group's settings still apply
+    /// to the VIPs that were already assigned from it.
     pub(crate) rejected: BTreeSet<String>,
 }
 
 /// The nodes that a group selects, ordered by the group's preferences.
 #[derive(Debug, Default)]
 pub struct NodeRanking {
-    /// One tier for each preference weight, highest first. Within a tier, nodes are ranked by hash.
+    /// The selected nodes, grouped into tiers of equal preference weight, highest weight first. Within a tier, nodes
+    /// are ranked by a hash of the node name and the VIP.
     tiers: Vec<ElectionCache>,
-    /// The tier of each node.
+    /// Each node's index in `tiers`.
     tier_by_node: HashMap<String, usize>,
 }
 
@@ -75,7 +78,7 @@ impl GroupIndex {
         }
     }
 
-    /// Whether no group has `preempt: false`.
+    /// True unless some group sets `preempt: false`.
     pub const fn all_preempt(&self) -> bool {
         !self.has_non_preempting_group
     }
@@ -101,20 +104,20 @@ impl GroupIndex {
         digests.is_some_and(|digests| digests.match_selector(selector))
     }
 
-    /// Whether a node is in a group's `ranking` and matches the `recorded` selector. If either is `None`, it doesn't
-    /// restrict the node.
+    /// Whether a node is in a group's `ranking` and matches `recorded`, the node selector that is recorded in a
+    /// Service. An argument that is `None` allows every node.
     pub fn admits(&self, ranking: Option<&NodeRanking>, recorded: Option<&Selector>, node: &str) -> bool {
         ranking.is_none_or(|ranking| ranking.tier_of(node).is_some())
             && recorded.is_none_or(|selector| self.selects(selector, node))
     }
 
-    /// Whether a node has all of these labels.
+    /// Whether a node has every label in `labels`.
     pub(crate) fn has_labels(&self, node: &str, labels: &[(SmolStr, SmolStr)]) -> bool {
         let digests = self.labels.get(node);
         digests.is_some_and(|digests| labels.iter().all(|(name, value)| digests.has_label(name, Some(value))))
     }
 
-    /// The nodes that have all of these labels.
+    /// The nodes that have every label in `labels`.
     pub(crate) fn nodes_with_labels(&self, labels: &[(SmolStr, SmolStr)]) -> impl Iterator<Item = &str> {
         self.labels
             .keys()

@@ -191,7 +191,7 @@ proptest! {
             .map(|((link, host), len)| VipAddress::local(link, IpAddr::from([10, 0, 0, host]), len))
             .collect();
         let actual: Vec<KernelAddress> = actual.into_iter().collect();
-        // The kernel never has the same address and prefix length twice on a link, whether managed or not.
+        // Remove duplicates, because the kernel doesn't allow the same IP and prefix length twice on one link.
         let mut seen = BTreeSet::new();
         let actual: Vec<KernelAddress> =
             actual.into_iter().filter(|address| seen.insert((address.link, address.ip, address.prefix_len))).collect();

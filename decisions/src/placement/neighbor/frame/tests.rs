@@ -93,7 +93,7 @@ fn frames_match_rfc_layouts() {
     }
 }
 
-/// The case's name, a frame and the expected claim.
+/// The case's name, a frame, and the IP and MAC address that should be parsed from the frame.
 type ClaimCase<'a> = (&'a str, &'a [u8], Option<(IpAddr, Mac)>);
 
 #[test]
