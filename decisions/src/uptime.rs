@@ -6,13 +6,13 @@ use std::time::Duration;
 
 /// A point on a monotonic clock that starts at zero, usually when the program starts.
 ///
-/// Unlike with [`std::time::Instant`], tests and simulations can create any value. Only points on the same clock are
-/// comparable.
+/// Unlike [`std::time::Instant`], this type lets tests and simulations create any value. Only points on the same clock
+/// are comparable.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Uptime(Duration);
 
 impl Uptime {
-    /// The clock's start. As a deadline, it has always passed.
+    /// The clock's start. A deadline with this value is always due.
     pub const ZERO: Self = Self(Duration::ZERO);
     /// Later than every other point. Adding to it panics.
     pub const MAX: Self = Self(Duration::MAX);
@@ -30,12 +30,12 @@ impl Uptime {
         self.0
     }
 
-    /// Returns zero if `earlier` is later than this point.
+    /// The time elapsed since `earlier`, or zero if `earlier` is in fact later.
     pub const fn saturating_duration_since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// Returns `None` if `earlier` is later than this point.
+    /// The time elapsed since `earlier`, or `None` if `earlier` is in fact later.
     pub const fn checked_duration_since(self, earlier: Self) -> Option<Duration> {
         self.0.checked_sub(earlier.0)
     }

@@ -3,7 +3,7 @@
 #![allow(clippy::wildcard_imports, reason = "for the vocabulary of nf_tables")]
 
 /// Appends rules to a chain. A rule is a list of expressions, and each expression runs only if the previous one
-/// matched. The short form takes a writer, which is any struct with the fields `table` and `batch`.
+/// matched. Instead of a table and a batch, the caller can pass any struct with the fields `table` and `batch`.
 macro_rules! rules {
     ($writer:ident, $chain:expr; $($rules:tt)+) => {
         rules! { $writer.table, &mut $writer.batch, $chain; $($rules)+ }

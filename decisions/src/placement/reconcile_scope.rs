@@ -1,4 +1,4 @@
-//! The VIPs that a step reconciles.
+//! Tracks which VIPs need to be reconciled.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -6,7 +6,7 @@ use std::net::IpAddr;
 /// A link index and an IP address on that link.
 pub type LinkAddress = (u32, IpAddr);
 
-/// The VIPs that have been affected by changes, and that the next step must plan again.
+/// The VIPs that must be planned again in the next reconciliation, because a change has affected them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReconcileScope {
     /// Only these VIPs. The set may be empty.
@@ -34,7 +34,7 @@ impl ReconcileScope {
         }
     }
 
-    /// Removes and returns the entries of the VIPs in this scope.
+    /// Removes the entries for this scope's VIPs from `map`, and returns them.
     pub fn extract_from<T>(&self, map: &mut BTreeMap<IpAddr, T>) -> BTreeMap<IpAddr, T> {
         match self {
             Self::Vips(vips) => vips.iter().filter_map(|vip| map.remove_entry(vip)).collect(),

@@ -1,14 +1,22 @@
-//! Forwarding: the node that receives a connection passes its packets to the node that serves it, which replies
-//! directly to the client.
+//! Direct server return (DSR): the node that receives a connection forwards its packets to the node that serves it,
+//! which replies directly to the client.
 //!
 //! kube-proxy tracks a connection on the node through which it was opened. A local VIP's packets arrive at one node
 //! until the VIP moves. A routed VIP's packets arrive wherever routers send them, which changes when a next hop joins
 //! or leaves. If every node served what it receives, each of these changes would break connections. With forwarding, a
 //! dead node breaks only the connections that it served itself.
 //!
-//! Only the kernel handles packets; see `rules`. Open connections work without an agent, but forwarding new ones needs
-//! the agent's [`lease`]. [`ForwardingPlanner`] decides the table's content without reading a clock, and [`nft`] writes
-//! it.
+//! Packets are handled entirely in the kernel, by an nftables table (see `rules`). Open connections work without an
+//! agent, but new ones are forwarded only while the agent keeps renewing a timer, its [`lease`]. [`ForwardingPlanner`]
+//! decides the table's content without reading a clock, and [`nft`] writes it.
+//!
+//! These terms are used throughout the module:
+//!
+//! - A *peer* is another node that exchanges forwarded packets with this one. The table identifies it by a number.
+//! - A *hop* is the path to one peer over one link, in one IP family.
+//! - A port's *backends* are the nodes that serve its new connections.
+//! - A *slot* is a hash bucket. Each new connection is hashed to a slot, and each slot is assigned to a backend.
+//! - A *search* finds the node that serves a flow by querying the peers one at a time.
 
 mod agentless_probes;
 pub mod backend_ids;
@@ -52,24 +60,26 @@ use self::vip_table::VipTable;
 pub use self::vip_table::{ForwardedPort, ForwardedVip};
 use super::table_writer::WriteMode;
 
-/// How long VIPs with the Local policy stay on nodes with Pods after this node couldn't serve a connection that had a
-/// conntrack helper.
+/// How long VIPs with the `Local` policy are kept on nodes with Pods after this node has received a connection that
+/// uses a conntrack helper (such as FTP) and that only another node could serve.
 const CT_HELPER_HOLD_DOWN: Duration = Duration::from_hours(24);
-/// How long the flow table is reported as full after it had no room for a flow.
+/// How long the flow table is still reported as full after its last overflow.
 const FULL_FLOW_TABLE_MEMORY: Duration = Duration::from_mins(1);
-/// The number of recent failed insertions at which the flow table counts as full. An occasional insertion also fails if
-/// a client reuses its ports rapidly.
+/// The flow table counts as full after this many recent insertions have failed. A single failure isn't enough, because
+/// an insertion can also fail when a client reuses its ports rapidly.
 const FULL_FLOW_TABLE_OVERFLOWS: u64 = 10;
 
-/// A change of the kernel's table.
+/// A change to the DSR table in the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub struct TableUpdate {
     /// The VIPs that are new or have changed, or all VIPs if `is_full_sync`.
     pub added: BTreeMap<IpAddr, ForwardedVip>,
-    /// The old state of VIPs that are gone or have changed, whose elements must be deleted from the kernel.
+    /// The previous state of the VIPs that were removed or changed. Their old set elements must be deleted from the
+    /// kernel.
     pub removed: BTreeMap<IpAddr, ForwardedVip>,
-    /// Whether to rewrite all elements, because they expire soon or the kernel's state is unknown.
+    /// Whether to rewrite all set elements. This is needed when they are about to expire, or when the kernel's state is
+    /// unknown.
     pub is_full_sync: bool,
     /// The IP families that have VIPs.
     pub families: BTreeSet<Family>,
@@ -81,50 +91,56 @@ pub struct TableUpdate {
     pub paths: PeerReachability,
     /// Whether `nodes` or `paths` have changed.
     pub have_peers_changed: bool,
-    /// This node's bridges. A change to them doesn't rewrite the peers or the slots.
+    /// This node's Linux bridges. They are kept apart from `nodes`, so that a bridge change doesn't cause the peers and
+    /// hash slots to be rewritten.
     pub bridges: LocalBridges,
     /// Whether `bridges` has changed.
     pub have_bridges_changed: bool,
-    /// The backends that the kernel doesn't have yet, or all backends if `replaces_backends`.
+    /// The sets of backend nodes that the kernel doesn't have yet, by ID. If `replaces_backends` is true, all sets are
+    /// included.
     pub backends: BTreeMap<BackendsId, BackendNodes>,
-    /// Whether to delete all other backends from the kernel.
+    /// Whether `backends` replaces all backends in the kernel, rather than adding to them.
     pub replaces_backends: bool,
     /// The [slot layouts](BackendsId::slot_layout) of all backends.
     pub shapes: BTreeSet<u32>,
-    /// The distinct numbers of local Pods per port. Each number needs its own DNAT rule.
+    /// The distinct values among the ports' local Pod counts. Each count needs its own DNAT rule.
     pub local_pod_counts: BTreeSet<usize>,
-    /// The families in which kube-proxy's mark has appeared or changed, so that the rules that use it are outdated.
+    /// The IP families in which kube-proxy's masquerade mark has appeared or changed. The rules that use the mark must
+    /// be rewritten.
     pub new_marks: BTreeSet<Family>,
 }
 
 /// The state of the paths to peers, according to probes and connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerReachability {
-    /// The hops that have passed their last probe.
+    /// The peer paths that passed their last probe.
     pub verified: BTreeSet<PeerHop>,
-    /// The peers whose probes do not come back.
+    /// The peers that don't reply to probes.
     pub unreachable: BTreeSet<u32>,
-    /// The peers that a search queries, in order. A search ends at a peer that doesn't reply, so the peers that are
-    /// least likely to reply come last.
+    /// The order in which peers are queried to find a flow's node. The queries stop at the first peer that doesn't
+    /// reply, so the peers that are least likely to reply come last.
     pub search_order: Vec<u32>,
-    /// The hops that have appeared or come back since this node last took over a VIP. UDP searches skip these hops,
-    /// because their sessions have already restarted on this node, and their switch port may still be blocking.
+    /// The peer paths that have appeared or recovered since this node last took over a VIP. Queries for UDP flows
+    /// skip these paths: the peer's old sessions have already restarted on this node, and its switch port may still be
+    /// blocking.
     pub returned: BTreeSet<PeerHop>,
-    /// Whether forwarding has failed. If so, earlier TCP connections no longer justify forwarding QUIC flows.
+    /// Whether DSR has failed. QUIC flows are normally forwarded once a TCP connection has succeeded on the same path,
+    /// but a failure invalidates those earlier successes.
     pub has_failed: bool,
-    /// The number of early retries so far. Like any other change to this struct, an increase empties the kernel's set
-    /// of counted clients, so that their connections are forwarded again.
+    /// How many times the agent has retried DSR early for clients whose connections failed. The kernel keeps a set of
+    /// those clients, and doesn't forward their connections. Any change to this struct, including this count, clears
+    /// that set.
     pub client_retries: u64,
 }
 
 /// The result of a periodic check.
 #[derive(Debug, Default)]
 pub struct ForwardingCheckResult {
-    /// The counters of each family whose table is in the kernel.
+    /// The DSR table's counters, for each IP family that has a table.
     pub counters: BTreeMap<Family, CounterValues>,
     /// The probes that were run.
     pub probes: Vec<(HopProbe, Result<(), ProbeFault>)>,
-    /// kube-proxy's masquerade mark in each family that has a table and such a mark.
+    /// kube-proxy's masquerade mark for each IP family. A family is missing if it has no DSR table or no mark.
     pub marks: BTreeMap<Family, u32>,
 }
 
@@ -136,7 +152,7 @@ struct AppliedTableState {
     bridges: LocalBridges,
 }
 
-/// When the slots are rewritten after the nodes have changed.
+/// When to rewrite the hash slots, which assign new connections to nodes, after the nodes have changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum SlotRewrite {
     #[default]
@@ -156,28 +172,29 @@ pub struct ForwardingPlanner {
     vips: VipTable,
     health: ForwardingHealth,
     agentless_probes: AgentlessProbes,
-    /// The VIP and port that probes use on each link and in each family. They are chosen again at `rotate_targets_at`.
+    /// The VIP and port that probes are addressed to, for each link and IP family. New targets are chosen at
+    /// `rotate_targets_at`.
     probe_targets: BTreeMap<(u32, Family), SocketAddr>,
     rotate_targets_at: Uptime,
     /// The counters at the last check.
     last_counters: Option<BTreeMap<Family, CounterValues>>,
-    /// kube-proxy's marks at the last check.
+    /// kube-proxy's masquerade marks at the last check.
     last_marks: BTreeMap<Family, u32>,
     /// See [`TableUpdate::new_marks`].
     new_marks: BTreeSet<Family>,
-    /// Until when VIPs with the Local policy stay on nodes with Pods, because a connection had a conntrack helper.
+    /// When VIPs with the `Local` policy may leave the nodes with Pods again. See [`CT_HELPER_HOLD_DOWN`].
     helper_hold_until: Option<Uptime>,
-    /// Until when the flow table is reported as full.
+    /// When to stop reporting the flow table as full.
     flows_full_until: Option<Uptime>,
-    /// The number of recent failed insertions into the flow table. Each check subtracts one.
+    /// The number of recent failed insertions into the flow table. It decays by one at each periodic check.
     recent_overflows: u64,
-    /// Whether the VIPs are known. Until then the kernel keeps the table of the previous process.
+    /// Whether the VIPs are known yet. Until they are, the previous agent's table is left unchanged.
     is_synced: bool,
     /// Whether the peers or their paths may have changed since the last update.
     are_peers_stale: bool,
     slot_rewrite: SlotRewrite,
-    /// The hops that have been reachable continuously since the last takeover. `None` from a takeover until the next
-    /// update.
+    /// The peer paths that have been reachable ever since this node last took over a VIP. A takeover resets this to
+    /// `None` until the next table update.
     steady_hops: Option<BTreeSet<PeerHop>>,
     last_applied: Option<AppliedTableState>,
 }
@@ -198,7 +215,7 @@ impl ForwardingPlanner {
         }
     }
 
-    /// Records that a VIP has moved here. `previous_owner` is none if that node is dead.
+    /// Records that a VIP has moved to this node. `previous_owner` is `None` if the previous owner is dead.
     pub(crate) fn record_takeover(&mut self, now: Uptime, vip: IpAddr, previous_owner: Option<&str>) {
         let unreachable = self.peers_with_fault(&[ProbeFault::Dropped]);
         let previous = previous_owner.and_then(|name| self.peers.get(name));
@@ -229,8 +246,8 @@ impl ForwardingPlanner {
         self.vips.has_mode(mode)
     }
 
-    /// Whether this node has recently received a connection that has a conntrack helper, and that only another node
-    /// could serve.
+    /// Whether this node has recently received a connection that uses a conntrack helper (such as FTP) and that only
+    /// another node could serve.
     pub(crate) const fn has_recent_ct_helper(&self) -> bool {
         self.helper_hold_until.is_some()
     }
@@ -243,7 +260,8 @@ impl ForwardingPlanner {
         })
     }
 
-    /// Records that a node cannot serve. Connections that fail around this time don't count against forwarding.
+    /// Records that some node is unhealthy or unresponsive. Connections that fail around this time aren't blamed on
+    /// DSR.
     pub(crate) fn excuse_failures(&mut self, now: Uptime) {
         self.health.excuse_failures(now);
     }
@@ -252,7 +270,7 @@ impl ForwardingPlanner {
         self.health.is_held_down() || self.failure().is_some()
     }
 
-    /// Whether any hop has passed its last probe.
+    /// Whether at least one path to a peer passed its last probe.
     pub(crate) fn has_verified_hop(&self) -> bool {
         self.health.verified_hops().next().is_some()
     }
@@ -282,8 +300,8 @@ impl ForwardingPlanner {
             .peers
             .probeable_peers()
             .flat_map(|peer| {
-                // After a crash, a peer's hops stay dead until its agent is back, even if its kernel replies. So an
-                // agentless peer is probed on its dead hops too.
+                // After a peer crashes, its paths stay marked as dead until its agent is back, even if its kernel
+                // replies. So if a peer has no agent, its dead paths are probed too.
                 let hops = peer
                     .addresses
                     .keys()
@@ -310,7 +328,7 @@ impl ForwardingPlanner {
         probes.collect()
     }
 
-    /// Records the result of a check. Returns the increase of the counters since the last one.
+    /// Records the result of a periodic check. Returns how much each counter has increased since the previous check.
     pub(crate) fn finish_check(&mut self, now: Uptime, check: &ForwardingCheckResult) -> CounterValues {
         self.are_peers_stale |= !check.probes.is_empty();
         for (probe, result) in check.probes.iter().copied() {
@@ -327,7 +345,8 @@ impl ForwardingPlanner {
         self.new_marks.extend(new_marks.map(|(family, _)| *family));
         self.last_marks.clone_from(&check.marks);
 
-        // The counters of a table that an earlier process wrote do not begin at 0.
+        // A table that was inherited from the previous agent has nonzero counters, so the first check only sets the
+        // baseline.
         let previous = self.last_counters.as_ref().unwrap_or(&check.counters);
         let zero = CounterValues::default();
         let counts: CounterValues = check
@@ -357,23 +376,24 @@ impl ForwardingPlanner {
             self.helper_hold_until = Some(now + CT_HELPER_HOLD_DOWN);
         }
 
-        // If most searches never finish, a firewall may be dropping their messages. Stop searching, so that new UDP
-        // flows aren't lost.
+        // If most searches for a flow's node never finish, a firewall may be dropping the queries or their replies.
+        // Stop searching, so that new UDP flows aren't lost.
         let are_searches_lost = counts.get(FlowCounter::Resolved) < counts.get(FlowCounter::Searched) / 2;
         self.vips
             .expire_moves(if are_searches_lost { Uptime::MAX } else { now });
         counts
     }
 
-    /// Keeps the next update small, because a failover waits for it. That update marks dead peers, and the following
-    /// one reassigns their slots.
+    /// Keeps the next table update small, because a failover is waiting for it. That update only marks peers as dead.
+    /// The update after it reassigns their hash slots to other nodes.
     pub(crate) fn defer_slot_rewrite(&mut self) {
         if self.slot_rewrite == SlotRewrite::WithNodes {
             self.slot_rewrite = SlotRewrite::Deferred;
         }
     }
 
-    /// The next update of the kernel's table, if any. The first one replaces the table of the previous process.
+    /// Returns the next update for the kernel's table, if anything has changed. The first update replaces the previous
+    /// agent's table.
     pub fn next_update(&mut self, now: Uptime, mode: WriteMode) -> Option<TableUpdate> {
         if !self.is_synced {
             return None;
@@ -494,8 +514,8 @@ impl ForwardingPlanner {
     }
 }
 
-/// The hops to a peer. If the peer is alive, its dead hops are left out, because their probes would blame forwarding
-/// for a link failure.
+/// The paths to a peer, one per link and IP family. If the peer is alive, its dead paths are left out. Otherwise their
+/// failed probes would make a link failure look like a DSR failure.
 fn peer_hops(peer: &ForwardingPeer) -> impl Iterator<Item = PeerHop> {
     let is_probed = |hop: &&(u32, Family)| peer.seems_dead || !peer.dead_hops.contains(hop);
     peer.addresses

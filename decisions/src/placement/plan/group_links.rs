@@ -1,4 +1,4 @@
-//! Selects this node's link for each range whose ServiceGroup sets an `interface` or a `gateway`.
+//! Selects the link that this node uses for each address range whose ServiceGroup sets an `interface` or a `gateway`.
 
 use crds::{Announce, Family, Pool};
 use ipnet::IpNet;
@@ -8,8 +8,8 @@ use crate::interface_pattern::{is_plain_name, parse_pattern};
 use crate::placement::config::NodeConfig;
 use crate::placement::kernel::{GroupRange, IPVS_INTERFACE, KernelSnapshot, Link};
 
-/// Name prefixes that CNI plugins use for Pod interfaces and for their own bridges and tunnels. The link kind can't
-/// identify them, because a node that runs in a container also has a veth as its NIC.
+/// Name prefixes that CNI plugins use for Pod interfaces and for their own bridges and tunnels. These links are
+/// recognised by name rather than by kind, because the NIC of a containerised node is also a veth.
 const POD_INTERFACE_PREFIXES: [&str; 9] = [
     "veth",
     "cali",
@@ -27,13 +27,13 @@ type PoolOnInterface = (Pool, Option<String>);
 
 #[derive(Debug, Default)]
 pub struct GroupLinkSelector {
-    /// The pools of all groups that aren't remote. A removed pool with an interface or gateway is kept while Services
-    /// still have VIPs from it.
+    /// The pools of all groups that aren't remote. If a pool with an interface or gateway is removed from its group, it
+    /// stays in this list while Services still use its VIPs.
     pools: Vec<PoolOnInterface>,
 }
 
 impl GroupLinkSelector {
-    /// Fills [`KernelSnapshot::group_ranges`].
+    /// Selects a link for each range, and stores the results in [`KernelSnapshot::group_ranges`].
     pub fn select_links(
         &mut self,
         groups: &GroupIndex,
@@ -52,7 +52,8 @@ impl GroupLinkSelector {
         });
         kernel.group_ranges = named.collect();
 
-        // A range without an `interface` uses the link that has its subnet, which may be one that was selected above.
+        // A range without an `interface` uses the link that is in its subnet. That link may have been selected just
+        // above, for another range.
         let subnets = LocalSubnets::new(kernel, config);
         let unnamed = pools
             .filter(|(_, interface)| interface.is_none())
@@ -89,8 +90,8 @@ impl GroupLinkSelector {
     }
 }
 
-/// Whether a rejected group's pool has VIPs that may need the group's interface. Any local VIP counts, because if an
-/// older local group was widened to cover the pool, the Services name that older group.
+/// Whether a rejected group's pool contains VIPs that may still need the group's interface. Local VIPs count even if
+/// their Services name a different group, because an older group may have been widened to cover this pool.
 fn is_in_use(services: &ServiceIndex, group: &str, pool: &Pool) -> bool {
     services
         .vips_from(pool.range.first())
@@ -101,7 +102,8 @@ fn is_in_use(services: &ServiceIndex, group: &str, pool: &Pool) -> bool {
         })
 }
 
-/// Resolves the pools that specify only host parts, once for each of this node's IPv6 prefixes.
+/// Expands the IPv6 pools that specify only the host part of their addresses. Each one yields a full pool for each of
+/// this node's IPv6 prefixes.
 fn host_part_pools(groups: &GroupIndex, kernel: &KernelSnapshot) -> Vec<PoolOnInterface> {
     let mut pools = Vec::new();
     for group in groups.values().filter(|group| !group.following.pools.is_empty()) {
@@ -117,8 +119,8 @@ fn host_part_pools(groups: &GroupIndex, kernel: &KernelSnapshot) -> Vec<PoolOnIn
     pools
 }
 
-/// Selects the link that a group's `interface` refers to for a pool. A link that is down is still selected, because the
-/// next match could be on a different network.
+/// Resolves a group's `interface` setting to a link for `pool`. The best match is selected even if it is down, because
+/// the next match could be on a different network.
 fn select_link<'a>(kernel: &'a KernelSnapshot, config: &NodeConfig, interface: &str, pool: &Pool) -> Option<&'a Link> {
     let is_suitable = |link: &&Link| {
         !link.is_loopback
@@ -150,7 +152,8 @@ fn is_pod_interface(link: &Link) -> bool {
         .any(|prefix| link.name.starts_with(prefix))
 }
 
-/// The default route links and fallback links of both IP families, starting with `family`.
+/// The links that have a default route or are treated as if they had one. The links for `family` come first, followed
+/// by those for the other IP family.
 fn default_links(kernel: &KernelSnapshot, family: Family) -> Vec<&Link> {
     let families = [family, Family::V4, Family::V6];
     families.map(|family| kernel.default_or_fallback_links(family)).concat()

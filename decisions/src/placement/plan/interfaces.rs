@@ -1,4 +1,8 @@
 //! Determines which of a node's interfaces can hold local VIPs, and in which subnets.
+//!
+//! A subnet is *unnumbered* if the node announces VIPs in it without having an address of its own there. A subnet is
+//! *damped* while the node avoids it because its link has just come up or is flapping. It is *misrouted* if the kernel
+//! sends its traffic through another link that has no carrier.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -29,9 +33,9 @@ struct InterfaceSubnets {
     link: u32,
     name: SmolStr,
     subnets: BTreeSet<IpNet>,
-    /// Whether the node has addresses of its own in these subnets.
+    /// Whether the node has addresses of its own in `subnets`.
     is_numbered: bool,
-    /// Whether the node has any address in this IP family on the link.
+    /// Whether the node has any address of `family` on this link, in any subnet.
     has_own_address: bool,
 }
 
@@ -78,12 +82,13 @@ impl LocalSubnets {
         self.addresses.contains(&address)
     }
 
-    /// Whether a VIP's subnet is on an interface of this node that is down, without carrier, damped or misrouted.
+    /// Whether a VIP is in a subnet that this node can't use at the moment, for example because the link is down or
+    /// flapping. See [`down_subnets`].
     pub(super) fn is_on_down_link(&self, vip: IpAddr) -> bool {
         self.down_subnets.iter().any(|net| net.contains(&vip))
     }
 
-    /// Finds the first interface with a subnet that contains the VIP, and returns both.
+    /// Finds the first interface with a subnet that contains the VIP. Returns the interface and that subnet.
     fn find(&self, vip: IpAddr) -> Option<(&InterfaceSubnets, IpNet)> {
         self.named
             .iter()
@@ -91,13 +96,14 @@ impl LocalSubnets {
             .find_map(|interface| Some((interface, interface.subnet_of(vip)?)))
     }
 
-    /// Whether this node would announce a VIP in a subnet in which it has no address.
+    /// Whether this node can announce the VIP, but has no address of its own in the VIP's subnet.
     pub(super) fn is_unnumbered(&self, vip: IpAddr) -> bool {
         self.find(vip).is_some_and(|(interface, _)| !interface.is_numbered)
     }
 
-    /// Places a local VIP on the first interface that has its subnet, using that subnet's prefix length. In an
-    /// unnumbered subnet, the VIP is a /32 or /128, so that the node's own traffic gets no route to the subnet.
+    /// Places a local VIP on the first interface that is in its subnet, using the subnet's prefix length. If the node
+    /// has no address of its own in the subnet, the VIP is a /32 or /128, so that the kernel adds no route to the
+    /// subnet.
     pub(super) fn address_for(&self, config: &NodeConfig, vip: IpAddr) -> Option<InterfaceVip> {
         let (interface, subnet) = self.find(vip)?;
         let prefix_len = if interface.is_numbered {
@@ -129,7 +135,7 @@ impl LocalSubnets {
 }
 
 impl InterfaceSubnets {
-    /// The narrowest subnet that contains an address, which is the one that the kernel would route by.
+    /// The narrowest subnet that contains `ip`, matching the kernel's longest-prefix rule.
     fn subnet_of(&self, ip: IpAddr) -> Option<IpNet> {
         let containing = self
             .subnets
@@ -140,9 +146,10 @@ impl InterfaceSubnets {
     }
 }
 
-/// The subnets in which this node would announce VIPs if their interfaces weren't down, deleted, without carrier,
-/// damped or misrouted. Other interfaces, such as an idle `docker0`, are ignored, because they wouldn't make a VIP
-/// local even if they were up.
+/// The subnets in which this node would normally announce VIPs, but currently can't. The interface may be down, deleted
+/// or flapping, it may have lost carrier, or its traffic may be routed through another link without carrier.
+///
+/// Interfaces that wouldn't hold VIPs even if they were up, such as an idle `docker0`, are ignored.
 fn down_subnets(kernel: &KernelSnapshot, config: &NodeConfig) -> BTreeSet<IpNet> {
     let down = kernel
         .links
@@ -173,8 +180,9 @@ fn would_announce_on(kernel: &KernelSnapshot, config: &NodeConfig, link: u32, su
     is_configured || has_group_range || (follows_default_route && may_be_uplink(kernel, link, family))
 }
 
-/// Whether a link may normally have the default route, which it loses when it goes down. If the agent has never seen a
-/// default route in this IP family, it can only rule out bridges without ports.
+/// Whether a link could be the one that normally has the default route. The routing table can't tell, because a link
+/// loses its routes when it goes down. If the agent has never seen a default route in this IP family, every link
+/// qualifies except a bridge without ports.
 fn may_be_uplink(kernel: &KernelSnapshot, link: u32, family: Family) -> bool {
     if kernel.default_interface(family).is_some() || kernel.known_uplinks.iter().any(|(known, _)| *known == family) {
         return kernel.known_uplinks.contains(&(family, link));
@@ -190,15 +198,16 @@ fn may_be_uplink(kernel: &KernelSnapshot, link: u32, family: Family) -> bool {
 pub struct LastDefaultInterfaces {
     by_family: BTreeMap<Family, u32>,
     known_uplinks: BTreeSet<(Family, u32)>,
-    /// The subnets of the last working links that had a node IP.
+    /// The subnets of the working links that have a node IP. If there are no such links, the previous value is kept.
     node_subnets: BTreeSet<(u32, IpNet)>,
 }
 
 impl LastDefaultInterfaces {
-    /// Fills in the subnets of deleted links that had a node IP.
+    /// Sets `kernel.deleted_subnets` to the subnets of links that had a node IP and have been deleted.
     ///
-    /// A node that loses such a link also loses the peers whose subnets show that its VIPs are local. If it treated
-    /// those VIPs as routed, their prefix on the dummy interface would conflict with the link when it returns.
+    /// When its node IP's link is deleted, a node also loses contact with its peers. Their subnets then no longer show
+    /// which VIPs are local. Without this record, the node would treat those VIPs as routed, and their prefix on the
+    /// dummy interface would conflict with the link once it is recreated.
     fn add_deleted_subnets(&mut self, kernel: &mut KernelSnapshot, node_ips: &[IpAddr]) {
         let current: BTreeSet<_> = kernel
             .addresses
@@ -218,9 +227,9 @@ impl LastDefaultInterfaces {
         kernel.deleted_subnets = deleted.map(|(_, subnet)| *subnet).collect();
     }
 
-    /// Adds the fallback interfaces, which are treated as if they had a default route. They are the interfaces with one
-    /// of the `node_ips` (which excludes Pod bridges and tunnels), and the last interface of a default route that has
-    /// disappeared.
+    /// Adds the fallback interfaces to `kernel`. They are treated as if they had a default route. An interface is a
+    /// fallback if it has one of the `node_ips`, which rules out Pod bridges and tunnels. If a default route has
+    /// disappeared, the interface that last had it is also a fallback.
     ///
     /// As a result, no VIP moves when a VPN or a second network adds a new default route.
     pub fn add_fallback_interfaces(&mut self, kernel: &mut KernelSnapshot, node_ips: &[IpAddr]) {
@@ -292,7 +301,7 @@ pub fn subnets_by_interface(kernel: &KernelSnapshot, config: &NodeConfig) -> BTr
     by_interface
 }
 
-/// The subnets in which this node can announce VIPs without an address of its own, each with its link.
+/// The subnets in which this node can announce VIPs although it has no address there, each mapped to its link.
 pub fn unnumbered_subnets(kernel: &KernelSnapshot) -> BTreeMap<IpNet, &Link> {
     kernel
         .usable_group_ranges()
@@ -306,7 +315,8 @@ pub fn local_subnets(kernel: &KernelSnapshot, config: &NodeConfig) -> BTreeSet<I
     subnets_by_interface(kernel, config).into_values().flatten().collect()
 }
 
-/// Lists the interfaces that are selected or have a usable subnet, but can't hold local VIPs, each with the reason.
+/// Lists the interfaces that can't hold local VIPs, each with the reason. An interface is listed only if the
+/// configuration selects it or it has a usable subnet.
 pub fn unused_interfaces<'a>(kernel: &'a KernelSnapshot, config: &NodeConfig) -> Vec<(&'a Link, String)> {
     let by_interface = subnets_by_interface(kernel, config);
     let configured = [Family::V4, Family::V6].map(|family| configured_interfaces(kernel, config, family));

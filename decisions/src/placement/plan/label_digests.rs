@@ -13,12 +13,13 @@ use sha2::{Digest, Sha256};
 /// Maximum number of labels that are kept per Node. The limit is needed because a kubelet can label its own Node.
 const MAX_LABELS: usize = 128;
 
-/// A sorted list with two digests per label: one of its name, and one of its name and value.
+/// A Node's labels, as a sorted list of hashes. Each label has two entries: a hash of `name` and a hash of
+/// `name=value`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LabelDigests(Arc<[u64]>);
 
 impl LabelDigests {
-    /// Digests the first `MAX_LABELS` labels, in name order.
+    /// Hashes the first `MAX_LABELS` labels in name order, and ignores the rest.
     pub fn from_labels(labels: &BTreeMap<String, String>) -> Self {
         let mut digests: Vec<u64> = labels
             .iter()
@@ -34,7 +35,7 @@ impl LabelDigests {
         self.0.binary_search(&digest(name, value)).is_ok()
     }
 
-    /// Whether a selector selects the node.
+    /// Whether the node's labels match `selector`.
     pub(crate) fn match_selector(&self, selector: &Selector) -> bool {
         selector.clone().into_iter().all(|expression| match expression {
             Expression::In(name, values) => values.iter().any(|value| self.has_label(&name, Some(value))),

@@ -1,4 +1,5 @@
-//! Whether connections to a routed VIP survive when routers rehash them among its next hops.
+//! Determines whether connections to a routed VIP survive an ECMP rehash, in which routers redistribute the connections
+//! among the VIP's next hops.
 
 use std::collections::BTreeSet;
 
@@ -7,10 +8,11 @@ use ipnet::IpNet;
 
 use super::{CandidateNode, DepartureAge, MemberState, Placement, PlanInput, VipPlan, routing_nodes};
 
-/// Selects the nodes that routers may use as next hops, from those that hold a VIP. These are the nodes with a routing
-/// daemon. If no node has one, all are returned, because static routes or another program may lead to any of them.
+/// Given the nodes that hold a VIP, returns those that routers may use as next hops: the nodes with a routing daemon.
+/// If no node has a daemon, all nodes are returned, because static routes or another program may direct traffic to any
+/// of them.
 ///
-/// A daemon counts even without a session, because routers keep its routes during a graceful restart.
+/// A daemon counts even without a BGP session, because routers keep its routes during a graceful restart.
 pub fn select_next_hops(mut holders: Vec<&CandidateNode>) -> Vec<&CandidateNode> {
     if holders.iter().any(|node| !node.has_no_daemon) {
         holders.retain(|node| !node.has_no_daemon);
@@ -18,8 +20,8 @@ pub fn select_next_hops(mut holders: Vec<&CandidateNode>) -> Vec<&CandidateNode>
     holders
 }
 
-/// Whether any two of these nodes have no subnet in common in an IP family. This matters because flow queries can't
-/// cross subnets.
+/// Whether `nodes` includes two nodes that have no subnet of `family` in common. This matters because a node can only
+/// send flow queries to peers in its own subnets.
 pub fn spans_subnets(nodes: &[&CandidateNode], family: Family) -> bool {
     let subnets_of = |node: &&CandidateNode| -> BTreeSet<IpNet> {
         let in_family = node.addresses.iter().filter(|net| Family::of(net.addr()) == family);
@@ -34,9 +36,10 @@ pub fn spans_subnets(nodes: &[&CandidateNode], family: Family) -> bool {
             .any(|one| distinct.iter().any(|other| one.is_disjoint(other)))
 }
 
-/// Whether this node routes a VIP whose next hops span subnets.
+/// Whether this node routes a VIP that has next hops in different subnets. Connections to that VIP can break when
+/// routers redistribute them among the next hops.
 pub fn rehash_breaks_connections(input: &PlanInput<'_>, plan: &VipPlan) -> bool {
-    // A node without subnets is usually starting, or has lost its link.
+    // Skip nodes that report no subnets, because they are usually still starting or have lost their link.
     let may_route = |node: &CandidateNode| {
         !node.is_withdrawn
             && node.state != MemberState::Departed(DepartureAge::LongAgo)

@@ -69,8 +69,8 @@ pub(super) fn place_local(
     } else {
         LinkAccess::Open
     };
-    // A released VIP stays in the kernel for a moment. With `preempt: false`, taking it back counts as a new takeover,
-    // so it isn't treated as held.
+    // A released VIP stays in the kernel for a moment, but with `preempt: false` it no longer counts as held. Taking it
+    // back is then a new takeover.
     let is_released = prefers_holder && !input.holders.local.vips.contains(&vip);
     let is_held = !is_released && link.is_some_and(|link| subnets.has_address((link, vip)));
     decide_placement(winner, access, is_held)
@@ -94,7 +94,7 @@ struct VipElection<'a> {
 struct ElectionResult<'a> {
     owner: Option<&'a str>,
     has_candidates: bool,
-    /// Whether the election got as far as this node in the ranking.
+    /// Whether the election reached this node's position in the ranking before it stopped.
     has_reached_self: bool,
 }
 
@@ -107,7 +107,7 @@ impl<'a> VipElection<'a> {
         probe_targets: &mut ProbeTargets,
     ) -> ElectionResult<'a> {
         let mut result = ElectionResult::default();
-        // The nodes that rank ahead of this node, and how many of them are live members.
+        // The nodes that rank ahead of this node. `healthy_count` counts the live members among them.
         let mut higher_ranked = Vec::new();
         let mut healthy_count = 0;
         for (name, candidate) in ranking {
@@ -130,8 +130,8 @@ impl<'a> VipElection<'a> {
             }
         }
 
-        // If at most one live member ranks ahead of this node, it is the owner or the standby, and probes all nodes
-        // ahead of it.
+        // If at most one live member ranks ahead of this node, then this node is the owner or the standby. It must
+        // probe all higher-ranked nodes.
         if result.has_reached_self && healthy_count <= 1 {
             for (peer, target) in higher_ranked {
                 self.add_probe_target(peer, target, probe_targets);
@@ -144,7 +144,8 @@ impl<'a> VipElection<'a> {
         self.judge_node(name, candidate).0 == Verdict::Alive
     }
 
-    /// Returns the verdict on a node, and the target at which this node would probe it for the VIP.
+    /// Decides whether a node counts as alive in this election. Also returns the link and address that this node would
+    /// use to probe it.
     fn judge_node(&self, name: &str, candidate: &CandidateNode) -> (Verdict, Option<ProbeTarget>) {
         let (input, vip) = (self.input, self.shared.ip);
         let address = self.is_numbered.then(|| candidate.address_in_subnet_of(vip)).flatten();
@@ -170,8 +171,9 @@ impl<'a> VipElection<'a> {
     fn add_probe_target(&self, peer: &CandidateNode, target: ProbeTarget, probe_targets: &mut ProbeTargets) {
         let vip = self.shared.ip;
         let (link, address) = (target.link, target.address);
-        // A member is probed for its own address. A departed node is probed for the first VIP that it owned, but only
-        // in that VIP's subnet, because it wouldn't reply for the VIP elsewhere.
+        // For a member, the ARP or NDP probe asks for the member's own address. For a departed node, it asks for the
+        // first VIP that the node owned. That requires a probe in the VIP's subnet, because the node wouldn't reply for
+        // the VIP on another subnet.
         let is_in_subnet = self.is_numbered && peer.address_in_subnet_of(vip).is_some();
         let probed_ip = match peer.state {
             MemberState::Member => Some(address),
@@ -207,8 +209,8 @@ fn check_conflicts(input: &PlanInput<'_>, shared: &SharedVip<'_>, (link, ip): Li
     let existing = input.kernel.addresses_on(link).find(|existing| existing.ip == ip);
     match existing {
         Some(existing) if existing.is_managed => return ConflictCheck::Free,
-        // The address is already on this link but isn't managed: either the pool contains the node IP, or someone added
-        // the address manually.
+        // The address is already on this link, but the agent didn't add it. Either the pool contains the node IP, or
+        // someone added the address manually.
         Some(_) => return ConflictCheck::Taken(target.mac),
         None => {}
     }
@@ -222,8 +224,8 @@ fn check_conflicts(input: &PlanInput<'_>, shared: &SharedVip<'_>, (link, ip): Li
     }
 }
 
-/// Whether the VIP's previous owner has departed or stopped replying. This uses the last election rather than the
-/// Service's status, which may not name that owner if it got the VIP only a moment ago or the allocator is down.
+/// Whether the VIP's previous owner has departed or stopped replying. The owner is taken from the last election,
+/// because the Service's status can lag behind, either just after a move or while the allocator is down.
 fn has_failed_owner(input: &PlanInput<'_>, address: LinkAddress) -> bool {
     let Some(Placement::OtherNode(name)) = input.previous_placements.get(&address.1) else {
         return false;

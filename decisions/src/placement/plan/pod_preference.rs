@@ -6,13 +6,13 @@ use smol_str::SmolStr;
 
 use super::{ForwardingMode, GroupIndex, ManagedService, PlanInput, SharedVip};
 
-/// Whether a Service's VIP prefers nodes that run its Pods. `directServerReturn: true` declares that DSR works, so
-/// those VIPs stay where they are when Pods move.
+/// Whether a Service's VIP prefers nodes that run the Service's Pods. With `directServerReturn: true`, the user has
+/// declared that DSR works, so the VIP doesn't need to follow the Pods.
 pub fn prefers_pod_node(groups: &GroupIndex, service: &ManagedService) -> bool {
     service.is_traffic_local && ForwardingMode::for_service(groups, service) != ForwardingMode::Always
 }
 
-/// The Services on a VIP whose Pods affect the node ranking.
+/// Ranks nodes by the Pods that they run. It holds those of a VIP's Services that prefer a node with a Pod.
 pub(super) struct PodPreference<'a>(Vec<&'a ManagedService>);
 
 impl<'a> PodPreference<'a> {
@@ -20,15 +20,15 @@ impl<'a> PodPreference<'a> {
         let prefers_pods = |service: &&ManagedService| prefers_pod_node(input.groups, service);
         let mut services: Vec<_> = shared.services.iter().copied().filter(prefers_pods).collect();
 
-        // Drop the preference while an older agent ignores it. All agents must elect by the same rule, or a VIP could
-        // end up on two nodes or on none.
+        // Drop the preference while any active peer runs an older release that doesn't support it. All agents must
+        // elect by the same rule, or a VIP could end up on two nodes or on none.
         if !services.is_empty() && input.active_peers().any(|peer| peer.ignores_pod_nodes) {
             services.clear();
         }
         Self(services)
     }
 
-    /// The nodes with a Pod of any of the Services.
+    /// The nodes that run a Pod for at least one of the Services.
     pub(super) fn nodes(&self) -> BTreeSet<&'a str> {
         self.0
             .iter()
@@ -37,7 +37,7 @@ impl<'a> PodPreference<'a> {
             .collect()
     }
 
-    /// The number of Services without a Pod on a node. Lower is better.
+    /// The number of Services that have no Pod on `node`. Lower is better.
     pub(super) fn count_missing(&self, node: &str) -> usize {
         self.0.iter().filter(|service| !service.has_pod_on(node)).count()
     }

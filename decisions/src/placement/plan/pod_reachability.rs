@@ -1,4 +1,5 @@
-//! Finds Services with `externalTrafficPolicy: Local` whose VIP is announced by a node that reaches none of their Pods.
+//! Finds Services with `externalTrafficPolicy: Local` that get no traffic, because the node that announces their VIP
+//! can't reach any of their Pods.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,19 +12,20 @@ use super::{
     fits_forwarding_table, node_selector_filter,
 };
 
-/// Why the node that announces a VIP reaches none of a Service's Pods.
+/// Why the node that announces a VIP can't reach any of a Service's Pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnreachableReason {
-    /// The VIP is on this node for another Service that shares it, and DSR isn't in use.
+    /// The VIP is shared, and was placed on this node to suit another Service. DSR isn't in use, so packets can't be
+    /// forwarded to the Pods.
     NoCommonNode,
     /// The VIP is local, and all Pods are on nodes outside its subnet.
     OtherSubnet,
-    /// All Pods are on nodes that may not announce the VIP, and DSR doesn't forward packets to them.
+    /// All Pods are on nodes that aren't allowed to announce the VIP, and DSR doesn't forward packets to those nodes.
     IneligibleNodes,
 }
 
 impl UnreachableReason {
-    /// Describes the cause and the fix, for messages.
+    /// Describes the cause and the fix, for use in messages to the user.
     pub const fn description(self) -> &'static str {
         match self {
             Self::NoCommonNode => {
@@ -39,7 +41,7 @@ impl UnreachableReason {
     }
 }
 
-/// Finds the Services whose VIP `plan` puts on this node, although this node can't reach any of their Pods.
+/// Finds the Services whose Pods this node can't reach, although `plan` places their VIP on this node.
 pub fn unreachable_services(
     input: &PlanInput<'_>,
     plan: &VipPlan,
@@ -54,7 +56,7 @@ pub fn unreachable_services(
     )
 }
 
-/// The Services whose Pods would get no packets if this node owned these local VIPs.
+/// Finds the Services whose Pods would get no packets if this node owned the local VIPs in `vips`.
 pub fn unreachable_from_owner(
     input: &PlanInput<'_>,
     vips: &[IpAddr],
@@ -111,7 +113,8 @@ fn find_reason(
     (vip.services.len() > 1 && !is_forwarded).then_some(UnreachableReason::NoCommonNode)
 }
 
-/// Whether a node may own a local VIP. Liveness is ignored, because a failed node's Pods are gone too.
+/// Whether a node is allowed to own a local VIP. There is no need to check that the node is alive, because a failed
+/// node has no Pods either.
 fn is_eligible(input: &PlanInput<'_>, vip: &SharedVip<'_>, name: &str) -> bool {
     let node = input.candidates.get(name);
     node.is_some_and(|node| !node.is_withdrawn && node.has_subnet_of(vip.ip)) && node_selector_filter(input, vip)(name)
@@ -127,8 +130,8 @@ fn forwards_to(input: &PlanInput<'_>, vip: &SharedVip<'_>, service: &ManagedServ
         node.lacks_forwarding || node.lacks_evidence || lacks_address
     };
 
-    // A node isn't a candidate while its agent is being replaced, but its kernel still serves forwarded packets. Fall
-    // back to the cluster-wide state for it.
+    // A node is missing from the candidates while its agent is being replaced, but its kernel still serves forwarded
+    // packets. In that case, use the cluster-wide DSR state.
     let state = peer.map_or(vip.forwarding, |_| ClusterForwardingState::Working);
     state.forwards(input.groups, service) && !both_ends.any(is_unable) && fits_forwarding_table(&vip.services)
 }

@@ -1,4 +1,6 @@
-//! `preempt: false`: a node that holds a local VIP ranks first for it, as long as it is healthy and eligible.
+//! Implements `preempt: false`. The *holder* is the node that currently has a local VIP. It ranks first in that VIP's
+//! election as long as it is healthy and eligible. To identify the holder, agents exchange lists of the VIPs that they
+//! hold.
 
 use std::net::IpAddr;
 
@@ -7,7 +9,7 @@ use super::{CandidateNode, GroupIndex, PlanInput, ServiceIndex, SharedVip};
 use crate::placement::health::SubnetHealth;
 use crate::placement::holders::ListStatus;
 
-/// Whether the group of a VIP has `preempt: false`.
+/// Whether a VIP's group has `preempt: false`.
 pub fn is_preemption_disabled(groups: &GroupIndex, services: &ServiceIndex, vip: IpAddr) -> bool {
     has_non_preempting_group(groups, &SharedVip::for_routing(services, vip))
 }
@@ -21,8 +23,8 @@ fn has_non_preempting_group(groups: &GroupIndex, shared: &SharedVip<'_>) -> bool
     group.is_some_and(|group| !group.preempts)
 }
 
-/// Whether a VIP's current holder ranks first in its election. This requires `preempt: false`, and is suspended on all
-/// nodes while an older agent that ignores the setting takes part.
+/// Whether a VIP's current holder ranks first in the election. This requires `preempt: false`. All nodes ignore that
+/// setting while any active agent is too old to support it.
 pub(super) fn prefers_holder(input: &PlanInput<'_>, shared: &SharedVip<'_>) -> bool {
     has_non_preempting_group(input.groups, shared) && input.active_peers().all(|peer| !peer.always_preempts)
 }
@@ -53,12 +55,13 @@ fn may_keep_vip(
         return false;
     }
 
-    // A holder is put on probation when its switch restarts. Unlike a failed check, that is no reason to move its VIPs.
+    // After a switch restart, a holder is on probation: it ranks lower until its link has been shown to work. No health
+    // check has failed, so the holder keeps its VIPs.
     let is_on_probation = holder.health_at(vip).map(SubnetHealth::rank) == Some(SubnetHealth::PROBATION);
     let penalty = if is_on_probation { 0 } else { holder.penalty(vip) };
 
-    // A holder with a running agent applies selectors, preferences and endpoints itself, because this node's API cache
-    // may be stale. Only health is compared here.
+    // If the holder's agent is running, only health is compared here. Selectors, preferences and endpoints are left to
+    // that agent, because this node's API cache may be stale.
     if input.holders.has_status(holder_name, ListStatus::Current) {
         let mut healthier = rank_by_health(input, shared).take_while(|(_, node)| node.penalty(vip) < penalty);
         return !healthier.any(|(name, node)| is_alive(name, node));
@@ -71,8 +74,8 @@ fn may_keep_vip(
             return true;
         }
 
-        // If lists can't be exchanged with a peer, that peer elects by hash without knowing that this node holds the
-        // VIP. This node must then follow the hash too.
+        // A peer that can't exchange VIP lists with this node doesn't know that this node holds the VIP, and elects the
+        // owner by hash. This node must then use the hash too, so that both agree.
         let is_uninformed = holder_name == input.local_node && input.holders.has_status(name, ListStatus::Unavailable);
         if (is_uninformed || explicit_rank(input, shared, name, node) < holder_rank) && is_alive(name, node) {
             return false;
@@ -97,8 +100,8 @@ pub(super) fn is_holder_unknown(input: &PlanInput<'_>, vip: IpAddr) -> bool {
         .any(|name| may_return(name) || input.candidates.get(name).is_none_or(could_keep))
 }
 
-/// Whether the VIP's last holder is probably coming back at the same time as this node, as happens after a switch or
-/// all agents have restarted.
+/// Whether the VIP's last holder is probably recovering at the same time as this node. This happens after a switch
+/// restart, or when all agents restart together.
 pub(super) fn is_holder_returning(
     input: &PlanInput<'_>,
     shared: &SharedVip<'_>,
@@ -113,7 +116,7 @@ pub(super) fn is_holder_returning(
         return false;
     };
 
-    // When a holder resumes the VIP, its list arrives before its gossip shows the subnet again.
+    // When a holder's link comes back, its VIP list arrives first. Gossip reports the restored subnet only later.
     let lacks_link = entry.held.suspended.contains(&vip) || !node.has_subnet_of(vip);
     let is_running = entry.status == ListStatus::Current && is_alive(holder, node);
     table.has_just_regained(vip) && !node.is_withdrawn && (lacks_link || is_running)

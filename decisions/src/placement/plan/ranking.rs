@@ -8,8 +8,8 @@ use super::{
 };
 use crate::placement::election;
 
-/// Iterates over the healthy nodes in the order of [`ranked_candidates`], followed by the demoted nodes in order of
-/// their penalty. The demoted nodes are only sorted if the iteration reaches them.
+/// Iterates over the healthy nodes in the order of [`ranked_candidates`], and then over the demoted nodes, healthiest
+/// first. The demoted nodes are only sorted if the iteration reaches them.
 pub(super) fn rank_by_health<'a: 's, 's>(
     input: &'a PlanInput<'_>,
     shared: &'s SharedVip<'_>,
@@ -43,7 +43,8 @@ fn ranked_candidates<'a: 's, 's>(
         needs_endpoints || (service.prefers_endpoint_nodes && is_unshared)
     };
 
-    // Ignore the recorded selector while an older agent does, because all agents must elect among the same nodes.
+    // Ignore the selector that is recorded in the Service while any active agent is too old to support it. All agents
+    // must choose from the same nodes.
     let recorded = recorded_selector(input, shared);
     let recorded = recorded.filter(|_| input.active_peers().all(|peer| !peer.ignores_recorded_selectors));
     let is_eligible = move |(name, candidate): &(&str, &CandidateNode)| {
@@ -108,7 +109,7 @@ fn ranked_candidates<'a: 's, 's>(
     Box::new(merge_by_key(sorted.into_iter(), others, move |(name, _)| rank(name)))
 }
 
-/// Merges two sequences that are sorted by `key`.
+/// Merges two sequences that are already sorted by `key`. On a tie, the item from `left` comes first.
 fn merge_by_key<T, K: Ord>(
     left: impl Iterator<Item = T>,
     right: impl Iterator<Item = T>,
@@ -121,8 +122,8 @@ fn merge_by_key<T, K: Ord>(
     })
 }
 
-/// The part of a node's rank that doesn't come from Pods or the hash: health, then the Service's labels, then the
-/// group's preferences. Lower is better.
+/// A node's rank without the Pod preference and the hash. The tuple compares health, then the Service's preferred
+/// labels, then the group's preferences. Lower is better.
 pub(super) fn explicit_rank(
     input: &PlanInput<'_>,
     shared: &SharedVip<'_>,

@@ -23,9 +23,9 @@ pub fn routing_nodes<'a>(services: &'a ServiceIndex, groups: &'a GroupIndex, ip:
     move |node| groups.admits(ranking, recorded, node) && vip.is_routed_by(node)
 }
 
-/// For a VIP that only other nodes route, returns the VIP and its route's prefix length if this node would drop its
-/// packets. Those packets can arrive here if the route is an aggregate, and this node routes another VIP in the same
-/// prefix.
+/// Checks whether this node would drop packets for a VIP that only other nodes route. If so, returns the VIP and the
+/// prefix length of its route. The packets can arrive here if the route is an aggregate and this node routes another
+/// VIP in the same prefix.
 pub(super) fn dropped_route(input: &PlanInput<'_>, shared: &SharedVip<'_>) -> Option<(IpAddr, u8)> {
     let pool = shared.find_pool(input.groups);
     let length = pool.map_or_else(|| fallback_prefix_len(input, shared), |(.., pool)| pool.routed_prefix());
@@ -46,8 +46,8 @@ pub(super) fn dropped_route(input: &PlanInput<'_>, shared: &SharedVip<'_>) -> Op
     shared.services.iter().any(is_dropped).then_some((shared.ip, length))
 }
 
-/// Whether `local` can forward a VIP's packets to `peer`. DSR must work on both, and they must share a subnet in the
-/// VIP's IP family.
+/// Whether `local` can forward a VIP's packets to `peer`. DSR must work on both nodes, and they must share a subnet in
+/// the VIP's IP family.
 fn can_forward(local: &CandidateNode, peer: &CandidateNode, vip: IpAddr) -> bool {
     let family = Family::of(vip);
     let mut subnets = local.addresses.iter().filter(|net| Family::of(net.addr()) == family);
@@ -56,8 +56,8 @@ fn can_forward(local: &CandidateNode, peer: &CandidateNode, vip: IpAddr) -> bool
         && subnets.any(|net| peer.addresses.iter().any(|address| net.contains(&address.addr())))
 }
 
-/// Finds the VIPs whose packets routers send to this node although it drops them, each with a message for the user.
-/// `plan` must cover all VIPs.
+/// Finds the VIPs whose traffic is lost because routers send it to this node, which drops it. Each VIP comes with a
+/// message for the user. `plan` must cover all VIPs.
 pub fn misrouted_vips(plan: &VipPlan) -> impl Iterator<Item = (IpAddr, String)> {
     let routes = plan
         .placements

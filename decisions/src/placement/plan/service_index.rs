@@ -10,16 +10,16 @@ use smol_str::SmolStr;
 
 use crate::placement::endpoint_slice::NamedPort;
 
-/// A Service that has managed VIPs. Every agent caches all of them, so the lists are boxed slices without spare
-/// capacity.
+/// A Service that has managed VIPs. Every agent caches every one of these Services, so the lists are boxed slices to
+/// save memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(clippy::struct_excessive_bools)] // Independent settings.
 pub struct ManagedService {
     pub vips: Box<[IpAddr]>,
     /// The names of the groups that assigned the VIPs.
     pub groups: Box<[SmolStr]>,
-    /// Whether the VIPs are local or routed, as recorded in the Service's `Granted` condition. It is needed once their
-    /// group is gone.
+    /// Whether the VIPs are local or routed, as recorded in the Service's `Granted` condition. This is needed if the
+    /// VIPs' group has been deleted.
     pub pool_type: Option<Announce>,
     /// `externalTrafficPolicy: Local`: only nodes with a ready endpoint serve the Service.
     pub is_traffic_local: bool,
@@ -27,7 +27,8 @@ pub struct ManagedService {
     pub prefers_endpoint_nodes: bool,
     /// `purelb.io/node-affinity: LABEL=VALUE`: local VIPs prefer nodes that have all of these labels.
     pub preferred_labels: Box<[(SmolStr, SmolStr)]>,
-    /// The recorded `nodeSelector` for each VIP. It applies once the VIP no longer belongs to a group.
+    /// The group's `nodeSelector` for each VIP, as recorded in the Service. It is used if the VIP no longer belongs to
+    /// a group.
     pub node_selectors: Box<[(IpAddr, Arc<Selector>)]>,
     /// `purelb.io/announce-without-endpoints: false`: the VIPs are announced only while the Service has an endpoint.
     pub needs_endpoints: bool,
@@ -36,17 +37,17 @@ pub struct ManagedService {
     /// Whether the Service has usable endpoints, but none of them names a node. An example is a Cilium Gateway, which
     /// every node serves.
     pub are_endpoints_nodeless: bool,
-    /// The nodes with a ready endpoint or, if there are none, with a terminating endpoint that is still serving. Sorted
-    /// and without duplicates.
+    /// The nodes that have a ready endpoint. If no endpoint is ready, terminating endpoints that are still serving
+    /// count instead. Sorted and without duplicates.
     pub endpoint_nodes: Box<[SmolStr]>,
-    /// If the Service has no usable endpoint, the nodes with an endpoint that isn't serving. Sorted and without
-    /// duplicates.
+    /// The nodes with an endpoint that isn't serving. Only filled in if the Service has no usable endpoint. Sorted and
+    /// without duplicates.
     pub unready_nodes: Box<[SmolStr]>,
     /// The Service's `spec.clusterIPs`.
     pub cluster_ips: Box<[IpAddr]>,
     /// The node that announces each VIP, according to the Service's status. Sorted by VIP and without duplicates.
     pub owners: Box<[(IpAddr, SmolStr)]>,
-    /// Whether the status reports that a foreign host has one of the VIPs.
+    /// Whether the Service's status reports that another host is using one of the VIPs.
     pub has_conflict: bool,
     pub ports: Box<[NamedPort]>,
     /// `sessionAffinity: ClientIP`: a client's connections go to one endpoint.
@@ -79,7 +80,7 @@ impl ManagedService {
         }
     }
 
-    /// Whether a node has a serving Pod or, if no Pod is serving anywhere, an unready one.
+    /// Whether `node` has a serving Pod. If no Pod is serving on any node, an unready Pod also counts.
     pub fn has_pod_on(&self, node: &str) -> bool {
         self.pod_nodes()
             .binary_search_by(|name| name.as_str().cmp(node))
@@ -93,10 +94,12 @@ impl ManagedService {
     }
 }
 
-/// An index of the Services that have managed VIPs. Each change returns the VIPs that must be planned again.
+/// An index of the Services that have managed VIPs. The methods that modify it return the VIPs that must be planned
+/// again.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceIndex {
-    /// The values are boxed to save memory, because inserting a sorted listing leaves the B-tree's nodes half empty.
+    /// The values are boxed to save memory. The API server lists Services in order, and inserting in order leaves the
+    /// B-tree's nodes half empty.
     by_key: BTreeMap<ServiceKey, Box<ManagedService>>,
     /// The Services that use each VIP, sorted by key.
     by_vip: BTreeMap<IpAddr, Vec<ServiceKey>>,

@@ -8,17 +8,18 @@ use smol_str::SmolStr;
 
 use super::{ClusterForwardingState, GroupIndex, ManagedService, ServiceIndex, find_pool};
 
-/// A VIP and the Services that use it, which all get the same placement.
+/// A VIP and the Services that use it. The VIP is placed once for all of them.
 pub(super) struct SharedVip<'a> {
     pub(super) ip: IpAddr,
     pub(super) services: Vec<&'a ManagedService>,
-    /// Whether the election applies node selectors and label preferences. False while an older agent takes part.
+    /// Whether the election applies node selectors and label preferences. False while any agent in the election is too
+    /// old to support them.
     pub(super) uses_selectors: bool,
     pub(super) forwarding: ClusterForwardingState,
 }
 
 impl<'a> SharedVip<'a> {
-    /// Builds a value for queries about routing, which don't depend on the other agents' state.
+    /// Builds a `SharedVip` for routing decisions, which don't depend on the other agents' state.
     pub(super) fn for_routing(services: &'a ServiceIndex, ip: IpAddr) -> Self {
         Self {
             ip,
@@ -45,7 +46,8 @@ impl<'a> SharedVip<'a> {
         existing.find(|(_, group)| group.is_external())
     }
 
-    /// Whether every Service on the VIP asks to be announced only while it has endpoints, and none of them has any.
+    /// Whether the VIP must be withdrawn for lack of endpoints. That is the case if all its Services set
+    /// `announce-without-endpoints: false` and none of them has an endpoint.
     pub(super) fn lacks_required_endpoints(&self) -> bool {
         self.services
             .iter()
@@ -65,9 +67,9 @@ impl<'a> SharedVip<'a> {
         self.services.iter().find_map(|service| service.recorded_owner(self.ip))
     }
 
-    /// Keeps the nodes that have an endpoint for every Service that needs one. If there are no such nodes, keeps those
-    /// with an endpoint for at least one Service. If there are none of those either, keeps all nodes. Services without
-    /// endpoints are ignored.
+    /// Narrows `nodes` to those that have an endpoint for every Service that needs one. If no node qualifies, an
+    /// endpoint for any one of those Services is enough. If still no node qualifies, `nodes` is left unchanged.
+    /// Services without endpoints are ignored.
     pub(super) fn retain_endpoint_nodes<T>(
         &self,
         nodes: &mut Vec<T>,

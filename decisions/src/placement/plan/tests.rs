@@ -80,7 +80,8 @@ struct PlannedCluster {
 }
 
 impl PlannedCluster {
-    /// Three nodes on one segment, as seen from worker 11. There are three groups: v1, v2 local and v2 remote.
+    /// Three nodes on one network segment, as seen from worker 11. There are three ServiceGroups: "v1" (with
+    /// `announce: Auto`), "local" and "remote".
     fn new() -> Self {
         let candidate = |(name, number): (&&str, u8)| {
             let addresses = [format!("10.31.188.{number}/16"), format!("fd00::{number}/64")];
@@ -286,8 +287,8 @@ fn deleted_group_keeps_vips_announced() {
     assert_eq!(describe(&cluster.place_service(&service)), "nobody NoSubnet");
 }
 
-/// A cluster with a local and a remote group that both have these node rules. The master is in zone a, and the workers
-/// are in zone b.
+/// A cluster with a local and a remote group. `rules` is YAML that is added to both groups' specs. The master is in
+/// zone a, and the workers are in zone b.
 fn cluster_with_node_rules(node: &'static str, rules: &str) -> PlannedCluster {
     let group = |pools: &str| {
         let spec = format!("{{{pools}, {rules}}}");
@@ -657,7 +658,7 @@ fn local_policy_routes_only_on_endpoint_nodes() {
 
 #[test]
 fn local_policy_needs_endpoint_unless_forwarded() {
-    // The Service prefers w11, so its VIP moves to the Pod's node only if an endpoint is required there.
+    // The Service prefers w11, so its VIP moves to the Pod's node only if the owner is required to have an endpoint.
     let pinned = || cluster_with_node_rules(WORKER_11, "preempt: true");
     let mut service = ManagedService {
         vips: ["10.31.188.64".parse().unwrap()].into(),
@@ -763,7 +764,7 @@ fn unreachable_pods_are_detected() {
     cluster.candidates.get_mut(NODES[0]).unwrap().addresses = ["192.0.2.1/24".parse().unwrap()].into();
     assert_eq!(unreachable(&cluster, &[NODES[0]]), [UnreachableReason::OtherSubnet]);
 
-    // The Pod is on a drained node, so it only matters whether DSR to that node works.
+    // The Pod is on a drained node, which can't own the VIP. The Pod is reachable only if DSR to that node works.
     for (unable_node, expected) in [(NODES[0], &[UnreachableReason::IneligibleNodes][..]), (NODES[2], &[])] {
         let mut cluster = PlannedCluster::new();
         cluster.candidates.get_mut(NODES[0]).unwrap().is_withdrawn = true;
@@ -835,7 +836,8 @@ fn node_names(numbers: &[usize]) -> Box<[SmolStr]> {
     nodes.into_iter().collect()
 }
 
-/// Generates a Service update or deletion. The Services can share VIPs, and one's VIP can be another's cluster IP.
+/// Generates a Service update or deletion. Services can share VIPs, and one Service's VIP can be another Service's
+/// cluster IP.
 fn any_change() -> impl Strategy<Value = (u8, Option<ManagedService>)> {
     let address = |index: usize| -> IpAddr {
         let addresses = ["10.31.188.64", "10.31.188.65", "10.189.0.0", "10.9.0.1", "fd00:9::1"];
@@ -1007,7 +1009,7 @@ fn new_default_route_keeps_existing_subnets() {
         }
     }
 
-    // A second network without a node IP counts for as long as it has a default route.
+    // An interface without a node IP can hold VIPs as long as it has a default route.
     let mut kernel = before.clone();
     kernel.default_routes = vec![route(2, 50), route(3, 100)];
     LastDefaultInterfaces::default().add_fallback_interfaces(&mut kernel, &[]);
@@ -1288,7 +1290,7 @@ fn planning_time_grows_linearly_with_vips() {
     let rounds = [(); 3].map(|()| [125, 2_000].map(time_to_plan_in_batches));
     let [small, large] = [0, 1].map(|size| rounds.iter().map(|round| round[size]).min().unwrap());
 
-    // Linear growth gives 1, and quadratic growth 16.
+    // The ratio is 1 if the time grows linearly, and 16 if it grows quadratically.
     let ratio = large.div_duration_f64(small);
     println!("a VIP among 2,000 takes {ratio:.2} times as long as one among 125 ({large:?} and {small:?} in total)");
     assert!(ratio < 4.0, "{ratio}");

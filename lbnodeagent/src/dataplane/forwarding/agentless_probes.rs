@@ -1,6 +1,8 @@
-//! Probes of peers that have no running agent. Such a peer's table still replies, unless the node has rebooted.
+//! Probes peers that have no running agent. Their DSR tables stay in the kernel and still reply, unless the node has
+//! rebooted.
 //!
-//! A missed probe says nothing about the network, so it only affects searches.
+//! A missed probe therefore doesn't indicate a network fault. It only affects whether, and in what order, the peer gets
+//! flow queries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +21,7 @@ struct HopState {
 }
 
 impl AgentlessProbes {
-    /// Sets the hops to probe, and forgets all other hops.
+    /// Sets the paths to probe, and discards the state of all other paths.
     pub(super) fn set_hops(&mut self, hops: &BTreeSet<PeerHop>) {
         self.0.retain(|hop, _| hops.contains(hop));
         for hop in hops {
@@ -34,7 +36,7 @@ impl AgentlessProbes {
             .map(|(hop, _)| *hop)
     }
 
-    /// Records a probe's result. Returns false if the hop doesn't lead to an agentless peer.
+    /// Records a probe's result. Returns false, and records nothing, if `hop` doesn't lead to a peer without an agent.
     pub(super) fn record(&mut self, now: Uptime, hop: PeerHop, result: Result<(), ProbeFault>) -> bool {
         let Some(state) = self.0.get_mut(&hop) else {
             return false;
@@ -46,8 +48,8 @@ impl AgentlessProbes {
         true
     }
 
-    /// The consecutive missed probes of a peer's best hop. Only the best hop counts, because a peer has no table to
-    /// reply with in an IP family that had no VIP when its agent stopped.
+    /// The lowest number of consecutive missed probes among the paths to a peer. Only the best path counts, because the
+    /// peer may reply in just one IP family. It has no DSR table for a family that had no VIPs when its agent stopped.
     pub(super) fn misses(&self, peer: u32) -> u32 {
         let states = self.0.iter().filter(|(hop, _)| hop.peer == peer);
         states.map(|(_, state)| state.misses).min().unwrap_or(0)

@@ -1,21 +1,26 @@
-//! Allocates IDs for the distinct [`BackendNodes`] of all ports, as long as the kernel's table has room for their
-//! slots.
+//! Allocates an ID for each distinct set of [`BackendNodes`], so that ports with the same backends share an ID.
+//!
+//! Each ID has a table of *slots*: hash buckets that assign new connections to nodes. Allocation fails once the
+//! kernel's table has no room for more slots.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::port_backends::MAX_BACKEND_NODES;
 use super::slots::{BackendNodes, FULL_TABLE_SLOTS};
 
-/// How many distinct backends get a full slot table. Further ones get a compact table.
+/// How many backend sets get a full-size table of hash slots. Any further sets get a compact table.
 pub(super) const MAX_FULL_SLOT_TABLES: usize = 256;
-/// The maximum total of slots per IP family. The kernel charges about 100 bytes per slot to the agent's memory.
+/// The maximum number of hash slots per IP family, across all backend sets. The kernel charges about 100 bytes per slot
+/// to the agent's memory.
 pub(super) const MAX_SLOTS: usize = 1 << 17;
-/// Unused IDs are pruned once they outnumber the used ones by this many. Pruning is rare because it rewrites all slots.
+/// Unused IDs are pruned once they may outnumber the used ones by this many. The margin keeps pruning rare, because
+/// pruning rewrites all hash slots in the kernel.
 const MAX_UNUSED_IDS: usize = 64;
-/// The serial number is in the bits between the flags and the number of slots.
+/// An ID's serial number must be below this limit, so that it fits in the bits between the flags and the slot count.
 const SERIAL_NUMBER_LIMIT: u32 = 1 << 20;
 
-/// The ID of [`BackendNodes`] in the kernel. Rules read its flags and its number of slots.
+/// Identifies a set of [`BackendNodes`] in the kernel. The ID also encodes flags and the number of hash slots, which
+/// the nftables rules read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BackendsId(pub u32);
 
@@ -27,10 +32,11 @@ impl BackendsId {
     /// See [`BackendNodes::is_remote_only`].
     pub(super) const REMOTE_ONLY_FLAG: u32 = 1 << 29;
     pub(super) const SLOT_COUNT_MASK: u32 = 0xff;
-    /// The ID for a port that exceeds a limit. Such a port is served by the node that receives its packets.
+    /// The ID for a port that doesn't fit within the table's limits. The port's connections are served by the node that
+    /// receives them.
     pub(super) const OVER_LIMIT: Self = Self(0);
 
-    /// `serial` must not be 0.
+    /// Packs a serial number, the backends' flags and a slot count into an ID. `serial` must not be 0.
     pub fn new(serial: u32, backends: &BackendNodes, slots: u8) -> Self {
         let flags = [
             (backends.is_sticky, Self::STICKY_FLAG),
@@ -41,7 +47,7 @@ impl BackendsId {
         Self(flags | serial << 8 | u32::from(slots))
     }
 
-    /// The number of slots. 0 if no new connection is forwarded.
+    /// The number of hash slots. If it is 0, new connections aren't forwarded.
     pub const fn slot_count(self) -> u8 {
         self.0.to_le_bytes()[0]
     }
@@ -50,7 +56,8 @@ impl BackendsId {
         self.0 & flag != 0
     }
 
-    /// The bits that decide how a packet's slot is computed. Each distinct layout needs its own rule.
+    /// The bits that determine how a packet is hashed to a slot: the session affinity flag and the slot count. Each
+    /// distinct value needs its own rule.
     pub const fn slot_layout(self) -> u32 {
         self.0 & (Self::STICKY_FLAG | Self::SLOT_COUNT_MASK)
     }
@@ -115,8 +122,8 @@ impl BackendsIdAllocator {
         self.ids.insert(backends, id);
     }
 
-    /// Whether the number of IDs has grown enough since the last prune to remove the unused ones, or an allocation has
-    /// failed.
+    /// Whether it is time to free the unused IDs. That is the case if the number of IDs has grown enough since the last
+    /// prune, or if an allocation has failed.
     pub(super) fn needs_pruning(&self) -> bool {
         self.ids.len() > 2 * self.count_after_prune + MAX_UNUSED_IDS || self.has_overflowed
     }

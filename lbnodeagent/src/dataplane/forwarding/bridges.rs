@@ -1,5 +1,5 @@
-//! This node's Linux bridges. With `br_netfilter`, the rules also see the frames that cross a bridge on their way to
-//! other hosts, so they need to know which MAC addresses are local.
+//! This node's Linux bridges. With `br_netfilter`, the DSR rules also see frames that are only crossing a bridge on
+//! their way to other hosts. To recognise those frames, the rules need to know which MAC addresses are local.
 
 use std::collections::BTreeSet;
 
@@ -9,18 +9,19 @@ use crate::vips::neighbor::frame::Mac;
 /// Kinds of links that can be stacked on a bridge and have a MAC address of their own.
 const STACKED_KINDS: [&str; 2] = ["vlan", "macvlan"];
 
-/// The bridges of a node, and the MAC addresses at which it receives frames through them.
+/// A node's bridges, and the MAC addresses that identify bridged frames as meant for the node itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalBridges {
     /// The bridges' indices. A bridge without a node IP counts too, because it may be connected to the nodes' LAN.
     pub links: BTreeSet<u32>,
-    /// The addresses of the bridges, of their ports, and of links that may be stacked on them.
+    /// The MAC addresses of the bridges, their ports, and any links that may be stacked on a bridge.
     pub macs: BTreeSet<Mac>,
 }
 
 impl LocalBridges {
-    /// `external_links` are the links on which clients reach the node. The veth ports of other bridges are left out,
-    /// because they belong to Pods, and each new Pod would otherwise change the table.
+    /// Collects the bridges and their MAC addresses. `external_links` are the links on which clients reach the node. If
+    /// a bridge isn't one of those links, its veth ports are left out. They belong to Pods, so each new Pod would
+    /// otherwise change the DSR table.
     pub fn from_snapshot(kernel: &KernelSnapshot, external_links: &BTreeSet<u32>) -> Self {
         let bridges = kernel.links.iter().filter(|link| link.kind == "bridge");
         let links: BTreeSet<u32> = bridges.map(|link| link.index).collect();
@@ -42,7 +43,8 @@ impl LocalBridges {
 mod tests {
     use super::*;
 
-    /// Each link is given by its kind and master. Its index and all bytes of its MAC address are its position, from 1.
+    /// Each entry in `links` is a link's kind and master. Links are numbered from 1, and the number is used as the
+    /// link's index and as every byte of its MAC address.
     fn bridges_of(links: &[(&str, Option<u32>)], external_link: u32) -> (Vec<u32>, Vec<u8>) {
         let links = links.iter().zip(1_u8..).map(|((kind, master), number)| Link {
             index: number.into(),

@@ -1,13 +1,15 @@
-//! Decides when drops by the flows' message budget deserve a warning.
+//! Decides when to warn about dropped DSR messages. Each flow has a rate limit, its *budget*, for messages to each
+//! peer. The kernel drops the messages that exceed it.
 
 use std::time::Duration;
 
 use decisions::Uptime;
 
-/// Drops that go on for this long are reported. A pause of the same length ends a series of drops.
+/// Drops are reported once they have continued for this long. A gap of the same length ends a series of drops.
 const LASTING_PERIOD: Duration = Duration::from_secs(10);
 
-/// Tracks the current series of drops. A short one is harmless: a burst of ICMP errors can cause it.
+/// Tracks the current series of dropped messages. A short series is harmless, and can be caused by a burst of ICMP
+/// errors.
 #[derive(Debug, Default)]
 pub(crate) struct BudgetMonitor {
     /// The times of the first and the last check that found drops.
@@ -33,7 +35,7 @@ impl BudgetMonitor {
 mod tests {
     use super::*;
 
-    /// The seconds with a warning, in a minute with one check per second.
+    /// Simulates a minute with one check per second, and returns the seconds at which a warning is issued.
     fn warnings(has_drops: impl Fn(u64) -> bool) -> Vec<u64> {
         let mut monitor = BudgetMonitor::default();
         let warns = |second: &u64| {

@@ -1,4 +1,5 @@
-//! The chains of the table `purelb-flows`. `docs/dsr-protocol.md` has the states of a flow.
+//! The chains of the DSR table, `purelb-flows`. The [parent module](super) defines *peer*, *hop*, *slot* and *search*,
+//! and `docs/dsr-protocol.md` describes the states of a flow.
 
 use strum::{AsRefStr, EnumIter};
 
@@ -10,29 +11,32 @@ use crate::dataplane::netfilter::uapi::{
 /// A chain of the table. `nft list` shows its name in kebab case, such as `serve-locally`. The kernel rejects any path
 /// through more than 16 chains.
 ///
-/// If a chain reads the packet's priority field, its comment ends with what that field holds on entry: usually the ID
-/// of the port's backends, or a peer's number.
+/// Chains pass a value to each other in the packet's priority field. If a chain reads that field, its comment ends with
+/// what the field holds on entry. This is usually a peer's number or the *backend ID*, which identifies the nodes that
+/// serve the port.
 #[derive(Clone, Copy, Debug, EnumIter, AsRefStr)]
 #[strum(serialize_all = "kebab-case")]
 pub(super) enum Chain {
     // Hooks
-    /// Consumes the packets with which the agent renews its lease.
+    /// Consumes the keepalive packets that show that the agent is still maintaining the table. See [`super::lease`].
     RenewLease,
-    /// Finds packets of peers' connections that conntrack would mistake for packets of a local connection.
+    /// Catches packets that belong to a peer's connection, before conntrack can mistake them for part of a local
+    /// connection.
     BeforeConntrack,
-    /// Finds packets for Service ports, ICMP errors about those ports, and probes.
+    /// Picks out the packets that DSR handles: probes, packets for Service ports, and ICMP errors about Service ports.
     Prerouting,
-    /// Translates a new connection that this node serves to one of its own Pods.
+    /// Applies DNAT to a new connection that this node serves, directing it to a Pod on this node.
     DnatToLocalPod,
-    /// Sends a forwarded new flow back to its sender if kube-proxy knows no Pod for it.
+    /// Returns a new flow to the peer that forwarded it, if kube-proxy has no Pod for the flow.
     ReturnUntranslated,
-    /// Changes the destination of a copy that is on its way to a peer, so that IPVS ignores it.
+    /// Temporarily changes the destination address of a packet that is being copied to a peer, so that IPVS ignores the
+    /// copy.
     BeforeIpvs,
     /// Restores the destination that [`Self::BeforeIpvs`] has changed.
     AfterIpvs,
-    /// Counts new connections to VIPs and probes that reach the node's firewall.
+    /// Counts the probes and new VIP connections that reach the node's firewall.
     BeforeFirewall,
-    /// Counts new connections to VIPs and probes that have passed the node's firewall.
+    /// Counts the probes and new VIP connections that have passed the node's firewall.
     AfterFirewall,
     /// Finds SYNs on their way to a Pod, and SYN-ACKs that leave this node.
     Postrouting,
@@ -41,46 +45,53 @@ pub(super) enum Chain {
     /// Finds SYN-ACKs from Pods in the host network.
     Output,
 
-    // Packets of clients
-    /// Branches by the state of the packet's flow. Priority: backend ID.
+    // Packets from clients
+    /// Dispatches a packet according to its flow's state. The priority field holds the backend ID.
     Classify,
-    /// Branches by the state of a UDP packet's flow. Priority: backend ID.
+    /// Dispatches a UDP packet according to its flow's state. The priority field holds the backend ID.
     ClassifyDatagram,
-    /// Serves a packet of a connection that this node tracks.
+    /// Accepts a packet that belongs to a connection in this node's conntrack table.
     AcceptTracked,
-    /// Counts a completed connection that this node has served instead of forwarding it. Priority: the reason for
-    /// serving it.
+    /// Counts the completed handshake of a connection that this node served instead of forwarding it. The priority
+    /// field holds the reason for serving it locally.
     CompleteLocalHandshake,
 
     // New flows
-    /// Branches by the port's forwarding mode. Priority: backend ID.
+    /// Dispatches a new flow according to the port's DSR mode. The priority field holds the backend ID.
     BeginFlow,
-    /// Forwards a new flow if its hop is known to work, or to test the hop as a trial or a sample. Priority: backend
-    /// ID.
+    /// Forwards a new flow if the path to its peer is known to work. Also tests unproven paths, by forwarding one trial
+    /// connection and a random sample of the rest. The priority field holds the backend ID.
     ForwardByEvidence,
-    /// Forwards a new flow without evidence that its hop works. Priority: backend ID.
+    /// Forwards a new flow without checking that DSR works on the path to its peer. The priority field holds the
+    /// backend ID.
     ForwardAlways,
-    /// Forwards a new flow that this node cannot serve. Priority: backend ID.
+    /// Forwards a new flow that this node cannot serve. The priority field holds the backend ID.
     ForwardRemoteOnly,
     /// Lets kube-proxy choose among all Pods.
     ServeByAnyPod,
-    /// Sets the priority to a sticky client's remembered peer, or else to the slot's peer. Priority: backend ID.
+    /// Chooses a new flow's peer, and stores it in the priority field. With session affinity, a known client keeps its
+    /// peer. Otherwise the packet's hash slot decides. On entry, the field holds the backend ID.
     ChoosePeer,
-    /// Keeps a sticky client's node if it is alive, and otherwise chooses the slot's peer. Priority: peer.
+    /// Implements session affinity: keeps the client's previous node if that node is alive, and otherwise chooses a new
+    /// one by hash. The priority field holds the peer's number.
     KeepStickyPeer,
-    /// Sets the priority to the peer of the packet's slot, or to 0 for this node. Priority: backend ID.
+    /// Hashes the packet to a slot, and stores the slot's peer in the priority field (0 for this node). On entry, the
+    /// field holds the backend ID.
     LookupSlot,
-    /// Remembers a new flow's peer, and sends the packet there. Priority: peer.
+    /// Remembers a new flow's peer, and sends the packet to that peer. The priority field holds the peer's number.
     AssignPeer,
-    /// Remembers the connection as open, and records that its hop works. Priority: peer.
+    /// Records that a forwarded connection is open, which also proves that the path to its peer works. The priority
+    /// field holds the peer's number.
     CompleteHandshake,
 
     // Repeated SYNs
-    /// Sends the second SYN to the peer that got the first. Priority: peer.
+    /// Sends a client's second SYN to the peer that got the first SYN. The priority field holds the peer's number.
     ResendSyn,
-    /// Serves the third or a later SYN on this node, if the port allows it. Priority: peer.
+    /// Handles a client's third SYN and any later ones. They are served on this node if the port allows it. The
+    /// priority field holds the peer's number.
     HandleThirdSyn,
-    /// Counts a further SYN that this node cannot serve, and sends it to the same peer.
+    /// Handles a third or later SYN that this node cannot serve: counts the SYN, and sends it to the same peer as
+    /// before.
     ResendUnanswered,
     /// Separates SYNs from SYN-ACKs.
     CheckHandshake,
@@ -88,119 +99,143 @@ pub(super) enum Chain {
     CheckSynAck,
     /// Records the acknowledgement number with which the client would accept this SYN-ACK.
     RecordExpectedAck,
-    /// Marks the flow as contested.
+    /// Marks the flow as contested, which means that both this node and a peer may have replied to its SYN.
     MarkContested,
-    /// Determines whether the client has accepted this node's SYN-ACK or the peer's. Priority: backend ID.
+    /// Determines whether the client has accepted this node's SYN-ACK or the peer's. The priority field holds the
+    /// backend ID.
     ResolveContest,
     /// Forgets the flow's peer, because the client has accepted this node's SYN-ACK.
     EndContestLocally,
-    /// Counts the client as evidence against forwarding, unless it is already counted. Priority: peer.
+    /// Counts a DSR failure: the peer didn't reply, so this node served the connection. A client that has failed
+    /// recently isn't counted again. The priority field holds the peer's number.
     CountRescued,
 
     // Slow Pods
-    /// Records that a Pod gets a forwarded SYN.
+    /// Records that a forwarded SYN is being delivered to a Pod.
     RecordPodSyn,
     /// Records that a Pod has replied to a forwarded SYN.
     RecordPodAnswer,
-    /// Tells the node that forwarded a SYN that the SYN has arrived, and that the Pod isn't replying. Priority: backend
-    /// ID.
+    /// Sends a receipt to the node that forwarded a SYN. The receipt reports that the SYN has arrived, but the Pod
+    /// isn't replying. The priority field holds the backend ID.
     SendReceipt,
-    /// Handles a peer's receipt, after which the connection no longer counts as evidence against forwarding.
+    /// Handles a peer's report that it has delivered a SYN to a slow Pod. The connection then no longer counts as a DSR
+    /// failure.
     AcceptReceipt,
 
     // Open flows
-    /// Sends a packet of an open flow to the remembered peer, the slot's peer or the VIP's previous owner. Priority:
-    /// backend ID.
+    /// Forwards a packet that belongs to an open flow. It goes to the flow's remembered peer if there is one, and
+    /// otherwise to the peer chosen by hash or to the VIP's previous owner. The priority field holds the backend ID.
     ContinueFlow,
-    /// Remembers the flow's peer, or counts that the flow table is full. Priority: peer.
+    /// Records the flow's peer in the flow table. If the table is full, counts an overflow instead. The priority field
+    /// holds the peer's number.
     RememberFlow,
-    /// Moves the flow to the closing state, in which it expires after a few idle seconds. Priority: peer.
+    /// Moves the flow to the closing state, in which it expires after a few idle seconds. The priority field holds the
+    /// peer's number.
     CloseFlow,
-    /// Sends the packet to its flow's peer, or begins a search if that peer is gone. Priority: peer.
+    /// Sends the packet to its flow's peer. If that peer is gone, starts querying the other peers for the flow. The
+    /// priority field holds the peer's number.
     SendToRemembered,
-    /// Forwards a datagram of a remembered UDP flow. Priority: peer.
+    /// Forwards a datagram of a remembered UDP flow. The priority field holds the peer's number.
     ContinueSession,
-    /// Forgets a UDP flow whose peer fails its probes. Priority: peer.
+    /// Forgets a UDP flow whose peer fails its probes. The priority field holds the peer's number.
     EndUnreachableSession,
-    /// Begins a UDP flow, or searches for it first if its VIP has just moved. Priority: backend ID.
+    /// Starts a new UDP flow. If the VIP has just moved, first asks the peers whether one of them already serves the
+    /// flow. The priority field holds the backend ID.
     BeginSession,
-    /// Hides a peer's reply from conntrack while it crosses a bridge of this node. Priority: backend ID.
+    /// Hides a peer's reply from conntrack if the reply is only crossing one of this node's bridges. The priority field
+    /// holds the backend ID.
     SkipBridgedReply,
 
-    // Searches
-    /// Marks the flow as searched.
+    // Searches, which query one peer after another to find the node that serves a flow
+    /// Records that a search for the flow's peer is in progress, and starts querying peers.
     BeginSearch,
-    /// Finds the next peer to query. Priority: the peer that was queried last, or 0 at the start of a search.
+    /// Finds the next peer to query for a flow. The priority field holds the peer that was queried last, or 0 for the
+    /// first query.
     QueryNextPeer,
-    /// Queries the peer if it seems alive, and otherwise decides whether to continue the search. Priority: peer.
+    /// Queries the peer if it seems alive, and otherwise decides whether to continue the search. The priority field
+    /// holds the peer's number.
     QueryPeer,
-    /// Queries the next peer although it seems dead.
+    /// Queries the next peer even though that peer seems dead.
     QueryDeadPeer,
-    /// Sends the packet to the peer as a query. Priority: peer.
+    /// Sends the packet to the peer as a query. The priority field holds the peer's number.
     SendQuery,
-    /// Remembers the peer that has reported that it tracks the flow. Priority: peer.
+    /// Remembers the flow's peer after that peer has confirmed that it tracks the flow. The priority field holds the
+    /// peer's number.
     RememberFoundPeer,
-    /// Begins a new UDP flow or drops the packet, because this node is searching too much.
+    /// Stops querying peers for a flow because this node has hit a limit on queries. TCP and QUIC packets are dropped,
+    /// and other UDP packets start a new flow.
     AbandonSearch,
-    /// Handles a packet whose search has found no peer. It begins a new flow, unless it is from the middle of a TCP or
-    /// QUIC connection.
+    /// Handles a packet after no queried peer has recognised its flow. The packet starts a new flow, unless it is from
+    /// the middle of a TCP or QUIC connection.
     EndSearch,
-    /// Chooses the node that rejects a packet whose connection no node tracks. Priority: backend ID.
+    /// Handles a packet from a connection that no node tracks, by choosing the node that will reject it. The priority
+    /// field holds the backend ID.
     DeliverUntracked,
 
-    // Packets of peers
-    /// Branches by the message in the DSCP. Priority: backend ID.
+    // Packets from peers
+    /// Dispatches a peer's packet according to the message type that is encoded in its DSCP field. The priority field
+    /// holds the backend ID.
     ClassifyFromPeer,
     /// Sends a packet that this node cannot serve back to the peer that forwarded it.
     ReturnToSender,
-    /// Handles a packet that a peer has sent back: searches for an open flow, or assigns a new flow again. Priority:
-    /// backend ID.
+    /// Handles a packet that a peer has sent back. For an open flow, queries the other peers. For a new flow, chooses a
+    /// node again. The priority field holds the backend ID.
     HandleReturned,
     /// Tells the querying peer whether this node tracks the flow.
     AnswerQuery,
-    /// Tells the querying peer that this node tracks the flow, and serves the packet. Priority: peer.
+    /// Tells the querying peer that this node tracks the flow, and serves the packet. The priority field holds the
+    /// peer's number.
     ClaimFlow,
-    /// Sends an ICMP error to the peer of its flow, or a copy to the first peer.
+    /// Sends an ICMP error to the peer that serves the affected flow. If that peer is unknown, starts offering a copy
+    /// to each peer in turn.
     ForwardIcmpError,
-    /// Sends a copy of an ICMP error to the first peer, and serves the original if this node has the VIP. Priority:
-    /// peer.
+    /// Starts offering an ICMP error to each peer in turn, by sending a copy to the first peer. The original is
+    /// delivered locally if this node has the VIP. The priority field holds the peer's number.
     BeginIcmpRelay,
-    /// Serves or returns an ICMP error, or sends a returned one to the next peer.
+    /// Handles an ICMP error from a peer. Delivers it locally if this node tracks the flow, and otherwise sends it
+    /// back. An error that a peer has sent back is offered to the next peer.
     RelayIcmpError,
-    /// Sends a returned ICMP error to the next peer. Priority: peer.
+    /// Offers an ICMP error to the next peer, after the previous peer has sent it back. The priority field holds the
+    /// peer's number.
     ContinueIcmpRelay,
-    /// Separates the agent's probes from those of peers.
+    /// Separates the local agent's probes from probes that arrive from peers.
     SendProbe,
-    /// Sends the agent's probe to its peer.
+    /// Sends the local agent's probe to the peer that it is meant to test.
     CopyProbe,
-    /// Returns a peer's probe, or records one that has come back.
+    /// Echoes a peer's probe, or records the echo of one of this node's probes.
     AnswerProbe,
 
     // Loop prevention
-    /// Adds 1 to the TTL, and returns.
+    /// Adds 1 to the TTL, because the peer that sent the packet back has decremented it. Returns to the calling chain.
     RefundHop,
-    /// Removes a message that didn't come from a peer, and returns. Drops it if its TTL has run out.
+    /// Handles a packet whose DSCP looks like a DSR message but that didn't come from a peer. Clears the DSCP and
+    /// returns to the calling chain, or drops the packet if its TTL has run out.
     ClearStrayMessage,
-    /// Drops or serves a packet whose TTL has run out. Returns to the calling chain if the packet may take one more
-    /// hop.
+    /// Drops a packet whose TTL has run out, or serves it locally. Returns to the calling chain if the packet can still
+    /// be forwarded once more.
     ExpirePacket,
-    /// Returns unless a frame for another MAC address is a DSR packet from another node.
+    /// Checks a bridged frame that is addressed to another host. DSR packets from other nodes go to
+    /// [`Self::PassBridgedFrame`], and all other frames return to the calling chain.
     CheckBridgedFrame,
-    /// Leaves a DSR frame for another host to the bridge, and hides it from conntrack.
+    /// Lets a DSR frame that is addressed to another host cross the bridge, and hides it from conntrack.
     PassBridgedFrame,
-    /// Marks the flow as busy if it begins many searches, and returns.
+    /// Marks a flow as busy if it often triggers peer queries. A busy flow gets a higher message rate limit. Returns to
+    /// the calling chain.
     MeterSearch,
-    /// Drops a message if its flow has used up its budget for the peer, and returns otherwise. Priority: peer.
+    /// Drops a DSR message if its flow has exceeded the rate limit for messages to this peer. Otherwise returns to the
+    /// calling chain. The priority field holds the peer's number.
     SpendBudget,
 
-    // Ends of a packet's path
-    /// Sends the packet to the peer. Returns to the calling chain only if the peer is gone. Priority: peer.
+    // Final delivery
+    /// Sends the packet to the peer. Returns to the calling chain only if the peer is gone. The priority field holds
+    /// the peer's number.
     SendToPeer,
-    /// Sends a copy to the peer, resets the priority to 0, and returns. Priority: peer.
+    /// Sends a copy of the packet to the peer, resets the priority field to 0, and returns to the calling chain. On
+    /// entry, the field holds the peer's number.
     CopyToPeer,
-    /// Removes the message from the DSCP, and serves the packet.
+    /// Clears any DSR message from the DSCP field, and serves the packet locally.
     ClearAndServe,
-    /// Leaves the packet to kube-proxy, with the priority 0.
+    /// Resets the priority field to 0, and leaves the packet to kube-proxy.
     ServeLocally,
 }
 
@@ -213,14 +248,14 @@ impl Chain {
             // Connection tracking is at -200.
             Self::BeforeConntrack => ChainHook("filter", NF_INET_PRE_ROUTING, -201),
             Self::Prerouting => ChainHook("filter", NF_INET_PRE_ROUTING, -199),
-            // Before kube-proxy, and before new connections bypass Pods of dead nodes (-105).
+            // Before kube-proxy, and before the rules that steer new connections away from dead nodes' Pods (-105).
             Self::DnatToLocalPod => ChainHook("nat", NF_INET_PRE_ROUTING, -106),
             // After kube-proxy (-100). The kernel skips this chain once an earlier one has translated the flow.
             Self::ReturnUntranslated => ChainHook("nat", NF_INET_PRE_ROUTING, 0),
             // IPVS is at -99 and -98.
             Self::BeforeIpvs => ChainHook("filter", NF_INET_LOCAL_OUT, -100),
             Self::AfterIpvs => ChainHook("filter", NF_INET_LOCAL_OUT, -97),
-            // After source NAT (100) has changed the source of a Pod's reply to the VIP.
+            // After source NAT (100), so that a Pod's reply already has the VIP as its source.
             Self::Postrouting => ChainHook("filter", NF_INET_POST_ROUTING, 200),
             // After any firewall.
             Self::Input => ChainHook("filter", NF_INET_LOCAL_IN, 1000),

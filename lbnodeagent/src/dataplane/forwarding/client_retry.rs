@@ -1,7 +1,8 @@
 //! Decides when to resume forwarding for clients whose connections have failed. The caller passes in the time.
 //!
-//! After one of a client's connections has failed, the kernel leaves that client to kube-proxy for five minutes. That
-//! is too long for a short fault if the client is a proxy or a NAT gateway, so the agent ends the wait early, once.
+//! After one of a client's connections has failed, the kernel stops forwarding that client's connections for five
+//! minutes, and leaves them to kube-proxy. If the fault was brief and the client is a proxy or NAT gateway with many
+//! users, that is too long. The agent therefore ends the wait early, once per fault. This is called an *early retry*.
 
 use std::time::Duration;
 
@@ -9,12 +10,14 @@ use decisions::Uptime;
 
 use super::counters::{CounterValues, FlowCounter};
 
-/// Time from a failure to the early retry.
+/// How long after a client's failure the agent resumes forwarding its connections.
 pub(super) const EARLY_RETRY_DELAY: Duration = Duration::from_secs(20);
-/// An early retry has succeeded if no client fails for this long. The next fault then gets an early retry again.
+/// An early retry counts as successful if no client fails for this long afterwards. The next fault then gets its own
+/// early retry.
 pub(super) const RETRY_PROBATION: Duration = Duration::from_mins(1);
-/// The time without failures that is needed after an early retry has failed. It is longer than the kernel's five
-/// minutes, so a client that always fails gets no further early retry.
+/// After an early retry has failed, another one is allowed only after this long without failures. This is longer than
+/// the five minutes for which the kernel excludes a failed client, so a client that always fails gets no further early
+/// retry.
 const FAILED_RETRY_PROBATION: Duration = Duration::from_mins(10);
 
 #[derive(Debug, Default)]
@@ -22,9 +25,9 @@ pub(super) struct ClientRetry {
     due_at: Option<Uptime>,
     /// Failures before this time show that the last retry has failed.
     probation_until: Uptime,
-    /// Samples of the last interval that have not ended yet.
+    /// How many of the last interval's sampled connections (those forwarded to test a path) still have no outcome.
     open_samples: u64,
-    /// The retries so far.
+    /// The number of early retries so far.
     pub(super) count: u64,
 }
 
@@ -46,12 +49,12 @@ impl ClientRetry {
         }
     }
 
-    /// Replaces the scheduled retry, if any.
+    /// Replaces any scheduled retry with one at `due_at`. `None` cancels the retry.
     pub(super) const fn reschedule(&mut self, due_at: Option<Uptime>) {
         self.due_at = due_at;
     }
 
-    /// Returns whether a retry begins now.
+    /// Starts the scheduled retry if it is due, and returns whether it did.
     pub(super) fn begin_if_due(&mut self, now: Uptime) -> bool {
         let is_due = self.due_at.take_if(|due_at| *due_at <= now).is_some();
         if is_due {

@@ -11,52 +11,56 @@ pub enum FlowCounter {
     /// Packets forwarded to a peer.
     #[strum(serialize = "sent")]
     Forwarded,
-    /// Queries for a flow.
+    /// Queries sent to peers to find the node that serves a flow.
     #[strum(serialize = "asked")]
     Queried,
-    /// Replies from peers that they track a searched flow.
+    /// Replies in which a peer confirmed that it tracks the queried flow.
     Learned,
-    /// Packets that this node returned, and queries that it replied to.
+    /// Forwarded packets that this node sent back, plus queries that it replied to.
     Answered,
-    /// Packets whose connection no node tracks.
+    /// Packets from connections that no node tracks.
     #[strum(serialize = "given")]
     Untracked,
     /// Packets dropped by a rate limit.
     #[strum(serialize = "limited")]
     RateLimited,
-    /// Messages dropped because their flow had used up its budget.
+    /// DSR messages that were dropped because their flow exceeded its rate limit.
     OverBudget,
     /// Forwarded connections whose handshake is complete.
     Completed,
-    /// Clients with a connection that completed on this node after its forwarded SYNs got no reply.
+    /// Clients that were *rescued*: their forwarded SYNs got no reply, so this node served the connection itself.
     Rescued,
-    /// SYNs that were repeated more than once, and that this node cannot serve.
+    /// SYNs that got no reply from a peer and were retransmitted at least twice, for connections that this node cannot
+    /// serve itself.
     Unanswered,
-    /// Connections forwarded as random samples.
+    /// Connections that were picked at random and forwarded to test an unproven path.
     Sampled,
-    /// Samples whose handshake is complete.
+    /// Connections counted in [`Self::Sampled`] whose handshake is complete.
     SampledCompleted,
-    /// Samples that prove nothing, because the peer has no Pod that replies.
+    /// Connections counted in [`Self::Sampled`] that say nothing about the path, because the peer had no Pod or its Pod
+    /// didn't reply.
     SampledDelivered,
     /// SYNs that a peer has delivered to a Pod that does not reply.
     Delivered,
     /// Flows that were not remembered, because the flow table is full.
     Overflowed,
-    /// Connections that this node serves because their hop has no recent success.
+    /// Connections that this node served itself, because no connection had recently succeeded on the path to their
+    /// peer.
     Held,
     /// Connections counted in [`Self::Held`] whose handshake is complete.
     HeldCompleted,
-    /// Connections with a conntrack helper that this node cannot serve.
+    /// Connections that use a conntrack helper (such as FTP) and that only another node can serve.
     #[strum(serialize = "helped")]
     WithHelper,
-    /// Datagrams of unknown flows for which peers were queried.
+    /// UDP packets that belonged to no known flow, and so caused this node to query its peers.
     Searched,
-    /// Searches for a UDP flow that have finished, with or without finding a peer.
+    /// UDP flows whose peer queries have finished, whether or not a peer was found.
     Resolved,
-    /// First packets from external clients to VIPs, counted before and after the node's firewall.
+    /// New connections from external clients to VIPs. This counter and the next count them before and after the node's
+    /// firewall.
     BeforeFirewall,
     AfterFirewall,
-    /// The agent's firewall probes, counted before and after the node's firewall.
+    /// The agent's firewall probes. This counter and the next count them before and after the node's firewall.
     ProbeBeforeFirewall,
     ProbeAfterFirewall,
 }
@@ -73,8 +77,8 @@ impl CounterValues {
         self.0.iter().map(|(counter, value)| (*counter, *value))
     }
 
-    /// The increase of each counter since `previous`. If a counter has decreased, its table is new, so its whole value
-    /// is the increase.
+    /// The increase of each counter since `previous`. If a counter has decreased, the table must have been recreated,
+    /// so the counter's whole value counts as the increase.
     pub(super) fn increase_since(&self, previous: &Self) -> impl Iterator<Item = (FlowCounter, u64)> {
         self.iter()
             .map(|(counter, value)| (counter, value.checked_sub(previous.get(counter)).unwrap_or(value)))

@@ -1,7 +1,14 @@
 //! Decides from probes and real connections whether forwarding works on this network. The caller passes in the time.
 //!
-//! The kernel protects single connections by itself, as `rules` describes. This module decides when the whole node
-//! stops forwarding, and when it tries again.
+//! The kernel's rules already protect individual connections (see `rules`). This module decides when the whole node
+//! stops forwarding, and when it tries again. It uses these terms:
+//!
+//! - A *hop* is the path to one peer over one link, in one IP family.
+//! - A client is *rescued* if its forwarded SYNs get no reply and this node serves the connection instead.
+//! - A *sample* is a connection that is picked at random and forwarded to test an unproven hop.
+//! - During a *pause*, the node forwards no new connections in Auto mode.
+//! - An *early retry* resumes forwarding after [`EARLY_RETRY_DELAY`], instead of after several minutes.
+//! - During a *hold-down*, VIPs with the `Local` policy are kept on nodes with Pods, so that they don't depend on DSR.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -15,51 +22,54 @@ use super::counters::{CounterValues, FlowCounter};
 use super::peers::ForwardingPeer;
 use super::sets::COUNTED_CLIENT_TIMEOUT;
 
-/// Working hops are probed in rounds at this interval, [`PROBES_PER_ROUND`] hops at a time. Each round uses the next
-/// VIP.
+/// The interval between probe rounds. Each round probes up to [`PROBES_PER_ROUND`] of the working paths, and uses the
+/// next VIP as its target.
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 const PROBES_PER_ROUND: usize = 4;
-/// A hop has failed after this many consecutive missed probes. It takes several, because a peer may need a moment to
-/// write its table.
+/// The path to a peer counts as failed after this many consecutive missed probes. One miss isn't enough, because the
+/// peer may still be writing its DSR table.
 pub(super) const MAX_MISSED_PROBES: u32 = 3;
-/// The longest time between probes of a hop that has failed.
+/// The longest time between probes of a failed path.
 const MAX_PROBE_BACKOFF: Duration = Duration::from_mins(1);
-/// How long VIPs with the Local policy stay on nodes with Pods after a failed hop has passed a probe again.
+/// How long VIPs with the `Local` policy are still kept on nodes with Pods after a failed path has recovered.
 const PROBE_HOLD_DOWN: Duration = Duration::from_secs(30);
-/// How long VIPs with the Local policy stay on nodes with Pods after real connections have failed. If forwarding is
-/// paused, this time starts when the pause ends.
+/// How long VIPs with the `Local` policy are kept on nodes with Pods after real connections have failed. If forwarding
+/// is paused, this period starts when the pause ends.
 const CONNECTION_HOLD_DOWN: Duration = Duration::from_mins(10);
-/// How long forwarding first pauses after real connections have failed, if no early retry is left. The pause doubles
-/// with each further failure.
+/// How long forwarding is paused after real connections have failed, unless the pause qualifies for an early retry. The
+/// pause doubles with each further failure.
 const MIN_FORWARDING_PAUSE: Duration = Duration::from_mins(5);
 const MAX_FORWARDING_PAUSE: Duration = Duration::from_hours(6);
-/// The maximum number of early retries until [`CONNECTION_HOLD_DOWN`] passes without a failure. They are limited
-/// because a permanent fault looks like a series of short ones if the affected clients come in waves.
+/// The maximum number of times that forwarding may resume early after a failure. The count is reset once
+/// [`CONNECTION_HOLD_DOWN`] passes without a failure. The limit is needed because a permanent fault looks like a series
+/// of short faults if the affected clients come in waves.
 const MAX_EARLY_RETRIES: u8 = 2;
 /// The number of completed connections that cancel out one failed connection.
 const FAILURE_WEIGHT: i64 = 8;
-/// The limits of a [`FailureScore`]: earlier successes excuse five failures, and three more end forwarding.
+/// The bounds of a [`FailureScore`]. Earlier successes can offset at most five failures, and three further failures
+/// reach the maximum, at which DSR counts as failing.
 const MIN_FAILURE_SCORE: i64 = -5 * FAILURE_WEIGHT;
 const MAX_FAILURE_SCORE: i64 = 3 * FAILURE_WEIGHT;
-/// Rescued clients are forgotten after this long without another rescue. It is less than half of
-/// [`COUNTED_CLIENT_TIMEOUT`], so the rescues of a single client never add up, even if it has an address in each
-/// family.
+/// How long rescues (connections served locally after forwarding failed) are remembered after the latest one. This is
+/// less than half of [`COUNTED_CLIENT_TIMEOUT`], so that one client's rescues never accumulate, even if the client is
+/// dual-stack.
 const RESCUE_MEMORY: Duration = Duration::from_secs(COUNTED_CLIENT_TIMEOUT.as_secs() * 2 / 5);
-/// Samples are evaluated only once this many should have completed, judging by the connections that this node serves.
+/// The sampled connections are evaluated only once at least this many are expected to have completed. The expectation
+/// is based on the completion rate of the connections that this node serves itself.
 const MIN_EXPECTED_SAMPLES: u64 = 5;
-/// Time after which samples are discarded.
+/// Sampled connections are discarded if they give no clear result within this time.
 const SAMPLE_WINDOW: Duration = Duration::from_mins(10);
 /// Connections that fail within this time before or after a node's demotion are blamed on that node, not on forwarding.
 const EXCUSED_PERIOD: Duration = Duration::from_secs(15);
 
-/// The path to a peer over one link.
+/// The path to a peer over one link, in one IP family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PeerHop {
     /// The index of the link.
     pub link: u32,
-    /// The peer's number.
+    /// The number that identifies the peer in the DSR table.
     pub peer: u32,
-    /// The family of the packets.
+    /// The IP family of the forwarded packets.
     pub family: Family,
 }
 
@@ -70,7 +80,7 @@ impl PeerHop {
     }
 }
 
-/// A probe of a hop with packets for a port of a VIP.
+/// A probe that tests the path to a peer by sending packets that are addressed to a VIP and port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HopProbe {
     pub hop: PeerHop,
@@ -85,16 +95,16 @@ pub enum ProbeFault {
     Dropped,
     /// The probe's SYN came back, but its ACK did not.
     StatefulFirewall,
-    /// The packets came back with another DSCP.
+    /// The packets came back, but the network had changed their DSCP.
     DscpRewritten,
 }
 
-/// Why a node does not forward new connections in mode Auto.
+/// Why a node has stopped forwarding new connections in Auto mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ForwardingFailure {
-    /// Probes fail.
+    /// Probes of the path to a peer are failing.
     HopProbe(HopProbe, ProbeFault),
-    /// Forwarded connections complete clearly less often than those that this node serves.
+    /// Forwarded connections complete much less often than those that this node serves itself.
     Connections,
 }
 
@@ -103,7 +113,7 @@ struct HopProbeState {
     /// The number of consecutive missed probes. `last_miss` has the target and the fault of the latest one.
     misses: u32,
     last_miss: Option<(SocketAddr, ProbeFault)>,
-    /// When the hop was last probed. `None` if it must be probed at once.
+    /// When the path was last probed. `None` requests an immediate probe.
     probed_at: Option<Uptime>,
     has_passed: bool,
 }
@@ -113,8 +123,8 @@ impl HopProbeState {
         self.last_miss.filter(|_| self.misses >= MAX_MISSED_PROBES)
     }
 
-    /// Whether the hop must be probed outside the regular rounds: it is new or marked for a probe, or it has missed its
-    /// last probe and its backoff has passed.
+    /// Whether the path must be probed without waiting for a regular round. That is the case if `probed_at` is `None`,
+    /// or if the last probe was missed and the backoff has elapsed.
     fn needs_probe_now(&self, now: Uptime) -> bool {
         let backoff = match self.misses.checked_sub(MAX_MISSED_PROBES) {
             Some(failures) => Duration::from_secs(2 << failures.min(8)).min(MAX_PROBE_BACKOFF),
@@ -152,8 +162,9 @@ impl FailureScore {
     }
 }
 
-/// Compares two groups of connections for hops without a recent success: the random samples that the kernel forwards,
-/// and the *held* rest, which this node serves. A SYN flood lowers the completion rate of both groups alike.
+/// Detects DSR failures on unproven paths by comparing two groups of connections. The kernel forwards a random
+/// *sample*, and this node serves the rest, which are called *held*. A SYN flood causes no false alarm, because it
+/// lowers the completion rate of both groups equally.
 #[derive(Debug, Default)]
 struct ConnectionSamples {
     since: Uptime,
@@ -161,10 +172,11 @@ struct ConnectionSamples {
 }
 
 impl ConnectionSamples {
-    /// Adds an interval's counters. Returns true if the samples complete clearly less often than the held connections.
-    /// Counting restarts after each clear result.
+    /// Adds an interval's counters. Returns true if the sampled connections complete much less often than those that
+    /// this node serves itself. Counting restarts after each conclusive result.
     fn record(&mut self, now: Uptime, counts: &CounterValues) -> bool {
-        // Connections of the last interval may still complete, so they are evaluated with the next one.
+        // Read the totals before adding `counts`. The newest connections may still complete, so they are only evaluated
+        // in the next call.
         let [sampled, held] = [FlowCounter::Sampled, FlowCounter::Held].map(|counter| self.totals.get(counter));
         let held_completed = self.totals.get(FlowCounter::HeldCompleted);
         self.totals = self.totals.iter().chain(counts.iter()).collect();
@@ -190,31 +202,33 @@ impl ConnectionSamples {
 pub struct ForwardingHealth {
     hops: BTreeMap<PeerHop, HopProbeState>,
     next_round: Uptime,
-    /// The score for clients with a connection that completed on this node after its forwarded SYNs got no reply.
+    /// The failure score for rescued clients, which this node served itself after their forwarded SYNs got no reply.
     rescued: FailureScore,
     last_rescue_at: Uptime,
-    /// The score for repeated SYNs that this node cannot serve. A client can cause these at will, so they never pause
-    /// forwarding. They only move VIPs with the Local policy to nodes with Pods.
+    /// The failure score for retransmitted SYNs that this node cannot serve itself. Any client can send these SYNs
+    /// deliberately, so this score never pauses forwarding. It only moves VIPs with the `Local` policy to nodes with
+    /// Pods.
     unanswered: FailureScore,
     samples: ConnectionSamples,
-    /// The length of the last full pause after failed connections.
+    /// How long forwarding was last paused after failed connections, not counting pauses that ended with an early
+    /// retry.
     pause: Duration,
     paused_until: Option<Uptime>,
     /// Whether forwarding has worked since the last pause. If so, the next pause may end with an early retry.
     has_worked: bool,
-    /// The end of the last pause.
+    /// When forwarding resumed after the last pause, or when it will resume if it is still paused.
     resumed_at: Uptime,
-    /// Recent pauses that ended with an early retry.
+    /// The number of recent pauses that were cut short by an early retry.
     short_pauses: u8,
     client_retry: ClientRetry,
-    /// The number of recent early retries for rescued clients. Retries for lost samples don't count, because port scans
-    /// also cause lost samples.
+    /// The number of recent early retries for clients that this node had to serve after forwarding failed. Retries
+    /// after an incomplete sampled connection don't count, because port scans also leave connections incomplete.
     rescue_retries: u8,
     has_rescue_since_retry: bool,
-    /// Until when VIPs with the Local policy stay on nodes with Pods.
+    /// The end of the hold-down, during which VIPs with the `Local` policy are kept on nodes with Pods.
     held_down_until: Option<Uptime>,
     held_down_since: Uptime,
-    /// Until when failed connections don't count against forwarding.
+    /// Connections that fail before this time aren't blamed on DSR.
     excused_until: Uptime,
 }
 
@@ -223,8 +237,8 @@ impl ForwardingHealth {
         self.hops.retain(|hop, _| hops.contains(hop));
     }
 
-    /// The hops among `candidates` to probe now. A hop that missed its last probe is returned with that probe's target,
-    /// because the fault may affect only that target.
+    /// Selects the paths in `candidates` that are due for a probe. If a path missed its last probe, that probe's target
+    /// is returned with it, because the fault may affect only that target.
     pub(super) fn due_probes(
         &mut self,
         now: Uptime,
@@ -261,11 +275,13 @@ impl ForwardingHealth {
         };
 
         if had_failed && result.is_ok() {
-            // The hop's fault explains the connections that failed before the probes detected it, so their pause ends.
+            // The path's fault explains the connections that failed before the probes detected it. Now that the path
+            // works again, end the pause that those failures caused.
             self.paused_until = None;
             self.hold_down(now + PROBE_HOLD_DOWN);
         }
-        // Whatever has broken or repaired this hop usually affects all hops, so probe those in the old state at once.
+        // Whatever broke or repaired this path usually affects all paths. Immediately probe every path whose last
+        // result differs from this one.
         if (had_passed && result.is_err()) || (had_failed && result.is_ok()) {
             for state in self.hops.values_mut() {
                 state.probed_at.take_if(|_| state.has_passed != result.is_ok());
@@ -352,7 +368,7 @@ impl ForwardingHealth {
         self.has_worked = true;
     }
 
-    /// The number of early retries so far.
+    /// How many times forwarding has been resumed early for clients whose connections failed.
     pub(super) const fn client_retries(&self) -> u64 {
         self.client_retry.count
     }
@@ -373,7 +389,8 @@ impl ForwardingHealth {
         self.held_down_until = self.held_down_until.max(Some(until));
     }
 
-    /// Why this node doesn't forward in Auto mode. Ignores the faults of hops that `is_relevant` rejects.
+    /// Why this node has stopped forwarding in Auto mode, if it has. A failed path counts only if `is_relevant` returns
+    /// true for it.
     pub(super) fn failure(&self, is_relevant: impl Fn(&PeerHop) -> bool) -> Option<ForwardingFailure> {
         let first = self.faults().find(|(probe, _)| is_relevant(&probe.hop));
         let probe_failure = first.map(|(probe, fault)| ForwardingFailure::HopProbe(probe, fault));
@@ -385,13 +402,13 @@ impl ForwardingHealth {
         self.held_down_until.is_some()
     }
 
-    /// The hops that have passed their last probe.
+    /// The peer paths that passed their last probe.
     pub(super) fn verified_hops(&self) -> impl Iterator<Item = PeerHop> {
         let passed = self.hops.iter().filter(|(_, state)| state.has_passed);
         passed.map(|(hop, _)| *hop)
     }
 
-    /// The last probes of the hops that have failed.
+    /// Returns the last probe of each failed path, together with its fault.
     pub(super) fn faults(&self) -> impl Iterator<Item = (HopProbe, ProbeFault)> {
         self.hops.iter().filter_map(|(hop, state)| {
             let (target, fault) = state.fault()?;
@@ -536,7 +553,8 @@ mod tests {
     #[test]
     fn single_client_never_stops_forwarding() {
         let period = u32::try_from(COUNTED_CLIENT_TIMEOUT.as_secs()).unwrap();
-        // `offset` is the time between the rescues of the client's IPv4 address and its IPv6 address.
+        // `offset` is the time in seconds between a failure of the client's IPv4 address and a failure of its IPv6
+        // address.
         for offset in 1..period {
             let mut fixture = HealthFixture::default();
             for gap in [offset, period - offset].repeat(5) {
@@ -554,7 +572,7 @@ mod tests {
         fixture
     }
 
-    /// Lets many clients fail, and returns the length of the pause in seconds.
+    /// Simulates failures for many clients, and returns how many seconds forwarding then pauses.
     fn measure_pause(fixture: &mut HealthFixture) -> usize {
         fixture.advance(1, &[(FlowCounter::Rescued, 100)]);
         let pause = std::iter::from_fn(|| (!fixture.is_forwarding()).then(|| fixture.advance(1, &[])));
@@ -587,7 +605,7 @@ mod tests {
 
     #[test]
     fn each_isolated_fault_gets_an_early_retry() {
-        // Banned clients keep the hold-down from ending.
+        // Unanswered SYNs, as from banned clients, keep extending the hold-down.
         for unanswered in [0, 5] {
             let mut fixture = working_fixture();
             for retries in 1..5 {

@@ -1,9 +1,11 @@
-//! Probes of the path to a peer and back, with packets like those of a forwarded connection.
+//! Probes the path to a peer and back, using packets that look like a forwarded connection.
 //!
 //! The agent sends a SYN and an ACK to its own loopback interface, from a dummy address to a VIP's port. This node's
-//! table forwards them, the peer's table returns them, and this node's table records them in a map. They therefore pass
-//! the same firewalls and switches as a client's packets, but reach no Pod. The ACK follows the SYN with no SYN-ACK in
-//! between, which is how a firewall that misses the direct replies sees a forwarded connection.
+//! DSR table forwards them, the peer's table returns them, and this node's table records them in a map. They therefore
+//! pass the same firewalls and switches as a client's packets, but reach no Pod.
+//!
+//! No SYN-ACK is sent between the SYN and the ACK. A real forwarded connection looks the same to a firewall between the
+//! nodes, because the replies go directly to the client.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -73,9 +75,10 @@ pub async fn run_probes(
     Ok(results)
 }
 
-/// Tests whether the node's firewall passes forwarded packets, and reads the counters of real connections. It probes a
-/// dummy address, remote Pods, local Pods, and remote Pods with kube-proxy's mark. Returns `None` if the table is
-/// missing, or if the result depends on a Pod and none can be probed.
+/// Tests whether the node's firewall passes routed packets, and reads the firewall counters for real connections.
+/// Probes are sent, as needed, to a dummy address, to remote Pods, to local Pods, and to remote Pods with kube-proxy's
+/// masquerade mark set. Returns `None` if the DSR table is missing, or if a verdict needs a Pod and no Pod can be
+/// probed.
 pub(crate) fn probe_firewall(socket: &NeighborAnnouncer, family: Family, query: &HostQuery) -> Option<FirewallReading> {
     let passes_any = |targets: &[IpAddr], mark| {
         let mut results = targets
@@ -106,8 +109,8 @@ pub(crate) fn probe_firewall(socket: &NeighborAnnouncer, family: Family, query: 
     })
 }
 
-/// Has the kernel route a SYN to `ip`, and returns whether it passes the node's firewall. The table drops the SYN
-/// afterwards. Returns `None` if the SYN doesn't reach the firewall.
+/// Makes the kernel route a SYN to `ip`, and returns whether the SYN passes the node's firewall. The DSR table drops
+/// the SYN afterwards. Returns `None` if the SYN doesn't reach the firewall.
 fn passes_firewall(socket: &NeighborAnnouncer, ip: IpAddr, mark: u32) -> Option<bool> {
     let family = Family::of(ip);
     let frame = local_syn_frame((ip, DISCARD_PORT).into());
@@ -121,7 +124,7 @@ fn passes_firewall(socket: &NeighborAnnouncer, ip: IpAddr, mark: u32) -> Option<
     has_grown(FlowCounter::ProbeBeforeFirewall).then(|| has_grown(FlowCounter::ProbeAfterFirewall))
 }
 
-/// A SYN for the loopback interface that names no peer, so it never leaves this node.
+/// Builds a SYN to send on the loopback interface. It carries no peer number, so it never leaves this node.
 pub(super) fn local_syn_frame(target: SocketAddr) -> Vec<u8> {
     let packets = ProbePacketBuilder {
         source_port: FIRST_DYNAMIC_PORT,
@@ -130,15 +133,16 @@ pub(super) fn local_syn_frame(target: SocketAddr) -> Vec<u8> {
     packets.build_frame(target, 0, 0, TCP_SYN)
 }
 
-/// Builds the packets for one run of probes. The table reads the link from the acknowledgement number, and the peer
-/// from the sequence number.
+/// Builds the packets for one batch of probes. Each packet carries the link index in its TCP acknowledgement number and
+/// the peer's number in its sequence number, where the DSR rules read them.
 struct ProbePacketBuilder {
     source_port: u16,
     nonce: u16,
 }
 
 impl ProbePacketBuilder {
-    /// The TCP window field identifies a packet: it distinguishes the SYN from the ACK, and both from earlier runs.
+    /// The value for the TCP window field, which serves as a packet ID. It distinguishes the SYN from the ACK, and both
+    /// from earlier probes.
     fn tcp_window(&self, flags: u8) -> u16 {
         self.nonce ^ u16::from(flags)
     }
@@ -180,7 +184,8 @@ impl ProbePacketBuilder {
     }
 }
 
-/// A segment without options and data (RFC 9293). `numbers` are the sequence and the acknowledgement number.
+/// Builds a TCP segment with no options and no data (RFC 9293). `numbers` holds the sequence number and the
+/// acknowledgement number.
 pub(crate) fn tcp_segment(from: SocketAddr, to: SocketAddr, numbers: [[u8; 4]; 2], flags: u8, window: u16) -> Vec<u8> {
     let ports = [from.port(), to.port()].map(u16::to_be_bytes).concat();
     let header = [&ports, numbers.as_flattened(), &[0x50, flags], &window.to_be_bytes()].concat();

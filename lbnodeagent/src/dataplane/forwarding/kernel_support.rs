@@ -1,5 +1,5 @@
-//! Detects which parts of `nf_tables` the kernel offers. The kernel rejects a table with only an error number, so this
-//! module tries single rules to find the cause.
+//! Detects which `nf_tables` features the kernel supports. When the kernel rejects a table, it returns only an error
+//! number, so this module tries one rule at a time to find the cause.
 
 use std::io::{self, ErrorKind};
 use std::sync::OnceLock;
@@ -14,17 +14,18 @@ use crate::dataplane::netfilter::table::{NftTable, address_bytes};
 /// If this environment variable is `true`, the agent acts as if the kernel lacked `dup`. This is for tests.
 const WITHOUT_DUP_VARIABLE: &str = "PURELB_WITHOUT_DUP";
 
-/// How a rule sends a copy of a packet to a peer. Both ways call the same function of the kernel.
+/// How a rule sends a copy of a packet to a peer. Both methods end up in the same kernel function.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CopyMethod {
-    /// Takes the peer's address from a map.
+    /// The nftables `dup` expression, which can take the peer's address from a map.
     Dup,
-    /// Needs a rule for each peer address. Talos's kernel supports only this method.
+    /// The iptables `TEE` target, which needs a separate rule for each peer address. Talos's kernel supports only this
+    /// method.
     Tee,
 }
 
-/// The copy method that this kernel supports, if any. A method that has been found is cached for the process's
-/// lifetime.
+/// Returns the packet copy method that this kernel supports, if any. A successful detection is cached for the life of
+/// the process.
 pub(super) fn copy_method(family: Family) -> Option<CopyMethod> {
     static IPV4: OnceLock<CopyMethod> = OnceLock::new();
     static IPV6: OnceLock<CopyMethod> = OnceLock::new();
@@ -47,7 +48,8 @@ fn detect_copy_method(family: Family) -> Option<CopyMethod> {
     Some(CopyMethod::Tee)
 }
 
-/// Why the kernel rejects a family's table, and how to fix that. `None` if the kernel accepts each tested part.
+/// Explains why the kernel rejects the DSR table for `family`, and how to fix the problem. Returns `None` if the kernel
+/// supports all tested features.
 pub(super) fn find_refusal_cause(family: Family) -> Option<String> {
     let lacks = |option: &str| format!("it lacks {option}. Install its module, or use another kernel");
     if let Err(error) = try_rule(family, accept_packet()) {
@@ -82,7 +84,8 @@ pub(super) fn find_refusal_cause(family: Family) -> Option<String> {
     copy_method(family).is_none().then(|| lacks(&options))
 }
 
-/// Adds a rule and removes it in the same transaction, so that no packet meets it.
+/// Tests whether the kernel accepts a rule. The rule is added and removed in one transaction, so it never affects a
+/// packet.
 fn try_rule(family: Family, rule: NftExpr) -> io::Result<()> {
     let table = NftTable::new("purelb-trial", family);
     let mut batch = NftBatch::new();

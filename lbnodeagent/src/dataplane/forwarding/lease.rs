@@ -1,9 +1,10 @@
-//! The lease: one short-lived set element whose presence shows that an agent is keeping the table's Pods and peers up
-//! to date.
+//! The lease tells the DSR rules that an agent is still maintaining the table's lists of Pods and peers. It is a single
+//! set element with a short timeout.
 //!
-//! Without the lease, the table leaves new connections to kube-proxy. A full sync grants it, and a stopping agent
-//! revokes it. In between, the agent renews it with a packet to the loopback interface. A transaction would change the
-//! ruleset's generation every second, which makes `nft` and `iptables` restart their listings.
+//! Without the lease, the table leaves new connections to kube-proxy. The agent adds the lease whenever it rewrites the
+//! whole table, and revokes it when it stops. In between, it renews the lease by sending a packet to the loopback
+//! interface. Renewing with an nftables transaction would change the ruleset's generation every second, which makes
+//! `nft` and `iptables` restart their listings.
 
 use crds::Family;
 
@@ -12,7 +13,7 @@ use super::rules::{LEASE_PORT, probe_source};
 use crate::dataplane::netfilter::expr::LOOPBACK_IFINDEX;
 use crate::vips::neighbor::NeighborAnnouncer;
 
-/// Restarts the lease's timeout, even if it has expired. Has no effect on a revoked lease.
+/// Restarts the lease's timeout, or restores the lease if it has expired. Has no effect if the lease was revoked.
 pub fn renew(socket: &NeighborAnnouncer, family: Family) {
     let frame = local_syn_frame((probe_source(family), LEASE_PORT).into());
     if let Err(error) = socket.try_send(LOOPBACK_IFINDEX, &frame) {

@@ -22,18 +22,19 @@ use crate::dataplane::netfilter::table::*;
 use crate::dataplane::netfilter::{NftBatch, ignore_not_found, parse_address, parse_u32};
 use crate::dataplane::owned_table::OwnedTable;
 
-/// A counter whose name identifies the table's layout. An agent keeps the remembered flows of a table with its own
-/// layout, and replaces any other table. Within a layout, a release may add sets, but must not change or remove any.
-/// Chains from other releases are emptied but not deleted, because some agents before 0.3 keep the flows only if they
-/// find their own chains.
+/// A counter whose name is the version of the table's layout. If an existing table has this version, a starting agent
+/// keeps its remembered flows. Otherwise the agent replaces the table.
+///
+/// A release may add sets without changing the version, but must not change or remove any. Chains from other releases
+/// are emptied rather than deleted, because some agents older than 0.3 keep the flows only if their own chains still
+/// exist.
 const LAYOUT_VERSION_COUNTER: &str = "layout-3";
 
 /// Applies an update atomically. The VIPs' elements expire after `timeout`. `marks` returns kube-proxy's masquerade
 /// mark for a family. Without a mark, the table leaves the choice of Pod to kube-proxy.
 ///
 /// # Errors
-/// If the process lacks the permission, the kernel lacks a part of `nf_tables`, or another program has changed the
-/// table.
+/// If the process lacks permission, the kernel lacks an `nf_tables` feature, or another program has changed the table.
 pub fn apply(update: &TableUpdate, marks: impl Fn(Family) -> Option<u32>, timeout: Duration) -> io::Result<()> {
     let mut reusable = update.families.clone();
     reusable.retain(|family| update.previous_families.is_none() && read_counters(*family).is_some());
@@ -57,7 +58,8 @@ pub fn apply(update: &TableUpdate, marks: impl Fn(Family) -> Option<u32>, timeou
     Ok(())
 }
 
-/// Adds the message budget to a table whose rules are new. A separate transaction lets DSR work if this one fails.
+/// Adds the per-flow rate limits for DSR messages to a newly written table. This uses a separate transaction, so that
+/// DSR still works if the kernel rejects the limits.
 fn write_budget(family: Family) -> io::Result<()> {
     let table = OwnedTable::Flows.in_family(family);
     let mut batch = NftBatch::new();
@@ -68,8 +70,8 @@ fn write_budget(family: Family) -> io::Result<()> {
     batch.commit()
 }
 
-/// Replaces an error number with its cause and a fix. The error of an incremental update is left as it is, because the
-/// agent then replaces the whole table.
+/// Replaces the kernel's error number with an explanation and a fix. An error from an incremental update is returned
+/// unchanged, because the agent recovers from it by replacing the whole table.
 fn explain_refusal(update: &TableUpdate, error: io::Error) -> io::Error {
     if update.previous_families.is_some() {
         return error;
@@ -82,8 +84,8 @@ fn explain_refusal(update: &TableUpdate, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), cause)
 }
 
-/// Writes an update in one transaction. In the `reusable` families, the previous agent's table and its remembered flows
-/// are kept.
+/// Writes an update in one transaction. For the IP families in `reusable`, the previous agent's table is kept, along
+/// with its remembered flows.
 fn commit_update(
     update: &TableUpdate,
     marks: impl Fn(Family) -> Option<u32>,
@@ -117,24 +119,26 @@ fn commit_update(
     batch.commit()
 }
 
-/// Revokes the [lease](super::lease) until the next agent writes the table. A renewal that is still under way cannot
-/// undo this.
+/// Revokes the [lease](super::lease) to tell the rules that no agent is maintaining the table. The lease stays revoked
+/// until the next agent writes the table, even if a renewal packet is still in flight.
 pub fn revoke_lease() -> io::Result<()> {
     change_existing_tables(|table, batch| {
         table.flush_rules(batch, Some(Chain::RenewLease.as_ref()));
         table.flush_set(batch, LEASE_SET);
-        // The rules may still be from a release that ignores the lease, so also remove the Pods that they would choose.
+        // The rules may have been written by an older release that ignores the lease. Clear the local Pods too, so that
+        // those rules can't choose a stale Pod.
         table.flush_set(batch, LOCAL_PODS_MAP);
     })
 }
 
-/// Makes the table ignore all new flows, including those that are forwarded without a lease.
+/// Makes the table ignore all new flows, including those that it would normally still forward while no agent is
+/// running.
 pub fn ignore_new_flows() -> io::Result<()> {
     change_existing_tables(|table, batch| ChainWriter::new(table, batch).write_uninstalled_chain())
 }
 
-/// Applies `change` to each family's table, if it exists. A table from an earlier release first gets the sets and
-/// chains that it lacks.
+/// Applies `change` to each IP family's table, if that table exists. If an earlier release wrote the table, any missing
+/// sets and chains are added first.
 fn change_existing_tables(change: impl Fn(NftTable, &mut NftBatch)) -> io::Result<()> {
     for family in read_all_counters().into_keys() {
         let table = OwnedTable::Flows.in_family(family);
@@ -146,7 +150,7 @@ fn change_existing_tables(change: impl Fn(NftTable, &mut NftBatch)) -> io::Resul
     Ok(())
 }
 
-/// The counters of each family whose table is in the kernel.
+/// Reads the counters of each IP family that has a DSR table in the kernel.
 pub fn read_all_counters() -> BTreeMap<Family, CounterValues> {
     let counters = [Family::V4, Family::V6]
         .into_iter()
@@ -165,7 +169,8 @@ pub(super) fn read_counters(family: Family) -> Option<CounterValues> {
     (result.is_ok() && has_layout).then(|| values.into_iter().collect())
 }
 
-/// The live peers in the kernel's table, without their names. Sets that cannot be read count as empty.
+/// Reads the live peers from the kernel's table, which doesn't store their names. Any set that can't be read is treated
+/// as empty.
 pub fn read_peers() -> Vec<ForwardingPeer> {
     let mut peers: BTreeMap<Vec<u8>, ForwardingPeer> = BTreeMap::new();
     for family in read_all_counters().into_keys() {
@@ -202,7 +207,8 @@ pub fn read_peers() -> Vec<ForwardingPeer> {
     peers.into_values().collect()
 }
 
-/// The keys in [`PROBE_ECHOES_MAP`], and whether the DSCP of each packet was intact.
+/// Reads the probe packets that have come back. Maps each key in [`PROBE_ECHOES_MAP`] to whether that packet's DSCP was
+/// intact.
 pub(super) fn read_probe_echoes() -> io::Result<BTreeMap<(Family, Vec<u8>), bool>> {
     let mut echoes = BTreeMap::new();
     for family in [Family::V4, Family::V6] {
@@ -225,7 +231,7 @@ fn add_sets_and_chains(table: NftTable, timeout: Duration, batch: &mut NftBatch)
     ChainWriter::new(table, batch).create_chains();
 }
 
-/// Writes the elements that the agent decides, and the rules that depend on them.
+/// Writes the set elements that the agent maintains, and the rules that depend on them.
 fn write_elements(table: NftTable, update: &TableUpdate, mark: Option<u32>, is_full_sync: bool, batch: &mut NftBatch) {
     if is_full_sync {
         table.flush_set(batch, LEASE_SET);
@@ -258,7 +264,8 @@ fn write_elements(table: NftTable, update: &TableUpdate, mark: Option<u32>, is_f
         table.add_elements(batch, LOCAL_MACS_SET, macs.iter().map(|mac| set_element(mac)));
     }
 
-    // A dead peer or a broken path may explain why the counted clients have failed, so they get another chance.
+    // The table doesn't forward for clients whose connections have recently failed. A dead peer or a broken path may
+    // explain those failures, so give the clients another chance.
     if update.have_peers_changed {
         table.flush_set(batch, COUNTED_CLIENTS_SET);
     }
@@ -286,7 +293,7 @@ fn write_elements(table: NftTable, update: &TableUpdate, mark: Option<u32>, is_f
     }
 }
 
-/// The elements of VIPs, by set.
+/// The set elements that describe the VIPs, grouped by set name.
 fn vip_elements(vips: &BTreeMap<IpAddr, ForwardedVip>, family: Family) -> [(&'static str, LazyElements<'_>); 7] {
     let vips = vips.iter().filter(move |(ip, _)| Family::of(**ip) == family);
     let ports = vips
@@ -321,11 +328,11 @@ fn vip_elements(vips: &BTreeMap<IpAddr, ForwardedVip>, family: Family) -> [(&'st
     ]
 }
 
-/// The elements that describe the peers, by set.
+/// The set elements that describe the peers, grouped by set name.
 fn peer_elements(update: &TableUpdate, family: Family) -> [(&'static str, Vec<SetElement>); 13] {
     let TableUpdate { nodes, paths, .. } = update;
     let [mut hops, mut addresses, mut live_peers, mut live_hops, mut verified] = [const { Vec::new() }; 5];
-    // A map removes duplicates, because two nodes may report the same MAC address.
+    // Collect the MAC addresses in a map to remove duplicates, because two nodes may report the same address.
     let mut macs = BTreeMap::new();
     let mut reachable = BTreeSet::new();
 

@@ -9,7 +9,8 @@ const MASTER: &str = NODES[0];
 const WORKER_12: &str = NODES[2];
 const NO_PREEMPTION: &str = "preempt: false";
 
-/// The cluster as `node` sees it while the `holders` have the VIP, each with its epoch.
+/// The cluster as `node` sees it. `holders` lists the nodes that have the VIP, each with its epoch (the logical clock
+/// that decides between two holders).
 fn cluster_with_holders(node: &'static str, rules: &str, holders: &[(&str, u64)]) -> PlannedCluster {
     let mut cluster = cluster_with_node_rules(node, rules).without_forwarding();
     for name in NODES {

@@ -1,5 +1,5 @@
-//! Tests when a stopping agent leaves its routed VIPs for the next agent, and which interfaces prevent a VIP from being
-//! routed.
+//! Tests two aspects of routed VIPs: when a stopping agent leaves them in place for the next agent, and which
+//! interfaces make a VIP local instead of routed.
 
 use super::*;
 use crate::fixtures::{ip, watch_apply_event};
