@@ -26,7 +26,8 @@ const MAX_FRAMES_PER_READ: usize = 512;
 #[derive(Debug)]
 pub(crate) struct HealthProber {
     answer_listeners: [ClaimListener; 2],
-    /// Listeners for ARP and NDP packets from any host. They are open only while the round sets `listens_to_all`.
+    /// Listeners for ARP and NDP packets from any host. They are open only while [`HealthRound::listens_to_all`] is
+    /// set.
     all_listeners: Vec<ClaimListener>,
     /// The hosts that have replied since the last round.
     answers: BTreeSet<LinkAddress>,
@@ -83,7 +84,8 @@ impl HealthProber {
         }
     }
 
-    /// Sends the requests of a round. A packet that cannot be sent counts as lost.
+    /// Sends the ARP, NDP and echo requests for one round of health checks. A packet that cannot be sent counts as
+    /// lost.
     pub(crate) fn send_requests(&mut self, socket: &NeighborAnnouncer, round: &HealthRound) {
         for request in &round.requests {
             let (link, mac) = (request.link, request.own_mac);
@@ -124,8 +126,8 @@ impl HealthProber {
         }
     }
 
-    /// Sends a round's requests, and returns whether any of them gets a reply within `wait`. Replies to these extra
-    /// echo probes aren't included in the packet loss counts.
+    /// Sends the requests in `round` outside the regular schedule, and returns whether any of them gets a reply within
+    /// `wait`. These extra echo probes aren't included in the packet loss counts.
     pub(crate) async fn ask_hosts(&mut self, socket: &NeighborAnnouncer, round: &HealthRound, wait: Duration) -> bool {
         self.read_answers();
         self.read_echoes();

@@ -1,8 +1,9 @@
 //! Prevents a `hostPort` from capturing the connections to a Service that uses the same port number.
 //!
-//! A VIP is one of the node's addresses, so `hostPort` rules match it, and the first NAT chain that translates a
-//! connection wins. In iptables and IPVS mode, kube-proxy inserts its rules before the host port rules. In nftables
-//! mode, it has separate chains with the same priority, and the kernel runs the most recently created chain first.
+//! A VIP is one of the node's addresses, so `hostPort` rules match it. The first NAT chain that translates a connection
+//! wins. In iptables and IPVS mode, kube-proxy inserts its rules before the host port rules. In nftables mode,
+//! kube-proxy has its own chains with the same priority as the host port chains, and the kernel runs the most recently
+//! created chain first.
 //!
 //! When host port chains appear, the agent therefore recreates kube-proxy's chains with the same rules, as kube-proxy
 //! does when it starts. Nothing is added to kube-proxy's table, and nodes without host ports aren't changed.
@@ -18,8 +19,8 @@ use crate::dataplane::netfilter::NftBatch;
 use crate::dataplane::netfilter::table::NftTable;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Consecutive failed checks after which a warning is logged. A single failure is normal if another program is changing
-/// its rules at that moment.
+/// The number of consecutive failed checks after which a warning is logged. A single failure is normal if another
+/// program is changing its rules at that moment.
 const FAILURES_BEFORE_WARNING: u32 = 5;
 
 const PROXY_TABLE: &str = "kube-proxy";
@@ -36,8 +37,8 @@ const HOST_PORT_TABLES: [(&str, &str, [&str; 2]); 4] = [
     ("crio-hostports", "hostports", ["prerouting", "output"]),
 ];
 
-/// Identifies the base chains that can translate connections to host ports in one IP family. The value changes whenever
-/// such a chain is created.
+/// Identifies the base chains that can DNAT host port connections in one IP family. The value changes whenever one of
+/// those chains is created or recreated.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct HostPortChains {
     /// The table handle and chain handle of each base chain. The kernel never reuses a pair.
@@ -91,7 +92,7 @@ fn reconcile_order(ordered: &mut BTreeMap<Family, HostPortChains>, family: Famil
     Ok(true)
 }
 
-/// Checks the order of the chains periodically, and corrects it.
+/// Periodically checks that kube-proxy's NAT chains run before the host port chains, and corrects the order if needed.
 pub async fn keep_services_first() {
     let mut ordered = BTreeMap::new();
     let mut failures = 0_u32;

@@ -34,8 +34,8 @@ pub(super) fn read_host(socket: &NeighborAnnouncer, family: Family, query: &Host
     }
 }
 
-/// Lists the link and gateway of each route that has a gateway, and only the link of each default route. The routes
-/// that the agent added for reply routing are skipped.
+/// Lists the node's next hops as (link, gateway) pairs. A default route is listed without its gateway, and any other
+/// route is listed only if it has a gateway. The agent's own routes for reply routing are skipped.
 fn list_next_hops(family: Family) -> Option<BTreeSet<(u32, Option<IpAddr>)>> {
     let mut request = RouteMessage::default();
     request.header.address_family = address_family(family);

@@ -2,12 +2,12 @@
 //! VIPs don't reach any Pod.
 //!
 //! The agent probes the proxy's health port (kube-proxy's `healthzBindAddress`, or Cilium's
-//! `kubeProxyReplacementHealthzBindAddr`). kube-proxy's rules stay in the kernel after it exits, so they show that the
-//! node is meant to run it. If there are no rules and the port has never responded, no fault is reported.
-//! [`ProxyHealthTracker`] makes this decision, and takes the time as a parameter.
+//! `kubeProxyReplacementHealthzBindAddr`). kube-proxy's rules stay in the kernel after it exits, so their presence
+//! shows that the node is meant to run kube-proxy. If there are no rules and the port has never responded, no fault is
+//! reported. [`ProxyHealthTracker`] makes this decision without reading a clock.
 //!
-//! The rules also show whether the node can serve connections at all: after a reboot, there are none until kube-proxy
-//! has started. [`ProxyRulesTracker`] tracks them, and the agent uses the result to decide whether to take part in
+//! The rules also show whether the node can serve connections at all: after a reboot, they are missing until kube-proxy
+//! has started. [`ProxyRulesTracker`] tracks their presence, which the agent uses to decide whether to take part in VIP
 //! elections.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -29,20 +29,22 @@ pub const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long kube-proxy must keep failing before a fault is reported. This hides restarts, which take only seconds.
 pub const FAULT_REPORT_DELAY: Duration = Duration::from_secs(30);
-/// Interval between readings of kube-proxy's rules while they are absent. `RULES_POLL_INTERVAL` applies while they are
-/// present. The rules are also read whenever the agent checks its own tables.
+/// How often kube-proxy's rules are read while they are absent. `RULES_POLL_INTERVAL` applies while they are present.
+/// The rules are also read whenever the agent checks its own tables.
 const FAST_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RULES_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long kube-proxy's rules must be missing before they count as lost. This gives gossip time to show whether all
 /// other nodes have lost their rules too.
 const RULES_LOSS_DELAY: Duration = Duration::from_millis(1400);
-/// For this long after the agent starts, a proxy that hasn't been healthy yet is probed at the fast interval.
+/// For this long after the agent starts, the proxy is probed every [`FAST_POLL_INTERVAL`] until it first reports that
+/// it is healthy.
 const STARTUP_PERIOD: Duration = Duration::from_mins(2);
 /// An interface that Cilium creates on each of its nodes.
 const CILIUM_INTERFACE: &str = "cilium_host";
 
 /// The table and chain that contain kube-proxy's masquerade mark: first for nftables mode, then for iptables and IPVS
-/// mode. In nftables mode, only older releases have a chain that sets the mark, so this names the chain that clears it.
+/// mode. The nftables entry names the chain that clears the mark, because only older kube-proxy releases have a chain
+/// that sets it.
 const MASQUERADE_CHAINS: [(&str, &str); 2] = [("kube-proxy", "masquerading"), ("nat", "KUBE-MARK-MASQ")];
 /// See kube-proxy's `--iptables-masquerade-bit`.
 const DEFAULT_MASQUERADE_MARK: u32 = 0x4000;
@@ -83,8 +85,8 @@ impl ProxyHealthTracker {
         }
     }
 
-    /// Time until the next probe. The interval is short until the first healthy response, because a node that has just
-    /// booted is waiting for it.
+    /// Time until the next probe. The interval is short at startup, because a node that has just booted is waiting for
+    /// the first healthy response.
     pub fn probe_interval(&self, now: Uptime) -> Duration {
         if !self.was_healthy && now.since_start() < STARTUP_PERIOD {
             FAST_POLL_INTERVAL
@@ -161,8 +163,8 @@ impl ProxyRulesTracker {
     }
 }
 
-/// Whether any kube-proxy rules in the kernel are leftovers, because another proxy has replaced it. `result` is the
-/// result of the latest health probe.
+/// Whether another proxy has replaced kube-proxy, so that any kube-proxy rules in the kernel are leftovers. `result` is
+/// the result of the latest health probe.
 pub fn has_leftover_rules(result: Option<ProxyProbeResult>, kernel: &KernelSnapshot) -> bool {
     match result {
         Some(ProxyProbeResult::Replacement) => true,
@@ -215,7 +217,7 @@ pub fn masquerade_mark(family: Family) -> Option<u32> {
     has_legacy_nat_table(family).then_some(DEFAULT_MASQUERADE_MARK)
 }
 
-/// Returns the packet mark bits that a rule sets or toggles.
+/// Returns the bits of the packet mark that `rule` sets or toggles.
 fn parse_mark(rule: &[u8]) -> Option<u32> {
     parse_attrs(find_attr(rule, &[NFTA_RULE_EXPRESSIONS])?).find_map(|(_, expr)| {
         let data = find_attr(expr, &[NFTA_EXPR_DATA])?;
@@ -275,8 +277,8 @@ mod tests {
 
     use super::*;
 
-    /// Simulates probes whose result changes at the given seconds, and returns each change of the reported fault with
-    /// its time.
+    /// Simulates periodic probes. `changes` lists the times, in seconds, at which the probe result changes. Returns
+    /// each change in the reported fault, with its time.
     fn reported_faults(
         had_rules_at_start: bool,
         changes: &[(u64, ProxyProbeResult)],
@@ -367,7 +369,7 @@ mod tests {
         }
     }
 
-    /// Probes a mock server that has these responses, by path.
+    /// Probes a mock server that serves `responses`, which are pairs of a URL path and a raw HTTP response.
     async fn probe_mock_server(responses: &[(&'static str, &'static [u8])]) -> ProxyProbeResult {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let port = listener.local_addr().unwrap().port();

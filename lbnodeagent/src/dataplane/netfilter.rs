@@ -1,6 +1,8 @@
-//! Netlink messages to and from netfilter: the part of `nfnetlink` that `nf_tables` and connection tracking need.
+//! Encodes and parses netfilter's netlink messages. This covers the part of `nfnetlink` that `nf_tables` and conntrack
+//! need.
 //!
-//! [`table`] and [`expr`] build tables and rules on it. [`uapi`] has the numbers of the kernel's headers.
+//! [`table`] and [`expr`] use these messages to build tables and rules. [`uapi`] has the constants from the kernel's
+//! headers.
 
 pub(crate) mod expr;
 pub(crate) mod table;
@@ -32,8 +34,8 @@ const CLOSE_DELAY: Duration = Duration::from_millis(100);
 const MAX_CLOSING_SOCKETS: usize = 64;
 
 thread_local! {
-    /// The socket and buffer of this thread's last completed request. They are reused, because even an idle agent makes
-    /// twenty requests per second.
+    /// The socket and buffer from this thread's last completed request. They are reused, because even an idle agent
+    /// makes twenty requests per second.
     static REQUEST_SOCKET: Cell<Option<(Socket, Vec<u8>)>> = const { Cell::new(None) };
 }
 
@@ -63,7 +65,7 @@ fn nested_attr(kind: u16, children: &[NetlinkAttr]) -> NetlinkAttr {
     bytes_attr(kind | NLA_F_NESTED, &concat_attrs(children))
 }
 
-/// `struct nft_data`: a constant, or the key or value of an element.
+/// Encodes a `struct nft_data`, which holds a constant, or a set element's key or value.
 fn data_attr(kind: u16, value: &[u8]) -> NetlinkAttr {
     nested_attr(kind, &[bytes_attr(NFTA_DATA_VALUE, value)])
 }
@@ -89,7 +91,8 @@ pub(crate) fn parse_attrs(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])
     })
 }
 
-/// The value of a nested attribute. `path` has the attribute's kind at each level, and the first match is used.
+/// Finds the value of a nested attribute. `path` gives the attribute kind at each level of nesting. If a kind occurs
+/// more than once, the first occurrence is used.
 pub(crate) fn find_attr<'a>(bytes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
     path.iter().try_fold(bytes, |bytes, wanted| {
         parse_attrs(bytes).find_map(|(kind, value)| (kind == *wanted).then_some(value))
@@ -106,7 +109,7 @@ pub(crate) fn find_string_attr<'a>(bytes: &'a [u8], path: &[u16]) -> Option<&'a 
     str::from_utf8(find_attr(bytes, path)?.strip_suffix(b"\0")?).ok()
 }
 
-/// The number that these bytes begin with, in host byte order.
+/// Parses the first four bytes as a number in host byte order.
 pub(crate) fn parse_u32(bytes: &[u8]) -> Option<u32> {
     bytes.first_chunk().copied().map(u32::from_ne_bytes)
 }
@@ -152,7 +155,8 @@ impl NftBatch {
         batch
     }
 
-    /// Adds a message without `NLM_F_ACK`: acknowledgements of thousands of messages do not fit the socket's buffer.
+    /// Adds a message without `NLM_F_ACK`, because the acknowledgements for thousands of messages wouldn't fit in the
+    /// socket's receive buffer.
     fn add(&mut self, message: u16, flags: u16, family: Family, attrs: &[NetlinkAttr]) {
         self.push(NFNL_SUBSYS_NFTABLES << 8 | message, flags, nfproto(family), 0, attrs);
     }
@@ -197,11 +201,12 @@ fn explain_send_error(error: io::Error, batch_bytes: usize) -> io::Error {
     ))
 }
 
-/// Closes a socket after a delay, by when the kernel has freed the rules and elements that recent batches have removed.
+/// Closes a socket after a delay, which gives the kernel time to free the rules and elements that recent batches have
+/// removed.
 ///
-/// Until they are freed, closing any netfilter socket waits for an RCU grace period, and blocks other batches meanwhile
-/// (`nft_rcv_nl_event`). That takes 10 to 20 ms, and would delay a failover, which commits one batch before it adds the
-/// VIP and another right after.
+/// Until the kernel has freed them, closing any netfilter socket waits for an RCU grace period, and blocks other
+/// batches meanwhile (`nft_rcv_nl_event`). That takes 10 to 20 ms. It would delay a failover, which commits one batch
+/// before adding the VIP and another right after.
 fn close_later(socket: Socket) {
     static QUEUE: LazyLock<SyncSender<(Socket, Instant)>> = LazyLock::new(|| {
         let (sender, sockets) = sync_channel::<(Socket, Instant)>(MAX_CLOSING_SOCKETS);
@@ -213,7 +218,7 @@ fn close_later(socket: Socket) {
         sender
     });
 
-    // If the queue is full or has no thread, the socket is closed here.
+    // If the queue is full, or its thread couldn't be started, the socket is closed right here.
     let _ = QUEUE.try_send((socket, Instant::now() + CLOSE_DELAY));
 }
 
@@ -231,10 +236,10 @@ fn read_first_error(socket: &Socket) -> io::Result<()> {
     }
 }
 
-/// A subsystem of netfilter, and one of its messages.
+/// A netfilter subsystem ID, and a message type within that subsystem.
 type MessageType = (u16, u16);
 
-/// Sends a request, and passes the attributes of each entry to `on_entry`. The replies end with an error, an
+/// Sends a request, and calls `on_entry` with the attributes of each reply. Returns when the kernel sends an error, an
 /// acknowledgement or the end of a dump.
 pub(crate) fn exchange(
     kind: MessageType,

@@ -1,4 +1,5 @@
-//! The nodes that this one exchanges forwarded packets with.
+//! Tracks this node's *peers*: the nodes that share a subnet with it, and so can exchange DSR traffic with it. A *hop*
+//! is the path to one peer over one link.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,25 +14,27 @@ use sha2::{Digest, Sha256};
 use crate::liveness::members::{LiveMembers, Member};
 use crate::vips::neighbor::frame::Mac;
 
-/// How long a node without an agent stays a peer. This is shorter than the timeout of the elements in that node's
-/// table, because a node whose elements have expired would reset the clients' connections.
+/// How long a node stays a peer after its agent has gone. This must be shorter than the timeout of the elements in that
+/// node's DSR table. Once those elements have expired, the node would reset clients' connections.
 pub(crate) const ABSENCE_TIMEOUT: Duration = Duration::from_mins(5);
-/// How long a peer's address is kept after it has fallen outside this node's subnets. This outlasts a network reload,
-/// and the hold-down of this node's address when it returns.
+/// How long a peer's address is kept once it is no longer in any of this node's subnets. This node may only have lost
+/// its own address in a network reload. The timeout covers the reload, and the hold-down period after the address
+/// returns.
 pub(super) const OFF_LINK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of peers that packets are forwarded to. In a larger subnet, the remaining nodes serve only the
 /// packets that they receive.
 pub const MAX_PEERS: usize = 128;
-/// How long a full queue can explain the silence of a peer whose agent has stopped. After that, the peer is assumed to
-/// have shut down.
+/// How long a silent peer is assumed to be merely congested if its agent has stopped. After that, the node is assumed
+/// to have shut down.
 const MAX_QUEUE_DELAY: Duration = Duration::from_secs(1);
-/// The default time after which a dead peer's connections are reset. It ends before TCP's retransmission at about 26 s,
-/// because the next one comes only at 52 s.
+/// The default time after which a dead peer's connections are reset. It expires just in time for the client's TCP
+/// retransmission at about 26 s, because the next retransmission comes only at 52 s.
 const DEFAULT_RESET_AFTER: Duration = Duration::from_secs(20);
-/// The value of `--reset-after-seconds` that charts up to 0.6 pass by default. It keeps the default pause timeout.
+/// The default for `--reset-after-seconds` in Helm charts up to 0.6. It doesn't count as a user's choice, so
+/// [`DEFAULT_PAUSE_TIMEOUT`] still applies.
 const LEGACY_RESET_AFTER: Duration = Duration::from_secs(30);
-/// The default time for which a silent peer may just be paused. It outlasts a live migration, and ends before TCP's
-/// retransmission at about 13 s, because the next one comes only at 26 s.
+/// How long a silent peer is assumed to be merely paused, by default. This outlasts a VM's live migration. It expires
+/// just in time for the client's TCP retransmission at about 13 s, because the next retransmission comes only at 26 s.
 const DEFAULT_PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The value of `--reset-after-seconds`, or its default. `None` if connections are never reset.
@@ -46,10 +49,10 @@ pub(crate) fn reset_timeout(seconds: Option<u16>) -> Option<Duration> {
 /// How long open connections wait for a peer that seems dead.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DeadPeerTimeouts {
-    /// The wait for ports that aren't forwarded. It is shorter by default, because a VIP's dead owner has served all of
-    /// these ports' connections, so every client is waiting.
+    /// The timeout for ports that don't use DSR. It is shorter by default, because the VIP's dead owner served every
+    /// connection to those ports, so all of their clients are waiting.
     pause: Duration,
-    /// The wait for forwarded ports. After this time the node is no longer a peer.
+    /// The timeout for ports that use DSR. When it expires, the node is removed from the peers.
     removal: Duration,
 }
 
@@ -61,7 +64,7 @@ impl DeadPeerTimeouts {
         Self { pause, removal }
     }
 
-    /// How long a silent node is [`ForwardingPeer::may_be_late`].
+    /// How long [`ForwardingPeer::may_be_late`] stays true after `node` has fallen silent.
     const fn max_delay(self, node: &BackendNode) -> Duration {
         if node.is_leaving { MAX_QUEUE_DELAY } else { self.pause }
     }
@@ -73,11 +76,12 @@ pub struct BackendNode {
     pub name: String,
     /// The hash that identifies the node in cached EndpointSlices.
     pub id: Option<NodeNameHash>,
-    /// A digest of the node's name, which is the same on all nodes. The node's slots and peer number derive from it.
+    /// A digest of the node's name, so all nodes compute the same value. It determines the node's hash slots and its
+    /// peer number.
     pub(super) seed: u64,
-    /// Whether it can take new connections: its interface is up, and its kube-proxy works.
+    /// Whether the node can take new connections: its interface is up, and its kube-proxy works.
     pub is_serving: bool,
-    /// Whether a label or taint excludes it from load balancers.
+    /// Whether a label or taint excludes the node from load balancing.
     pub is_excluded: bool,
     /// Whether the node's agent is stopping. The node may be about to shut down.
     pub is_leaving: bool,
@@ -106,27 +110,29 @@ pub struct ForwardingPeer {
     /// The peer's number in the kernel's table, never 0. It is derived from the node's name, so remembered flows stay
     /// valid when the agent restarts.
     pub number: u32,
-    /// The peer's address on each link that it shares with this node, by the link's index and the IP family.
+    /// The peer's address on each link that it shares with this node, keyed by link index and IP family.
     pub addresses: BTreeMap<(u32, Family), IpAddr>,
     /// The subnets in which the peer can announce VIPs.
     pub subnets: BTreeSet<IpNet>,
     /// The MAC addresses that the peer sends from.
     pub macs: BTreeSet<Mac>,
-    /// Whether the peer has a forwarding table, and so returns packets of connections that it doesn't track.
+    /// Whether the peer has a DSR table. With that table, a peer sends a forwarded packet back if it doesn't track the
+    /// connection.
     pub has_table: bool,
     /// Whether the peer's table is known to be from a release that replies to probes.
     pub answers_probes: bool,
     /// Whether the peer is unresponsive. It may still be alive.
     pub seems_dead: bool,
-    /// Whether the peer seems dead, but for so short a time that a pause or a full queue could explain it.
+    /// Whether the peer has been silent for such a short time that a paused VM or a full queue could explain it.
+    /// Implies `seems_dead`.
     pub may_be_late: bool,
-    /// The keys of the `addresses` at which the peer doesn't reply reliably.
+    /// The (link, IP family) pairs on which the peer doesn't reply reliably.
     pub dead_hops: BTreeSet<(u32, Family)>,
 }
 
 impl ForwardingPeer {
-    /// Whether packets can be forwarded to the peer in one of this node's subnets. Both nodes must use the same netmask
-    /// there.
+    /// Whether packets can be forwarded to the peer within `subnet`, which is one of this node's subnets. Both nodes
+    /// must use the same netmask for it.
     pub(crate) fn is_next_hop_in(&self, subnet: &IpNet) -> bool {
         self.has_table && self.subnets.iter().any(|own| own.trunc() == subnet.trunc())
     }
@@ -149,13 +155,13 @@ impl ForwardingPeer {
     }
 }
 
-/// The nodes in the kernel's table.
+/// This node and its peers, as they are written to the kernel's DSR table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ForwardingNodes {
     pub local: BackendNode,
     /// Sorted by name.
     pub peers: Vec<ForwardingPeer>,
-    /// The indices of the interfaces on which external clients reach this node. Interfaces of Pods are not among them.
+    /// The indices of the interfaces on which external clients reach this node. Pod interfaces are excluded.
     pub links: BTreeSet<u32>,
 }
 
@@ -163,7 +169,7 @@ pub struct ForwardingNodes {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalNode {
     pub node: BackendNode,
-    /// Its own addresses with their prefix length, each with the index of its link.
+    /// Maps each of this node's addresses, with its prefix length, to the index of its link.
     pub subnets: BTreeMap<IpNet, u32>,
     /// See [`ForwardingNodes::links`].
     pub links: BTreeSet<u32>,
@@ -185,26 +191,27 @@ impl LocalNode {
 #[derive(Debug)]
 struct PeerEntry {
     peer: ForwardingPeer,
-    /// Since when the peer has been missing from the member list, or has had no address on a shared subnet.
+    /// When the peer left the member list or lost its last address on a shared subnet. `None` while it is present.
     missing_since: Option<Uptime>,
-    /// Whether a running agent maintains its table.
+    /// Whether a running agent maintains the peer's DSR table.
     has_agent: bool,
-    /// Since when one of the peer's addresses has been outside this node's subnets.
+    /// When one of the peer's addresses fell outside this node's subnets. `None` if all of them are inside.
     off_link_since: Option<Uptime>,
 }
 
-/// This node and its peers. Peers outlast their agents for a while, since their kernels still track connections.
+/// This node and its peers. A node stays a peer for a while after its agent has gone, because its kernel still tracks
+/// connections.
 #[derive(Debug, Default)]
 pub struct PeerList {
     local: LocalNode,
     entries: BTreeMap<String, PeerEntry>,
-    /// Since when each unresponsive peer has seemed dead. Gossip may still list these peers as members.
+    /// When each unresponsive peer started to seem dead. Gossip may still list these peers as members.
     dead_since: BTreeMap<String, Uptime>,
     has_changed: bool,
 }
 
 impl PeerList {
-    /// Updates this node, and the peers from the list of members.
+    /// Records this node's current state, and updates the peers from the gossip member list.
     pub fn update(&mut self, now: Uptime, local: LocalNode, members: &LiveMembers) {
         self.has_changed |= local != self.local;
         self.local = local;
@@ -229,8 +236,9 @@ impl PeerList {
         self.remove_where(|_, entry| entry.missing_since.is_some_and(|since| now >= since + ABSENCE_TIMEOUT));
     }
 
-    /// Forgets peer addresses that have been outside this node's subnets for [`OFF_LINK_TIMEOUT`]. Packets for them
-    /// would go to a router, which would route them by their VIP, back to a node that announces it.
+    /// Forgets peer addresses that have been outside this node's subnets for [`OFF_LINK_TIMEOUT`]. A packet that is
+    /// forwarded to one of those addresses would go to a router. Its destination IP is still the VIP, so the router
+    /// would send it back to a node that announces the VIP.
     fn forget_off_link_addresses(&mut self, now: Uptime) {
         for entry in self.entries.values_mut() {
             let addresses = &mut entry.peer.addresses;
@@ -256,13 +264,13 @@ impl PeerList {
         let meta = &member.meta;
         let mut peer = self.peer_on_shared_subnets(member);
         if peer.addresses.is_empty() {
-            // The member's interface is down, or its kube-proxy doesn't work. It gets no new connections, but still
-            // tracks its open ones.
+            // The member's interface is down, or its kube-proxy doesn't work. The member gets no new connections, but
+            // still tracks its open connections.
             if let Some(entry) = self.entries.get_mut(name) {
                 self.has_changed |= std::mem::take(&mut entry.peer.node.is_serving);
 
-                // If the member still has a known address, only a netmask has changed, and kube-proxy still reaches its
-                // Pods.
+                // If the member still has an address that this node knows, then only a netmask has changed, and
+                // kube-proxy can still reach the member's Pods.
                 let is_known = |subnet: &IpNet| entry.peer.addresses.values().any(|ip| *ip == subnet.addr());
                 if peer.subnets.iter().any(is_known) {
                     // A peer that reaches this node through a router can't reply to queries.
@@ -310,7 +318,7 @@ impl PeerList {
         true
     }
 
-    /// A peer with the addresses that the member has on this node's subnets.
+    /// Builds a peer from those of the member's addresses that are in this node's subnets.
     fn peer_on_shared_subnets(&self, member: &Member) -> ForwardingPeer {
         let mut peer = ForwardingPeer {
             subnets: member.meta.subnets.clone(),
@@ -335,8 +343,8 @@ impl PeerList {
         (first..=u32::MAX).find(is_free).unwrap_or(first)
     }
 
-    /// Adopts the peers from the previous agent's table whose nodes are in `nodes` and aren't peers yet. Returns the
-    /// names of the adopted peers.
+    /// Restores peers from the table that the previous agent left in the kernel. A peer is restored if its node is
+    /// listed in `nodes` and isn't a peer yet. Returns the names of the restored peers.
     pub(crate) fn adopt<'a>(
         &mut self,
         now: Uptime,
@@ -381,7 +389,8 @@ impl PeerList {
         adopted
     }
 
-    /// Updates each peer's dead hops. `is_dead` gets the peer's name, a link, and the peer's address on that link.
+    /// Updates the links on which each peer is unreachable. `is_dead` is called with the peer's name, a link index, and
+    /// the peer's address on that link.
     pub(crate) fn mark_dead_hops(&mut self, is_dead: impl Fn(&str, u32, IpAddr) -> bool) {
         for (name, PeerEntry { peer, .. }) in &mut self.entries {
             let dead = peer
@@ -394,8 +403,9 @@ impl PeerList {
         }
     }
 
-    /// Updates which peers seem dead. New connections go to other nodes at once. Because the peer may be alive, packets
-    /// of its open connections are still sent to it until `timeouts` expire. Their clients then get a reset.
+    /// Updates which peers seem dead. A dead peer's share of new connections goes to other nodes at once. The peer may
+    /// in fact be alive, so its open connections are still forwarded to it until `timeouts` expire. After that, their
+    /// clients get a reset.
     pub(crate) fn mark_dead(&mut self, now: Uptime, timeouts: DeadPeerTimeouts, is_dead: impl Fn(&str) -> bool) {
         self.dead_since.retain(|name, _| is_dead(name));
         for (name, PeerEntry { peer, .. }) in &mut self.entries {
@@ -448,7 +458,7 @@ impl PeerList {
             .filter(|peer| peer.has_table && peer.answers_probes && !peer.seems_dead)
     }
 
-    /// The numbers of the live peers whose table no running agent maintains.
+    /// The numbers of the peers that are alive, but have no agent maintaining their DSR table.
     pub(super) fn agentless_peers(&self) -> BTreeSet<u32> {
         let entries = self
             .entries
@@ -457,7 +467,7 @@ impl PeerList {
         entries.map(|entry| entry.peer.number).collect()
     }
 
-    /// The nodes for the kernel's table.
+    /// The nodes to write to the kernel's table. Peers beyond [`MAX_PEERS`] are treated as having no DSR table.
     pub(super) fn nodes(&self) -> ForwardingNodes {
         let peers = self.iter().zip(0..).map(|(peer, rank)| ForwardingPeer {
             has_table: peer.has_table && rank < MAX_PEERS,
@@ -479,7 +489,8 @@ impl PeerList {
         deadlines.flatten().filter(|at| now < *at).min()
     }
 
-    /// When the next peer without an agent, or off the link, is removed.
+    /// The next time at which a peer or one of its addresses expires, because the peer is missing or the address is
+    /// outside this node's subnets.
     pub(crate) fn next_removal(&self) -> Option<Uptime> {
         let missing = self.entries.values().filter_map(|entry| entry.missing_since);
         let off_link = self.entries.values().filter_map(|entry| entry.off_link_since);

@@ -10,30 +10,31 @@ use decisions::placement::plan::{ForwardingMode, ManagedService};
 use super::slots::BackendNodes;
 use crate::dataplane::endpoint_lookup::{MAX_SLICE_SEARCHES, endpoints_in_family, target_port};
 
-/// The maximum number of ports per VIP. It needs a limit because the authors of Services control the number.
+/// The maximum number of ports per VIP. A limit is needed because anyone who can create a Service controls this number.
 pub const MAX_PORTS_PER_VIP: usize = crds::slim_service::MAX_PORTS;
 /// The maximum number of local Pods over which the table spreads a port's connections. If there are more, kube-proxy
 /// chooses among all Pods.
 pub(super) const MAX_LOCAL_PODS: usize = 32;
-/// The maximum total of nodes in the [`BackendNodes`] of one Service's ports. The same limit applies to the total in
-/// all distinct [`BackendNodes`].
+/// The maximum number of [`BackendNodes::weights`] entries, summed over one Service's ports. The same limit applies to
+/// the sum over all distinct [`BackendNodes`] in the table.
 pub(super) const MAX_BACKEND_NODES: usize = 1 << 17;
 
 /// The number of Pods on each node.
 type PodCounts = BTreeMap<NodeNameHash, u32>;
 
-/// The facts besides the Service that decide which nodes serve one of its VIPs.
+/// The inputs, other than the Service itself, that decide which nodes serve one of the Service's VIPs.
 #[derive(Clone, Copy, Debug)]
 pub struct BackendSelectionInput<'a> {
     pub vip: IpAddr,
     pub local_node: NodeNameHash,
     /// The nodes that could announce the VIP, among this node and its peers.
     pub eligible: &'a BTreeSet<NodeNameHash>,
-    /// The nodes that are about to go down. With the policy Cluster, their Pods serve only if no other Pod is ready.
+    /// The nodes that are about to go down. With the Cluster traffic policy, their Pods get traffic only if no other
+    /// Pod is ready.
     pub draining: &'a BTreeSet<NodeNameHash>,
     /// The forwarding mode of the Service's groups.
     pub mode: ForwardingMode,
-    /// Whether Auto mode may forward, because nothing shows that forwarding fails on this node.
+    /// Whether ports in Auto mode may use DSR. This is true unless there are signs that DSR fails on this node.
     pub is_auto_mode_active: bool,
 }
 
@@ -49,7 +50,7 @@ pub struct PortWithBackends<'a> {
     pub local_pods: Vec<(IpAddr, u16)>,
 }
 
-/// The Pods in the EndpointSlices that have a given port.
+/// The Pods behind one Service port, and the EndpointSlices that list them.
 struct PortPods<'a> {
     slices: Vec<&'a SliceEndpoints>,
     backends: BackendNodes,
@@ -64,8 +65,8 @@ pub fn served_ports<'a>(
     ctx: &BackendSelectionInput<'_>,
 ) -> Vec<PortWithBackends<'a>> {
     let mut served = Vec::new();
-    // There may be thousands of ports and endpoints. All ports nearly always have the same slices, so the previous
-    // port's Pods are reused.
+    // There may be thousands of ports and endpoints. A Service's ports nearly always share the same slices, so reuse
+    // the previous port's Pods if possible.
     let mut cached: Option<PortPods> = None;
     let mut searches = 0;
     let mut node_count = 0;
@@ -116,14 +117,15 @@ fn find_pods<'a>(
     let pod_counts = count_pods(&slices, Family::of(ctx.vip));
     let is_remote_only =
         service.is_traffic_local && !pod_counts.is_empty() && !pod_counts.contains_key(&ctx.local_node);
-    // kube-proxy follows topology hints from the node that serves a connection. The policy Local ignores them.
+    // kube-proxy applies topology hints on the node that serves a connection, so forwarding would change their effect.
+    // Hints are ignored with the Local traffic policy.
     let has_hints = !service.is_traffic_local && slices.iter().any(|slice| slice.has_hints);
     let forwards = match ctx.mode {
         ForwardingMode::Never => false,
         _ if has_hints || !slices.iter().any(|slice| slice.has_usable) => false,
         _ if service.has_other_proxy || service.has_ftp_port() => is_remote_only,
         ForwardingMode::Always => true,
-        // Auto mode can fall back to this node, which would move a sticky client to another Pod.
+        // In Auto mode, this node may serve a connection itself at any time, which would break session affinity.
         ForwardingMode::Auto => is_remote_only || (ctx.is_auto_mode_active && !service.is_sticky),
     };
 
@@ -167,7 +169,7 @@ fn count_pods(slices: &[&SliceEndpoints], family: Family) -> PodCounts {
         }
     }
 
-    // A slice with many endpoints is truncated, but still lists the nodes of all of them.
+    // A large slice's endpoint list is truncated, but its node lists still cover all endpoints.
     let truncated = slices.iter().filter(|slice| !slice.is_complete);
     for slice in truncated.filter(|slice| endpoints_in_family(slice, family).next().is_some()) {
         for node in if is_any_ready { &slice.ready } else { &slice.serving } {
@@ -177,7 +179,7 @@ fn count_pods(slices: &[&SliceEndpoints], family: Family) -> PodCounts {
     counts
 }
 
-/// Keeps only the nodes that could announce the VIP. If none of those has a Pod, keeps all nodes, because that is
+/// Keeps only the nodes that could announce the VIP. If none of them has a Pod, all nodes are kept, because that is
 /// better than not serving the VIP.
 fn prefer_eligible(mut pod_counts: PodCounts, eligible: &BTreeSet<NodeNameHash>) -> PodCounts {
     if pod_counts.keys().any(|node| eligible.contains(node)) {
@@ -186,9 +188,9 @@ fn prefer_eligible(mut pod_counts: PodCounts, eligible: &BTreeSet<NodeNameHash>)
     pod_counts
 }
 
-/// The nodes' weights for a Service with the Cluster policy, if each node can serve it with only its own Pods. Returns
-/// `None` if kube-proxy must choose among all Pods, because only kube-proxy implements session affinity and source
-/// ranges, and reaches the Pods on nodes that aren't eligible.
+/// Returns the node weights for a Service with the Cluster traffic policy, if each node can use only its own Pods.
+/// Returns `None` if kube-proxy must choose among all Pods instead. Only kube-proxy implements session affinity and
+/// source ranges, and only kube-proxy can reach Pods on ineligible nodes.
 fn weights_for_local_pods(
     service: &ManagedService,
     slices: &[&SliceEndpoints],
@@ -250,7 +252,7 @@ mod tests {
         }
     }
 
-    /// A Service on node a.
+    /// A Service as seen from node `a`.
     struct ServiceFixture {
         service: ManagedService,
         slices: Vec<SliceEndpoints>,
@@ -261,7 +263,7 @@ mod tests {
     }
 
     impl ServiceFixture {
-        /// Two Pods on a, one on b, and a terminating one on c.
+        /// A Service with two ready Pods on node `a`, one on `b`, and a terminating Pod on `c`.
         fn new() -> Self {
             Self {
                 service: ManagedService {

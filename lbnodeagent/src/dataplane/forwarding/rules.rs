@@ -1,28 +1,37 @@
-//! The rules of the table `purelb-flows`. `nft list table ip purelb-flows` shows them.
+//! The nftables rules that implement DSR. `nft list table ip purelb-flows` shows them on a node, and
+//! `docs/dsr-protocol.md` describes the protocol.
 //!
-//! They run right after connection tracking, before any firewall could drop a packet of a connection that this node
-//! does not track, and before kube-proxy would choose a Pod for it.
+//! The rules run right after connection tracking. They must see a packet before kube-proxy chooses a Pod for it, and
+//! before a firewall drops it for belonging to an untracked connection.
 //!
-//! **New connections** go to their slot's peer, over the link on which they arrived, and are remembered. In Auto mode,
-//! the hop must have passed a probe. If no connection has completed over the hop in the last few seconds, it gets only
-//! one trial connection and a random sample of the other TCP connections, and this node serves the rest. A UDP flow is
-//! forwarded only if the hop's last TCP connection succeeded, however long ago that was.
+//! The *receiver* is the node where a client's packets arrive, and a *peer* is any other node. A *hop* is the path to
+//! one peer over one link. A hash of the client's IP and port selects a *slot*, and each slot is assigned to a node. A
+//! node *serves* a packet if it delivers the packet to a Pod instead of forwarding it to a peer.
 //!
-//! **A repeated SYN** goes to the same peer, since the client may only be slow. In Auto mode, this node serves the
-//! third SYN itself. The flow is then *contested*, because both nodes may have replied. The client's acknowledgement
-//! number shows which reply it has accepted.
+//! **A new connection** is forwarded to its slot's peer, over the link on which it arrived, and the receiver remembers
+//! that peer. In Auto mode, the hop must have passed a probe. If no connection has completed its handshake over the hop
+//! in the last few seconds, the receiver tests the hop. It forwards one TCP connection and a random sample of the
+//! following ones, and serves the rest itself. A UDP flow is forwarded only if the hop's last TCP connection succeeded,
+//! however long ago that was.
 //!
-//! **A slow Pod** also makes clients repeat their SYNs. The Pod's node then sends a *receipt* for each SYN, and the
-//! connection no longer counts against the network. The receipt changes nothing else, so a late reply still works.
+//! **A retransmitted SYN** goes to the same peer as the first SYN, since the client may only be slow. In Auto mode, the
+//! receiver serves the third SYN itself. The flow is then *contested*, because both nodes may have replied. The
+//! client's acknowledgement number shows which reply the client has accepted.
 //!
-//! **Later packets** go to the remembered peer. After a VIP has moved, or a flow was idle for minutes, they go to their
-//! slot's peer or to the VIP's previous owner. A peer returns a packet whose connection it does not track. This node
-//! then queries its peers one at a time, and remembers the one that tracks the connection. If none does, kube-proxy
-//! rejects the packet.
+//! **A slow Pod** also makes clients retransmit their SYNs. The Pod's node then confirms each SYN with a *receipt*, so
+//! that the receiver doesn't blame the delay on the network. The receipt changes nothing else, so a late reply from the
+//! Pod still works.
 //!
-//! Rules store a number in the packet's priority field: first the ID of the port's backends, then a peer's number. They
-//! pass results this way because `nft` cannot list a rule that uses one lookup's result as the key of another. [`ttl`]
-//! explains why no packet loops forever, and [`budget`] limits a packet's copies.
+//! **Later packets** go to the remembered peer. No peer is remembered if the VIP has just moved, or if the flow was
+//! idle for minutes. The packet then goes to its slot's peer or to the VIP's previous owner. If that peer doesn't track
+//! the connection, it sends the packet back, and the receiver starts a *search*: it queries its peers one at a time,
+//! and remembers the peer that tracks the connection. If no peer does, kube-proxy rejects the packet.
+//!
+//! The rules use the packet's priority field as a variable. It first holds the ID of the port's backends, and later a
+//! peer's number. The field is needed because `nft` cannot list a rule that uses one lookup's result as the key for
+//! another lookup.
+//!
+//! [`ttl`] explains why no packet loops forever, and [`budget`] limits how often a packet can be copied.
 
 #![allow(clippy::enum_glob_use, reason = "rules name chains as `nft list` does")]
 
@@ -56,13 +65,13 @@ use crate::dataplane::netfilter::NftBatch;
 use crate::dataplane::netfilter::expr::{NftExpr, named_counter};
 use crate::dataplane::netfilter::table::NftTable;
 
-/// The initial TTL of a probe. Each node that sends the probe on subtracts one.
+/// The initial TTL of a probe. Each node that transmits the probe, including its sender, decrements the TTL.
 pub(super) const PROBE_TTL: u8 = 64;
-/// The destination port of the packet that renews the lease. No Service can use port 0, so no probe is mistaken for a
-/// renewal.
+/// The destination port of the packet with which the agent renews the [`lease`] that marks the table as up to date. No
+/// Service can use port 0, so a probe is never mistaken for a renewal.
 pub(super) const LEASE_PORT: u16 = 0;
 
-/// Writes the chains of one family.
+/// Writes the chains and rules for one IP family into a batch.
 pub(super) struct ChainWriter<'a> {
     table: NftTable,
     batch: &'a mut NftBatch,

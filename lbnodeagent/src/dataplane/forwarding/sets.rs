@@ -1,10 +1,13 @@
-//! The sets and maps of the table `purelb-flows`.
+//! The sets and maps of the nftables table `purelb-flows`.
+//!
+//! A *hop* is the path to one peer over one link. A *slot* is a hash bucket of clients that is assigned to one node. In
+//! a *search*, this node asks its peers one at a time whether they track a flow.
 
 use std::time::Duration;
 
 use crate::dataplane::netfilter::table::{NftDataType, NftTable, SetSpec};
 
-// Sets that the agent fills.
+// Sets that the agent writes.
 
 /// Maps a VIP, protocol and port to the ID of the port's backends.
 pub(super) const SERVICES_MAP: &str = "services";
@@ -16,19 +19,19 @@ pub(super) const QUIC_PORTS_SET: &str = "quic";
 pub(super) const LOCAL_PODS_MAP: &str = "pods";
 /// Maps a VIP to the peer that owned it before this node.
 pub(super) const PREVIOUS_OWNERS_MAP: &str = "former";
-/// VIPs whose packets have recently begun to arrive at this node.
+/// VIPs whose traffic has recently started arriving at this node.
 pub(super) const MOVED_VIPS_SET: &str = "moved";
 /// The VIPs in [`MOVED_VIPS_SET`] that this node announces as local VIPs.
 pub(super) const MOVED_LOCAL_VIPS_SET: &str = "moved-local";
-/// Maps a backend ID and a slot to the peer that gets the slot's new connections. This node's own slots have no
-/// element.
+/// Maps a backend ID and a hash slot to the peer that gets the slot's new connections. Slots that are assigned to this
+/// node have no element.
 pub(super) const SLOT_PEERS_MAP: &str = "first";
 pub(super) const PEERS_BY_MAC_MAP: &str = "peers";
 /// The keys of [`PEERS_BY_MAC_MAP`], as a set. Older kernels cannot test whether a map has a key.
 pub(super) const PEER_MACS_SET: &str = "senders";
 /// Maps a link and a peer to the peer's address on that link.
 pub(super) const HOP_ADDRESSES_MAP: &str = "hops";
-/// Maps a peer to its address on any link.
+/// Maps a peer to one of its addresses, for packets that arrive on a link that the peer isn't on.
 pub(super) const PEER_ADDRESSES_MAP: &str = "nodes";
 /// Peers that do not seem dead.
 pub(super) const LIVE_PEERS_SET: &str = "alive";
@@ -36,24 +39,26 @@ pub(super) const LIVE_PEERS_SET: &str = "alive";
 pub(super) const LIVE_HOPS_SET: &str = "near";
 /// The hops in [`LIVE_HOPS_SET`] that have passed their last probe.
 pub(super) const VERIFIED_HOPS_SET: &str = "verified";
-/// Peers whose probes do not come back.
+/// Peers that don't echo this node's probes.
 pub(super) const UNREACHABLE_PEERS_SET: &str = "unreachable-peers";
-/// Maps a peer to the next peer in the search order. The key 0 maps to the first peer.
+/// Maps each peer to the peer that is queried after it about an unknown flow. The key 0 maps to the first peer.
 pub(super) const NEXT_PEER_MAP: &str = "next";
-/// Like [`NEXT_PEER_MAP`], but with a separate order for each link, which has only the peers that are reachable on it.
+/// Like [`NEXT_PEER_MAP`], but with a separate order for each link. A link's order includes only the peers that are
+/// reachable on that link.
 pub(super) const NEXT_ON_LINK_MAP: &str = "next-on-link";
-/// Peers that seem dead, but may only be paused or have their packets delayed in a queue.
+/// Peers that seem dead, but whose silence could still be explained by a paused VM or a full queue.
 pub(super) const LATE_PEERS_SET: &str = "late-peers";
-/// Peers whose table should reply to probes. No rule uses this set: the next agent reads it at startup.
+/// Peers that are expected to reply to probes. No rule uses this set. It is stored so that the agent can read it after
+/// a restart.
 pub(super) const PROBEABLE_PEERS_SET: &str = "probeable-peers";
-/// The interfaces on which external clients arrive.
+/// The interfaces on which traffic from external clients arrives.
 pub(super) const EXTERNAL_LINKS_SET: &str = "links";
 /// This node's Linux bridges.
 pub(super) const BRIDGES_SET: &str = "bridges";
 /// The MAC addresses at which this node receives frames through a bridge.
 pub(super) const LOCAL_MACS_SET: &str = "local-macs";
 
-// Sets that packets fill.
+// Sets that the rules update as packets pass.
 
 /// Maps a forwarded flow to its peer.
 pub(super) const FLOWS_MAP: &str = "flows";
@@ -64,101 +69,115 @@ pub(super) const PENDING_FLOWS_MAP: &str = "pending";
 pub(super) const REPEATED_FLOWS_MAP: &str = "repeats";
 /// Maps a forwarded connection to its peer after the client has sent a FIN or a reset.
 pub(super) const CLOSING_FLOWS_MAP: &str = "closing";
-/// Connections whose peer has confirmed that its Pod got the SYN. Their delay is no evidence against forwarding.
+/// Connections whose peer has confirmed that the SYN reached its Pod. If their handshake is slow, that doesn't count as
+/// a DSR failure.
 pub(super) const DELIVERED_FLOWS_SET: &str = "delivered";
-/// The client and VIP of SYNs from peers for which this node watches whether its Pod replies.
+/// The (client, VIP) pairs of SYNs that peers have forwarded here. This node watches for its Pod's reply to each SYN.
 pub(super) const WATCHED_CLIENTS_SET: &str = "watched";
-/// VIPs for which a Pod has replied to a watched SYN in the last few seconds.
+/// VIPs whose Pod has replied to a forwarded SYN in the last few seconds.
 pub(super) const RESPONSIVE_VIPS_SET: &str = "responsive";
-/// VIPs that aren't in [`RESPONSIVE_VIPS_SET`], and for which a Pod has received a watched SYN without replying yet.
+/// VIPs whose Pod has received a forwarded SYN and hasn't replied yet. A VIP isn't added while it is in
+/// [`RESPONSIVE_VIPS_SET`].
 pub(super) const UNRESPONSIVE_VIPS_SET: &str = "unresponsive";
-/// Forwarded connections to whose SYN this node has also replied, so that the client may accept either SYN-ACK.
+/// Connections that were forwarded to a peer, but whose SYN this node has also replied to. The client may accept either
+/// node's SYN-ACK.
 pub(super) const CONTESTED_FLOWS_SET: &str = "contests";
-/// The client's IP and port for each contested connection, with the acknowledgement number that accepts this node's
-/// SYN-ACK.
+/// For each connection in [`CONTESTED_FLOWS_SET`]: the client's IP and port, and the acknowledgement number that the
+/// client will send if it accepts this node's SYN-ACK.
 pub(super) const EXPECTED_ACKS_SET: &str = "expected-acks";
-/// Connections that this node serves instead of forwarding them, until their handshake is complete. The value is the
-/// reason.
+/// Maps a connection to the reason why this node serves it instead of forwarding it. The element is removed when the
+/// handshake completes.
 pub(super) const LOCAL_HANDSHAKES_MAP: &str = "kept";
-/// Pending connections that were forwarded as random samples, to test a hop.
+/// Connections that were picked at random to test the path to a peer, and haven't completed their handshake yet.
 pub(super) const SAMPLED_FLOWS_SET: &str = "samples";
-/// Flows for which peers are being queried.
+/// Flows whose peer is unknown, and that this node is currently asking its peers about.
 pub(super) const SEARCHED_FLOWS_SET: &str = "searches";
-/// Maps a client with session affinity, a VIP and a port to the client's peer, or to 0 for this node.
+/// Implements session affinity: maps a client IP, VIP and port to the peer that serves the client, or to 0 for this
+/// node.
 pub(super) const STICKY_CLIENTS_MAP: &str = "clients";
-/// Clients whose new connections are left to kube-proxy, because they have just repeated a SYN.
+/// Clients whose new connections are left to kube-proxy, because they have just retransmitted a SYN.
 pub(super) const FALLBACK_CLIENTS_SET: &str = "fallbacks";
-/// Clients that already count as evidence against forwarding, because this node has rescued one of their connections or
-/// their sample hasn't completed. Their new connections are left to kube-proxy, so that each client counts once.
+/// Clients that already count as a DSR failure. Either this node had to serve one of their connections after forwarding
+/// it, or their test connection in [`SAMPLED_FLOWS_SET`] hasn't completed. Their new connections are left to
+/// kube-proxy, so that each client counts only once.
 pub(super) const COUNTED_CLIENTS_SET: &str = "counted";
-/// Hops over which a connection has completed its handshake in the last few seconds.
+/// The (link, peer) pairs over which a connection has completed its handshake in the last few seconds.
 pub(super) const PROVEN_HOPS_SET: &str = "proven";
-/// Hops over which a connection has completed, and none has failed since. Peer 0 stands for any hop of the link.
+/// The (link, peer) pairs over which a connection has completed its handshake, with no failure since. Peer number 0
+/// means that a handshake has completed with any peer on the link.
 pub(super) const TRUSTED_HOPS_SET: &str = "trusted";
-/// Pairs of a client and a peer that have completed a handshake in the last few seconds.
+/// The (client, peer) pairs that have completed a handshake in the last few seconds.
 pub(super) const PROVEN_CLIENTS_SET: &str = "proven-clients";
-/// Hops without a recent success over which one trial connection has been forwarded, and hasn't completed yet.
+/// The (link, peer) pairs that have had no recent success and are being tested. One connection has been forwarded over
+/// each pair, and hasn't completed its handshake yet.
 pub(super) const TRIAL_HOPS_SET: &str = "trials";
-/// Maps each probe packet that has come back to 1 if its DSCP is intact, and to 0 otherwise.
+/// Records the probes that peers have echoed. The value is 1 if the DSCP survived the round trip, and 0 otherwise.
 pub(super) const PROBE_ECHOES_MAP: &str = "echoes";
-/// Contains the table's Ethernet type while an agent holds the [lease](super::lease).
+/// Has one element while an agent keeps renewing its [lease](super::lease). The key is the Ethernet type of the table's
+/// IP family.
 pub(super) const LEASE_SET: &str = "lease";
 
-// Sets of the message budget, which packets fill too.
+// Sets for the per-flow rate limits on DSR messages. The rules update these sets too.
 
-/// Flows, each with a token bucket that counts its searches.
+/// One token bucket per flow, which measures how often the flow triggers a search for its peer.
 pub(super) const SEARCH_RATES_SET: &str = "search-rates";
-/// Flows that have recently emptied that bucket.
+/// Flows that have recently emptied their token bucket in [`SEARCH_RATES_SET`]. They may send more queries than other
+/// flows.
 pub(super) const BUSY_FLOWS_SET: &str = "busy-flows";
-/// Pairs of a flow and a peer, each with a token bucket that counts queries or ICMP errors.
+/// One token bucket per flow and peer, which limits flow queries or ICMP errors.
 pub(super) const SMALL_BUDGETS_SET: &str = "small-budgets";
-/// Pairs of a flow and a peer, each with a token bucket that counts all messages.
+/// One token bucket per flow and peer, which limits all DSR messages.
 pub(super) const LARGE_BUDGETS_SET: &str = "large-budgets";
 
-/// The maximum number of remembered flows per IP family. Beyond it, TCP connections are found by their slot and by
-/// searches, and this node serves new UDP flows itself if it can.
+/// The maximum number of remembered flows per IP family. When the table is full, a TCP connection's peer is found by
+/// hashing or by querying the peers, and this node serves new UDP flows itself if it can.
 pub const MAX_FLOWS: u32 = 1 << 17;
-/// The default size limit of the sets that packets fill.
+/// The default maximum number of elements in a set that the rules update.
 const MAX_DYNAMIC_ELEMENTS: u32 = 1 << 16;
-/// How long an idle flow is remembered: longer than connection tracking keeps a UDP flow.
+/// How long an idle flow is remembered. This is longer than conntrack's timeout for a UDP flow.
 const FLOW_TIMEOUT: Duration = Duration::from_mins(3);
 /// How long a flow is remembered after the client's FIN or reset. Each packet restarts this timeout, so a half-closed
-/// connection keeps its peer during a download. After a longer pause, the peer is found by the slot or by a search.
+/// connection keeps its peer during a download. After a longer pause, the peer is found again by hashing or by querying
+/// the peers.
 pub const CLOSING_FLOW_TIMEOUT: Duration = Duration::from_secs(8);
-/// The longest `timeoutSeconds` of session affinity.
+/// The largest `timeoutSeconds` that Kubernetes allows for session affinity.
 const STICKY_CLIENT_TIMEOUT: Duration = Duration::from_hours(24);
-/// Longer than any client waits before it first retransmits a SYN.
+/// How long an incomplete handshake is remembered. Every client retransmits its first SYN within this time.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
-/// Longer than the round trip of a slow client.
+/// How long a connection is remembered after a retransmitted SYN. This exceeds the round-trip time of a slow client.
 const REPEATED_SYN_TIMEOUT: Duration = Duration::from_secs(30);
-/// Outlasts the flow's entry in [`REPEATED_FLOWS_MAP`].
+/// How long a peer's confirmation of a SYN is remembered. It must outlast the flow's entry in [`REPEATED_FLOWS_MAP`].
 const DELIVERED_FLOW_TIMEOUT: Duration = Duration::from_mins(1);
-/// Shorter than [`HOP_EVIDENCE_TIMEOUT`], so that a peer notices its hung Pod before the receiver starts sending it
-/// samples.
+/// How long a Pod counts as responsive after a reply. This is shorter than [`HOP_EVIDENCE_TIMEOUT`], so that a node
+/// notices that its Pod hangs before its peers start testing the path to it.
 const RESPONSIVE_VIP_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longer than the time between a hop's trial connection and its samples. A Pod's reply removes the element at once.
+/// How long a Pod counts as unresponsive, unless it replies sooner. This must span the gap between a peer's first test
+/// connection and its later ones.
 const UNRESPONSIVE_VIP_TIMEOUT: Duration = Duration::from_mins(1);
-/// Trust isn't meant to expire. This timeout only cleans up the hops to nodes that are gone.
+/// Elements of [`TRUSTED_HOPS_SET`] aren't meant to expire. This timeout only cleans up after nodes that are gone.
 const TRUSTED_HOP_TIMEOUT: Duration = Duration::from_hours(30 * 24);
-/// Longer than connection tracking keeps a half-open connection (`nf_conntrack_tcp_timeout_syn_recv`).
+/// How long a connection stays in [`CONTESTED_FLOWS_SET`]. This is longer than conntrack's timeout for a half-open
+/// connection (`nf_conntrack_tcp_timeout_syn_recv`).
 const CONTEST_TIMEOUT: Duration = Duration::from_mins(2);
-/// How long a failed client is left to kube-proxy before it can count as evidence again. It equals the first full pause
-/// of forwarding.
+/// How long a client is left to kube-proxy after DSR has failed for it. Only then can the client count as a failure
+/// again. This equals the time for which DSR first stays off after failures, not counting early retries.
 pub(super) const COUNTED_CLIENT_TIMEOUT: Duration = Duration::from_mins(5);
 /// Kept small because the agent empties [`COUNTED_CLIENTS_SET`] when its peers change, which must not delay a failover.
 const MAX_COUNTED_CLIENTS: u32 = 1 << 12;
-/// How long a completed connection counts as evidence for its hop, and a failed trial against it.
+/// How long a completed handshake shows that the path to a peer works. An incomplete test connection is remembered for
+/// the same time.
 const HOP_EVIDENCE_TIMEOUT: Duration = Duration::from_secs(5);
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
-/// An unused token bucket is full again within this time, so it can be forgotten.
+/// An idle token bucket refills completely within this time, so its element can then expire.
 const BUDGET_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the table still chooses Pods after an agent has crashed. A running agent renews the lease every second.
+/// How long the rules keep using the agent's peer assignments and Pod lists after the agent has crashed. A running
+/// agent renews the lease every second.
 pub const LEASE_TIMEOUT: Duration = Duration::from_secs(8);
-/// The lease has only one element, but expired elements take up room until the kernel collects them.
+/// [`LEASE_SET`] has only one live element, but expired elements take up room until the kernel collects them.
 const MAX_LEASE_ELEMENTS: u32 = 16;
 
-/// All sets and maps except the message budget's. The elements that describe VIPs expire after `vip_timeout`.
+/// All sets and maps except those in [`budget_set_specs`]. The elements that describe VIPs expire after `vip_timeout`.
 pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 45] {
     use NftDataType as Type;
 
@@ -222,7 +241,7 @@ pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 45]
     ]
 }
 
-/// The sets of the message budget. The table works without them.
+/// The sets for the per-flow rate limits on DSR messages. The table also works without them.
 pub(super) fn budget_set_specs(table: NftTable) -> [SetSpec; 4] {
     use NftDataType as Type;
 

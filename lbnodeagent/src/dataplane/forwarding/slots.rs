@@ -1,12 +1,16 @@
-//! Assigns each slot to the node that gets its new connections. The assignment is a pure function, so all nodes compute
-//! the same result from the same nodes and Pods.
+//! Spreads a port's new connections over nodes. A hash of the client's IP and port selects a *slot*, and this module
+//! assigns each slot to a node. The assignment is a pure function, so all nodes compute the same result from the same
+//! nodes and Pods.
 //!
-//! A hash of the client's IP and port selects the slot. Each node has a pseudorandom weight in each slot (rendezvous
-//! hashing). In a full table, the highest weights win until a node has reached its quota, which is proportional to its
-//! number of Pods. A table for session affinity has no quotas, because only an unchanging hash keeps a client on its
-//! node after a VIP has moved. A compact table has one slot for each Pod, and changes more when the Pods change.
+//! Each node has a pseudorandom weight in each slot (rendezvous hashing). There are three kinds of slot table:
 //!
-//! In every table, a node that takes no new connections loses its own slots, and no other slot moves.
+//! - In a *full* table, each slot goes to the node with the highest weight that hasn't reached its quota. A node's
+//!   quota is proportional to its number of Pods.
+//! - A full table for session affinity has no quotas. A client keeps its node after a VIP has moved only if the hash is
+//!   stable.
+//! - A *compact* table has one slot per Pod. It is smaller, but more clients change nodes when the Pods change.
+//!
+//! If a node stops taking new connections, only that node's slots are reassigned. This holds for every kind of table.
 
 use std::collections::{BTreeMap, BinaryHeap};
 
@@ -15,9 +19,10 @@ use decisions::placement::endpoint_slice::NodeNameHash;
 
 use super::peers::{BackendNode, ForwardingNodes, ForwardingPeer};
 
-/// The number of slots in a full table.
+/// The number of hash slots that a port's clients are divided into, unless the port has a compact table.
 pub const FULL_TABLE_SLOTS: u8 = 251;
-/// The maximum number of hashes that a node draws per slot. Larger Pod counts are scaled down to it.
+/// The maximum number of hashes that are computed per node and slot. A node normally gets one hash per Pod, so larger
+/// Pod counts are scaled down to this limit.
 const MAX_HASHES_PER_NODE: u32 = 16;
 
 /// The nodes that serve new connections to a port, and how packets get there.
@@ -28,16 +33,17 @@ pub struct BackendNodes {
     pub weights: BTreeMap<NodeNameHash, u32>,
     /// `sessionAffinity: ClientIP`: one node serves all connections of a client.
     pub is_sticky: bool,
-    /// `directServerReturn: true`: connections are forwarded without evidence that forwarding works.
+    /// `directServerReturn: true`: connections are forwarded without first checking that DSR works.
     pub is_forced: bool,
-    /// The policy is Local and only other nodes have Pods, so this node cannot serve a connection.
+    /// The traffic policy is Local and only other nodes have Pods, so this node cannot serve connections itself.
     pub is_remote_only: bool,
-    /// The policy is Cluster and each node uses only its own Pods, so excluded nodes need slots for theirs.
+    /// Whether nodes that are excluded from load balancing still get connections. With the Cluster traffic policy, this
+    /// is needed if each node uses only its own Pods, because the excluded nodes' Pods would otherwise get no traffic.
     pub uses_excluded_nodes: bool,
 }
 
 impl BackendNodes {
-    /// The size of a compact table.
+    /// The number of slots in a compact table, which has about one slot per Pod.
     pub(super) fn compact_slot_count(&self) -> u8 {
         let slots = match self.weights.len() {
             1 => 1,
@@ -56,7 +62,7 @@ impl BackendNodes {
     }
 }
 
-/// A node with Pods. `peer` is none for this node.
+/// A node that has Pods, and so competes for slots. `peer` is `None` for this node.
 struct SlotCandidate<'a> {
     node: &'a BackendNode,
     peer: Option<&'a ForwardingPeer>,
@@ -75,7 +81,7 @@ impl SlotCandidate<'_> {
     }
 }
 
-/// The step of `SplitMix64`.
+/// One step of the `SplitMix64` generator, used here as a hash function.
 const fn splitmix64(value: u64) -> u64 {
     let mut value = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
     value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -83,8 +89,8 @@ const fn splitmix64(value: u64) -> u64 {
     value ^ (value >> 31)
 }
 
-/// The peer for each of `count` slots. This node's slots are `None`, as are all slots if no node can take new
-/// connections.
+/// Assigns each of `count` slots to a peer. A slot is `None` if it belongs to this node. All slots are `None` if no
+/// node can take new connections.
 pub fn assign_slots<'a>(
     nodes: &'a ForwardingNodes,
     backends: &BackendNodes,
@@ -116,8 +122,9 @@ pub fn assign_slots<'a>(
     (0..count).map(assign_slot).collect()
 }
 
-/// The index of each slot's candidate in a full table. The first pass ignores availability, so that a failover leaves
-/// the slots of the other nodes alone.
+/// Builds a full table, and returns each slot's owner as an index into `candidates`. The first pass includes
+/// unavailable nodes, and the second pass reassigns only their slots. A failover therefore doesn't move any other
+/// node's slots.
 fn assign_by_quota(candidates: &[SlotCandidate<'_>]) -> Vec<Option<usize>> {
     let mut owners = vec![None; FULL_TABLE_SLOTS.into()];
     let all: Vec<_> = candidates.iter().enumerate().collect();
@@ -132,7 +139,8 @@ fn assign_by_quota(candidates: &[SlotCandidate<'_>]) -> Vec<Option<usize>> {
     owners
 }
 
-/// Divides the free slots among these candidates, each with its index. The highest weights choose first.
+/// Assigns the free slots in `owners` to `candidates`, in descending order of weight and within each candidate's quota.
+/// Each candidate comes with the index that is stored in `owners`.
 fn fill_free_slots(owners: &mut [Option<usize>], candidates: &[(usize, &SlotCandidate<'_>)]) {
     let mut quotas = divide_free_slots(owners, candidates);
     let best_bid = |quotas: &[usize], slot: u8| {
@@ -162,7 +170,8 @@ fn fill_free_slots(owners: &mut [Option<usize>], candidates: &[(usize, &SlotCand
 /// that is furthest below its fair share.
 fn divide_free_slots(owners: &[Option<usize>], candidates: &[(usize, &SlotCandidate<'_>)]) -> Vec<usize> {
     let total_pods: i64 = candidates.iter().map(|(_, candidate)| i64::from(candidate.pods)).sum();
-    // A deficit is in slots, multiplied by the total number of Pods.
+    // The deficit is the number of slots that a node lacks for its fair share. It is multiplied by the total number of
+    // Pods to avoid fractions.
     let claims = candidates.iter().enumerate().map(|(rank, (index, candidate))| {
         let held: i64 = owners.iter().map(|owner| i64::from(*owner == Some(*index))).sum();
         let deficit = i64::from(candidate.pods) * i64::from(FULL_TABLE_SLOTS) - held * total_pods;
@@ -182,7 +191,7 @@ fn divide_free_slots(owners: &[Option<usize>], candidates: &[(usize, &SlotCandid
     quotas
 }
 
-/// The nodes with Pods that packets of this family can reach, in an order that is the same on all nodes.
+/// The nodes that have Pods and are reachable in this IP family. All nodes compute the same order.
 fn slot_candidates<'a>(nodes: &'a ForwardingNodes, backends: &BackendNodes, family: Family) -> Vec<SlotCandidate<'a>> {
     let is_reachable = |peer: &&ForwardingPeer| peer.has_table && peer.link_addresses(family).next().is_some();
     let candidates = nodes
@@ -204,8 +213,8 @@ fn slot_candidates<'a>(nodes: &'a ForwardingNodes, backends: &BackendNodes, fami
     let mut candidates: Vec<SlotCandidate> = candidates.collect();
     candidates.sort_by_key(|candidate| candidate.node.seed);
 
-    // A sticky client stays with a node whose agent is restarting. If no node with Pods is fit to take traffic, all
-    // live ones take it anyway, because that is better than not serving the port.
+    // A client with session affinity stays with a node whose agent is restarting. If none of the nodes with Pods is fit
+    // to take traffic, all live nodes with Pods take it anyway, because that is better than not serving the port.
     let is_serving = |candidate: &SlotCandidate| {
         let has_link = |peer: &ForwardingPeer| peer.answering_links(family).next().is_some();
         let answers = candidate.peer.is_none_or(has_link);
@@ -260,7 +269,7 @@ mod tests {
         }
     }
 
-    /// The node of each slot, in a full table and in a compact one.
+    /// Returns the node number for each slot, first in a full table and then in a compact table.
     fn slot_tables(nodes: &ForwardingNodes, local: u32, backends: &BackendNodes) -> [Vec<u32>; 2] {
         [FULL_TABLE_SLOTS, backends.compact_slot_count()].map(|count| {
             assign_slots(nodes, backends, count, Family::V4)
@@ -314,7 +323,8 @@ mod tests {
         (nodes, backends)
     }
 
-    /// Checks that each live node has a slot, and its fair share to within `tolerance` slots. Returns the table.
+    /// Checks that each live node has at least one slot, and is within `tolerance` slots of its fair share. Returns the
+    /// table.
     fn check_shares(nodes: &ForwardingNodes, backends: &BackendNodes, tolerance: u32) -> Vec<u32> {
         let [table, _] = slot_tables(nodes, u32::MAX, backends);
         let live = nodes.peers.iter().filter(|peer| !peer.seems_dead);
@@ -362,7 +372,8 @@ mod tests {
         }
     }
 
-    /// Old and new agents must send a client to the same node, or a move would end its affinity.
+    /// Agents from different releases must send a client to the same node. Otherwise, moving a VIP would break session
+    /// affinity.
     #[test]
     fn sticky_table_is_plain_rendezvous_hashing() {
         let backends = BackendNodes {

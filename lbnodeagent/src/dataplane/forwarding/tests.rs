@@ -145,7 +145,7 @@ impl PlannerFixture {
         self.forwarder.next_update(self.now, mode)
     }
 
-    /// Each peer in the kernel, and whether it is queried.
+    /// Returns the name of each peer in the kernel's table, and whether that peer is queried about unknown flows.
     fn written_peers(&mut self) -> Vec<(String, bool)> {
         self.apply_next_update();
         let last_applied = self.forwarder.last_applied.as_ref().unwrap();
@@ -158,7 +158,7 @@ impl PlannerFixture {
             .collect()
     }
 
-    /// Runs a check a second later, and returns its probes.
+    /// Advances the time by a second, runs a DSR check, and returns the probes that the check sends.
     fn run_check(&mut self, result: Result<(), ProbeFault>, counters: &[(FlowCounter, u64)]) -> Vec<HopProbe> {
         self.now += SECOND;
         let probes = self.forwarder.begin_check(self.now, true);
@@ -306,7 +306,7 @@ fn dead_peer_is_queried_last_and_then_removed() {
             .forwarder
             .peers
             .mark_dead(fixture.now, timeouts(DEAD_TIMEOUT), |name| name == dead);
-        // Gossip is slower: the peer is still a member.
+        // Gossip hasn't noticed the failure yet, so the peer is still a member.
         fixture.set_members(members.clone());
         fixture.apply_next_update().map(|update| update.paths.search_order)
     };
@@ -323,8 +323,8 @@ fn dead_peer_is_queried_last_and_then_removed() {
     assert_eq!(search_order_after(SECOND, ""), Some(vec![beside, other]));
 }
 
-/// How many seconds unforwarded and forwarded connections wait for a silent peer, if the agent wakes up only at its
-/// deadlines.
+/// Returns how long open connections wait for a silent peer, in seconds, as (ports without DSR, ports with DSR).
+/// Assumes that the agent wakes only at its deadlines.
 fn waits_for_silent_peer(reset_after: Option<u16>, is_leaving: bool) -> (u64, u64) {
     let mut fixture = PlannerFixture::new();
     fixture.set_members([with_meta(on_link_member(), |meta| meta.is_leaving = is_leaving)]);
@@ -583,7 +583,8 @@ fn hop_that_returns_after_takeover_is_not_searched() {
     assert!(returned_links(&mut fixture, &one_link).is_empty());
     assert_eq!(returned_links(&mut fixture, &both_links), [3]);
 
-    // The returned hop may have served the next VIP that moves here, so it is searched again.
+    // The next VIP that moves here may have flows on the link that has come back, so the peer is queried over that link
+    // again.
     fixture.forwarder.record_takeover(fixture.now, ip(LOCAL_VIP), None);
     assert!(returned_links(&mut fixture, &both_links).is_empty());
 
@@ -724,7 +725,7 @@ fn new_mark_of_kube_proxy_rewrites_its_rules_once() {
 }
 
 impl PlannerFixture {
-    /// Both peers have passed their probes, and then the first one's agent has left.
+    /// A planner with two peers that have passed their probes. The first peer's agent has since stopped.
     fn with_agentless_peer(first: Member) -> Self {
         let mut fixture = Self::new();
         fixture.set_members([first, second_member()]);
@@ -733,7 +734,7 @@ impl PlannerFixture {
         fixture
     }
 
-    /// Runs a check each second, in which only the first peer misses its probes.
+    /// Runs one DSR check per second. In each check, only the first peer fails to reply to its probes.
     fn drop_probes_of_first_peer(&mut self, seconds: u32) {
         let first = self.forwarder.peers.get("beside").unwrap().number;
         for _ in 0..seconds {

@@ -1,5 +1,5 @@
-//! The VIPs in the kernel's table, and their changes since the last update. A change of one VIP does not touch the
-//! others.
+//! Tracks the VIPs in the kernel's DSR table, and how they have changed since the last update. Changing one VIP doesn't
+//! rewrite any other VIP.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -18,16 +18,16 @@ use super::backend_ids::{BackendsId, BackendsIdAllocator};
 use super::peers::PeerList;
 use super::port_backends::{MAX_PORTS_PER_VIP, PortWithBackends};
 
-/// The maximum total of ports on all VIPs.
+/// The maximum number of ports, summed over all VIPs.
 pub(super) const MAX_PORTS: usize = 1 << 16;
-/// The maximum number of pairs of a port and a local Pod, in total and per VIP. For ports beyond these limits,
-/// kube-proxy chooses among all Pods.
+/// The maximum number of (port, local Pod) pairs, in total and per VIP. If a port's Pods don't fit, kube-proxy chooses
+/// among all Pods for that port.
 pub(super) const MAX_LOCAL_TARGETS: usize = 1 << 15;
 pub(super) const MAX_LOCAL_TARGETS_PER_VIP: usize = MAX_LOCAL_TARGETS / 8;
-/// How long peers are queried for unknown UDP flows after packets of a VIP have begun to arrive here.
+/// After a VIP's traffic has moved to this node, peers are queried about unknown UDP flows for this long.
 pub(super) const MOVE_TIMEOUT: Duration = Duration::from_mins(1);
 /// Replaces [`MOVE_TIMEOUT`] while a peer's agent is stopping, unless the VIP forces DSR for UDP. The peer may be about
-/// to go down, and new flows that query it would be lost.
+/// to go down, and a new flow's datagram would be lost if it were sent there as a query.
 pub(super) const SHORT_MOVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,9 +40,9 @@ pub struct ForwardedPort {
     pub is_quic: bool,
     /// The forwarding mode of the Service's groups.
     pub mode: ForwardingMode,
-    /// The nodes that serve it.
+    /// Identifies the set of nodes that serve this port.
     pub backends: BackendsId,
-    /// This node's local Pods, each with its port. Empty if kube-proxy chooses the Pod.
+    /// The IP and target port of each Pod on this node. Empty if kube-proxy chooses the Pod.
     pub local_pods: Box<[(IpAddr, u16)]>,
 }
 
@@ -52,7 +52,8 @@ pub struct ForwardedVip {
     pub ports: Box<[ForwardedPort]>,
     /// The number of the peer that owned the VIP before this node.
     pub previous_owner: Option<u32>,
-    /// Whether the VIP's packets have recently arrived at another node, which may track flows that look new here.
+    /// Whether the VIP's traffic went to another node until recently. That node may still track flows that look new
+    /// here.
     pub has_moved: bool,
     /// Whether routers choose the node that receives the VIP's packets.
     pub is_routed: bool,
@@ -61,15 +62,16 @@ pub struct ForwardedVip {
 }
 
 impl ForwardedVip {
-    /// Whether it has a UDP port in mode Always.
+    /// Whether the VIP has a UDP port that forces DSR.
     fn has_forced_udp(&self) -> bool {
         self.ports
             .iter()
             .any(|port| port.protocol == UDP && port.mode == ForwardingMode::Always)
     }
 
-    /// Whether the VIP's UDP flows are searched when next hops change. This needs Always mode: a next hop usually
-    /// leaves just before its node or Pod stops, and a search that queried it would lose new flows.
+    /// Whether peers are queried about the VIP's unknown UDP flows after routers may have changed their next hops. This
+    /// requires Always mode, because it is risky: a node usually stops being a next hop just before the node or its Pod
+    /// stops, and datagrams that are sent to it as queries would be lost.
     fn has_routed_udp(&self) -> bool {
         self.is_routed && self.has_forced_udp()
     }
@@ -78,14 +80,14 @@ impl ForwardedVip {
 /// Sums over the ports of all VIPs.
 #[derive(Debug, Default)]
 struct PortTotals {
-    /// The number of ports, by their number of local Pods.
+    /// Maps a number of local Pods to the number of ports that have that many.
     by_local_pods: BTreeMap<usize, usize>,
     by_mode: BTreeMap<ForwardingMode, usize>,
     without_room: usize,
 }
 
 impl PortTotals {
-    /// Adds the ports of a VIP (1), or removes them (-1).
+    /// Adds a VIP's ports to the totals if `delta` is 1, or subtracts them if it is -1.
     fn adjust(&mut self, vip: &ForwardedVip, delta: isize) {
         let change = |total: &mut usize| *total = total.saturating_add_signed(delta);
         for port in &vip.ports {
@@ -112,7 +114,7 @@ pub(super) struct VipTable {
     vips: BTreeMap<IpAddr, ForwardedVip>,
     totals: PortTotals,
     backends: BackendsIdAllocator,
-    /// When each VIP's [`ForwardedVip::has_moved`] ends.
+    /// When to clear each VIP's [`ForwardedVip::has_moved`].
     move_deadlines: BTreeMap<IpAddr, Uptime>,
     /// The VIPs that have changed since the last update, each with the state that the kernel still has. `None` for a
     /// new VIP.
@@ -166,10 +168,10 @@ impl VipTable {
         self.remove(previous_vips);
     }
 
-    /// The ports of a VIP that the table has room for.
+    /// Converts a VIP's ports to table entries, and drops the ports that don't fit.
     fn limit_ports(&mut self, mut served: Vec<PortWithBackends<'_>>) -> Box<[ForwardedPort]> {
-        // Two Services on one VIP can have the same port until the allocator moves one of them. The kernel would reject
-        // a batch that has the port twice.
+        // Two Services that share a VIP can use the same port until the allocator moves one of them. The kernel would
+        // reject a batch that contains the port twice.
         let mut seen_ports = BTreeSet::new();
         served.retain(|served| seen_ports.insert((served.port.protocol, served.port.port)));
         served.truncate(MAX_PORTS_PER_VIP.min(MAX_PORTS.saturating_sub(self.totals.port_count())));
@@ -223,7 +225,7 @@ impl VipTable {
             .collect()
     }
 
-    /// Records that packets of a VIP begin to arrive here.
+    /// Records that traffic for a VIP has started arriving at this node.
     pub(super) fn record_takeover(&mut self, now: Uptime, ip: IpAddr, previous_owner: Option<u32>) {
         if self.contains(ip) {
             self.move_deadlines.insert(ip, now + MOVE_TIMEOUT);
@@ -231,14 +233,15 @@ impl VipTable {
         }
     }
 
-    /// Records that nodes have joined or left, so that routers may choose other next hops.
+    /// Records that nodes have joined or left. Routers may then send existing flows to different nodes.
     pub(super) fn record_next_hop_change(&mut self, now: Uptime) {
         for ip in self.matching_vips(ForwardedVip::has_routed_udp) {
             self.record_takeover(now, ip, None);
         }
     }
 
-    /// Ends each move within [`SHORT_MOVE_TIMEOUT`], unless its VIP forces DSR for UDP.
+    /// Makes each VIP's [`ForwardedVip::has_moved`] expire within [`SHORT_MOVE_TIMEOUT`], unless the VIP forces DSR for
+    /// UDP.
     pub(super) fn shorten_move_timeouts(&mut self, now: Uptime) {
         for (ip, until) in &mut self.move_deadlines {
             if !self.vips.get(ip).is_some_and(ForwardedVip::has_forced_udp) {
@@ -247,7 +250,7 @@ impl VipTable {
         }
     }
 
-    /// Ends the moves whose deadline is not after `now`.
+    /// Clears [`ForwardedVip::has_moved`] for each VIP whose deadline has been reached.
     pub(super) fn expire_moves(&mut self, now: Uptime) {
         let ended: Vec<_> = self.move_deadlines.extract_if(.., |_, until| *until <= now).collect();
         for (ip, _) in ended {
@@ -287,7 +290,8 @@ impl VipTable {
         crate::dataplane::vip_families(&self.vips)
     }
 
-    /// The VIPs and backends of the next update: those that have changed, or all.
+    /// Builds the next kernel update. It contains all VIPs for a full sync, and otherwise only the VIPs that have
+    /// changed.
     pub(super) fn take_changes(&mut self, is_full_sync: bool, rewrites_slots: bool) -> TableUpdate {
         let mut update = TableUpdate {
             is_full_sync,
@@ -317,12 +321,11 @@ impl VipTable {
         update
     }
 
-    /// Chooses the VIP and port to probe on each link and in each family. Among equally good targets, it takes the next
-    /// VIP after the previous target.
+    /// Chooses the VIP and port to probe for each link and IP family. Equally good VIPs are probed round-robin.
     ///
-    /// Ports in Auto mode come first, and among them those that depend on forwarding because this node has none of
-    /// their Pods. A VIP whose group has turned forwarding off is probed only after a move, because its network may
-    /// raise alarms about foreign source IPs.
+    /// Ports in Auto mode are preferred, especially those that depend on DSR because this node has none of their Pods.
+    /// If a VIP's group has turned DSR off, the VIP is probed only just after it has moved, because that group's
+    /// network may raise alarms about unknown source IPs.
     pub(super) fn probe_targets(
         &self,
         subnets: &BTreeMap<IpNet, u32>,
@@ -352,8 +355,9 @@ impl VipTable {
     }
 }
 
-/// Whether the address belongs to Services. This stays true on a node that no longer announces the VIP or is isolated,
-/// because that node still tracks its connections.
+/// Whether Services may use the address, because no foreign host has it and it isn't reserved for anything else. This
+/// stays true on a node that is isolated or no longer announces the VIP, because that node still tracks the VIP's
+/// connections.
 const fn is_service_address(placement: &Placement) -> bool {
     !matches!(
         placement,

@@ -1,7 +1,8 @@
-//! Frames from peers that cross a bridge of this node on their way to another host.
+//! Handles frames from peers that only cross a bridge on this node, on their way to another host.
 //!
-//! `br_netfilter` shows these frames to the rules, and labels them as addressed to this host. A switch floods the
-//! frames for a dead node, so every bridged node would reply to a query, and each reply would continue the search.
+//! `br_netfilter` passes bridged frames to the IP hooks, and labels them as addressed to this host. That matters when a
+//! node dies, because the switch then floods the frames that are addressed to it. Every node with a bridge would reply
+//! to a flooded flow query, and each reply would trigger another query.
 
 use super::ChainWriter;
 use super::lease::lacks_lease;
@@ -11,26 +12,30 @@ use crate::dataplane::forwarding::sets::{BRIDGES_SET, LOCAL_MACS_SET, PEER_MACS_
 use crate::dataplane::netfilter::expr::*;
 
 impl ChainWriter<'_> {
-    /// Writes the rule that keeps such frames out of a base chain. It must be the chain's first rule.
+    /// Writes the rule that keeps peers' frames out of a base chain when they are only crossing a local bridge. It must
+    /// be the chain's first rule.
     pub(super) fn write_bridged_frame_check(&mut self, chain: Chain) {
         rules! { self, chain; is_bridged_frame(), jump(CheckBridgedFrame); }
     }
 
     pub(super) fn write_bridged_frame_chains(&mut self) {
         rules! { self, CheckBridgedFrame;
-            // This node serves its guests' packets. A message comes from a node, even if that node isn't a peer.
+            // Packets from guests behind the bridge, such as VMs, are handled normally. A DSR message is never a
+            // guest's packet: it comes from a node, even if that node isn't a peer.
             self.lacks_signal(), load_source_mac(), is_not_in_set(PEER_MACS_SET), return_to_caller();
-            // Without an agent, the bridge may have a new address, so only a peer's address counts as foreign.
+            // While no agent is running, the bridge's MAC address may change unnoticed. A frame then counts as
+            // addressed to another host only if its destination is a peer's MAC address.
             lacks_lease(), load_destination_mac(), is_not_in_set(PEER_MACS_SET), return_to_caller();
-            // Probes of another cluster must fail, because this node may drop the invalid packets of its DSR flows.
+            // Only the probes from this node's peers may cross the bridge untracked. Another cluster's probes must
+            // fail, because this node may drop that cluster's DSR packets as invalid.
             self.has_probe_source(), load_source_mac(), is_in_set(PEER_MACS_SET), go_to(PassBridgedFrame);
             self.load_backends(), go_to(PassBridgedFrame);
             self.load_icmp_error_backends(), go_to(PassBridgedFrame);
         }
 
-        // The bridge still delivers the frame to its guests. If the destination is in fact a new address of this node
-        // that the agent hasn't written yet, the packet type makes the kernel drop the packet instead of resetting its
-        // connection.
+        // The bridge still delivers the frame to its guests. The destination may in fact be a new MAC address on this
+        // node that the agent hasn't recorded yet. Marking the packet as meant for another host makes the kernel drop
+        // it in that case, instead of resetting its connection.
         rules! { self, PassBridgedFrame; skip_conntrack(), mark_for_other_host(), go_to(ServeLocally); }
     }
 }

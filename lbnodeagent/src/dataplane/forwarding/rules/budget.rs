@@ -1,10 +1,13 @@
-//! The budget of messages that this node may send to one peer for one flow. It limits a storm whatever its cause.
+//! Rate limits ("budgets") for the DSR messages that this node sends to one peer about one flow. They keep a packet
+//! storm in check, whatever its cause.
 //!
-//! A search queries each peer once, so a flow needs no more queries per peer than it begins searches. Most flows begin
-//! only a few, and get the small budget. A *busy* flow has every packet searched, as when the flow table is full, and
-//! gets the large one. Copies that multiply during a search don't make a flow busy.
+//! A search for the node that tracks a flow queries each peer once. A flow therefore needs at most one query per peer
+//! and search. Most flows cause only a few searches, and get the small budget. A *busy* flow causes a search with every
+//! packet, for example because the flow table is full, and gets the large budget. Packets that are duplicated in the
+//! middle of a search don't make a flow busy.
 //!
-//! Each limit is stored in a set element. If a set is full, or if the kernel rejects these chains, messages pass.
+//! Each flow's token buckets are stored in set elements. If a set is full, or if the kernel rejects this module's
+//! chains, messages are sent without a limit.
 
 use super::messages::{DscpSignal, MAX_RETURNED_PACKETS};
 use super::priority::load_priority;
@@ -15,26 +18,29 @@ use crate::dataplane::forwarding::sets::*;
 use crate::dataplane::netfilter::expr::CmpOp::NotEqual;
 use crate::dataplane::netfilter::expr::*;
 
-/// A flow that begins more searches than this is busy.
+/// A flow that triggers searches for its peer faster than this is *busy*, and is exempt from [`SMALL_BUDGET`] when it
+/// queries live peers.
 const BUSY_SEARCH_RATE: PacketRate = PacketRate {
     per_second: 50,
     burst: 32,
 };
-/// Applies to ICMP errors, to queries of flows that aren't busy, and to queries for peers that seem dead, because the
-/// switch floods those. It is well above [`BUSY_SEARCH_RATE`], so a flow becomes busy before it reaches this limit.
+/// The limit per flow and peer for ICMP errors, and for the queries about a flow that isn't busy. It also covers all
+/// queries to peers that seem dead, because the switch floods those frames. The limit is well above
+/// [`BUSY_SEARCH_RATE`], so a flow becomes busy before its queries are dropped.
 const SMALL_BUDGET: PacketRate = PacketRate {
     per_second: 200,
     burst: 64,
 };
-/// Applies to all messages. The rate is the sum of the packets that a node returns and the queries that it replies to
-/// for all flows, so it slows no healthy flow down.
+/// The limit per flow and peer for all DSR messages. It equals the node-wide limits for returned packets and query
+/// replies combined, so it never slows down a healthy flow.
 const LARGE_BUDGET: PacketRate = PacketRate {
     per_second: 2 * MAX_RETURNED_PACKETS,
     burst: 4_096,
 };
 
 impl ChainWriter<'_> {
-    /// Writes the rules that charge a message to its flow, for a chain that sends packets to the peer in the priority.
+    /// Writes the rules that charge each outgoing DSR message or ICMP error to its flow's budget. `chain` must be
+    /// entered with the destination peer's number in the priority field.
     pub(super) fn write_budget_check(&mut self, chain: Chain) {
         let is_other_protocol = sequence([
             load_meta(SCRATCH_REG, MetaKey::L4Protocol),
@@ -46,11 +52,13 @@ impl ChainWriter<'_> {
         }
     }
 
-    /// These chains are empty until this is called, because they need sets that the kernel may reject.
+    /// Fills the chains that enforce the budgets. They are written separately from the other chains, because the kernel
+    /// may reject the sets that they need.
     pub(in crate::dataplane::forwarding) fn write_budget_chains(&mut self) {
         rules! { self, MeterSearch;
             self.load_budget_flow(), is_within_rate_in_set(SEARCH_RATES_SET, BUSY_SEARCH_RATE), return_to_caller();
-            // This includes the flows for which that set has no room. If this set fills up too, so have the budgets.
+            // A flow also counts as busy if `SEARCH_RATES_SET` has no room for it. If `BUSY_FLOWS_SET` fills up too,
+            // the budget sets are full as well, and don't limit the flow anyway.
             self.load_budget_flow(), update_set(BUSY_FLOWS_SET, None);
         }
 
@@ -75,8 +83,8 @@ impl ChainWriter<'_> {
         }
     }
 
-    /// Loads the client's IP and port, the VIP and the protocol. The VIP's port is left out, because a key has at most
-    /// five parts, and the budgets add the peer.
+    /// Loads a flow's key in the budget sets: the client's IP and port, the VIP and the protocol. The VIP's port is
+    /// left out, because a key has at most five parts and the fifth is needed for the peer.
     fn load_budget_flow(&self) -> NftExpr {
         let port = KEY_REG + self.table.address_registers();
         let vip = port + 1;
@@ -88,7 +96,8 @@ impl ChainWriter<'_> {
         ])
     }
 
-    /// Loads that key for the flow that an ICMP error quotes. The protocol is ICMP, so errors have a separate budget.
+    /// Like [`Self::load_budget_flow`], for the flow that an ICMP error quotes. The key's protocol is ICMP, so errors
+    /// have their own budget.
     fn load_icmp_budget_flow(&self) -> NftExpr {
         let vip = KEY_REG + self.table.address_registers() + 1;
         sequence([

@@ -1,4 +1,4 @@
-//! The entry of the table, which sends each packet to the chain for its flow state.
+//! The table's entry point, which dispatches each packet according to the state of its flow.
 
 use super::ChainWriter;
 use super::packet::{is_from_internal_link, is_from_peer};
@@ -36,8 +36,8 @@ impl ChainWriter<'_> {
         }
     }
 
-    /// Replaces the entry chain with one that lets new flows pass untouched. Open flows and the peers' messages about
-    /// them are handled as before.
+    /// Rewrites the `prerouting` chain for an uninstall, so that new flows pass untouched. Open flows are still
+    /// forwarded, and peers' messages are still handled.
     pub(in crate::dataplane::forwarding) fn write_uninstalled_chain(&mut self) {
         self.table.flush_rules(self.batch, Some(Prerouting.as_ref()));
         self.write_bridged_frame_check(Prerouting);

@@ -22,12 +22,13 @@ use crate::dataplane::netfilter::expr::*;
 use crate::dataplane::netfilter::table::address_bytes;
 use crate::dataplane::netfilter::uapi::{IPPROTO_TCP, IPPROTO_UDP};
 
-/// The bits at the start of a copy's destination address that are inverted while the copy passes IPVS.
+/// The leading bits of the destination IP that are inverted so that IPVS ignores a forwarded packet.
 const HIDING_BITS: [u8; 2] = [0xf0, 0];
 
 impl ChainWriter<'_> {
-    /// Writes the chain that translates the new connections that this node serves to its own Pods. It has one rule for
-    /// each Pod count in `counts`, and none of these without kube-proxy's masquerade `mark`.
+    /// Writes the chain that DNATs new, locally served connections to Pods on this node. Ports with the same number of
+    /// local Pods share a rule, and `counts` lists the numbers in use. If kube-proxy's masquerade `mark` is unknown, no
+    /// DNAT rules are written.
     pub(in crate::dataplane::forwarding) fn write_local_pods_chain(
         &mut self,
         counts: &BTreeSet<usize>,
@@ -43,8 +44,8 @@ impl ChainWriter<'_> {
         }
     }
 
-    /// Writes the chain that sends a forwarded new flow back if this node knows no Pod for it. This node's kube-proxy
-    /// may lag behind the sender's, and would reject the flow.
+    /// Writes the chain that returns a new flow to the peer that forwarded it, if this node has found no Pod for the
+    /// flow. This node's kube-proxy may lag behind the peer's, and would then reject the flow.
     pub(in crate::dataplane::forwarding) fn write_untranslated_chain(&mut self, proxy_uses_nat: bool) {
         self.table.flush_rules(self.batch, Some(ReturnUntranslated.as_ref()));
         if proxy_uses_nat {
@@ -54,8 +55,8 @@ impl ChainWriter<'_> {
         }
     }
 
-    /// Writes the chains that send packets to peers. A peer gets a packet over the link on which it arrived, if the
-    /// peer is on that link.
+    /// Writes the chains that send packets to peers with nftables' `dup` statement. A packet leaves over the link on
+    /// which it arrived, provided that the peer is on that link.
     pub(in crate::dataplane::forwarding) fn write_dup_chains(&mut self) {
         self.reset_copy_chains();
         let send = || send_copy(duplicate_to(VALUE_REG));
@@ -68,13 +69,15 @@ impl ChainWriter<'_> {
         }
     }
 
-    /// Like [`Self::write_dup_chains`], for a kernel without `dup`. Each address of each peer needs its own rule.
+    /// Like [`Self::write_dup_chains`], but uses the `TEE` target because the kernel lacks `dup`. This takes a separate
+    /// rule for every peer address.
     pub(in crate::dataplane::forwarding) fn write_tee_chains(&mut self, peers: &[ForwardingPeer]) {
         self.reset_copy_chains();
         for peer in peers {
             let hops: Vec<_> = peer.link_addresses(self.table.family).collect();
 
-            // A peer's first address also gets the packets from links that the peer isn't on, so its rule comes last.
+            // The peer's first address is the fallback for packets that arrived on a link that the peer isn't on, so
+            // its rule comes last.
             for (index, (link, address)) in hops.into_iter().enumerate().rev() {
                 let send = || send_copy(tee_to(&address_bytes(address)));
                 rules! { self, CopyProbe;
@@ -91,7 +94,8 @@ impl ChainWriter<'_> {
         }
     }
 
-    /// Removes the rules that send copies, and keeps the budget check in front of the new ones.
+    /// Flushes the chains that send packets to peers, and restores the rate limit check that must precede their new
+    /// rules.
     fn reset_copy_chains(&mut self) {
         for chain in [CopyProbe, SendToPeer, CopyToPeer] {
             self.table.flush_rules(self.batch, Some(chain.as_ref()));
@@ -102,8 +106,9 @@ impl ChainWriter<'_> {
 
     pub(super) fn write_delivery_chains(&mut self) {
         rules! { self, ClearAndServe;
-            // kube-proxy doesn't translate an invalid packet, such as a late FIN. A node without the VIP would route it
-            // back to the receiver, which would search again.
+            // kube-proxy doesn't DNAT a packet that conntrack finds invalid, such as a late FIN. If this node doesn't
+            // have the VIP, it would route the packet back to the node that forwarded it, which would query its peers
+            // again.
             has_ct_state(CT_INVALID), is_remote_destination(), drop_packet();
             self.has_any_signal(), self.set_signal(DscpSignal::None);
             go_to(ServeLocally);
@@ -111,9 +116,9 @@ impl ChainWriter<'_> {
         rules! { self, ServeLocally; set_priority(0), accept_packet(); }
     }
 
-    /// Writes the chains that hide copies from IPVS. A copy passes the `output` hook like a packet from this node, and
-    /// IPVS would send it to a Pod from there. These chains change its destination before IPVS and restore it
-    /// afterwards. The copy's route is already chosen by then.
+    /// Writes the chains that hide forwarded packets from IPVS. A packet is forwarded by sending a copy, which passes
+    /// the `output` hook like a locally generated packet. IPVS would redirect the copy to a Pod there, so these chains
+    /// change its destination IP before IPVS and restore it afterwards. The copy has already been routed at that point.
     pub(super) fn write_ipvs_chains(&mut self) {
         for chain in [BeforeIpvs, AfterIpvs] {
             rules! { self, chain;
@@ -123,31 +128,33 @@ impl ChainWriter<'_> {
             }
         }
         rules! { self, AfterIpvs;
-            // This is the first chain that can change the copy without also changing the original, which is delivered
-            // here.
+            // Limit the copy's TTL, because the original packet is also delivered on this node. This is the first chain
+            // that can change the copy without changing the original.
             self.has_signal(DscpSignal::Here), self.limit_to_one_hop();
             set_priority(0);
         }
     }
 
-    /// Inverts the [`HIDING_BITS`]. A second call restores the address, so the checksum of TCP or UDP needs no change.
+    /// Inverts the [`HIDING_BITS`] of the destination IP. A second call restores the address, so the TCP or UDP
+    /// checksum needs no update.
     fn invert_destination(&self) -> NftExpr {
         let offset = if self.table.family == Family::V4 { 16 } else { 24 };
         self.rewrite_header(offset, [0xff; 2], HIDING_BITS)
     }
 }
 
-/// Counts the packet, and sends it to the peer in the priority.
+/// Counts the packet as forwarded, and sends it to the peer whose number is in the priority field.
 pub(super) fn forward_to_peer() -> NftExpr {
     sequence([increment(FlowCounter::Forwarded), go_to(SendToPeer)])
 }
 
-/// The chains that send a packet to the peer in the priority, each with its verdict.
+/// The two chains that send a copy of a packet to a peer, each with its verdict for the original packet.
 fn peer_chains() -> [(Chain, NftExpr); 2] {
     [(SendToPeer, drop_packet()), (CopyToPeer, return_to_caller())]
 }
 
-/// Runs `send` with the priority that identifies a copy, and then resets the original's priority to 0.
+/// Runs `send` with the priority set to [`COPY_PRIORITY`], so that the copy inherits that value. Then resets the
+/// original packet's priority to 0.
 fn send_copy(send: NftExpr) -> NftExpr {
     sequence([set_priority(COPY_PRIORITY), send, set_priority(0)])
 }

@@ -5,7 +5,7 @@ use super::priority::{delete_key, load_priority, lookup_priority, store_priority
 use crate::dataplane::forwarding::sets::*;
 use crate::dataplane::netfilter::expr::*;
 
-/// The maps that can hold a flow's peer after its handshake.
+/// The maps that record a flow's peer once the handshake is complete.
 pub(super) const OPEN_FLOW_MAPS: [&str; 2] = [FLOWS_MAP, CLOSING_FLOWS_MAP];
 
 impl ChainWriter<'_> {
@@ -17,14 +17,14 @@ impl ChainWriter<'_> {
         sequence([client, load_source_port(after_client), vip_port])
     }
 
-    /// Loads the VIP, the protocol and the VIP's port from a reply to the client.
+    /// Loads the VIP, the protocol and the VIP's port from the headers of a reply that is on its way to the client.
     pub(super) fn load_reply_port_key(&self, to: Register) -> NftExpr {
         let after_vip = to + self.table.address_registers();
         let protocol = load_meta(after_vip, MetaKey::L4Protocol);
         sequence([self.table.load_source(to), protocol, load_source_port(after_vip + 1)])
     }
 
-    /// Loads a flow's key from a reply to the client.
+    /// Like [`Self::load_flow_key`], for a reply that is on its way to the client.
     pub(super) fn load_reply_flow_key(&self) -> NftExpr {
         let after_client = KEY_REG + self.table.address_registers();
         let vip_port = self.load_reply_port_key(after_client + 1);
@@ -32,7 +32,7 @@ impl ChainWriter<'_> {
         sequence([client, load_destination_port(after_client), vip_port])
     }
 
-    /// Loads a sticky client's key: its IP, the VIP, the protocol and the VIP's port.
+    /// Loads the key for session affinity: the client's IP, the VIP, the protocol and the VIP's port.
     pub(super) fn load_client_key(&self) -> NftExpr {
         let vip_port = self.table.load_vip_port(KEY_REG + self.table.address_registers());
         sequence([self.table.load_source(KEY_REG), vip_port])
@@ -49,7 +49,8 @@ impl ChainWriter<'_> {
         sequence([self.table.load_source(KEY_REG), peer])
     }
 
-    /// Sets the priority to the flow's value in a map. Matches if there is one.
+    /// Looks up the packet's flow in `map`, and stores the value in the priority field. Matches only if the flow is
+    /// found.
     pub(super) fn lookup_flow(&self, map: &str) -> NftExpr {
         lookup_priority(self.load_flow_key(), map)
     }
@@ -66,8 +67,8 @@ impl ChainWriter<'_> {
         sequence(OPEN_FLOW_MAPS.map(|map| self.forget_flow(map)))
     }
 
-    /// Matches if the flow is a sample. It then ends the sample, so that the client's new connections are forwarded
-    /// again.
+    /// Matches if the flow was forwarded as a random sample to test the path to a peer. It then forgets the sample, so
+    /// that the client's new connections can be forwarded again.
     pub(super) fn end_sample(&self) -> NftExpr {
         let is_sample = sequence([self.load_flow_key(), is_in_set(SAMPLED_FLOWS_SET)]);
         let forget_sample = sequence([self.load_flow_key(), delete_from_set(SAMPLED_FLOWS_SET, None)]);

@@ -1,4 +1,4 @@
-//! Packets from peers: forwarded packets, queries, and the replies to queries.
+//! Handles the packets that arrive from peers: forwarded client packets, flow queries and query replies.
 
 use super::messages::DscpSignal;
 use super::packet::load_sender;
@@ -13,11 +13,11 @@ use crate::dataplane::netfilter::expr::CmpOp::{AtMost, Greater};
 use crate::dataplane::netfilter::expr::*;
 use crate::dataplane::netfilter::uapi::IPPROTO_UDP;
 
-/// A connection counts as open if its conntrack entry has more than this time left. Closed connections have a shorter
-/// timeout (`nf_conntrack_tcp_timeout_time_wait`).
+/// A connection counts as open if its conntrack entry has more than this many milliseconds left. Closed connections
+/// have a shorter timeout (`nf_conntrack_tcp_timeout_time_wait`).
 const CLOSING_TIMEOUT_MS: u32 = 121_000;
-/// The kernel's default for a half-closed connection (`nf_conntrack_tcp_timeout_close_wait`). kube-proxy raises it to
-/// an hour, unless its `tcpCloseWaitTimeout` is 0.
+/// The kernel's default conntrack timeout for a half-closed connection (`nf_conntrack_tcp_timeout_close_wait`).
+/// kube-proxy raises the timeout to an hour, unless `tcpCloseWaitTimeout` is 0.
 const HALF_CLOSED_TIMEOUT_MS: u32 = 60_000;
 
 impl ChainWriter<'_> {
@@ -36,12 +36,12 @@ impl ChainWriter<'_> {
             self.compare_ttl(AtMost, MIN_TTL), go_to(ServeLocally);
             is_tcp_without_syn(), go_to(ReturnToSender);
             self.is_quic_short_header(), go_to(ReturnToSender);
-            // The client has retransmitted a SYN to which the Pod hasn't replied.
+            // The client has retransmitted its SYN, and the Pod still hasn't replied.
             is_ct_confirmed(), is_tcp_with_syn(), jump(SendReceipt);
             is_ct_confirmed(), go_to(ServeLocally);
             has_backends_flag(BackendsId::REMOTE_ONLY_FLAG), go_to(ReturnToSender);
-            // Some clients give up without retransmitting. So watch whether the Pod replies, and send a receipt for a
-            // first SYN if the VIP's Pod has left an earlier one without a reply.
+            // Some clients give up without retransmitting, so watch whether the Pod replies. If an earlier SYN for this
+            // VIP is still waiting for a reply, confirm even a first SYN with a receipt.
             is_tcp_with_syn(), self.table.load_destination(KEY_REG), is_not_in_set(RESPONSIVE_VIPS_SET),
                 self.load_client_and_vip(), update_set(WATCHED_CLIENTS_SET, None);
             is_tcp_with_syn(), self.table.load_destination(KEY_REG), is_in_set(UNRESPONSIVE_VIPS_SET),
@@ -54,8 +54,8 @@ impl ChainWriter<'_> {
             increment(FlowCounter::Answered), self.set_signal(DscpSignal::Return), load_sender(), go_to(SendToPeer);
         }
 
-        // A peer returns a new flow if it knows no Pod for it. This node then assigns the flow once more or serves it,
-        // and marks it so that it isn't returned again.
+        // A peer returns a new flow if it knows no Pod for the flow. This node then serves the flow or chooses a peer
+        // again. The `NotHere` mark tells that second peer not to return the flow.
         rules! { self, HandleReturned;
             has_ct_state(CT_ESTABLISHED), go_to(ClearAndServe);
             is_tcp_without_syn(), go_to(BeginSearch);
@@ -67,15 +67,15 @@ impl ChainWriter<'_> {
             go_to(ClearAndServe);
         }
 
-        // This node doesn't claim a closed connection, because the client may have reused its port for a connection on
-        // another node.
+        // Reply `NotHere` for a closed connection, because the client may have reused its source port for a new
+        // connection on another node.
         self.write_rate_limit(AnswerQuery, 1);
         rules! { self, AnswerQuery;
             increment(FlowCounter::Answered), load_sender();
             is_protocol(IPPROTO_UDP), is_ct_confirmed(), go_to(ClaimFlow);
             has_ct_state(CT_ESTABLISHED | CT_RELATED), compare_ct_expiration(Greater, CLOSING_TIMEOUT_MS),
                 go_to(ClaimFlow);
-            // The connection counts as closing only because of this packet, so it is still claimed.
+            // This FIN or reset has only just shortened the conntrack timeout, so the connection still counts as open.
             has_ct_state(CT_ESTABLISHED), is_tcp_fin_or_reset(), go_to(ClaimFlow);
             // This packet has just restarted the timeout of a half-closed connection, which is still in use.
             has_ct_state(CT_ESTABLISHED), compare_ct_expiration(Greater, HALF_CLOSED_TIMEOUT_MS - 100),

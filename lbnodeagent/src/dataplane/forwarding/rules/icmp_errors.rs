@@ -1,4 +1,4 @@
-//! ICMP errors, which must reach the node that serves their flow.
+//! Relays each ICMP error to the node that serves the affected flow.
 
 use crds::Family;
 
@@ -15,8 +15,8 @@ use crate::dataplane::netfilter::expr::PacketHeader::Transport;
 use crate::dataplane::netfilter::expr::*;
 use crate::dataplane::netfilter::uapi::{IPPROTO_ICMP, IPPROTO_ICMPV6};
 
-/// The ICMP errors that are passed on are "destination unreachable", which includes IPv4's "fragmentation needed", and
-/// IPv6's "packet too big".
+/// Only two kinds of ICMP error are relayed: "destination unreachable", which includes IPv4's "fragmentation needed",
+/// and IPv6's "packet too big".
 const ICMP_DEST_UNREACH: u8 = 3;
 const ICMPV6_PKT_TOOBIG: u8 = 2;
 
@@ -31,8 +31,8 @@ impl ChainWriter<'_> {
         sequence([self.is_icmp_error(), load_backends])
     }
 
-    /// An ICMP error goes to the remembered peer of the flow that it quotes. If the flow is unknown, a copy is offered
-    /// to one peer after another until one of them tracks the flow.
+    /// Writes the chains that send an ICMP error to the peer that serves the quoted flow. If no peer is recorded for
+    /// the flow, a copy of the error is offered to each peer in turn, until it reaches the peer that tracks the flow.
     pub(super) fn write_icmp_error_chains(&mut self) {
         let to_first_peer = sequence([set_priority(0), lookup_priority(load_priority(KEY_REG), NEXT_PEER_MAP)]);
         rules! { self, ForwardIcmpError;
@@ -49,8 +49,8 @@ impl ChainWriter<'_> {
             go_to(ServeLocally);
         }
 
-        // A node without the VIP drops the original. Otherwise it would route it, and the next receiver would copy it
-        // again.
+        // If this node doesn't have the VIP, drop the original error after copying it. Otherwise the kernel would route
+        // the error to another node, which would copy it again.
         rules! { self, BeginIcmpRelay;
             self.raise_ttl_once();
             increment(FlowCounter::Queried), jump(CopyToPeer);
@@ -74,7 +74,8 @@ impl ChainWriter<'_> {
         }
     }
 
-    /// Loads the VIP from the packet that an ICMP error quotes, which a node sent to the client.
+    /// Loads the VIP from the packet that an ICMP error quotes. That packet was a reply to the client, so the VIP is
+    /// its source.
     pub(super) fn load_icmp_vip(&self, to: Register) -> NftExpr {
         let offset = if self.table.family == Family::V4 { 20 } else { 16 };
         load_payload(to, Transport, offset, self.table.address_type().bytes)

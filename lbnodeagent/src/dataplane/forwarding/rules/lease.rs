@@ -1,4 +1,5 @@
-//! The lease, which expires unless an agent keeps the slots and Pods up to date.
+//! The lease is a set element that the agent keeps renewing while it maintains the table. If the lease expires, the
+//! rules treat the table's peer assignments and Pod lists as stale.
 
 use super::{ChainWriter, LEASE_PORT};
 use crate::dataplane::forwarding::chains::Chain::*;

@@ -1,4 +1,5 @@
-//! Messages between nodes: their encoding in the DSCP, and their rate limits.
+//! The DSCP encoding and the rate limits of DSR messages. A message is a client's packet that one node marks with a
+//! special DSCP value and sends to another node.
 
 use crds::Family;
 
@@ -9,12 +10,12 @@ use crate::dataplane::netfilter::expr::CmpOp::{Equal, NotEqual};
 use crate::dataplane::netfilter::expr::PacketHeader::Network;
 use crate::dataplane::netfilter::expr::*;
 
-/// The packets and bytes per second that a node returns to peers. The limit keeps an external sender from using the
-/// nodes to amplify its traffic. Clients retransmit what is dropped.
+/// The maximum packets and bytes per second that a node sends back to its peers. The limit keeps an external sender
+/// from using the nodes to amplify its traffic. Clients retransmit the dropped packets.
 pub(super) const MAX_RETURNED_PACKETS: u32 = 20_000;
 pub(super) const MAX_RETURNED_BYTES: u64 = 10_000_000;
-/// A node's queries are limited to this multiple of one peer's reply rate. Otherwise each packet of a flood would cost
-/// the node one query per peer.
+/// A node may send flow queries at this multiple of the rate at which one peer may reply. Without a limit, every packet
+/// of a flood would cost the node one query per peer.
 pub(super) const PEER_RATE_FACTOR: u32 = 5;
 /// The largest packet that generic receive offload (GRO) builds. Byte limits use it as their burst, so that such a
 /// packet can pass.
@@ -26,23 +27,23 @@ pub(super) const MAX_GRO_PACKET_BYTES: u32 = 1 << 16;
 pub(super) enum DscpSignal {
     /// No message.
     None = 0,
-    /// Queries a peer for the packet's flow.
+    /// Asks a peer whether it tracks the packet's flow.
     Query = 0b10_0011,
-    /// The peer tracks the flow, and has served the packet. This is the reply to a query, or the receipt for a SYN.
-    /// Releases before 0.7 drop receipts.
+    /// The peer tracks the flow, and has served the packet. This is either the reply to a query, or a *receipt*, which
+    /// confirms that a SYN was delivered to a Pod. Releases before 0.7 drop receipts.
     Here = 0b10_0111,
-    /// In reply to a query: the peer doesn't track the flow. To a node that hasn't sent a query: serve the packet, and
-    /// don't return it.
+    /// As the reply to a query, this means that the peer doesn't track the flow. If the recipient hasn't sent a query,
+    /// it means that the recipient must serve the packet and not return it.
     NotHere = 0b10_1011,
-    /// Returns a forwarded packet: the peer does not track its connection, or cannot serve it.
+    /// The peer is sending a forwarded packet back, because it doesn't track the connection or cannot serve it.
     Return = 0b10_1111,
 }
 
-/// The common bits of all messages, and their mask.
+/// The DSCP bits that all messages share, and the mask that selects those bits.
 const SIGNAL_BITS_AND_MASK: (u8, u8) = (0b10_0011, 0b11_0011);
 
 impl ChainWriter<'_> {
-    /// Writes rules that drop the packets above `peers` times the rate at which one node returns packets.
+    /// Writes rules that drop the packets that exceed a rate limit. See [`Self::write_rate_check`] for the limit.
     pub(super) fn write_rate_limit(&mut self, chain: Chain, peers: u32) {
         self.write_rate_check(
             chain,
@@ -51,7 +52,8 @@ impl ChainWriter<'_> {
         );
     }
 
-    /// Writes rules that apply `action` to the packets above `peers` times the rate at which one node returns packets.
+    /// Writes rules that apply `action` to the packets that exceed a rate limit. The limit is `peers` times
+    /// [`MAX_RETURNED_PACKETS`] or [`MAX_RETURNED_BYTES`] per second.
     pub(super) fn write_rate_check(&mut self, chain: Chain, peers: u32, action: &NftExpr) {
         let packets = peers * MAX_RETURNED_PACKETS;
         let bytes = u64::from(peers) * MAX_RETURNED_BYTES;
@@ -90,7 +92,7 @@ impl ChainWriter<'_> {
     }
 }
 
-/// The DSCP in the first two bytes of an IPv6 header.
+/// Shifts a DSCP value to its position in the first two bytes of an IPv6 header.
 const fn ipv6_dscp_bytes(code: u8) -> [u8; 2] {
     [code >> 2, (code & 3) << 6]
 }

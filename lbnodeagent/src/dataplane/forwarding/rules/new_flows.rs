@@ -1,4 +1,8 @@
-//! The first packet of a flow: the choice of its node, and the evidence that forwarding works.
+//! Chooses the node that serves a new flow, and records whether forwarded connections succeed.
+//!
+//! A *hop* is the path to one peer over one link. A hop is *on trial* if no connection has completed its handshake over
+//! it in the last few seconds. It then gets one *trial* connection, followed by a random *sample* of the other
+//! connections, until a handshake completes.
 
 use std::collections::BTreeSet;
 
@@ -18,22 +22,26 @@ use crate::dataplane::netfilter::expr::CmpOp::Equal;
 use crate::dataplane::netfilter::expr::*;
 use crate::dataplane::netfilter::uapi::{IPPROTO_TCP, IPPROTO_UDP};
 
-/// While a hop is on trial, one in this many connections is forwarded over it as a sample.
+/// If no connection to a peer has completed recently, only one in this many new connections is forwarded to it, as a
+/// test.
 const SAMPLE_RATE: u32 = 8;
-/// The value in [`LOCAL_HANDSHAKES_MAP`] for a connection that this node serves because its hop is on trial.
+/// The value in [`LOCAL_HANDSHAKES_MAP`] for a connection that this node serves itself, because the path to the chosen
+/// peer is still being tested.
 const REASON_HELD: u32 = 1;
 
 impl ChainWriter<'_> {
-    /// Writes the chains for a flow's first packet. A SYN may be a late duplicate, so an open connection keeps its peer
-    /// until the SYN is forwarded, or the client accepts a SYN-ACK from this node.
+    /// Writes the chains for a flow's first packet. A SYN may be a late duplicate from a connection that is still open.
+    /// The connection's peer is therefore forgotten only when the SYN is forwarded, or when the client accepts a
+    /// SYN-ACK from this node.
     pub(super) fn write_new_flow_chains(&mut self) {
         rules! { self, BeginFlow;
             has_priority_bits(BackendsId::SLOT_COUNT_MASK, 0), go_to(ClearAndServe);
             has_backends_flag(BackendsId::REMOTE_ONLY_FLAG), go_to(ForwardRemoteOnly);
-            // Without the lease, the slots may be outdated, so this node serves the flow. Sticky clients are exempt,
-            // because they need the node that knows their Pod.
+            // If the agent's lease has expired, the assignment of slots to peers may be stale, so this node serves the
+            // flow. Clients with session affinity are still forwarded, because they need the node that knows their Pod.
             has_priority_bits(BackendsId::STICKY_FLAG, 0), lacks_lease(), go_to(ClearAndServe);
-            // A conntrack helper expects the related connections on the node that has seen the first connection.
+            // A conntrack helper, such as FTP's, works only if the related connections pass through the same node as
+            // the first connection.
             has_ct_helper(), go_to(ClearAndServe);
             has_backends_flag(BackendsId::FORCED_FLAG), go_to(ForwardAlways);
             go_to(ForwardByEvidence);
@@ -45,8 +53,8 @@ impl ChainWriter<'_> {
             go_to(ClearAndServe);
         }
 
-        // This node cannot serve the flow, so it forwards the flow even if the hop is unproven, the peer is only on
-        // another link, or the flow table is full.
+        // This node cannot serve the flow. It therefore forwards the flow even if the path to the peer is untested, the
+        // peer is only reachable on another link, or the flow table is full.
         rules! { self, ForwardRemoteOnly;
             has_ct_helper(), increment(FlowCounter::WithHelper);
             jump(ChoosePeer);
@@ -66,7 +74,8 @@ impl ChainWriter<'_> {
         }
     }
 
-    /// Writes the chains that test hops with trials and samples, and count the outcomes for the agent.
+    /// Writes the chains that decide in Auto mode whether to forward a new flow. If the path to a peer has had no
+    /// recent success, they forward only a few test connections. They also count the outcomes for the agent.
     pub(super) fn write_hop_health_chains(&mut self) {
         rules! { self, ForwardByEvidence;
             self.table.load_source(KEY_REG), is_in_set(FALLBACK_CLIENTS_SET), go_to(ServeByAnyPod);
@@ -84,8 +93,8 @@ impl ChainWriter<'_> {
             go_to(ClearAndServe);
         }
 
-        // A fallback can last for minutes, and one client may be a proxy for many users. So kube-proxy spreads these
-        // flows over all Pods, instead of only the local ones.
+        // A client can be excluded from DSR for minutes, and may be a proxy for many users. Its flows are therefore
+        // left to kube-proxy, which spreads them over all Pods instead of only the local ones.
         rules! { self, ServeByAnyPod;
             self.has_any_signal(), self.set_signal(DscpSignal::None);
             set_priority(ANY_POD_PRIORITY), accept_packet();
@@ -100,8 +109,8 @@ impl ChainWriter<'_> {
             self.load_client_and_peer(), update_set(PROVEN_CLIENTS_SET, None);
             self.end_sample(), increment(FlowCounter::SampledCompleted);
             increment(FlowCounter::Forwarded), jump(CopyToPeer);
-            // CopyToPeer has reset the priority to 0, so this trusts peer 0 on the link. UDP flows in this node's own
-            // slots look up that element.
+            // `CopyToPeer` has reset the priority to 0, so this also trusts peer number 0 on the link. UDP flows that
+            // hash to this node look up that element.
             load_hop_key(), update_set(TRUSTED_HOPS_SET, None);
             drop_packet();
         }
@@ -117,8 +126,8 @@ impl ChainWriter<'_> {
         }
     }
 
-    /// Writes the chains that choose a peer like [`LookupSlot`], except that a sticky client keeps its node while that
-    /// node is alive.
+    /// Writes the chains that choose a peer like [`LookupSlot`], except that a client with session affinity keeps its
+    /// node for as long as that node is alive.
     pub(super) fn write_sticky_chains(&mut self) {
         rules! { self, ChoosePeer;
             has_priority_bits(BackendsId::STICKY_FLAG, 0), go_to(LookupSlot);
@@ -135,8 +144,8 @@ impl ChainWriter<'_> {
         }
     }
 
-    /// Writes the chain that replaces the backend ID in the priority with the peer of the packet's slot, or with 0 for
-    /// this node.
+    /// Writes the chain that hashes a packet to a slot, and looks up the peer that the slot is assigned to. The chain
+    /// replaces the backend ID in the priority field with the peer's number, or with 0 for this node.
     pub(in crate::dataplane::forwarding) fn write_slot_chain(&mut self, shapes: &BTreeSet<u32>) {
         self.table.flush_rules(self.batch, Some(LookupSlot.as_ref()));
         for shape in shapes.iter().rev().copied().map(BackendsId) {

@@ -1,4 +1,5 @@
-//! The flow states *forwarded* and *closing*: later packets go to the remembered peer.
+//! Sends the later packets of a forwarded flow to the peer that is recorded for it. This covers the flow states
+//! *forwarded* and *closing*.
 
 use super::delivery::forward_to_peer;
 use super::flow_state::OPEN_FLOW_MAPS;
@@ -12,11 +13,12 @@ use crate::dataplane::forwarding::sets::*;
 use crate::dataplane::netfilter::expr::CmpOp::NotEqual;
 use crate::dataplane::netfilter::expr::*;
 
-/// The maximum searches per second for datagrams of unknown flows. Further datagrams begin new flows without a search.
+/// The maximum rate, per second, at which this node starts querying its peers about unknown UDP flows. Datagrams above
+/// this rate start a new flow right away.
 const MAX_SEARCHED_DATAGRAMS: u32 = 2_000;
 
 impl ChainWriter<'_> {
-    /// Writes the chains for client packets whose flow this node's conntrack doesn't know.
+    /// Writes the chains for client packets that have no entry in this node's conntrack table.
     pub(super) fn write_open_flow_chains(&mut self) {
         rules! { self, ContinueFlow; is_tcp_fin_or_reset(), self.lookup_flow(FLOWS_MAP), jump(CloseFlow); }
         for map in OPEN_FLOW_MAPS {
@@ -40,28 +42,29 @@ impl ChainWriter<'_> {
             increment(FlowCounter::Overflowed);
         }
 
-        // A contested flow stays in the flow table. Its client may reuse the port, and its resets must then reach both
-        // nodes.
+        // If both this node and a peer have replied to the SYN, the flow stays in `FLOWS_MAP`. The client may reuse its
+        // source port, and its resets must then reach both nodes.
         rules! { self, CloseFlow;
             self.load_flow_key(), is_in_set(CONTESTED_FLOWS_SET), return_to_caller();
             self.remember_flow(CLOSING_FLOWS_MAP), self.forget_flow(FLOWS_MAP);
         }
 
-        // SendToPeer returns if the peer is gone.
+        // `SendToPeer` only returns to this chain if the peer is no longer in the table.
         rules! { self, SendToRemembered;
             increment(FlowCounter::Forwarded), jump(SendToPeer);
             self.forget_open_flow(), go_to(BeginSearch);
         }
 
-        // Only QUIC shows whether a datagram begins a flow.
+        // QUIC's header shows whether a datagram is from the middle of a flow. For other UDP protocols, only the flow
+        // table can tell.
         rules! { self, ClassifyDatagram;
             self.is_quic_short_header(), go_to(ContinueFlow);
             self.lookup_flow(FLOWS_MAP), go_to(ContinueSession);
             go_to(BeginSession);
         }
 
-        // Forget a session whose peer is unreachable, because a client with a fixed source port would keep it alive
-        // forever. Ports that force DSR, or that this node cannot serve, keep their sessions.
+        // Forget a UDP session if its peer is unreachable, because a client with a fixed source port would keep the
+        // session alive forever. The session is kept if the port forces DSR, or if this node cannot serve the port.
         rules! { self, EndUnreachableSession;
             self.load_backends(), has_priority_bits(BackendsId::FORCED_FLAG | BackendsId::REMOTE_ONLY_FLAG, 0),
                 self.forget_flow(FLOWS_MAP), go_to(BeginSession);

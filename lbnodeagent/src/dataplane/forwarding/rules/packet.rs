@@ -1,4 +1,4 @@
-//! Expressions for a packet's origin and headers.
+//! Expressions that test where a packet came from, and that read or rewrite its headers.
 
 use super::ChainWriter;
 use super::priority::lookup_priority;
@@ -13,7 +13,7 @@ pub(super) const TCP_SEQUENCE_OFFSET: u32 = 4;
 pub(super) const TCP_ACK_NUMBER_OFFSET: u32 = 8;
 
 impl ChainWriter<'_> {
-    /// Changes two bytes of the IP header: keeps the bits of `mask`, and then inverts `bits`.
+    /// Rewrites the two bytes at `offset` in the IP header to `(old & mask) ^ bits`.
     pub(super) fn rewrite_header(&self, offset: u32, mask: [u8; 2], bits: [u8; 2]) -> NftExpr {
         let read = load_payload(SCRATCH_REG, Network, offset, 2);
         let write = write_ip_header(SCRATCH_REG, self.table.family, offset, 2);
@@ -44,7 +44,7 @@ pub(super) fn load_destination_mac() -> NftExpr {
     load_payload(KEY_REG, Link, 0, 6)
 }
 
-/// Sets the priority to the peer that sent the packet.
+/// Looks up the packet's source MAC address, and stores the sending peer's number in the priority field.
 pub(super) fn load_sender() -> NftExpr {
     lookup_priority(load_source_mac(), PEERS_BY_MAC_MAP)
 }

@@ -1,4 +1,5 @@
-//! The agent's probes of the hops to its peers, and of its node's firewall.
+//! The rules for the agent's two kinds of probe. One tests the path to a peer, and the other tests this node's
+//! firewall.
 
 use super::messages::DscpSignal;
 use super::packet::{TCP_ACK_NUMBER_OFFSET, TCP_SEQUENCE_OFFSET, is_from_peer, load_sender};
@@ -14,8 +15,8 @@ use crate::dataplane::netfilter::table::address_bytes;
 use crate::dataplane::netfilter::uapi::IPPROTO_TCP;
 
 impl ChainWriter<'_> {
-    /// Writes the rules that count packets before and after the node's firewall. A firewall probe has the peer number 0
-    /// in its sequence number.
+    /// Writes the rules that count packets before and after the node's firewall. A probe's TCP sequence number normally
+    /// names a peer, and is 0 for a firewall probe.
     pub(super) fn write_firewall_chains(&mut self) {
         let has_no_peer = has_payload(KEY_REG, Transport, TCP_SEQUENCE_OFFSET, &[0; 4]);
         let is_probe = sequence([is_from_link(LOOPBACK_IFINDEX), self.has_probe_source(), has_no_peer]);
@@ -39,8 +40,8 @@ impl ChainWriter<'_> {
         }
     }
 
-    /// Writes the chains that send the agent's probes, return the peers' probes, and record the probes that have come
-    /// back. The TTL distinguishes a peer's probe from a returning one, because a switch may have rewritten the DSCP.
+    /// Writes the chains that send this node's probes, echo the peers' probes, and record the echoes that come back.
+    /// Probes and echoes are told apart by their TTL, because a switch may have rewritten the DSCP.
     pub(super) fn write_probe_chains(&mut self) {
         let is_local = is_from_link(LOOPBACK_IFINDEX);
         rules! { self, SendProbe;
@@ -58,7 +59,7 @@ impl ChainWriter<'_> {
             is_request.clone(), self.has_signal(DscpSignal::Query), self.set_signal(DscpSignal::NotHere),
                 load_sender(), go_to(SendToPeer);
             is_request, self.set_signal(DscpSignal::None), load_sender(), go_to(SendToPeer);
-            // A peer without a table routes the packet back unchanged.
+            // A peer without a DSR table routes the probe back with its DSCP unchanged, which doesn't count as an echo.
             self.has_signal(DscpSignal::Query), drop_packet();
             set_priority(0);
             self.has_signal(DscpSignal::NotHere), set_priority(1);
@@ -72,8 +73,8 @@ impl ChainWriter<'_> {
     }
 }
 
-/// Loads the key of a probe's hop. A probe carries the link in its acknowledgement number, and the peer in its sequence
-/// number.
+/// Loads the link and the peer that a probe tests. The probe carries the link's index in its TCP acknowledgement
+/// number, and the peer's number in its sequence number.
 pub(super) fn load_probe_hop() -> NftExpr {
     let link = load_payload(KEY_REG, Transport, TCP_ACK_NUMBER_OFFSET, 4);
     sequence([link, load_payload(KEY_REG + 1, Transport, TCP_SEQUENCE_OFFSET, 4)])

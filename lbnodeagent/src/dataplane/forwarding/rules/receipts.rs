@@ -1,4 +1,5 @@
-//! Receipts, with which a peer reports that it has delivered a SYN to a slow Pod.
+//! A *receipt* tells the node that forwarded a SYN that the SYN has arrived, but that the Pod is slow to reply. That
+//! node then doesn't blame the delay on DSR.
 
 use super::messages::{DscpSignal, MAX_GRO_PACKET_BYTES, MAX_RETURNED_BYTES, MAX_RETURNED_PACKETS};
 use super::packet::load_sender;
@@ -11,14 +12,15 @@ use crate::dataplane::forwarding::sets::*;
 use crate::dataplane::netfilter::expr::*;
 
 impl ChainWriter<'_> {
-    /// Writes the chains that distinguish a Pod that doesn't reply from a network that loses packets. SYNs are recorded
-    /// after the node's firewall and replies before it, so a firewall's drops are never blamed on the Pod.
+    /// Writes the chains that distinguish an unresponsive Pod from packet loss in the network. A SYN is recorded after
+    /// it has passed the node's firewall, and a reply before it reaches the firewall. The Pod is therefore never blamed
+    /// for packets that the firewall drops.
     pub(super) fn write_slow_pod_chains(&mut self) {
         rules! { self, Input; is_tcp_with_syn(), go_to(RecordPodSyn); }
         rules! { self, Output; is_tcp_syn_ack(), go_to(RecordPodAnswer); }
 
-        // Only SYNs from peers are watched. For other clients, kube-proxy may choose a Pod on another node, whose reply
-        // says nothing about the local Pods.
+        // Only SYNs that peers have forwarded are watched. For any other SYN, kube-proxy may choose a Pod on another
+        // node, and that Pod's reply says nothing about the local Pods.
         let load_watched_vip = sequence([
             self.load_client_and_vip(),
             is_in_set(WATCHED_CLIENTS_SET),
@@ -34,8 +36,8 @@ impl ChainWriter<'_> {
         }
 
         rules! { self, SendReceipt;
-            // Ports that force DSR need no evidence. They may also be used on networks that rewrite the DSCP, where a
-            // receipt would look like a new SYN.
+            // Ports that force DSR don't need receipts, because they keep forwarding despite failures. They may also be
+            // used on networks that rewrite the DSCP, where a receipt would look like a new SYN.
             has_backends_flag(BackendsId::FORCED_FLAG), return_to_caller();
             exceeds_packet_rate(MAX_RETURNED_PACKETS), return_to_caller();
             exceeds_byte_rate(MAX_RETURNED_BYTES, MAX_GRO_PACKET_BYTES), return_to_caller();
@@ -45,8 +47,8 @@ impl ChainWriter<'_> {
             self.has_any_signal(), self.set_signal(DscpSignal::None);
         }
 
-        // If this receipt is for a repeated SYN, that SYN may just have started a fallback for the client. End the
-        // fallback.
+        // A retransmitted SYN may just have excluded its client from DSR. The receipt shows that the SYN did arrive, so
+        // forward the client's new connections again.
         rules! { self, AcceptReceipt;
             self.lacks_receipt(), self.lookup_flow(REPEATED_FLOWS_MAP), self.table.load_source(KEY_REG),
                 delete_from_set(FALLBACK_CLIENTS_SET, None);

@@ -1,4 +1,5 @@
-//! The flow states *repeated* and *contested*: the client has repeated its SYN, and two nodes may have replied.
+//! Handles retransmitted SYNs. A flow is *repeated* once its client has retransmitted the SYN. It is *contested* once
+//! this node has also replied, so that the client may accept either this node's SYN-ACK or the peer's.
 
 use super::bridged_frames::is_bridged_frame;
 use super::delivery::forward_to_peer;
@@ -15,16 +16,16 @@ use crate::dataplane::netfilter::expr::CmpOp::Equal;
 use crate::dataplane::netfilter::expr::PacketHeader::Transport;
 use crate::dataplane::netfilter::expr::*;
 
-/// The maps in which a TCP connection can have a peer.
+/// All maps that can record a TCP connection's peer.
 const TCP_PEER_MAPS: [&str; 4] = [FLOWS_MAP, CLOSING_FLOWS_MAP, PENDING_FLOWS_MAP, REPEATED_FLOWS_MAP];
 
 impl ChainWriter<'_> {
-    /// Writes the chains for repeated SYNs of connections whose handshake with a peer is incomplete. The priority holds
-    /// that peer.
+    /// Writes the chains for a retransmitted SYN whose original was forwarded to a peer. They are entered with that
+    /// peer's number in the priority field.
     pub(super) fn write_repeated_syn_chains(&mut self) {
-        // A client may give up before its next retransmission, so its new connections fall back to kube-proxy for a few
-        // seconds. There is no fallback if the peer has just served this client, because the SYN was probably just
-        // lost.
+        // The client may give up before its next retransmission, so leave its new connections to kube-proxy for a few
+        // seconds. Skip this if the peer has recently served the same client, because the cause is then probably
+        // ordinary packet loss.
         rules! { self, ResendSyn;
             self.load_backends(), has_priority_bits(BackendsId::FORCED_FLAG, 0), self.lookup_flow(PENDING_FLOWS_MAP),
                 self.is_peer_suspect(), load_hop_key(), delete_from_set(TRUSTED_HOPS_SET, None),
@@ -50,9 +51,10 @@ impl ChainWriter<'_> {
     }
 
     /// Writes the chains that mark a forwarded flow as contested if this node also replies to its SYN. They record the
-    /// acknowledgement number that accepts this node's reply.
+    /// acknowledgement number that the client will send if it accepts this node's SYN-ACK.
     pub(super) fn write_syn_ack_chains(&mut self) {
-        // A peer's SYN-ACK that crosses a bridge of this node is untracked, so it isn't mistaken for this node's reply.
+        // A peer's SYN-ACK may cross a bridge on this node. It is untracked there, so it isn't mistaken for this node's
+        // reply.
         rules! { self, Postrouting; is_tcp_with_syn(), go_to(CheckHandshake); }
         rules! { self, CheckHandshake;
             is_tcp_syn_ack(), has_ct_state(CT_ESTABLISHED), go_to(CheckSynAck);
@@ -65,8 +67,9 @@ impl ChainWriter<'_> {
             rules! { self, CheckSynAck; lookup_priority(self.load_reply_flow_key(), map), go_to(RecordExpectedAck); }
         }
 
-        // The expected number is the sequence number plus 1, but rules cannot add. Adding 1 inverts the bits up to and
-        // including the lowest 0, so there is a rule for each position of that 0. The last rule always matches.
+        // The expected acknowledgement number is the sequence number plus 1, but nftables cannot add. Adding 1 inverts
+        // all bits up to and including the lowest zero bit, so there is one rule for each position of that bit. The
+        // last rule always matches.
         let (port, number) = self.ack_key_registers();
         for bit in 0..u32::BITS {
             let tested_bit = (1_u32 << bit) & (u32::MAX >> 1);
@@ -88,8 +91,8 @@ impl ChainWriter<'_> {
         }
     }
 
-    /// Writes the chains for packets of a peer's connections that conntrack would mistake for packets of a local
-    /// connection.
+    /// Writes the chains that run before conntrack. They catch packets that belong to a peer's connection, but that
+    /// conntrack would attribute to a local connection.
     pub(super) fn write_before_conntrack_chains(&mut self) {
         self.write_bridged_frame_check(BeforeConntrack);
         rules! { self, BeforeConntrack;
@@ -105,15 +108,17 @@ impl ChainWriter<'_> {
         }
         self.write_ttl_checks(ResolveContest);
         rules! { self, ResolveContest;
-            // Resets go to both nodes. One may be meant for this node's half-open connection, which keeps the client
-            // from reusing its port.
+            // Deliver the client's reset to both the peer and this node. The reset may be meant for this node's
+            // half-open connection, which would otherwise keep the client from reusing its source port.
             is_tcp_reset(), self.lookup_flow(FLOWS_MAP), increment(FlowCounter::Forwarded), jump(CopyToPeer);
-            // Only the copy may be forwarded, or a loop would double the reset on each lap.
+            // Lower the original's TTL so that only the copy can be forwarded. Otherwise each pass through a routing
+            // loop would double the number of resets.
             is_tcp_reset(), self.lookup_flow(FLOWS_MAP), self.set_ttl(MIN_TTL), go_to(ServeLocally);
             go_to(ContinueFlow);
         }
 
-        // A SYN that was lost because its peer is dead doesn't count against forwarding.
+        // The client has accepted this node's SYN-ACK. That counts as a DSR failure only if the peer is alive, because
+        // a dead peer already explains the lost SYN.
         rules! { self, EndContestLocally;
             self.load_ack_key(), delete_from_set(EXPECTED_ACKS_SET, None);
             self.load_flow_key(), delete_from_set(CONTESTED_FLOWS_SET, None);
@@ -130,9 +135,10 @@ impl ChainWriter<'_> {
             load_hop_key(), delete_from_set(TRUSTED_HOPS_SET, None);
         }
 
-        // With br_netfilter, a peer's replies to a client behind a bridge of this node pass this node's hooks.
+        // If a client is behind a bridge on this node, `br_netfilter` passes a peer's replies to that client through
+        // this node's hooks.
         rules! { self, SkipBridgedReply;
-            // The peer may be a guest behind a bridge that has no node IP.
+            // The peer may itself be a guest, such as a VM, behind a bridge that has no node IP.
             is_bridged_frame(), is_from_peer(), has_backends_flag(BackendsId::SLOT_COUNT_MASK), skip_conntrack();
             is_from_internal_link(), go_to(ServeLocally);
             has_backends_flag(BackendsId::SLOT_COUNT_MASK), is_destination_on_input_link(), skip_conntrack();
@@ -158,8 +164,9 @@ impl ChainWriter<'_> {
         sequence([self.table.load_source(KEY_REG), load_source_port(port), number])
     }
 
-    /// Matches if the priority is a live peer that has neither sent a receipt for this connection, nor just completed
-    /// another one of this client.
+    /// Matches if a retransmitted SYN suggests that forwarding is broken. That is the case if the peer in the priority
+    /// field is alive, hasn't confirmed the SYN with a receipt, and hasn't recently completed a handshake with this
+    /// client.
     fn is_peer_suspect(&self) -> NftExpr {
         let is_unproven = sequence([self.load_client_and_peer(), is_not_in_set(PROVEN_CLIENTS_SET)]);
         sequence([is_live_peer(), is_unproven, self.lacks_receipt()])

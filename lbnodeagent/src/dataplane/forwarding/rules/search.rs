@@ -1,4 +1,5 @@
-//! The flow state *searched*: the receiver looks for the peer that tracks a flow.
+//! The *search* for a flow's peer. If this node receives a packet of an unknown flow, it asks its peers one at a time
+//! whether they track the flow.
 
 use super::flow_state::OPEN_FLOW_MAPS;
 use super::messages::{DscpSignal, PEER_RATE_FACTOR};
@@ -13,7 +14,8 @@ use crate::dataplane::netfilter::expr::*;
 use crate::dataplane::netfilter::uapi::IPPROTO_UDP;
 
 impl ChainWriter<'_> {
-    /// Queries one peer after the other for a flow.
+    /// Writes the chains that query the peers one at a time, until one of them reports that it tracks the packet's
+    /// flow.
     pub(super) fn write_search_chains(&mut self) {
         rules! { self, BeginSearch;
             self.raise_ttl_once();
@@ -22,16 +24,18 @@ impl ChainWriter<'_> {
             go_to(AbandonSearch);
         }
 
-        // Most searched datagrams, such as DNS lookups, are the first of their flow, so they begin a new flow. TCP and
-        // QUIC packets are dropped for the client to retransmit, because the wrong node would reset their connection.
+        // The search has hit a limit. Most datagrams, such as DNS lookups, are the first of their flow anyway, so they
+        // start a new flow. TCP and QUIC packets are dropped and left for the client to retransmit, because the wrong
+        // node would reset their connection.
         rules! { self, AbandonSearch;
             self.is_quic_short_header(), increment(FlowCounter::RateLimited), drop_packet();
             is_protocol(IPPROTO_UDP), go_to(EndSearch);
             increment(FlowCounter::RateLimited), drop_packet();
         }
 
-        // For a local VIP, a UDP search stays on the link where the datagram arrived. If the datagram came back over
-        // another link, its flow would begin on that link, and the replies would leave through it.
+        // For a local VIP, query only the peers on the link where the datagram arrived. If a peer returned the datagram
+        // over another link, the new flow would start on that link, and its replies would leave through the wrong
+        // interface.
         let is_moved = sequence([self.table.load_destination(KEY_REG), is_in_set(MOVED_LOCAL_VIPS_SET)]);
         let stays_on_link = sequence([is_protocol(IPPROTO_UDP), is_moved]);
         rules! { self, QueryNextPeer;
@@ -43,8 +47,9 @@ impl ChainWriter<'_> {
         }
 
         self.write_rate_check(QueryPeer, PEER_RATE_FACTOR, &go_to(AbandonSearch));
-        // Peers that seem dead come last, and may never reply, so a new flow doesn't query them. For a port that isn't
-        // forwarded, a TCP packet queries only those that may just be paused.
+        // Peers that seem dead come last in the order. They may never reply, so they aren't queried for a packet that
+        // could start a new flow. If the port doesn't use DSR, they are queried only for TCP packets, and only while
+        // they may merely be paused.
         rules! { self, QueryPeer;
             is_live_peer(), go_to(SendQuery);
             is_tcp_without_syn(), load_priority(KEY_REG), is_in_set(LATE_PEERS_SET), go_to(SendQuery);
@@ -61,8 +66,8 @@ impl ChainWriter<'_> {
             go_to(EndSearch);
         }
 
-        // The TTL that a peer's NotHere reply has cost is refunded only here, where the next query costs 1 again. So
-        // every loop still lowers the TTL.
+        // The peer's `NotHere` reply has lowered the TTL by 1. Add that 1 back only here, where the next query
+        // subtracts it again, so that the TTL still falls in every loop.
         rules! { self, SendQuery;
             self.has_signal(DscpSignal::NotHere), jump(RefundHop);
             self.set_signal(DscpSignal::Query), increment(FlowCounter::Queried), go_to(SendToPeer);
@@ -89,7 +94,7 @@ impl ChainWriter<'_> {
         }
         rules! { self, DeliverUntracked;
             has_ct_state(CT_INVALID), go_to(ClearAndServe);
-            // The previous owner may track the connection without having a table that replies to queries.
+            // The VIP's previous owner may track the connection, but lack the DSR table that would reply to a query.
             self.load_previous_owner(), load_hop_key(), is_not_in_set(VERIFIED_HOPS_SET), go_to(SendToPeer);
             self.load_backends(), has_priority_bits(BackendsId::REMOTE_ONLY_FLAG, 0), go_to(ClearAndServe);
             jump(LookupSlot);

@@ -1,8 +1,9 @@
-//! Loop prevention with the TTL. Nothing else can end a loop: a router replaces the MAC address and may rewrite the
-//! DSCP, and flow state can't distinguish a looping packet from the client's next one.
+//! Prevents forwarding loops with the TTL. Nothing else can end a loop: a router replaces the MAC address and may
+//! rewrite the DSCP, and flow state can't distinguish a looping packet from the client's next packet.
 //!
-//! A search needs more hops than a client's TTL allows, so it raises the TTL. To do so only once, a packet passes
-//! through these ranges in order, and never returns to an earlier one:
+//! A search sends a client's packet to one peer after another, which can take more hops than the packet's TTL allows.
+//! The search therefore raises the TTL, but must do so only once. To ensure that, the TTL passes through these ranges
+//! in order, and never returns to an earlier range:
 //!
 //! 1. [`RAISABLE_TTLS`], in which most clients' packets arrive.
 //! 2. From [`SEARCH_TTL`] down to [`GUARD_TTLS`].
@@ -20,24 +21,25 @@ use crate::dataplane::netfilter::expr::CmpOp::{AtLeast, AtMost, Equal, Greater};
 use crate::dataplane::netfilter::expr::PacketHeader::Network;
 use crate::dataplane::netfilter::expr::*;
 
-/// Packets with a TTL up to this are not forwarded: 0 would wrap around to 255.
+/// A packet isn't forwarded if its TTL is at or below this value. Decrementing a TTL of 0 would wrap around to 255.
 pub(super) const MIN_TTL: u8 = 5;
-/// The lowest TTL with which a peer accepts a message.
+/// The lowest TTL at which a peer still accepts a DSR message.
 const LAST_HOP_TTL: u8 = MIN_TTL + 1;
-/// A TTL that is never raised again. It is enough for 28 more queries.
+/// Once a packet's TTL is at or below this value, it is never raised again. The value leaves room for 28 more flow
+/// queries.
 const FINAL_TTL: u8 = 35;
 const RAISABLE_TTLS: RangeInclusive<u8> = FINAL_TTL + 1..=128;
 /// A TTL in this range is lowered to [`FINAL_TTL`], so that it never counts down into [`RAISABLE_TTLS`]. The range is
 /// wide enough that a detour through 19 routers can't skip it.
 const GUARD_TTLS: RangeInclusive<u8> = 129..=148;
-/// The TTL to which a search raises a packet. It is below 254, because some protocols take the highest TTLs as proof
-/// that a packet wasn't routed.
+/// The value to which a packet's TTL is raised before peers are queried. It is below 254, because some protocols take
+/// the highest TTLs as proof that a packet wasn't routed.
 const SEARCH_TTL: u8 = 250;
 
 impl ChainWriter<'_> {
     pub(super) fn write_ttl_chains(&mut self) {
-        // Rules cannot add. Adding 1 inverts the bits up to and including the lowest 0, so there is a rule for each
-        // position of that 0.
+        // Add 1 to the TTL, although nftables has no addition. Adding 1 inverts all bits up to and including the lowest
+        // zero bit, so there is one rule for each position of that bit.
         for bit in 0..u8::BITS {
             rules! { self, RefundHop;
                 load_payload(SCRATCH_REG, Network, self.ttl_offset(), 1), compare_masked([1 << bit], Equal, [0]),
@@ -45,7 +47,8 @@ impl ChainWriter<'_> {
             }
         }
 
-        // A client may happen to use the same DSCP values, so most of these packets continue with their DSCP cleared.
+        // This packet has a DSR message's DSCP, but doesn't come from a peer. A client may happen to use the same DSCP
+        // value, so clear the DSCP and continue, unless the TTL has almost run out.
         rules! { self, ClearStrayMessage;
             self.compare_ttl(AtMost, LAST_HOP_TTL), self.has_signal(DscpSignal::Here), drop_packet();
             self.compare_ttl(AtMost, LAST_HOP_TTL), is_tcp_without_syn(), drop_packet();
@@ -53,7 +56,8 @@ impl ChainWriter<'_> {
             self.set_signal(DscpSignal::None);
         }
 
-        // A peer that the search hasn't reached may track the connection, and any other node would reset it.
+        // The TTL has run out during a search. Drop the packet, because a peer that hasn't been queried yet may track
+        // the connection, and any other node would reset it.
         let is_searched = sequence([self.load_flow_key(), is_in_set(SEARCHED_FLOWS_SET)]);
         rules! { self, ExpirePacket;
             is_tcp_without_syn(), is_searched.clone(), drop_packet();
@@ -62,8 +66,8 @@ impl ChainWriter<'_> {
         }
     }
 
-    /// Writes the TTL checks for a chain that may forward packets that didn't come from a peer. Such a packet may be
-    /// looping through a router.
+    /// Writes the TTL checks for a chain that forwards clients' packets. They are needed because a packet that is
+    /// looping through a router looks like a client's packet.
     pub(super) fn write_ttl_checks(&mut self, chain: Chain) {
         rules! { self, chain;
             self.skip_raisable_ttls();
@@ -79,8 +83,8 @@ impl ChainWriter<'_> {
         sequence([self.has_ttl_in(&GUARD_TTLS), self.set_ttl(FINAL_TTL)])
     }
 
-    /// Lowers the TTL of an outgoing copy so that the peer can't forward it again. The original is also delivered, and
-    /// if both could travel on, each lap of a loop would double them.
+    /// Lowers the TTL of an outgoing copy, so that the peer can't forward it again. The original packet is also
+    /// delivered. If both could travel on, each pass through a loop would double the number of packets.
     pub(super) fn limit_to_one_hop(&self) -> NftExpr {
         sequence([self.compare_ttl(Greater, LAST_HOP_TTL), self.set_ttl(LAST_HOP_TTL)])
     }
@@ -96,8 +100,8 @@ impl ChainWriter<'_> {
         ])
     }
 
-    /// For IPv4, this also rewrites the byte after the TTL with its old value, because the kernel corrects the checksum
-    /// in 16-bit words.
+    /// Sets the IPv4 TTL or the IPv6 hop limit. For IPv4, the next byte is written back unchanged, because the kernel
+    /// updates the checksum in 16-bit words.
     pub(super) fn set_ttl(&self, ttl: u8) -> NftExpr {
         match self.table.family {
             Family::V4 => self.rewrite_header(self.ttl_offset(), [0, 0xff], [ttl, 0]),
