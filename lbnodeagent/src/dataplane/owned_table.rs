@@ -14,7 +14,7 @@ use super::netfilter::table::NftTable;
 /// predecessor's tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Display, IntoStaticStr)]
 pub enum OwnedTable {
-    /// Forwards packets to the nodes that serve their connections.
+    /// Implements DSR by forwarding each packet to the node that serves its connection.
     #[strum(serialize = "purelb-flows")]
     Flows,
     /// Drops traffic to VIP ports that no Service uses.
@@ -29,9 +29,11 @@ pub enum OwnedTable {
     Replies,
 }
 
-/// A cheap summary of a table's state in the kernel. For each IP family that has the table, it holds the table's
-/// handle, its flags and the number of rules in one chain. The fingerprint changes if another program deletes or
-/// flushes the table, makes it dormant, or restores a saved copy.
+/// An inexpensive summary of a table's state in the kernel. It changes if another program deletes or flushes the table,
+/// makes it dormant, or restores a saved copy.
+///
+/// There is one entry for each IP family in which the table exists. It holds the table's handle, the table's flags, and
+/// the number of rules in one of its chains.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TableFingerprint(pub Vec<(Family, u64, u32, usize)>);
 
@@ -49,9 +51,9 @@ impl TableFingerprint {
 }
 
 impl OwnedTable {
-    /// How long the table's set elements stay in the kernel unless the agent renews them. This stops an abandoned table
-    /// from acting on outdated Services for ever. The `Replies` table has no per-Service elements, so nothing in it
-    /// expires.
+    /// How long the table's set elements stay in the kernel unless the agent renews them. If the agent stops, the
+    /// timeout keeps the table from applying outdated Service data forever. The `Replies` table has no per-Service
+    /// elements, so nothing in it expires.
     pub const fn element_timeout(self) -> Duration {
         match self {
             Self::Flows | Self::Ports | Self::Replies => Duration::from_mins(15),
@@ -59,7 +61,7 @@ impl OwnedTable {
         }
     }
 
-    /// The chain whose rules the fingerprint counts. It is never empty in an intact table.
+    /// The chain whose rule count goes into the [`TableFingerprint`]. In an intact table, this chain is never empty.
     const fn checked_chain(self) -> &'static str {
         match self {
             Self::Flows | Self::Ports | Self::Replies => "prerouting",

@@ -1,12 +1,14 @@
 //! The bypass sends new connections to live Pods as soon as a node dies, long before the control plane removes that
 //! node's Pods from their Services.
 //!
-//! When a node dies, kube-proxy on the other nodes keeps sending new connections to its Pods until the node controller
-//! marks the node as not ready, which takes most of a minute. Each agent detects the failure sooner, and acts only on
-//! its own node. While a VIP has endpoints on a dead node, an nftables table translates new connections to Pods on live
-//! nodes before kube-proxy sees them. The agent also deletes the conntrack entries of connection attempts to dead Pods,
-//! so that the client's retransmission reaches a live Pod. Nothing is written to the API server, and the table is
-//! removed after a false alarm.
+//! When a node dies, kube-proxy on the other nodes keeps sending new connections to the dead node's Pods. This goes on
+//! until the node controller marks the node as not ready, which takes most of a minute. Each agent detects the failure
+//! sooner, and works around it on its own node.
+//!
+//! A Pod counts as *dead* if its node is dead. While a VIP has dead Pods, an nftables table DNATs new connections to
+//! live Pods before kube-proxy sees them. The agent also deletes the conntrack entries for connection attempts to dead
+//! Pods, so that the client's retransmission reaches a live Pod. Nothing is written to the API server. If the node
+//! turns out to be alive, the table is simply removed.
 //!
 //! This module computes the table's content. [`nft`] and [`conntrack`] program the kernel, and [`table_updates`] calls
 //! them.
@@ -28,12 +30,13 @@ use crate::liveness::dead_nodes::DeadNodes;
 
 /// Maximum number of live Pods that share the new connections to one VIP port.
 const MAX_LIVE_PODS: usize = 64;
-/// A Service with many ports gets a lower limit than `MAX_LIVE_PODS`, but never less than this.
+/// A Service with many ports gets a lower limit than `MAX_LIVE_PODS`, but the limit never drops below this value.
 const MIN_LIVE_PODS: usize = 4;
-/// Maximum number of bypassed ports per Service. Later ports are left to kube-proxy.
+/// Maximum number of ports per Service that the bypass covers. Any further ports are left to kube-proxy.
 const MAX_BYPASSED_PORTS: usize = 1_000;
-/// Maximum number of kernel entries for all Services together. Each live or dead Pod takes one entry per port. An entry
-/// counts about 130 bytes against the agent's memory limit, and twice that while the table is being replaced.
+/// Maximum number of nftables set entries across all Services. Each live or dead Pod needs one entry per port. The
+/// kernel charges about 130 bytes per entry to the agent's memory limit, or twice as much while the table is being
+/// replaced.
 const MAX_POD_ENTRIES: usize = 1 << 17;
 const MAX_ENTRIES_PER_SERVICE: usize = MAX_POD_ENTRIES / 8;
 
@@ -50,11 +53,11 @@ pub struct VipPort {
 /// The Pods behind one VIP port that needs the bypass.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortPods {
-    /// Pods that receive new connections. Empty if the choice must be left to kube-proxy.
+    /// Pods that receive new connections. Empty if kube-proxy must choose the Pod.
     pub live: Vec<PodAddress>,
     /// Pods on dead nodes. New connections to them are dropped.
     pub dead: Vec<IpAddr>,
-    /// Dead Pods whose open connections are also reset.
+    /// The subset of `dead` whose nodes have been down for so long that open connections are reset too.
     pub resetting: Vec<IpAddr>,
 }
 
@@ -78,8 +81,8 @@ fn select_pods(ports: &BypassedPorts, select: DeadPodsGetter) -> impl Iterator<I
         .flat_map(move |(port, pods)| select(pods).iter().map(|pod| (*port, *pod)))
 }
 
-/// Returns the Service's ports that have both live Pods and Pods to avoid. `room` is the number of kernel entries that
-/// are still available.
+/// Returns the Service's ports that need the bypass. A port needs it if some of its Pods are live and others are dead
+/// or unreachable. `room` is the number of nftables set entries that are still available.
 fn ports_to_bypass(
     service: &ManagedService,
     slices: &[&SliceEndpoints],
@@ -94,8 +97,8 @@ fn ports_to_bypass(
         .take(MAX_SLICE_SEARCHES / slices.len().max(1))
         .collect();
 
-    // Leave the choice of Pod to kube-proxy if the Service has session affinity or source ranges, which only kube-proxy
-    // tracks, or the `Local` policy, which keeps external connections on this node.
+    // Some Services need kube-proxy to choose the Pod. Only kube-proxy enforces session affinity and source ranges, and
+    // `externalTrafficPolicy: Local` must keep external connections on this node.
     let needs_kube_proxy = service.is_traffic_local || service.is_sticky || service.is_restricted;
     let max_live_pods = if needs_kube_proxy || slices.iter().any(|slice| !slice.is_complete) {
         0
@@ -135,10 +138,11 @@ fn serving_endpoints<'a>(slices: &[&'a SliceEndpoints], port: &NamedPort, family
     endpoints
 }
 
-/// Sorts a port's endpoints into live and dead Pods. Returns `None` if there is no live Pod, or no Pod to avoid.
+/// Divides a port's endpoints into live and dead Pods. Returns `None` if no Pod is live, or if none is dead or
+/// unreachable.
 ///
-/// Pods on a node that is alive but unreachable are never dropped. They are left out of the live Pods only if this
-/// table chooses the Pod and a reachable one exists.
+/// A node can also be alive but unreachable. Connections to its Pods are never dropped. The bypass avoids those Pods
+/// only if a reachable Pod exists and the choice isn't left to kube-proxy (`max_live_pods` is not 0).
 fn classify_pods(endpoints: &[(&Endpoint, u16)], dead_nodes: &DeadNodes, max_live_pods: usize) -> Option<PortPods> {
     let mut live = BTreeSet::new();
     let mut dead = BTreeSet::new();
@@ -181,14 +185,14 @@ fn count_entries(ports: &BypassedPorts) -> usize {
 pub struct BypassPlanner {
     dead: DeadNodes,
     by_service: BTreeMap<ServiceKey, BypassedPorts>,
-    /// The number of kernel entries that all Services need together.
+    /// The total number of nftables set entries that `by_service` needs.
     entry_count: usize,
-    /// Whether this process has known enough to decide the table's content, even if that content is empty.
+    /// Set once the agent knows enough about the cluster to overwrite the table that the previous agent left.
     is_synced: bool,
 }
 
 impl BypassPlanner {
-    /// Returns whether the dead nodes have changed, so that all Services must be reconciled.
+    /// Stores the dead nodes, and returns whether they changed. If they did, the caller must reconcile all Services.
     pub fn set_dead_nodes(&mut self, dead: DeadNodes) -> bool {
         let has_changed = self.dead != dead;
         self.dead = dead;
@@ -237,11 +241,11 @@ impl BypassPlanner {
         true
     }
 
-    /// Returns the table's desired content, or `None` while this process knows too little to decide. Until then, the
-    /// previous agent's entries stay in the kernel and expire by themselves.
+    /// Returns the table's desired content, or `None` if the agent has just started and doesn't know yet which nodes
+    /// are dead. In that case, the previous agent's entries stay in the kernel until they expire.
     ///
-    /// `has_full_view` means that the agent has seen every node since it started, or that the previous agent's entries
-    /// have expired.
+    /// `has_full_view` is true if all nodes are live gossip members, or if the previous agent's entries have already
+    /// expired.
     pub fn desired_ports(&mut self, has_full_view: bool) -> Option<Arc<BypassedPorts>> {
         self.is_synced |= has_full_view || !self.by_service.is_empty();
         if !self.is_synced {

@@ -1,4 +1,4 @@
-//! The port filter makes a VIP expose only its Services' ports.
+//! The port filter ensures that only a VIP's Service ports are reachable through that VIP.
 //!
 //! A VIP is one of the node's addresses. Without a filter, node ports and daemons that listen on all addresses would be
 //! reachable through it. [`PortFilterPlanner`] computes the table's content, and [`nft`] defines its rules.
@@ -22,26 +22,26 @@ use decisions::placement::node_problem::join_or_none;
 use super::table_writer::WriteMode;
 use super::vip_families;
 
-/// Number of open ports that every VIP can have, regardless of how many ports other Services use.
+/// Every VIP can have this many open ports, regardless of how many ports other VIPs use.
 const GUARANTEED_PORTS: usize = 16;
-/// Maximum number of ports beyond the guaranteed ones, for all VIPs together. Each port counts about 100 bytes against
-/// the agent's memory limit.
+/// Maximum number of open ports in excess of `GUARANTEED_PORTS`, summed over all VIPs. The kernel charges about 100
+/// bytes per port to the agent's memory limit.
 const MAX_EXTRA_PORTS: usize = 65_536;
 
 /// An IP protocol number and a port.
 pub type OpenPort = (u8, u16);
 
-/// Elements of the table's sets.
+/// The content of the port filter's nftables sets, with one field per set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FilterElements {
-    /// The filtered VIPs. Only their entries in `ports` are open.
+    /// The filtered VIPs. All their ports are closed, except those listed in `ports`.
     pub addresses: Vec<IpAddr>,
     /// Open ports of VIPs.
     pub ports: Vec<(IpAddr, OpenPort)>,
-    /// Node IPs, which are allowed to reach the agents' own ports through a VIP.
+    /// The nodes' IPs. They may reach the agent's gossip and heartbeat ports through a VIP.
     pub nodes: Vec<IpAddr>,
-    /// VIPs with ports that kube-proxy doesn't serve. The node's own sockets may accept connections to their open
-    /// ports.
+    /// VIPs with a Service that kube-proxy doesn't handle. Processes on the node may accept connections to these VIPs'
+    /// open ports.
     pub unproxied: Vec<IpAddr>,
 }
 
@@ -80,25 +80,25 @@ pub struct PortFilterPlanner {
     stale_vips: BTreeMap<IpAddr, Option<Box<[OpenPort]>>>,
     /// The node IPs that the kernel still has, if `nodes` has changed since the last write.
     stale_nodes: Option<BTreeSet<IpAddr>>,
-    /// The filtered VIPs with ports that kube-proxy does not serve.
+    /// The filtered VIPs with a Service that kube-proxy doesn't handle.
     unproxied: BTreeSet<IpAddr>,
     /// The VIPs that have entered or left `unproxied` since the last write.
     stale_unproxied: BTreeSet<IpAddr>,
-    /// Ports that count against [`MAX_EXTRA_PORTS`].
+    /// The number of open ports that count against [`MAX_EXTRA_PORTS`].
     extra_ports: usize,
     /// VIPs that are not filtered, because they have too many ports.
     oversized_vips: BTreeSet<IpAddr>,
-    /// The IP families for which the last write left a table.
+    /// The IP families that had a table after the last write.
     written_families: BTreeSet<Family>,
 }
 
 impl PortFilterPlanner {
-    /// Closes all of a VIP's ports except the given ones. `service_ports` is `None` if the VIP's Services have too many
-    /// ports to read.
+    /// Closes all of a VIP's ports except `service_ports` and `external_ports`. `service_ports` is `None` if a Service
+    /// has so many ports that the agent truncated the list.
     ///
-    /// If `service_ports` don't fit into the table, the VIP isn't filtered at all. `external_ports` only get the
-    /// remaining room, because any Service author can set `externalIPs` and must not be able to turn off another
-    /// Service's filter.
+    /// If `service_ports` is `None` or doesn't fit into the table, the VIP isn't filtered at all. In contrast,
+    /// `external_ports` that don't fit stay closed. They come from `externalIPs`, which any Service author can set, so
+    /// they must not be able to turn off another Service's filter.
     pub fn filter_vip(
         &mut self,
         vip: IpAddr,
@@ -155,7 +155,7 @@ impl PortFilterPlanner {
         self.stale_vips.entry(vip).or_insert(previous);
     }
 
-    /// Sets the IPs of all nodes.
+    /// Sets the node IPs, which may reach the agent's gossip and heartbeat ports through a VIP.
     pub fn set_nodes(&mut self, nodes: BTreeSet<IpAddr>) {
         if nodes != self.nodes {
             let previous = std::mem::replace(&mut self.nodes, nodes);
@@ -168,14 +168,15 @@ impl PortFilterPlanner {
         self.vips.keys().chain(&self.oversized_vips).copied()
     }
 
-    /// Whether a VIP has been added since the last write, so that the kernel doesn't filter it yet.
+    /// Whether any VIP was added after the last write, which means that the kernel doesn't filter it yet.
     pub fn has_new_vips(&self) -> bool {
         self.stale_vips
             .iter()
             .any(|(vip, previous)| previous.is_none() && self.vips.contains_key(vip))
     }
 
-    /// Returns the change that brings the kernel's table up to date, if one is needed, and treats it as written.
+    /// Returns the change that brings the kernel's table up to date, or `None` if no change is needed. The planner then
+    /// assumes that the caller has applied the change.
     pub fn next_change(&mut self, mode: WriteMode) -> Option<FilterChange> {
         let stale_vips = std::mem::take(&mut self.stale_vips);
         let stale_nodes = self.stale_nodes.take();
@@ -189,8 +190,8 @@ impl PortFilterPlanner {
         }
     }
 
-    /// If some VIPs expose the node's ports, returns a message with the cause and the fix. `error` is the reason why
-    /// the kernel rejected the table, if it did.
+    /// Returns a message with the cause and the fix if any VIP that should be filtered isn't. If the kernel rejected
+    /// the table, pass its error as `error`.
     pub fn problem(&self, error: Option<&str>) -> Option<String> {
         let opt_out_hint = "or set openNodePorts: true in the ServiceGroups to accept this";
         if let Some(error) = error.filter(|_| !self.vips.is_empty()) {
@@ -262,8 +263,8 @@ impl PortFilterPlanner {
 }
 
 impl FilterElements {
-    /// Adds the VIP's ports that are in `ports` but not in `other_ports`. If `other_ports` is `None`, also adds the VIP
-    /// itself.
+    /// Adds the VIP's ports that are in `ports` but not in `other_ports`. For either list, `None` means that the VIP
+    /// isn't filtered. If only `other_ports` is `None`, the VIP itself is added too.
     fn add_difference(&mut self, vip: IpAddr, ports: Option<&[OpenPort]>, other_ports: Option<&[OpenPort]>) {
         let Some(ports) = ports else { return };
         if other_ports.is_none() {

@@ -1,9 +1,12 @@
-//! Reply routing makes a connection's replies leave through the link on which the connection arrived, if that is the
-//! link of the VIP's range.
+//! Reply routing sends a connection's replies back out through the link on which the connection arrived. It applies
+//! only if that link is the one on which the VIP's *range* (an address pool in a ServiceGroup) is announced.
 //!
-//! Each combination of link, subnet and gateway has its own routing table. `nft` marks the packets of these
-//! connections, and the routing rules in `policy` select the table by that mark. All other packets use the node's
-//! normal routes. If the node has no address on a link, `closed_link` lets that link's hosts reach only its Services.
+//! Each combination of link, subnet and gateway has its own routing table. The `nft` module marks a connection's
+//! packets, and the routing rules in the `policy` module use that mark to select the table. Unmarked packets follow the
+//! node's normal routes.
+//!
+//! A link is *closed* if the node has no address on it. The `closed_link` module filters traffic from closed links, so
+//! that hosts there can reach only the link's Services.
 
 pub mod arp_check;
 mod closed_link;
@@ -27,7 +30,8 @@ pub(super) use policy::count_entries;
 
 use crate::vips::kernel::{GroupRange, KernelSnapshot, Link};
 
-/// Maximum number of routing tables per IP family. The packet mark has five bits for the table number.
+/// Maximum number of routing tables per IP family. It is limited by the five bits that hold the table number in the
+/// packet mark.
 pub const MAX_TABLES: usize = 32;
 
 /// The mark bits, rule priorities and table IDs for reply routing. They must not collide with those of other programs
@@ -42,8 +46,8 @@ pub struct RoutingSettings {
 }
 
 impl RoutingSettings {
-    /// The default priority puts the rules after Cilium's (9 to 111), and before Tailscale's (5210 to 5270) and
-    /// `wg-quick`'s.
+    /// The default priority puts the reply routing rules after Cilium's rules (9 to 111), and before those of Tailscale
+    /// (5210 to 5270) and `wg-quick`.
     pub const DEFAULT: Self = Self {
         mark_mask: MarkMask::DEFAULT,
         rule_priority: 300,
@@ -51,7 +55,8 @@ impl RoutingSettings {
     };
 }
 
-/// The return path for connections to the ranges that share a link, subnet and gateway.
+/// The return path for connections to VIPs. Address ranges share a route if they have the same link, subnet and
+/// gateway.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplyRoute {
     pub link: u32,
@@ -63,12 +68,12 @@ pub struct ReplyRoute {
     /// Whether the node's default route uses this link.
     pub is_default_link: bool,
     pub ranges: Vec<AddressRange>,
-    /// The node's other subnets on this link, whose hosts can reach the VIPs either through the gateway or directly.
-    /// Empty if the route has no gateway.
+    /// The node's other subnets on this link. Hosts in those subnets can reach this route's VIPs either directly or
+    /// through the gateway. Empty if the route has no gateway.
     pub adjacent_subnets: BTreeSet<IpNet>,
-    /// The subnets of ranges on other links where the node has an address. Their hosts reach this route's VIPs through
-    /// the gateway, although the node has a direct route to them. Empty unless the route has a gateway and uses the
-    /// default link.
+    /// Pool subnets that are on other links and contain one of the node's addresses. Hosts in those subnets reach this
+    /// route's VIPs through the gateway, even though the node is directly connected to the hosts. Empty unless this
+    /// route has a gateway and uses the default route's link.
     pub vlan_subnets: BTreeSet<IpNet>,
 }
 
@@ -101,43 +106,46 @@ impl ReplyRoute {
         Family::of(self.subnet.addr())
     }
 
-    /// The on-link destinations that the node's normal routes may not cover: the subnet if the node has no address in
-    /// it, and the gateway if it is outside the subnet.
+    /// Returns the on-link destinations that the node's normal routes may not cover. The subnet is included if the node
+    /// has no address in it. The gateway is included if it lies outside the subnet.
     fn unrouted_neighbors(&self) -> impl Iterator<Item = IpNet> {
         let subnet = (!self.is_numbered).then_some(self.subnet);
         let gateway = self.gateway.filter(|gateway| !self.subnet.contains(gateway));
         subnet.into_iter().chain(gateway.map(IpNet::from))
     }
 
-    /// Whether a strict `rp_filter` would drop requests unless it looks up their source IPs in this route's table.
+    /// Whether this route needs the `src_valid_mark` sysctl. Without it, a strict `rp_filter` would look up a request's
+    /// source IP in the node's normal routes instead of this route's table, and drop the request.
     fn needs_source_marks(&self) -> bool {
         self.family() == Family::V4 && (!self.is_default_link || !self.vlan_subnets.is_empty())
     }
 }
 
-/// The marks, rules and routes that a node needs.
+/// The desired reply routing state for this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplyRouting {
     pub routes: Vec<ReplyRoute>,
     pub closed_links: Vec<ClosedLink>,
-    /// The node's own addresses that lie inside a range. Connections to them use the node's normal routes.
+    /// The node's own addresses that lie inside a VIP range. Connections to them use the node's normal routes.
     pub node_addresses: BTreeSet<IpAddr>,
     /// A subnet that got no route, because all routing tables were in use.
     pub omitted: Option<IpNet>,
 }
 
 impl ReplyRouting {
-    /// Plans a route for each range that has a gateway, or whose subnet the node has no address in.
+    /// Plans the routes and closed links. A range needs a route if it has a gateway, or if the node has no address in
+    /// its subnet.
     pub fn from_snapshot(kernel: &KernelSnapshot, proxy: ServiceProxy) -> Self {
         let mut routing = Self::default();
-        // With Cilium, no link is closed, because it translates requests before the filter could recognise them.
+        // Don't filter any link if Cilium is the Service proxy. Cilium translates requests before the filter sees them,
+        // so the filter couldn't tell that they were sent to a VIP.
         if proxy != ServiceProxy::Cilium && !kernel.group_ranges.is_empty() {
             routing.closed_links = closed_link::find_closed_links(kernel);
         }
 
         let ranges = kernel.group_ranges.iter();
         for range in ranges.filter(|range| range.gateway.is_some() || !range.is_numbered) {
-            // The kernel rejects routes over a link that is down. It keeps them if the link has only lost carrier.
+            // The kernel rejects routes over a link that is administratively down. Losing carrier doesn't matter.
             let Some(link) = kernel.link(range.link).filter(|link| link.is_up) else {
                 continue;
             };
@@ -171,12 +179,12 @@ impl ReplyRouting {
         self.routes.iter().filter(move |route| route.family() == family)
     }
 
-    /// Programs the kernel, and returns the IP families that have a table. If the kernel rejects one route, the others
-    /// are still added before the error is returned.
+    /// Programs the kernel, and returns the IP families that have an nftables table. If the kernel rejects a route, the
+    /// remaining routes are still added before the error is returned.
     pub fn apply(&self, settings: RoutingSettings) -> io::Result<BTreeSet<Family>> {
         let results = [Family::V4, Family::V6].map(|family| {
-            // A routing rule must exist for as long as packets get its mark. So add the new rules first, then switch
-            // the marks, and remove the old rules last.
+            // A mark must never be in use without its routing rule. So add the new rules first, then switch the marks,
+            // and remove the old rules last.
             let update = policy::PolicyUpdate::new(family, self.routes_of(family).collect(), settings)?;
             let prepared = update.prepare();
             nft::replace_table(family, self, &update.routes, settings.mark_mask)?;

@@ -1,4 +1,4 @@
-//! The kernel's network settings.
+//! Reads the kernel's network sysctls.
 
 /// Reads a numeric sysctl. `name` is its path relative to `/proc/sys/net`.
 pub(super) fn read_sysctl(name: &str) -> Option<u64> {

@@ -21,9 +21,10 @@ pub enum TableChange {
     Ports(FilterChange),
     Bypass(BypassTableUpdate),
     Replies(ReplyRouting, RoutingSettings),
-    /// The agent is stopping, so kube-proxy must choose the Pods from now on.
+    /// The agent is stopping, so kube-proxy must choose the Pods from now on. The DSR rules trust the agent's Pod lists
+    /// only while its lease is valid.
     RevokeLease,
-    /// No agent will replace this one, so DSR and the bypass must stop affecting new connections.
+    /// The agent is being uninstalled, so DSR and the bypass must stop affecting new connections.
     Uninstall,
 }
 
@@ -42,7 +43,7 @@ impl TableChange {
         let table = self.table();
         let timeout = table.element_timeout();
 
-        // The IP families that now have the table, or `None` if the change leaves the fingerprint as it was.
+        // On success, this holds the IP families that now have the table, or `None` if the fingerprint is unchanged.
         let replaced = match self {
             Self::Flows(update) if !update.families.is_empty() && !is_conntrack_active() => {
                 return WriteOutcome::Deferred;
@@ -68,8 +69,8 @@ impl TableChange {
     }
 }
 
-/// Reads a table's fingerprint. For the `Replies` table, the rule count also includes its routes, routing rules and
-/// sysctls, so that their loss is detected too.
+/// Reads a table's fingerprint. For the `Replies` table, the number of reply routes, routing rules and sysctls is added
+/// to the rule count, so that the fingerprint also changes if any of them is lost.
 pub fn read_fingerprint(table: OwnedTable) -> io::Result<TableFingerprint> {
     let mut fingerprint = table.read_fingerprint()?;
     if table == OwnedTable::Replies {
@@ -88,9 +89,9 @@ fn verify(table: OwnedTable, families: &BTreeSet<Family>) -> io::Result<TableFin
     Ok(fingerprint)
 }
 
-/// Handles a failed write. An outdated port filter would close new ports, and an outdated bypass would avoid Pods that
-/// have recovered, so those tables are deleted. The `Flows` and `Replies` tables are kept, because open connections
-/// depend on them.
+/// Handles a failed write. The `Ports` and `Bypass` tables are deleted, because an outdated port filter would block new
+/// Service ports, and an outdated bypass would avoid Pods that have recovered. The `Flows` and `Replies` tables are
+/// kept, because open connections depend on them.
 fn clean_up(table: OwnedTable, error: io::Error) -> WriteOutcome {
     if matches!(table, OwnedTable::Ports | OwnedTable::Bypass) {
         let _ = table.delete();

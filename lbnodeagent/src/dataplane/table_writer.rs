@@ -1,11 +1,14 @@
 //! Decides when each of the agent's tables is written. Other modules only provide the tables' content.
 //!
-//! | State of a table | Next write | When |
+//! | Table state | Next write | When |
 //! |---|---|---|
-//! | unknown: this process has not written it, another program has changed it, or a write has failed | [`WriteMode::Replace`] | at once |
+//! | unknown | [`WriteMode::Replace`] | immediately |
 //! | written | [`WriteMode::Update`] | when its content changes |
-//! | written, and a third of its elements' lifetime is over | [`WriteMode::Renew`] | at once |
-//! | refused: a replacement has failed | [`WriteMode::Replace`] | after ten seconds |
+//! | written, and a third of the element timeout has passed | [`WriteMode::Renew`] | immediately |
+//! | refused: the kernel rejected a replacement | [`WriteMode::Replace`] | after ten seconds |
+//!
+//! A table's state is unknown if this process hasn't written it yet, another program has changed it, or an update or
+//! renewal has failed.
 //!
 //! This module does no I/O, and takes the time as a parameter.
 
@@ -19,8 +22,9 @@ use super::owned_table::{OwnedTable, TableFingerprint};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const DEFERRED_WRITE_DELAY: Duration = Duration::from_secs(1);
-/// Time until the first renewal after a lost table has been restored. It comes early because the tables need
-/// kube-proxy's masquerade mark, and kube-proxy's rules were probably lost at the same time.
+/// How soon a table is renewed after the agent has repaired it. The tables use kube-proxy's masquerade mark, which is
+/// read from kube-proxy's rules. Whatever removed the table probably removed those rules too, so an early renewal picks
+/// up the mark once they are back.
 const RENEW_INTERVAL_AFTER_REPAIR: Duration = Duration::from_secs(40);
 /// Minimum time between writes of the bypass table, because each change replaces the whole table.
 const MIN_BYPASS_INTERVAL: Duration = Duration::from_millis(200);
@@ -30,7 +34,7 @@ const MIN_BYPASS_INTERVAL: Duration = Duration::from_millis(200);
 pub enum WriteMode {
     /// The whole table, because its state in the kernel is unknown.
     Replace,
-    /// All elements that can expire. The kernel still has the content from the last write.
+    /// All elements that can expire, to restart their timeouts. The kernel still has the content from the last write.
     Renew,
     /// Only the changes since the last write, if there are any.
     Update,
@@ -49,7 +53,7 @@ pub enum WriteOutcome {
 struct TableState {
     /// The fingerprint after the last write, or `None` if the table's state in the kernel is unknown.
     fingerprint: Option<TableFingerprint>,
-    /// When the table's elements must be renewed. `None` if the last write left no table.
+    /// When the table's elements must be renewed. `None` if the last write failed or left no table in the kernel.
     renew_at: Option<Uptime>,
     paused_until: Option<Uptime>,
     running_write: Option<WriteMode>,
@@ -62,8 +66,9 @@ struct TableState {
 pub struct TableWriter(BTreeMap<OwnedTable, TableState>);
 
 impl TableWriter {
-    /// Starts a write by asking `content` for the change to make. Returns `None` if there is no change, or if the table
-    /// must wait. Pass the write's outcome to [`Self::finish_write`].
+    /// Starts a write, and returns the change that `content` produces for the required [`WriteMode`]. Returns `None` if
+    /// there is no change, if another write is running, or if writes to the table are paused. After applying the
+    /// change, pass the outcome to [`Self::finish_write`].
     pub fn begin_write<T>(
         &mut self,
         now: Uptime,
@@ -122,8 +127,8 @@ impl TableWriter {
         known.collect()
     }
 
-    /// Records that the kernel's table didn't match the `expected` fingerprint, so that it is written again. The
-    /// mismatch is ignored if this process has since replaced the table, or is writing it now.
+    /// Records that the kernel's table didn't match the `expected` fingerprint, so that the table is written again. The
+    /// mismatch is ignored if this process has replaced the table in the meantime, or is writing it now.
     pub fn record_mismatch(&mut self, table: OwnedTable, expected: &TableFingerprint) {
         let state = self.0.entry(table).or_default();
         if state.running_write.is_none() && state.fingerprint.take_if(|current| current == expected).is_some() {
@@ -132,20 +137,20 @@ impl TableWriter {
         }
     }
 
-    /// Makes the next write replace the table, which restarts its elements' timeouts. Any wait for a retry is
-    /// cancelled.
+    /// Makes the next write replace the whole table, which restarts its elements' timeouts. Also cancels any retry
+    /// delay.
     pub fn invalidate(&mut self, table: OwnedTable) {
         let state = self.0.entry(table).or_default();
         state.fingerprint = None;
         state.paused_until = None;
     }
 
-    /// Whether the last write has left the table in the kernel.
+    /// Whether the table exists in the kernel, according to the last write.
     pub fn has_table(&self, table: OwnedTable) -> bool {
         self.0.get(&table).is_some_and(|state| state.renew_at.is_some())
     }
 
-    /// The kernel's error, if it is rejecting the table.
+    /// The kernel's error if it rejected the last attempt to replace the table.
     pub fn error(&self, table: OwnedTable) -> Option<&str> {
         self.0.get(&table)?.error.as_deref()
     }
@@ -179,8 +184,8 @@ mod tests {
         WriteOutcome::Refused(io::ErrorKind::Unsupported.into())
     }
 
-    /// Simulates a write of changed content that ends with `outcome`. Returns its mode, or `None` if the table must
-    /// wait.
+    /// Simulates a write that has changes to make and ends with `outcome`. Returns the write's mode, or `None` if
+    /// writes to the table are paused.
     fn write(writer: &mut TableWriter, now: Uptime, table: OwnedTable, outcome: WriteOutcome) -> Option<WriteMode> {
         let mode = writer.begin_write(now, table, Some)?;
         assert_eq!(writer.begin_write(now, table, Some), None, "one write at a time");

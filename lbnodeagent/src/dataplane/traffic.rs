@@ -1,7 +1,8 @@
 //! Counts traffic per Service port, on the node that serves the traffic.
 //!
-//! A thread owns the kernel's table. The agent sends it [`TrafficInput`]s and gets nothing back, so counting can neither
-//! delay nor influence a decision. The results go only to `/metrics` and `/state`, through [`TrafficMetrics`].
+//! A dedicated thread manages the nftables counters. The agent sends it [`TrafficInput`]s and gets nothing back, so
+//! counting can neither delay nor influence the agent's decisions. The results go only to `/metrics` and `/state`,
+//! through [`TrafficMetrics`].
 
 mod counter;
 mod history;
@@ -33,7 +34,7 @@ pub enum TrafficInput {
     Visibility(Visibility),
 }
 
-/// Whether the packets of Services pass netfilter's hooks on this node.
+/// Whether traffic can be counted on this node. Counting needs Service packets to pass through netfilter's hooks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Visibility {
     #[default]
@@ -42,7 +43,7 @@ pub enum Visibility {
     /// No LBNodeAgent selects this node.
     Deselected,
     NoKubeProxy,
-    /// kube-proxy runs, but an eBPF proxy beside it may take the packets first.
+    /// kube-proxy is running, but so is an eBPF proxy, which may intercept packets before netfilter sees them.
     Uncertain,
     Visible,
 }
@@ -98,7 +99,8 @@ impl TrafficThread {
         let _ = self.inputs.send(inputs);
     }
 
-    /// Stops the thread, which deletes the nftables table. The next agent may be a version that wouldn't clean it up.
+    /// Stops the thread, which then deletes its nftables tables. They must not be left behind, because the next agent
+    /// may be an older version that wouldn't clean them up.
     pub async fn stop(&mut self) {
         let _ = self.stop.send(());
         let _ = timeout(STOP_TIMEOUT, &mut self.stopped).await;

@@ -1,7 +1,7 @@
 //! Typed expressions of `nf_tables` rules.
 //!
-//! The kernel evaluates a rule's expressions in order, and stops at the first that does not match. `load_*` functions
-//! fill a register. `is_*`, `has_*`, `compare*` and `exceeds_*` functions match packets.
+//! The kernel evaluates a rule's expressions in order, and stops at the first one that doesn't match. Functions named
+//! `load_*` fill a register. Functions named `is_*`, `has_*`, `compare*` and `exceeds_*` match packets.
 
 use std::ops::Add;
 
@@ -17,25 +17,25 @@ pub(crate) const TCP_SYN: u8 = 0x2;
 const TCP_RST: u8 = 0x4;
 pub(crate) const TCP_ACK: u8 = 0x10;
 const IPV4_CHECKSUM_OFFSET: u32 = 10;
-/// A fixed seed. Without one, each rule would get a random seed, and the nodes would compute different hashes.
+/// All nodes must compute the same hashes, so the seed is fixed. By default, the kernel gives each rule a random seed.
 const HASH_SEED: u32 = 0x5eed;
 
-/// Bits for [`has_ct_state`]: `NF_CT_STATE_BIT` of each state.
+/// Conntrack state bits for [`has_ct_state`], as computed by the kernel's `NF_CT_STATE_BIT` macro.
 pub(crate) const CT_INVALID: u32 = 0x1;
 pub(crate) const CT_ESTABLISHED: u32 = 0x2;
 pub(crate) const CT_RELATED: u32 = 0x4;
 pub(crate) const CT_NEW: u32 = 0x8;
 pub(crate) const CT_UNTRACKED: u32 = 0x40;
 
-/// One of the sixteen four-byte registers. A longer value continues in the following registers.
+/// One of the sixteen 4-byte nftables registers. A longer value occupies several consecutive registers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Register(pub(crate) u32);
 
-/// The first register of a set's key. A key may take up to eleven registers.
+/// The first of the registers that hold a set lookup key. A key can occupy up to eleven registers.
 pub(crate) const KEY_REG: Register = Register(0);
-/// The first register of a map's value or of an address.
+/// The first of the registers that hold a map lookup result or an IP address.
 pub(crate) const VALUE_REG: Register = Register(11);
-/// The register for comparisons.
+/// Holds temporary values, such as a field that is being compared.
 pub(crate) const SCRATCH_REG: Register = Register(15);
 
 impl Add<u32> for Register {
@@ -90,7 +90,7 @@ pub(crate) struct PacketRate {
     pub(crate) burst: u32,
 }
 
-/// One or more expressions of a rule.
+/// One or more nftables expressions, encoded as netlink attributes.
 #[derive(Clone, Debug)]
 pub(crate) struct NftExpr(pub(super) Vec<NetlinkAttr>);
 
@@ -101,7 +101,7 @@ impl NftExpr {
     }
 }
 
-/// Evaluates these expressions in order.
+/// Combines several expressions into one. The kernel evaluates them in the given order.
 pub(crate) fn sequence(exprs: impl IntoIterator<Item = NftExpr>) -> NftExpr {
     NftExpr(exprs.into_iter().flat_map(|expr| expr.0).collect())
 }
@@ -113,7 +113,7 @@ pub(crate) fn load_constant(to: Register, value: &[u8]) -> NftExpr {
     NftExpr::new("immediate", &[be32_attr(NFTA_IMMEDIATE_DREG, to), data])
 }
 
-/// Replaces the register's value by `(value & mask) ^ xor`.
+/// Sets the register to `(register & mask) ^ xor`.
 pub(crate) fn bitwise(register: Register, mask: &[u8], xor: &[u8]) -> NftExpr {
     let attrs = [
         be32_attr(NFTA_BITWISE_SREG, register),
@@ -125,7 +125,7 @@ pub(crate) fn bitwise(register: Register, mask: &[u8], xor: &[u8]) -> NftExpr {
     NftExpr::new("bitwise", &attrs)
 }
 
-/// Replaces the bits of [`SCRATCH_REG`] that are in `mask`.
+/// Clears the `mask` bits in [`SCRATCH_REG`], then sets `bits`, which must lie within the mask.
 fn replace_bits(mask: u32, bits: u32) -> NftExpr {
     bitwise(SCRATCH_REG, &(!mask).to_ne_bytes(), &bits.to_ne_bytes())
 }
@@ -136,7 +136,7 @@ pub(crate) fn compare(register: Register, op: CmpOp, value: &[u8]) -> NftExpr {
     NftExpr::new("cmp", &[register, op, data_attr(NFTA_CMP_DATA, value)])
 }
 
-/// Compares the bits of [`SCRATCH_REG`] that are in `mask`.
+/// Masks [`SCRATCH_REG`] with `mask`, and compares the result with `value`.
 pub(crate) fn compare_masked<const N: usize>(mask: [u8; N], op: CmpOp, value: [u8; N]) -> NftExpr {
     sequence([bitwise(SCRATCH_REG, &mask, &[0; N]), compare(SCRATCH_REG, op, &value)])
 }
@@ -154,7 +154,7 @@ pub(crate) fn load_hash(to: Register, from: Register, length: u32, modulus: u32)
     NftExpr::new("hash", &attrs)
 }
 
-/// Loads a random number below `modulus`, plus `offset`.
+/// Loads a random number from `offset..offset + modulus`. The offset defaults to 0.
 pub(super) fn load_random(to: Register, modulus: u32, offset: Option<u32>) -> NftExpr {
     let mut attrs = vec![be32_attr(NFTA_NG_DREG, to), be32_attr(NFTA_NG_MODULUS, modulus)];
     attrs.push(be32_attr(NFTA_NG_TYPE, NFT_NG_RANDOM));
@@ -164,7 +164,8 @@ pub(super) fn load_random(to: Register, modulus: u32, offset: Option<u32>) -> Nf
 
 // Packets
 
-/// The attributes that select bytes of a packet. `register` is their source or destination.
+/// Builds the attributes that select a byte range in a packet. `register` names the register that receives those bytes
+/// in a read, or supplies them in a write.
 fn payload_attrs(register: NetlinkAttr, header: PacketHeader, offset: u32, length: u32) -> Vec<NetlinkAttr> {
     let base = be32_attr(NFTA_PAYLOAD_BASE, header as u32);
     let offset = be32_attr(NFTA_PAYLOAD_OFFSET, offset);
@@ -176,7 +177,7 @@ pub(crate) fn load_payload(to: Register, header: PacketHeader, offset: u32, leng
     NftExpr::new("payload", &attrs)
 }
 
-/// Writes into the IP header and corrects IPv4's checksum.
+/// Overwrites bytes in the IP header. For IPv4, it also updates the header checksum.
 pub(crate) fn write_ip_header(from: Register, family: Family, offset: u32, length: u32) -> NftExpr {
     let from = be32_attr(NFTA_PAYLOAD_SREG, from);
     let mut attrs = payload_attrs(from, PacketHeader::Network, offset, length);
@@ -205,7 +206,7 @@ pub(crate) fn set_meta(key: MetaKey, from: Register) -> NftExpr {
     NftExpr::new("meta", &[be32_attr(NFTA_META_SREG, from), key])
 }
 
-/// Replaces the bits of the packet's mark that are in `mask`.
+/// Sets the `mask` bits of the packet mark to `bits`, and leaves the other bits unchanged.
 pub(crate) fn set_mark_bits(mask: u32, bits: u32) -> NftExpr {
     let load = load_meta(SCRATCH_REG, MetaKey::Mark);
     sequence([load, replace_bits(mask, bits), set_meta(MetaKey::Mark, SCRATCH_REG)])
@@ -218,12 +219,12 @@ pub(crate) fn mark_for_other_host() -> NftExpr {
     sequence([load, set_meta(MetaKey::PacketType, SCRATCH_REG)])
 }
 
-/// Matches if the key has this value. Overwrites the register.
+/// Matches if the packet's metadata field `key` equals `value`. Overwrites `register`.
 pub(crate) fn has_meta(register: Register, key: MetaKey, value: &[u8]) -> NftExpr {
     sequence([load_meta(register, key), compare(register, CmpOp::Equal, value)])
 }
 
-/// Matches if the header has these bytes at the offset. Overwrites the register.
+/// Matches if `header` contains the bytes `value` at `offset`. Overwrites `register`.
 pub(crate) fn has_payload(register: Register, header: PacketHeader, offset: u32, value: &[u8]) -> NftExpr {
     let load = load_payload(register, header, offset, u32::try_from(value.len()).unwrap_or(0));
     sequence([load, compare(register, CmpOp::Equal, value)])
@@ -262,7 +263,8 @@ pub(crate) fn is_tcp_reset() -> NftExpr {
     has_tcp_flags(TCP_RST, CmpOp::Equal, TCP_RST)
 }
 
-/// Matches a reset that replies to a SYN. Its sequence number is 0 (RFC 9293, section 3.5.2).
+/// Matches a reset that refuses a connection attempt. A reset in reply to a SYN has sequence number 0 (RFC 9293,
+/// section 3.5.2).
 pub(crate) fn is_tcp_refusal() -> NftExpr {
     sequence([
         is_tcp_reset(),
@@ -275,7 +277,7 @@ pub(crate) fn is_tcp_fin_or_reset() -> NftExpr {
 }
 
 fn has_tcp_flags(mask: u8, op: CmpOp, flags: u8) -> NftExpr {
-    // The byte of flags (RFC 9293).
+    // The flags are in byte 13 of the TCP header (RFC 9293).
     let load = load_payload(SCRATCH_REG, PacketHeader::Transport, 13, 1);
     let has_flags = compare_masked([mask], op, [flags]);
     sequence([is_protocol(IPPROTO_TCP), load, has_flags])
@@ -286,8 +288,8 @@ fn load_fib(result: u32, flags: u32) -> NftExpr {
     NftExpr::new("fib", &[be32_attr(NFTA_FIB_DREG, KEY_REG), result, flags])
 }
 
-/// Matches if the route to the destination leaves by the link on which the packet has arrived. Does not match an
-/// address of this node.
+/// Matches if the packet would be routed back out through the link on which it arrived. Doesn't match packets that are
+/// addressed to this node.
 pub(crate) fn is_destination_on_input_link() -> NftExpr {
     let load = load_fib(NFT_FIB_RESULT_OIF, NFTA_FIB_F_DADDR | NFTA_FIB_F_IIF);
     sequence([load, compare(KEY_REG, CmpOp::NotEqual, &[0; 4])])
@@ -313,7 +315,7 @@ fn compare_destination_type(op: CmpOp, address_type: u32) -> NftExpr {
     sequence([load, compare(KEY_REG, op, &address_type.to_ne_bytes())])
 }
 
-/// Matches one of `count` packets, at random.
+/// Matches packets at random, with a probability of 1 in `count`.
 pub(crate) fn sample_one_in(count: u32) -> NftExpr {
     let is_zero = compare(SCRATCH_REG, CmpOp::Equal, &[0; 4]);
     sequence([load_random(SCRATCH_REG, count, None), is_zero])
@@ -373,7 +375,7 @@ fn has_any_ct_bit(key: u32, bits: u32) -> NftExpr {
     sequence([load_ct(SCRATCH_REG, key, None), is_set])
 }
 
-/// Matches if the connection has one of these states.
+/// Matches if the packet's conntrack state is one of `states`, a bitmask of constants such as [`CT_NEW`].
 pub(crate) fn has_ct_state(states: u32) -> NftExpr {
     has_any_ct_bit(NFT_CT_STATE, states)
 }
@@ -383,12 +385,12 @@ pub(crate) fn is_ct_confirmed() -> NftExpr {
     has_any_ct_bit(NFT_CT_STATUS, IPS_CONFIRMED)
 }
 
-/// Matches if a rule has given the connection a helper, such as that for FTP.
+/// Matches if a conntrack helper, such as the FTP helper, has been assigned to the connection.
 pub(crate) fn has_ct_helper() -> NftExpr {
     has_any_ct_bit(NFT_CT_STATUS, IPS_HELPER)
 }
 
-/// Matches if the connection's destination is translated.
+/// Matches if the connection uses destination NAT.
 pub(crate) fn is_ct_dnat() -> NftExpr {
     has_any_ct_bit(NFT_CT_STATUS, IPS_DST_NAT)
 }
@@ -399,13 +401,13 @@ pub(crate) fn is_ct_reply() -> NftExpr {
     sequence([load_ct(SCRATCH_REG, NFT_CT_DIRECTION, None), is_reply])
 }
 
-/// Matches if the connection's mark has none of these bits.
+/// Matches if none of `bits` is set in the conntrack mark.
 pub(crate) fn lacks_ct_mark(bits: u32) -> NftExpr {
     let is_clear = compare_masked(bits.to_ne_bytes(), CmpOp::Equal, [0; 4]);
     sequence([load_ct(SCRATCH_REG, NFT_CT_MARK, None), is_clear])
 }
 
-/// Replaces the bits of the connection's mark that are in `mask`.
+/// Sets the `mask` bits of the conntrack mark to `bits`, and leaves the other bits unchanged.
 pub(crate) fn set_ct_mark_bits(mask: u32, bits: u32) -> NftExpr {
     let load = load_ct(SCRATCH_REG, NFT_CT_MARK, None);
     let key = be32_attr(NFTA_CT_KEY, NFT_CT_MARK);
@@ -413,7 +415,7 @@ pub(crate) fn set_ct_mark_bits(mask: u32, bits: u32) -> NftExpr {
     sequence([load, replace_bits(mask, bits), store])
 }
 
-/// Compares the time for which connection tracking will keep the connection.
+/// Compares the remaining lifetime of the connection's conntrack entry with `milliseconds`.
 pub(crate) fn compare_ct_expiration(op: CmpOp, milliseconds: u32) -> NftExpr {
     // `cmp` compares bytes, so the number must be in network byte order.
     let to_network_order = [
@@ -431,7 +433,7 @@ pub(crate) fn compare_ct_expiration(op: CmpOp, milliseconds: u32) -> NftExpr {
     ])
 }
 
-// Sets and maps. Their key is in `KEY_REG`.
+// Sets and maps. These expressions expect the lookup key in `KEY_REG`.
 
 fn lookup(set: &str, option: Option<NetlinkAttr>) -> NftExpr {
     let mut attrs = vec![string_attr(NFTA_LOOKUP_SET, set), be32_attr(NFTA_LOOKUP_SREG, KEY_REG)];
@@ -447,35 +449,41 @@ pub(crate) fn is_not_in_set(set: &str) -> NftExpr {
     lookup(set, Some(be32_attr(NFTA_LOOKUP_FLAGS, NFT_LOOKUP_F_INV)))
 }
 
-/// Loads the key's value. Matches if there is one.
+/// Looks up the key in `map`, and loads its value into `to`. Doesn't match if the key is missing.
 pub(crate) fn lookup_map(map: &str, to: Register) -> NftExpr {
     lookup(map, Some(be32_attr(NFTA_LOOKUP_DREG, to)))
 }
 
-/// Adds the key to a set or map, or restarts its timeout. Matches if there is room.
+/// Adds the key to a set or map, or restarts the timeout of an existing element. Doesn't match if the key is new and
+/// the set is full.
 pub(crate) fn update_set(set: &str, value: Option<Register>) -> NftExpr {
     dynset(NFT_DYNSET_OP_UPDATE, set, value.map(dynset_value))
 }
 
-/// Removes the key from a set or map, and matches even if the key was missing. A map needs a `value`, which is ignored.
+/// Removes the key from a set or map, and matches even if the key was missing. For a map, the kernel requires a `value`
+/// register but ignores its content.
 pub(crate) fn delete_from_set(set: &str, value: Option<Register>) -> NftExpr {
     dynset(NFT_DYNSET_OP_DELETE, set, value.map(dynset_value))
 }
 
-/// Adds the key to a set, and counts the packet with that element's counter. Matches if there is room.
+/// Adds the key to a set if necessary, and counts the packet in that element's counter. Doesn't match if the key is new
+/// and the set is full.
 pub(crate) fn count_in_set(set: &str) -> NftExpr {
     let counter = [string_attr(NFTA_EXPR_NAME, "counter"), nested_attr(NFTA_EXPR_DATA, &[])];
     // Older kernels reject `update` for a set without timeouts.
     dynset(NFT_DYNSET_OP_ADD, set, Some(nested_attr(NFTA_DYNSET_EXPR, &counter)))
 }
 
-/// Adds the key to a set or restarts its timeout, and matches if the packets with this key exceed the rate. Does not
-/// match if the set is full. Any other lookup in that set would also take a token.
+/// Applies a separate rate limit to each key, and matches the packets that exceed it. The key is added to `set`, or its
+/// timeout is restarted. A new key doesn't match if the set is full.
+///
+/// Don't use the set for other lookups, because each lookup takes a token from the key's bucket.
 pub(crate) fn exceeds_rate_in_set(set: &str, rate: PacketRate) -> NftExpr {
     limit_in_set(set, rate, NFT_LIMIT_F_INV)
 }
 
-/// Like [`exceeds_rate_in_set`], but matches the packets within the rate. Does not match if the set is full.
+/// Like [`exceeds_rate_in_set`], but matches the packets that are within the limit. A new key doesn't match if the set
+/// is full.
 pub(crate) fn is_within_rate_in_set(set: &str, rate: PacketRate) -> NftExpr {
     limit_in_set(set, rate, 0)
 }
@@ -519,7 +527,7 @@ pub(crate) fn duplicate_to(address: Register) -> NftExpr {
 
 /// Like [`duplicate_to`], but for a fixed address. It uses the iptables `TEE` target.
 pub(crate) fn tee_to(address: &[u8]) -> NftExpr {
-    // `struct xt_tee_tginfo`: the address, the name of an interface, and a pointer for the kernel.
+    // The layout is `struct xt_tee_tginfo`: the address, an interface name, and a pointer that the kernel fills in.
     let mut info = address.to_vec();
     info.resize(16 + 16 + 8, 0);
     let attrs = [
@@ -535,13 +543,13 @@ pub(crate) fn skip_conntrack() -> NftExpr {
     NftExpr::new("notrack", &[])
 }
 
-/// Counts the packet with a counter of the table.
+/// Counts the packet in a named counter, which several rules in the table can share.
 pub(crate) fn named_counter(name: &str) -> NftExpr {
     let object_type = be32_attr(NFTA_OBJREF_IMM_TYPE, NFT_OBJECT_COUNTER);
     NftExpr::new("objref", &[object_type, string_attr(NFTA_OBJREF_IMM_NAME, name)])
 }
 
-/// Counts the packet with a counter of the rule.
+/// Counts the packet in an anonymous counter that belongs to this rule.
 pub(crate) fn rule_counter() -> NftExpr {
     NftExpr::new("counter", &[])
 }
@@ -571,7 +579,7 @@ pub(crate) fn jump(chain: impl AsRef<str>) -> NftExpr {
     verdict(NFT_JUMP, Some(chain.as_ref()))
 }
 
-/// Continues after the last [`jump`].
+/// Returns from the current chain, and continues with the rule after the most recent [`jump`].
 pub(crate) fn return_to_caller() -> NftExpr {
     verdict(NFT_RETURN, None)
 }

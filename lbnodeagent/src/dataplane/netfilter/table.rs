@@ -1,4 +1,4 @@
-//! A table in `nf_tables`: writes and reads its chains, sets and counters.
+//! Reads and writes an nftables table, including its chains, sets and counters.
 
 use std::io;
 use std::net::IpAddr;
@@ -13,7 +13,7 @@ use super::*;
 /// Keeps a message's element list below netlink's limit of 64 KiB per attribute.
 const MAX_ELEMENTS_PER_MESSAGE: usize = 500;
 
-/// The type of a set's keys or values. Only the program `nft` interprets `id`, to list elements.
+/// The type of a set's keys or values. The kernel ignores `id`, which only tells the `nft` tool how to print elements.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NftDataType {
     id: u32,
@@ -29,10 +29,10 @@ impl NftDataType {
     pub(crate) const PORT: Self = Self { id: 13, bytes: 2 };
     pub(crate) const MARK: Self = Self { id: 19, bytes: 4 };
     pub(crate) const INTERFACE_INDEX: Self = Self { id: 20, bytes: 4 };
-    /// The type of a packet's priority.
+    /// The type of the packet's priority field (`meta priority`).
     pub(crate) const CLASS_ID: Self = Self { id: 23, bytes: 4 };
 
-    /// A concatenation. Each part is padded to whole registers.
+    /// Builds the type of a concatenated key or value. Each part is padded to a multiple of the 4-byte register size.
     pub(crate) fn concat(parts: &[Self]) -> Self {
         Self {
             id: parts.iter().fold(0, |id, part| (id << 6) | part.id),
@@ -41,11 +41,11 @@ impl NftDataType {
     }
 }
 
-/// The type of a base chain, its hook and its priority.
+/// A base chain's type (such as `filter` or `nat`), netfilter hook and priority.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ChainHook(pub(crate) &'static str, pub(crate) u32, pub(crate) i32);
 
-/// A set, or with `value` a map.
+/// The definition of an nftables set. If it has a `value` type, it defines a map.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SetSpec {
     name: &'static str,
@@ -71,7 +71,7 @@ impl SetSpec {
         Self { timeout, ..self }
     }
 
-    /// Lets packets add elements, up to this number.
+    /// Makes the set dynamic, so that rules can add elements as they process packets. It holds at most `size` elements.
     pub(crate) const fn with_dynamic_size(mut self, size: u32) -> Self {
         self.dynamic_size = Some(size);
         self
@@ -120,15 +120,15 @@ impl NftTable {
         batch.add(NFT_MSG_NEWTABLE, NLM_F_CREATE, self.family, &attrs);
     }
 
-    /// Deletes the table if it exists. It is created first, because deleting a missing table would fail the whole
-    /// batch.
+    /// Deletes the table if it exists. The batch first adds the table, because deleting a missing table would make the
+    /// whole batch fail.
     pub(crate) fn delete_table(self, batch: &mut NftBatch) {
         self.add_table(batch);
         let attrs = [string_attr(NFTA_TABLE_NAME, self.name)];
         batch.add(NFT_MSG_DELTABLE, 0, self.family, &attrs);
     }
 
-    /// Adds a chain. Without a `hook`, it can only be entered from other chains.
+    /// Adds a chain. A chain without a `hook` runs only when a rule jumps to it.
     pub(crate) fn add_chain(self, batch: &mut NftBatch, chain: &str, hook: Option<ChainHook>) {
         let mut attrs = self.chain_attrs(chain);
         if let Some(ChainHook(chain_type, hook, priority)) = hook {
@@ -140,8 +140,8 @@ impl NftTable {
         batch.add(NFT_MSG_NEWCHAIN, NLM_F_CREATE, self.family, &attrs);
     }
 
-    /// Deletes a base chain and creates it again with its present hook and rules. It then runs before the other chains
-    /// of its priority.
+    /// Deletes a base chain and recreates it with its current hook and rules. The kernel then runs it before other
+    /// chains that have the same priority.
     pub(crate) fn recreate_base_chain(self, batch: &mut NftBatch, chain: &str) -> io::Result<()> {
         let mut attrs = self.chain_attrs(chain);
         self.flush_rules(batch, Some(chain));
@@ -176,7 +176,7 @@ impl NftTable {
         batch.add(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, self.family, &attrs);
     }
 
-    /// Removes the rules of one chain, or of all.
+    /// Removes all rules from `chain`, or from the whole table if `chain` is `None`.
     pub(crate) fn flush_rules(self, batch: &mut NftBatch, chain: Option<&str>) {
         batch.add(NFT_MSG_DELRULE, 0, self.family, &self.rule_attrs(chain));
     }
@@ -260,8 +260,8 @@ impl NftTable {
         exchange(request, NLM_F_DUMP, self.family, attrs, on_entry)
     }
 
-    /// The table's handle and flags, or `None` if the table is missing. The kernel never reuses a handle for another
-    /// table.
+    /// Returns the table's handle and flags, or `None` if the table doesn't exist. The kernel never reuses a handle, so
+    /// a recreated table has a different one.
     pub(crate) fn read_handle_and_flags(self) -> io::Result<Option<(u64, u32)>> {
         let mut found = None;
         self.dump(NFT_MSG_GETTABLE, &[], |table| {
@@ -279,13 +279,13 @@ impl NftTable {
         read_entry(request, self.family, &self.chain_attrs(chain))
     }
 
-    /// The chain's handle, or `None` if the chain is missing. A table never reuses a handle for another chain.
+    /// Returns the chain's handle, or `None` if the chain doesn't exist. Handles are never reused within a table.
     pub(crate) fn read_chain_handle(self, chain: &str) -> io::Result<Option<u64>> {
         let attrs = ignore_not_found(self.read_chain(chain))?.unwrap_or_default();
         Ok(find_array_attr(&attrs, &[NFTA_CHAIN_HANDLE]).map(u64::from_be_bytes))
     }
 
-    /// The attributes of each rule of a chain.
+    /// Returns the raw netlink attributes of each rule in a chain.
     pub(crate) fn read_rules(self, chain: &str) -> io::Result<Vec<Vec<u8>>> {
         let mut rules = Vec::new();
         let attrs = self.rule_attrs(Some(chain));
@@ -305,14 +305,14 @@ impl NftTable {
         })
     }
 
-    /// Passes the key and the value of each element of a set or map to `on_element`.
+    /// Calls `on_element` with each element's key. For a map, it also passes the element's value.
     pub(crate) fn read_elements(self, set: &str, mut on_element: impl FnMut(&[u8], Option<&[u8]>)) -> io::Result<()> {
         self.dump_elements(set, |key, element| {
             on_element(key, find_attr(element, &[NFTA_SET_ELEM_DATA, NFTA_DATA_VALUE]));
         })
     }
 
-    /// Passes the key and the count of each element that [`count_in_set`] has added to `on_element`.
+    /// Calls `on_element` with each element's key and counter value. The set must have been filled by [`count_in_set`].
     pub(crate) fn read_element_counters(
         self,
         set: &str,
@@ -337,14 +337,15 @@ impl NftTable {
     }
 }
 
-/// The packet count of the [`rule_counter`] in a rule from [`NftTable::read_rules`].
+/// Extracts the packet count from a rule that [`NftTable::read_rules`] returned. Returns `None` if the rule has no
+/// [`rule_counter`].
 pub(crate) fn parse_rule_counter(rule: &[u8]) -> Option<u64> {
     let (_, counter) = parse_attrs(find_attr(rule, &[NFTA_RULE_EXPRESSIONS])?)
         .find(|(_, expr)| find_string_attr(expr, &[NFTA_EXPR_NAME]) == Some("counter"))?;
     find_array_attr(counter, &[NFTA_EXPR_DATA, NFTA_COUNTER_PACKETS]).map(u64::from_be_bytes)
 }
 
-/// Types and expressions that depend on the family.
+/// Types and expressions that depend on the table's IP family.
 impl NftTable {
     pub(crate) const fn address_type(self) -> NftDataType {
         match self.family {
@@ -353,17 +354,18 @@ impl NftTable {
         }
     }
 
-    /// How many registers an address takes.
+    /// The number of registers that an IP address occupies.
     pub(crate) const fn address_registers(self) -> u32 {
         self.address_type().bytes / 4
     }
 
-    /// The type of [`vip_port_key`].
+    /// The nftables data type of the keys that [`vip_port_key`] encodes.
     pub(crate) fn vip_port_type(self) -> NftDataType {
         NftDataType::concat(&[self.address_type(), NftDataType::PROTOCOL, NftDataType::PORT])
     }
 
-    /// A map for [`Self::dnat_to_pod`] and [`pod_elements`].
+    /// Defines a map from VIP ports to their Pods. [`pod_elements`] encodes its elements, and [`Self::dnat_to_pod`]
+    /// looks them up.
     pub(crate) fn pod_map(self, name: &'static str) -> SetSpec {
         let address = self.address_type();
         let key = NftDataType::concat(&[address, NftDataType::PROTOCOL, NftDataType::PORT, NftDataType::MARK]);
@@ -384,7 +386,7 @@ impl NftTable {
         }
     }
 
-    /// Compares the TTL of IPv4, or the hop limit of IPv6. Overwrites the register.
+    /// Compares the packet's IPv4 TTL or IPv6 hop limit with `ttl`. Overwrites `register`.
     pub(crate) fn compare_ttl(self, register: Register, op: CmpOp, ttl: u8) -> NftExpr {
         let offset = if self.family == Family::V4 { 8 } else { 7 };
         let load = load_payload(register, PacketHeader::Network, offset, 1);
@@ -405,8 +407,8 @@ impl NftTable {
         sequence([self.load_source(to), protocol, load_source_port(next + 1)])
     }
 
-    /// Translates a new connection to a random Pod, if its port has `pod_count` Pods in the map. Sets `mark`, so that
-    /// kube-proxy masquerades the connection.
+    /// DNATs a new connection to a random Pod from `map`. Matches only if the map has exactly `pod_count` Pods for the
+    /// connection's VIP port. Also sets `mark` on the packet, so that kube-proxy masquerades the connection.
     pub(crate) fn dnat_to_pod(self, map: &str, pod_count: usize, mark: u32) -> NftExpr {
         let pod_count = u32::try_from(pod_count).unwrap_or(1);
         let slot = KEY_REG + self.address_registers() + 2;
@@ -421,13 +423,13 @@ impl NftTable {
     }
 }
 
-/// The map index of a port's first Pod. Each Pod count has its own range of indices, so the rule for one count doesn't
-/// match ports with another.
+/// Returns the map index of the first Pod for a port that has `pod_count` Pods. Each count has its own range of
+/// indices, so a rule matches only the ports with the number of Pods that it was written for.
 const fn first_pod_slot(pod_count: u32) -> u32 {
     pod_count << 16
 }
 
-/// The Pods behind a port of a VIP, as elements of a [`NftTable::pod_map`].
+/// Encodes a VIP port's Pods as elements for a [`NftTable::pod_map`].
 pub(crate) fn pod_elements(vip_port: &[u8], pods: &[(IpAddr, u16)]) -> Vec<SetElement> {
     let slots = first_pod_slot(u32::try_from(pods.len()).unwrap_or(0))..;
     let elements = pods.iter().zip(slots).map(|((pod, port), slot)| {
@@ -451,7 +453,7 @@ pub(crate) const fn ether_type(family: Family) -> [u8; 2] {
     }
 }
 
-/// A port as a part of a concatenated key.
+/// Encodes a port for use in a concatenated key, padded to four bytes.
 pub(crate) fn port_key(port: u16) -> [u8; 4] {
     let [high, low] = port.to_be_bytes();
     [high, low, 0, 0]

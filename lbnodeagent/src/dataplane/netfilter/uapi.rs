@@ -1,4 +1,4 @@
-//! Numbers of the kernel's headers, under the headers' names. A test compares them with the headers.
+//! Constants from the kernel's UAPI headers, with their original names. A test checks that the values match.
 
 macro_rules! constants {
     ($($type:ty: $($name:ident = $value:expr),+;)+) => {

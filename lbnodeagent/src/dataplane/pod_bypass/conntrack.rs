@@ -1,8 +1,8 @@
 //! Deletes the conntrack entries of connections to dead Pods, so that the client's next packet reaches a live Pod.
 //!
-//! UDP flows, and connections that have had no reply, are deleted immediately. Open TCP connections are deleted when
-//! they are reset. Otherwise, a client that reconnects from the same port would match the old entry and be sent to the
-//! dead Pod again.
+//! Entries for UDP flows and for connections without a reply are deleted immediately. The entry for an open TCP
+//! connection is deleted once the bypass starts resetting the Pod's connections. Otherwise, a client that reconnects
+//! from the same port would match the old entry and be sent to the dead Pod again.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -13,11 +13,11 @@ use super::{VipPort, VipPortPod};
 use crate::dataplane::netfilter::uapi::*;
 use crate::dataplane::netfilter::{NetlinkAttr, bytes_attr, exchange, find_array_attr, find_attr, parse_address};
 
-/// Deletes all conntrack entries for `resetting` Pods. For `dead` Pods, it keeps open TCP connections and deletes the
-/// rest. Returns the number of deleted entries.
+/// Deletes the conntrack entries that lead to `dead` or `resetting` Pods, and returns how many were deleted. Open TCP
+/// connections are deleted only if their Pod is in `resetting`.
 ///
 /// # Errors
-/// If the process lacks the permission, or the kernel lacks connection tracking.
+/// If the process lacks the required privileges, or the kernel doesn't support connection tracking.
 pub fn delete_connections(dead: &BTreeSet<VipPortPod>, resetting: &BTreeSet<VipPortPod>) -> io::Result<usize> {
     let mut deleted = 0;
     for family in [Family::V4, Family::V6] {
@@ -38,7 +38,7 @@ pub fn delete_connections(dead: &BTreeSet<VipPortPod>, resetting: &BTreeSet<VipP
 
         for attrs in entries {
             let request = (NFNL_SUBSYS_CTNETLINK, IPCTNL_MSG_CT_DELETE);
-            // The connection may have ended meanwhile.
+            // Ignore errors, because the connection may have ended since the dump.
             deleted += usize::from(exchange(request, NLM_F_ACK, family, &attrs, |_| {}).is_ok());
         }
     }

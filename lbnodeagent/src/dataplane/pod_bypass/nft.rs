@@ -28,12 +28,14 @@
 //! the Pod. The key includes the port because Services can share a VIP, and one Service's author must not be able to
 //! affect another Service's Pods.
 //!
-//! The first chain that translates a connection wins. `prerouting` runs before kube-proxy's chain, and sets the mark
-//! that makes kube-proxy masquerade the connection. There is one rule for each distinct number of live Pods. That
-//! number is also the upper half of the map key's last field, so a single map serves ten thousand Services.
+//! Only the first chain that translates a connection has any effect, so `prerouting` runs before kube-proxy's chain. It
+//! also sets the mark that makes kube-proxy masquerade the connection. Ports with the same number of live Pods share
+//! one rule. That number is stored in the upper 16 bits of the map key's last field, so all Services can share one map.
 //!
-//! A connection's first packet to a dead Pod is dropped before conntrack confirms the entry, so its retransmission can
-//! get another Pod. Only later TCP segments are reset. Elements expire unless the agent renews them.
+//! If a connection's first packet is headed for a dead Pod, it is dropped before conntrack confirms the entry. The
+//! retransmission can then be sent to another Pod. Only TCP segments without the SYN flag trigger a reset.
+//!
+//! Set elements expire unless the agent renews them.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -56,12 +58,12 @@ const FORWARD_CHAIN: &str = "forward";
 const PREROUTING_HOOK: ChainHook = ChainHook("nat", NF_INET_PRE_ROUTING, -105);
 const FORWARD_HOOK: ChainHook = ChainHook("filter", NF_INET_FORWARD, -5);
 
-/// Atomically replaces the bypass tables, and returns the IP families that now have one. Elements expire after
-/// `timeout`. `marks` returns kube-proxy's masquerade mark for a family. A family gets no table if it has no bypassed
-/// ports or no mark.
+/// Atomically replaces the bypass tables, and returns the IP families that now have a table. Elements expire after
+/// `timeout`. `marks` returns kube-proxy's masquerade mark for a family. A family gets a table only if it has both
+/// bypassed ports and a masquerade mark.
 ///
 /// # Errors
-/// If the process lacks the permission, or the kernel lacks a part of `nf_tables`.
+/// If the process lacks the required privileges, or the kernel lacks a required `nf_tables` feature.
 pub fn replace_tables(
     bypassed: &BypassedPorts,
     marks: impl Fn(Family) -> Option<u32>,
@@ -120,7 +122,8 @@ fn add_chains(table: NftTable, ports: &BypassedPorts, mark: u32, batch: &mut Nft
 
     rules! { table, batch, FORWARD_CHAIN;
         is_tcp_without_syn(), load_pod_key(table), is_in_set(RESET_PODS_SET), rule_counter(), reject_with_tcp_reset();
-        // Conntrack doesn't know this connection, so it was opened through another node. Any Pod would reset it too.
+        // A non-SYN segment that is new to conntrack belongs to a connection that was opened through another node.
+        // Reset the connection, because a live Pod wouldn't recognise it either.
         is_tcp_without_syn(), has_ct_state(CT_NEW), load_pod_key(table), is_in_set(DEAD_PODS_SET), rule_counter(),
             reject_with_tcp_reset();
         has_ct_state(CT_NEW), load_pod_key(table), is_in_set(DEAD_PODS_SET), rule_counter(), drop_packet();

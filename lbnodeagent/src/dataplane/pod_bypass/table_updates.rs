@@ -20,8 +20,8 @@ pub struct BypassTableUpdate {
 }
 
 impl BypassTableUpdate {
-    /// Writes the table, then deletes the conntrack entries for Pods that have just become dead or resetting. Returns
-    /// the IP families that have a table.
+    /// Writes the table, then deletes the conntrack entries for Pods that are new in the `dead` or `resetting` lists.
+    /// Returns the IP families that have a table.
     pub fn apply(self, timeout: Duration) -> io::Result<BTreeSet<Family>> {
         let started_at = Instant::now();
         let bypassed = &self.bypassed;
@@ -51,7 +51,8 @@ impl BypassTableUpdate {
         Ok(families)
     }
 
-    /// Returns the Pods that `select` finds in the new table but not in the previous one, limited to `families`.
+    /// Returns the Pods that this update adds, limited to `families`. `select` chooses between the `dead` and
+    /// `resetting` lists.
     fn added_pods(&self, families: &BTreeSet<Family>, select: DeadPodsGetter) -> BTreeSet<VipPortPod> {
         let previous: BTreeSet<_> = self
             .previous

@@ -241,7 +241,8 @@ fn forged_slice_does_not_affect_other_port() {
     assert_eq!(count_pods(&bypassed), (1, 1, 1));
 }
 
-/// Builds a Service with this many named ports, and slices that cover them with 100 ports and 100 endpoints each.
+/// Builds a Service with `ports` named ports, and its EndpointSlices. Each slice has up to 100 of the ports, and 100
+/// endpoints.
 fn large_service(ports: u16) -> (ManagedService, Vec<SliceEndpoints>) {
     let named = |number: u16| NamedPort {
         name: format!("p{number}").into(),
@@ -285,7 +286,7 @@ fn excess_ports_and_pods_stay_with_kube_proxy() {
         assert!(count_entries(&bypassed) <= MAX_ENTRIES_PER_SERVICE);
     }
 
-    // One author creates many such Services.
+    // A single author creates many Services with 1,000 ports each.
     let (service, slices) = large_service(1_000);
     for number in 0..12 {
         bypass.reconcile_service(&key(number), Some(&service), slices.iter());
@@ -304,7 +305,8 @@ fn excess_ports_and_pods_stay_with_kube_proxy() {
     assert!(bypass.reconcile_service(&key(0), Some(&self::service()), [&web].into_iter()));
 }
 
-/// The EndpointSlice controller puts all ports into one slice, and the agent keeps only the first hundred.
+/// The EndpointSlice controller puts all of a Service's ports into one slice, but the agent stores only the first 100.
+/// Connections to dead Pods must still be dropped on every port.
 #[test]
 fn dead_pods_are_dropped_on_thousand_ports() {
     let (service, mut slices) = large_service(1_000);

@@ -1,5 +1,5 @@
-//! The metric for packets that the port filter drops. The kernel's counters restart at 0 whenever the table is
-//! replaced.
+//! Maintains the metric for packets that the port filter drops. The kernel's counters restart at 0 whenever the table
+//! is replaced, so the metric keeps its own running total.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,8 +17,8 @@ type LastCounts = Option<[u64; 2]>;
 #[derive(Clone, Debug)]
 pub struct DropCounter {
     metric: Counter,
-    /// Locked during each reading and each table replacement, so that a new table is never compared with the old
-    /// table's counts.
+    /// The lock is held while the counters are read or the table is replaced. This keeps a new table's counts from
+    /// being compared with the old table's.
     last_counts: Arc<Mutex<LastCounts>>,
 }
 

@@ -1,5 +1,5 @@
-//! Tracks the ports that Services open through `spec.externalIPs`. A Service of any type can set this field, and
-//! Services without it aren't stored.
+//! Tracks the ports that Services open through `spec.externalIPs`. Services of any type can set this field. Only those
+//! that do are stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -99,18 +99,18 @@ impl From<WireService> for ExternalIpService {
     }
 }
 
-/// An index of the `externalIPs` of all Services that one watch delivers.
+/// Maps each external IP to the Services that list it in `externalIPs`. Each Service watch has its own index.
 #[derive(Debug, Default)]
 pub struct ExternalIpIndex {
     services: BTreeMap<ServiceKey, ExternalIpPorts>,
     services_by_ip: BTreeMap<IpAddr, BTreeSet<ServiceKey>>,
-    /// Services that the relist in progress has not returned yet.
+    /// Stored Services that haven't yet appeared in the current relist. Any that remain at its end have been deleted.
     pending_relist: BTreeSet<ServiceKey>,
     is_synced: bool,
 }
 
 impl ExternalIpIndex {
-    /// Whether the Services have been listed once.
+    /// Whether the watch has finished its initial listing of Services.
     pub const fn is_synced(&self) -> bool {
         self.is_synced
     }

@@ -30,18 +30,19 @@
 //! }
 //! ```
 //!
-//! `prerouting` runs after connection tracking, and before anything translates or redirects the packet, including node
-//! ports and host ports. It therefore sees the port that the client chose, whether that is served by kube-proxy in any
-//! mode, a transparent proxy or a host-network Pod. `accept` ends only this chain, so the node's own firewall still
-//! applies.
+//! `prerouting` runs after connection tracking, but before any NAT or redirection, including the rules for node ports
+//! and host ports. The chain therefore sees the port that the client chose. It works equally with every kube-proxy
+//! mode, with transparent proxies and with host-network Pods. `accept` ends only this chain, so the node's own firewall
+//! still applies.
 //!
-//! `fib` limits the filter to VIPs that are on this node. Packets that the node only routes, such as those from its
-//! Pods, are filtered by the node that receives them.
+//! The `fib` match limits the filter to VIPs that are on this node. Packets that the node merely routes, such as those
+//! from its Pods, are filtered by the node that receives them.
 //!
-//! A connection to a Service port reaches `input` untranslated only while kube-proxy has no rule for it. A daemon on
-//! the node with the same port would then accept it, even from outside the Service's source ranges. A client's SYN is
-//! dropped, because its retransmission can match kube-proxy's rule once that exists. A SYN from the node itself is
-//! refused instead: conntrack has already confirmed its entry, so retransmissions would stay untranslated.
+//! `input` protects Service ports while kube-proxy has no rule for them yet. Connections then reach the node
+//! untranslated, so a daemon that listens on the same port would accept them, even from outside the Service's source
+//! ranges. A SYN from a client is dropped, so that its retransmission can match kube-proxy's rule once the rule exists.
+//! A SYN from the node itself is refused with a reset instead. Conntrack has already confirmed that connection, so its
+//! retransmissions would never be translated.
 
 use std::io;
 use std::net::IpAddr;
@@ -68,24 +69,24 @@ const INPUT_CHAIN: &str = "input";
 const PREROUTING_CHAIN: &str = "prerouting";
 
 const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
-/// After connection tracking (-200), before `mangle` (-150).
+/// Runs after connection tracking (-200) and before `mangle` (-150).
 const FILTER_HOOK: ChainHook = ChainHook("filter", NF_INET_PRE_ROUTING, -160);
-/// After IPVS, whose hooks have a priority of at most 101, has taken the packets that it serves.
+/// Runs after IPVS has taken the packets that it serves. The IPVS hooks have priorities of up to 101.
 const INPUT_HOOK: ChainHook = ChainHook("filter", NF_INET_LOCAL_IN, 200);
 
 /// What happens to a TCP connection from the node itself if kube-proxy hasn't translated it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OwnConnections {
     Refused,
-    /// For a kernel without `nft_reject`.
+    /// The fallback if the kernel lacks the `nft_reject` module.
     Dropped,
 }
 
 /// Applies a change atomically. The VIP elements expire after `timeout`.
 ///
 /// # Errors
-/// If the process lacks the permission, the kernel lacks a part of `nf_tables`, or an update finds that another program
-/// has changed the table.
+/// If the process lacks the required privileges, or the kernel lacks a required `nf_tables` feature. An update can also
+/// fail if another program has changed the table.
 pub fn apply(change: &FilterChange, timeout: Duration) -> io::Result<()> {
     write_change(change, timeout, OwnConnections::Refused).or_else(|error| match change {
         FilterChange::Replace(_) => write_change(change, timeout, OwnConnections::Dropped),
@@ -126,7 +127,7 @@ pub(super) fn read_dropped_packets() -> [Option<u64>; 2] {
     FAMILIES.map(|family| {
         let table = OwnedTable::Ports.in_family(family);
         let read = |chain| parse_rule_counter(table.read_rules(chain).ok()?.last()?);
-        // A table that was written by an agent before 0.3 has no input chain.
+        // Agents older than 0.3 wrote the table without an `input` chain.
         Some(read(PREROUTING_CHAIN)? + read(INPUT_CHAIN).unwrap_or(0))
     })
 }

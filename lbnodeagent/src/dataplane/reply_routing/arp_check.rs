@@ -12,11 +12,11 @@ use crate::vips::kernel::BatchSocket;
 use crate::vips::neighbor::frame::arp_request;
 use crate::vips::neighbor::{AnnounceTarget, NeighborAnnouncer};
 
-/// The `arp_ignore` values with which the kernel doesn't reply to ARP requests for a /32 address (see the kernel's
+/// The `arp_ignore` values that stop the kernel from replying to ARP requests for a /32 address (see the kernel's
 /// ip-sysctl documentation).
 const SILENT_ARP_IGNORE: [u64; 2] = [2, 8];
 
-/// An IPv4 subnet in which the node announces VIPs without an address of its own.
+/// An IPv4 subnet in which the node announces VIPs but has no address of its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnnumberedSubnet {
     pub interface: String,
@@ -27,8 +27,8 @@ pub struct UnnumberedSubnet {
 
 /// Keeps the gateways' MAC addresses resolved, and returns the links on which the kernel ignores ARP requests for VIPs.
 ///
-/// Each call sends at most one ARP request, and `turn` rotates which subnet is tried first. May block for a few
-/// milliseconds.
+/// Each call sends at most one ARP request. `turn` selects the subnet that is tried first, so the caller should
+/// increment it on every call. May block for a few milliseconds.
 pub fn check_subnets(subnets: &[UnnumberedSubnet], turn: usize) -> BTreeSet<u32> {
     let in_turn = subnets.iter().cycle().skip(turn % subnets.len().max(1));
     in_turn.take(subnets.len()).find_map(request_gateway);
@@ -40,11 +40,11 @@ pub fn check_subnets(subnets: &[UnnumberedSubnet], turn: usize) -> BTreeSet<u32>
     silent.map(|subnet| subnet.vip.link).collect()
 }
 
-/// Sends an ARP request from the VIP if the kernel's entry for the gateway isn't confirmed. Returns `Some` if a request
-/// was sent.
+/// Sends an ARP request for the gateway, with the VIP as its source IP, unless the kernel already knows that the
+/// gateway is reachable. Returns `Some` if a request was sent.
 ///
-/// The kernel's own request may have a source IP from another subnet, which strict routers ignore. The kernel accepts
-/// the reply to either request.
+/// The kernel's own request may have a source IP from another subnet, and strict routers ignore such requests. The
+/// reply to the agent's request updates the kernel's neighbour entry just as well.
 fn request_gateway(subnet: &UnnumberedSubnet) -> Option<()> {
     let AnnounceTarget { link, mac, ip, .. } = subnet.vip;
     let (IpAddr::V4(vip), IpAddr::V4(gateway)) = (ip, subnet.gateway?) else {

@@ -1,13 +1,13 @@
-//! Filters traffic from links on which the node has no address, so that their hosts can reach only that link's
-//! Services.
+//! Filters traffic from *closed links*, which carry VIPs but have none of the node's own addresses. Hosts on a closed
+//! link can reach only that link's Services.
 //!
-//! The filter runs after routing, because a frame's MAC address doesn't show whether the node will receive or route it:
-//! a bridge also accepts frames for its ports' MAC addresses, and `br_netfilter` translates frames for other hosts.
-//! Frames that stay on a bridge leave through the link on which they arrived, and are allowed. ARP, packet sockets and
-//! macvlan interfaces get their frames before these hooks run.
+//! The filter runs after routing, because a frame's MAC address doesn't show what the node will do with the frame. A
+//! bridge also accepts frames for its ports' MAC addresses, and `br_netfilter` applies NAT to frames that are addressed
+//! to other hosts. Frames that only cross a bridge have the same input and output link, and are allowed. ARP, packet
+//! sockets and macvlan interfaces are unaffected, because they get their frames before the filter runs.
 //!
-//! DSR forwards packets to other nodes before routing, so packets that are clearly addressed to this node are also
-//! filtered on arrival.
+//! DSR forwards packets to other nodes before routing, which would bypass the filter. Frames that are clearly addressed
+//! to this node are therefore also filtered on arrival.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -23,7 +23,7 @@ use crate::dataplane::netfilter::uapi::{IPPROTO_UDP, NF_INET_FORWARD, NF_INET_LO
 use crate::vips::kernel::KernelSnapshot;
 use crate::vips::neighbor::Mac;
 
-/// Runs before kube-proxy and firewalls, whose rejections would reveal what is behind the node.
+/// The filter runs before kube-proxy and firewalls, because their rejections would reveal what is behind the node.
 const PRIORITY: i32 = -310;
 const INPUT_CHAIN: &str = "closed-input";
 const FORWARD_CHAIN: &str = "closed-forward";
@@ -34,20 +34,21 @@ const DHCPV6_CLIENT_PORT: u16 = 546;
 /// discovery without redirects (RFC 4443, 2710, 4861).
 const LINK_ICMPV6_TYPES: [u8; 2] = [129, 136];
 
-/// A link whose traffic is filtered in one IP family.
+/// A link on which the node has no address in one IP family. That family's traffic is filtered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClosedLink {
     pub link: u32,
     pub family: Family,
     /// The MAC address of the link, if it is a bridge.
     pub bridge_mac: Option<Mac>,
-    /// The subnets of the link's ranges. The whole subnet is allowed, because a Service can keep a VIP that has been
-    /// removed from its range.
+    /// The subnets that contain the link's VIP ranges. The filter allows traffic to the whole subnet, because a Service
+    /// can keep its VIP after the range has shrunk.
     pub subnets: BTreeSet<IpNet>,
 }
 
-/// Returns the links that exist only for Services, once for each IP family that the node itself doesn't use there.
-/// Links that are down are included, so that they are already closed when they come up.
+/// Returns the links that the node uses only for Services. A link is listed once for each IP family that has neither a
+/// node address nor a default route on it. Links that are down are included, so that the filter is already in place
+/// when they come up.
 pub(super) fn find_closed_links(kernel: &KernelSnapshot) -> Vec<ClosedLink> {
     let own_ips = kernel.foreign_addresses();
     let own: Vec<(u32, IpAddr)> = kernel
@@ -68,8 +69,8 @@ pub(super) fn find_closed_links(kernel: &KernelSnapshot) -> Vec<ClosedLink> {
         .filter(|range| !used.contains(&(range.range.family(), range.link)));
     let mut links: BTreeSet<u32> = unused.map(|range| range.link).collect();
 
-    // Don't close a second NIC in one of the node's own subnets. It also replies to ARP requests for the node IP, so it
-    // receives some of the node's traffic.
+    // Don't filter a second NIC that is attached to one of the node's own subnets. That NIC also replies to ARP
+    // requests for the node IP, so it receives some of the node's own traffic.
     for range in &kernel.group_ranges {
         let is_on_other_card = |(link, ip): &(u32, IpAddr)| *link != range.link && range.subnet.contains(ip);
         if own.iter().any(is_on_other_card) {
@@ -98,8 +99,8 @@ pub(super) fn find_closed_links(kernel: &KernelSnapshot) -> Vec<ClosedLink> {
     closed
 }
 
-/// Adds the filter rules for these links to their IP family's table. `arrival_chain` must be a base chain that runs
-/// before DSR forwards packets.
+/// Adds the filter rules for `links`, which must have the same IP family as `table`. `arrival_chain` must be a base
+/// chain that runs before DSR forwards packets.
 pub(super) fn add_filter(table: NftTable, batch: &mut NftBatch, arrival_chain: &str, links: &[&ClosedLink]) {
     if links.is_empty() {
         return;
@@ -127,8 +128,8 @@ pub(super) fn add_filter(table: NftTable, batch: &mut NftBatch, arrival_chain: &
     }
 }
 
-/// Adds a chain that drops a link's packets unless they match one of the `passing` conditions, and calls it from the
-/// `base` chain. Returns the new chain's name.
+/// Adds a chain that drops a link's packets unless they match one of the `passing` conditions. Also adds a rule to
+/// `base` that sends the link's packets to the new chain. Returns the new chain's name.
 fn add_link_chain(
     table: NftTable,
     batch: &mut NftBatch,
@@ -146,7 +147,7 @@ fn add_link_chain(
     chain
 }
 
-/// Returns conditions that match the packets which the node needs for DHCP and neighbour discovery.
+/// Returns conditions that match DHCP replies and, for IPv6, neighbour discovery and the related `ICMPv6` messages.
 fn link_protocols(family: Family) -> Vec<NftExpr> {
     let is_udp_to = |port| sequence([is_protocol(IPPROTO_UDP), has_destination_port(port)]);
     match family {

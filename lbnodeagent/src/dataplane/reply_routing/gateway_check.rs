@@ -13,8 +13,9 @@ use crate::vips::kernel::BatchSocket;
 
 /// Returns the gateways that haven't replied to the kernel's latest ARP or NDP requests.
 ///
-/// It also asks the kernel to resolve one gateway again, if that is due. Each attempt can send three requests, so the
-/// gateways take turns.
+/// Also asks the kernel to resolve one gateway again if its neighbour entry is missing, failed or stale. Only one
+/// gateway is retried per call, because each attempt can send three requests. `turn` selects that gateway, so the
+/// caller should increment it on every call.
 pub fn find_unresolved(gateways: &BTreeSet<LinkAddress>, turn: usize) -> BTreeSet<LinkAddress> {
     let Ok(socket) = BatchSocket::open() else {
         return BTreeSet::new();

@@ -1,11 +1,11 @@
 //! The eight packet mark bits that select a reply routing table.
 //!
-//! No single bit is unused on all nodes, so each mark is a combination of bits that no other program sets:
+//! No single bit is free on all nodes, so each mark is a combination of bits that no other program sets:
 //!
-//! | [`PacketKind`] | Bits of the mask | With the default mask |
+//! | [`PacketKind`] | The eight bits, highest first | Mark with the default mask |
 //! |---|---|---|
-//! | `Crossing` | `111` and the table | 0x3080 to 0x309f |
-//! | `ReturningAnswer` | `101` and the table | 0x2080 to 0x209f |
+//! | `Crossing` | `111`, then the table number | 0x3080 to 0x309f |
+//! | `ReturningAnswer` | `101`, then the table number | 0x2080 to 0x209f |
 //! | `ReturningRequest` | `1101 1111` | 0x301f |
 
 use std::fmt;
@@ -16,23 +16,25 @@ const CROSSING_BIT: u8 = 0x40;
 const HAS_TABLE_BIT: u8 = 0x20;
 const TABLE_BITS: u8 = 0x1f;
 
-/// The connection flag for the default mask. It is the highest bit of the default mask before 0.3, and must stay the
-/// same because open connections keep their flag across upgrades and rollbacks.
+/// The conntrack mark bit that is used with the default mask. Before 0.3, this was the default mask's highest bit. It
+/// must not change, because open connections keep their conntrack mark across upgrades and rollbacks.
 const DEFAULT_CONNECTION_FLAG: u32 = 0x1000;
 
 /// How a marked packet passes through the node.
 ///
-/// The kernel makes two route lookups with the same mark: one for the packet's destination, and one for its source if
-/// `rp_filter` is on. Routing rules can tell them apart by the incoming link, except when the packet arrives and leaves
-/// through the same link. Those packets need their own marks.
+/// The kernel uses a packet's mark in two route lookups: one for the destination and, if `rp_filter` is on, one for the
+/// source. Routing rules normally tell the two lookups apart by the input link. That fails for a *returning* packet,
+/// which leaves through the link on which it arrived, so returning packets have their own marks.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum PacketKind {
-    /// A request that arrives through the link of the given table, or a reply that leaves through it.
+    /// A request that arrives through a reply route's link, or a reply that leaves through it. Holds the route's table
+    /// number.
     Crossing(u8),
-    /// A reply from a Pod on another node, which both arrives and leaves through the given table's link.
+    /// A reply that comes from a Pod on another node, and both arrives and leaves through a reply route's link. Holds
+    /// the route's table number.
     ReturningAnswer(u8),
-    /// A request that arrives and leaves through the same link. It needs no table number, because any of that link's
-    /// tables can validate its source.
+    /// A request that arrives and leaves through the same link. It needs no table number, because `rp_filter` can
+    /// validate its source IP against any of that link's routing tables.
     ReturningRequest,
 }
 
@@ -40,9 +42,9 @@ pub(super) enum PacketKind {
 pub struct MarkMask(u32);
 
 impl MarkMask {
-    /// The default mask avoids the bits that other programs set on connections to Services: Cilium uses 0xf00 and the
-    /// upper 16 bits, Calico and Tailscale the upper 16 bits, kube-proxy 0xc000, and Talos 0x60. Host port rules use
-    /// 0x2000, but read it only after the agent's mark has been cleared.
+    /// The default mask avoids the bits that other programs set on connections to Services. Cilium uses 0xf00,
+    /// kube-proxy uses 0xc000, and Talos uses 0x60. Cilium, Calico and Tailscale use the upper 16 bits. The mask does
+    /// include 0x2000, which `hostPort` rules use, but they read that bit only after the agent has cleared its mark.
     pub const DEFAULT: Self = Self(0x309f);
 
     pub(super) const fn bits(self) -> u32 {
@@ -77,7 +79,7 @@ impl MarkMask {
         (self.spread(!CROSSING_BIT), value)
     }
 
-    /// Distributes the eight bits of `value` over the bits that are set in the mask, lowest first.
+    /// Copies the eight bits of `value` to the positions of the mask's eight set bits, starting with the lowest.
     fn spread(self, value: u8) -> u32 {
         let bits = (0..u32::BITS).map(|position| 1 << position);
         bits.filter(|bit| self.0 & bit != 0)

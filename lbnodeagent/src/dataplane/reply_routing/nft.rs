@@ -1,8 +1,10 @@
 //! The nftables table `purelb-replies`, which marks packets for the reply routing rules.
 //!
-//! Firewalls that validate a packet's source look it up with the packet's mark. A client's IP must be found in the
-//! range's routing table, and a Pod's IP in the node's normal routes. Requests are therefore marked before any firewall
-//! runs, and replies only afterwards.
+//! Firewalls that do reverse path filtering use the packet's mark to look up its source IP. A client's IP must be
+//! looked up in a reply routing table, but a Pod's IP must be looked up in the node's normal routes. Requests are
+//! therefore marked before any firewall runs, and replies are marked after the firewalls.
+//!
+//! A conntrack mark bit, the *connection flag*, identifies the connections whose replies must be marked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,10 +26,10 @@ use crate::dataplane::owned_table::OwnedTable;
 const REQUESTS_HOOK: ChainHook = ChainHook("filter", NF_INET_PRE_ROUTING, -310);
 /// Runs after kube-proxy's DNAT (-100), and after firewalld has validated source IPs (10).
 const PREROUTING_HOOK: ChainHook = ChainHook("filter", NF_INET_PRE_ROUTING, 200);
-/// Handles replies that the node itself sends. The kernel reroutes them if their mark changes in this chain.
+/// Handles replies that the node itself sends. In a `route` chain, the kernel reroutes a packet if its mark changes.
 const OUTPUT_HOOK: ChainHook = ChainHook("route", NF_INET_LOCAL_OUT, -140);
-/// The chains that clear the mark after routing. Otherwise, tunnels and IPVS would route their own packets by it, and
-/// host port rules would masquerade the packet.
+/// The chains that clear the packet mark once it is no longer needed. If the mark stayed, tunnels and IPVS would use it
+/// to route their own packets, and `hostPort` rules would masquerade the packet.
 const CLEARING_CHAINS: [(&str, Option<ChainHook>); 3] = [
     ("input", Some(ChainHook("filter", NF_INET_LOCAL_IN, -140))),
     ("postrouting", Some(ChainHook("filter", NF_INET_POST_ROUTING, -140))),
@@ -38,9 +40,10 @@ const UNMARK_CHAIN: &str = "unmark";
 /// Handles requests from clients that are on the same link but in another subnet.
 const NEIGHBOR_CHAIN: &str = "neighbor";
 
-/// Neighbour solicitations and advertisements (RFC 4861).
+/// The `ICMPv6` types for neighbour solicitations and advertisements (RFC 4861).
 const NEIGHBOR_DISCOVERY_TYPES: [u8; 2] = [135, 136];
-/// The initial TTLs of common operating systems. A packet that still has one of them hasn't passed a router.
+/// The initial TTLs that common operating systems use. A packet that arrives with one of these TTLs hasn't passed
+/// through a router.
 const INITIAL_TTLS: [u8; 3] = [64, 128, 255];
 
 /// Replaces one IP family's table, or deletes it if it isn't needed. `routes` is keyed by routing table number.
@@ -111,8 +114,9 @@ impl MarkChainWriter {
 
     /// Adds the chain that turns reply routing off for a connection whose client sends directly to the node.
     ///
-    /// After an ICMP redirect, which can arrive in the middle of a connection, a client on the link bypasses the
-    /// gateway. If the replies still went through the gateway, it would see only half of the connection and drop them.
+    /// A client on the same link starts to bypass the gateway when it gets an ICMP redirect, which can happen in the
+    /// middle of a connection. If the replies still went through the gateway, the gateway would see only one direction
+    /// of the connection and drop them.
     fn add_neighbor_chain(&mut self) {
         self.add_chain(NEIGHBOR_CHAIN, None);
         for ttl in INITIAL_TTLS {
@@ -130,7 +134,7 @@ impl MarkChainWriter {
         self.add_chain("prerouting", Some(PREROUTING_HOOK));
         self.add_chain("output", Some(OUTPUT_HOOK));
 
-        // Most unrelated traffic is accepted by the first rule, which keeps its cost low.
+        // To keep the overhead low, each chain's first rule accepts most of the traffic that needs no mark.
         let lacks_flag = || lacks_ct_mark(mask.connection_flag());
         rules! { self, "prerouting"; lacks_flag(), has_ct_state(CT_ESTABLISHED | CT_RELATED), accept_packet(); }
         rules! { self, "output"; lacks_flag(), accept_packet(); }
@@ -160,7 +164,8 @@ impl MarkChainWriter {
         }
     }
 
-    /// Adds the chain that marks incoming packets of connections to a route's ranges, and returns its name.
+    /// Adds the chain that marks requests and replies in the `prerouting` hook for one reply route. Returns the chain's
+    /// name.
     fn add_route_chain(&mut self, number: u8, route: &ReplyRoute, is_closed: bool) -> String {
         let new_chain = self.add_new_connection_chain(number, route);
         let chain = format!("table-{number}");
@@ -178,8 +183,8 @@ impl MarkChainWriter {
             rules! { self, chain; is_packet_from(self.table, *subnet), is_from_link(route.link), jump(NEIGHBOR_CHAIN); }
         }
 
-        // This route lookup is slow. Skip it if `rp_filter` needs no mark, or if the link is closed and so has no Pods
-        // behind it.
+        // Detecting a request that will leave through its input link takes a slow route lookup. Skip the lookup if
+        // `rp_filter` needs no mark, or if the link is closed, because no Pod is reached through a closed link.
         if route.needs_source_marks() && !is_closed {
             let is_returning = sequence([is_from_link(route.link), is_destination_on_input_link()]);
             let mark_returning = sequence([is_returning, self.mark_and_accept(PacketKind::ReturningRequest)]);
@@ -196,8 +201,9 @@ impl MarkChainWriter {
         chain
     }
 
-    /// Adds the chain that sets the connection flag on new connections, and returns its name. Only connections that
-    /// this node translates or receives itself get the flag, so that the node doesn't become a router for the link.
+    /// Adds the chain that sets the connection flag (a conntrack mark bit) on new connections, and returns the chain's
+    /// name. A connection gets the flag only if this node DNATs it or is its destination. Flagging other connections
+    /// would turn the node into a router for the link.
     fn add_new_connection_chain(&mut self, number: u8, route: &ReplyRoute) -> String {
         let chain = format!("new-{number}");
         self.add_chain(&chain, None);

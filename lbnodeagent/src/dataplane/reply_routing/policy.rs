@@ -1,14 +1,17 @@
-//! The routing tables and policy rules for reply routing. They are tagged with routing protocol 80, so that a later
-//! agent can find them.
+//! The routing tables and policy rules for reply routing. They are tagged with routing protocol 80, so that the agent
+//! can find them after a restart.
 //!
-//! | Priority | Rule | Purpose |
+//! The priorities below are offsets from [`RoutingSettings::rule_priority`]. A *returning request* leaves through the
+//! link on which it arrived, to reach a Pod on another node. The first rule is called the *shortcut*.
+//!
+//! | Offset | Rule | Purpose |
 //! |---|---|---|
-//! | first | no mark: skip to + 3 | Unrelated packets are checked against only a few rules |
-//! | first | returning request, to a VLAN's subnet: use the link's table | Validates a source on that VLAN |
-//! | + 1 | arrived through the link: use the node's routes | Requests reach their Pods |
-//! | + 2 | use the link's table | Routes replies, and validates a request's source |
-//! | + 3 | none | The target of the rules that skip |
-//! | + 4 | from a VIP to an unrouted neighbour: use the link's table | ARP needs this route with `rp_filter` |
+//! | 0 | no mark: skip to offset 3 | Unrelated packets are checked against only a few rules |
+//! | 0 | returning request, to a VLAN's subnet: use the link's table | Lets `rp_filter` accept clients on that VLAN |
+//! | 1 | marked, arrived through the link: use the node's routes | Routes requests to their Pods |
+//! | 2 | marked: use the link's table | Routes replies, and lets `rp_filter` accept requests |
+//! | 3 | no action | The target for rules that skip ahead |
+//! | 4 | from a VIP to an otherwise unrouted neighbour: use the link's table | ARP needs this if `rp_filter` is on |
 
 use std::collections::BTreeMap;
 use std::io;
@@ -41,9 +44,9 @@ struct Entries {
     rules: Vec<RuleMessage>,
 }
 
-/// The changes that turn one IP family's current routes and rules into the desired ones.
+/// The changes that bring one IP family's routes and routing rules from their current state to the desired state.
 pub(super) struct PolicyUpdate<'a> {
-    /// The desired routes, keyed by table number, which starts at 0.
+    /// The desired routes, keyed by table number. A table number is an offset from [`RoutingSettings::first_table`].
     pub(super) routes: BTreeMap<u8, &'a ReplyRoute>,
     socket: BatchSocket,
     present: Entries,
@@ -71,11 +74,12 @@ impl<'a> PolicyUpdate<'a> {
         })
     }
 
-    /// Adds the new routes and rules, so that both the old and the new marks work. Attempts every change, and returns
-    /// the first error.
+    /// Adds the new routes and rules while keeping the old ones, so that both the old and the new marks work. Attempts
+    /// every change, and returns the first error.
     ///
-    /// If the mark mask has changed, the shortcut rule for either mask would skip the other mask's rules. There is then
-    /// no shortcut until [`Self::finish`].
+    /// The exception is the shortcut rule, which lets unmarked packets skip the other rules. If the mark mask has
+    /// changed, each mask's shortcut would treat the other mask's packets as unmarked. The old shortcut is therefore
+    /// removed here, and [`Self::finish`] adds the new one.
     pub(super) fn prepare(&self) -> io::Result<()> {
         let mut results = Vec::new();
         for route in &self.desired.routes {
@@ -90,15 +94,15 @@ impl<'a> PolicyUpdate<'a> {
             results.push(self.set_source_marks(interface, true));
         }
 
-        // Errors are ignored here, because `finish` repeats the deletion and reports them.
+        // Ignore errors here, because `finish` repeats the deletion and reports any failure.
         for rule in self.outdated_rules().filter(|rule| is_shortcut(rule)) {
             let _ = self.request(0, DelRule(rule.clone()));
         }
         results.into_iter().collect()
     }
 
-    /// Adds the shortcut rule, and removes the routes and rules that only the old marks needed. Attempts every change,
-    /// and returns the first error. It isn't an error if an entry is already gone.
+    /// Adds the shortcut rule for unmarked packets, and removes the routes and rules that only the old marks needed.
+    /// Attempts every change, and returns the first error. It isn't an error if a route or rule is already gone.
     pub(super) fn finish(&self) -> io::Result<()> {
         let shortcuts = self.missing_rules().filter(|rule| is_shortcut(rule));
         let mut results: Vec<io::Result<()>> = shortcuts.map(|rule| self.add_rule(rule)).collect();
@@ -147,7 +151,7 @@ impl<'a> PolicyUpdate<'a> {
             return Ok(());
         }
 
-        // A netlink attribute: its length, its kind and its value.
+        // Encode a netlink attribute by hand: length, type and value.
         let header = [8_u16, IPV4_DEVCONF_SRC_VMARK].map(u16::to_ne_bytes);
         let setting = [header.as_flattened(), &u32::from(is_enabled).to_ne_bytes()].concat();
         let settings = AfSpecInet::Other(DefaultNla::new(IFLA_INET_CONF, setting));
@@ -164,8 +168,8 @@ impl<'a> PolicyUpdate<'a> {
     }
 }
 
-/// Counts the agent's routes and rules in one IP family, plus the rules whose interface has the `src_valid_mark` that
-/// they need. The total changes if another program removes one of them.
+/// Counts the agent's routes and routing rules in one IP family. A rule that needs `src_valid_mark` counts twice if
+/// that sysctl is on. The total therefore changes if another program removes a route or rule, or resets the sysctl.
 pub(crate) fn count_entries(family: Family) -> io::Result<usize> {
     let entries = read_entries(&BatchSocket::open()?, family)?;
     let marked = entries
@@ -229,11 +233,11 @@ fn table_id(settings: RoutingSettings, number: u8) -> u32 {
     settings.first_table + u32::from(number)
 }
 
-/// Assigns a table number to each route. A route keeps the table that already contains it, and new routes get empty
-/// tables first.
+/// Assigns a table number to each route. A route that is already in the kernel keeps its table. New routes get empty
+/// tables if possible.
 ///
-/// Marks and tables can't be changed in one transaction, so reusing a table for another link would briefly send replies
-/// to the wrong network.
+/// Marks and routing tables can't be changed in one transaction, so reusing a table for another link would briefly send
+/// replies to the wrong network.
 fn assign_tables<'a>(
     routes: Vec<&'a ReplyRoute>,
     present: &[RouteMessage],
@@ -285,8 +289,8 @@ fn table_routes(route: &ReplyRoute, table: u32) -> Vec<RouteMessage> {
         return messages;
     };
 
-    // The kernel accepts a gateway only if it is known to be on the link. IPv4 has a flag for that, whereas IPv6 looks
-    // for an on-link route in this table.
+    // The kernel accepts a gateway only if it is known to be on the link. For IPv4, the `onlink` flag declares that.
+    // For IPv6, this table needs an on-link route that covers the gateway.
     let mut default = base.clone();
     match gateway {
         IpAddr::V4(_) => default.header.flags = RouteFlags::Onlink,
@@ -298,8 +302,8 @@ fn table_routes(route: &ReplyRoute, table: u32) -> Vec<RouteMessage> {
     messages
 }
 
-/// Builds the rules that the module documentation lists. The `goto` target comes first, so that it exists before the
-/// rules that skip to it.
+/// Builds one IP family's routing rules, as listed in the module documentation. The `goto` target comes first in the
+/// result, so that it is added before the rules that jump to it.
 fn build_rules(family: Family, routes: &BTreeMap<u8, &ReplyRoute>, settings: RoutingSettings) -> Vec<RuleMessage> {
     use RuleAttribute::{FwMark, FwMask, Goto};
 
@@ -351,8 +355,9 @@ fn route_rules(number: u8, route: &ReplyRoute, settings: RoutingSettings) -> Vec
 
 /// Builds the rules for a request that arrives and leaves through the same link.
 ///
-/// Its destination and source lookups have the same link and mark, so only the address tells them apart. The Pod has a
-/// specific route in the main table. The client matches only the default route, or is in another link's subnet.
+/// The kernel looks up both the request's destination (a Pod) and its source (the client). Both lookups have the same
+/// link and mark, so the rules can tell them apart only by address. The Pod's IP has a specific route in the main
+/// table. The client's IP either matches only the default route, or is in another link's subnet.
 fn returning_request_rules(number: u8, route: &ReplyRoute, settings: RoutingSettings) -> Vec<RuleMessage> {
     use RuleAttribute::{SuppressPrefixLen, Table};
 
@@ -377,8 +382,8 @@ fn returning_request_rules(number: u8, route: &ReplyRoute, settings: RoutingSett
     to_vlans.chain([to_pod]).chain(to_others).collect()
 }
 
-/// Builds a rule's attributes to select packets of one kind that arrived through a route's link. `target` is the table
-/// to use or the rule to skip to.
+/// Builds the attributes for a rule that matches packets by their input link and their mark. `target` is either the
+/// table to look up or the rule to skip to.
 fn link_selectors(route: &ReplyRoute, mask: MarkMask, kind: PacketKind, target: RuleAttribute) -> [RuleAttribute; 4] {
     use RuleAttribute::{FwMark, FwMask, Iifname};
 

@@ -50,7 +50,7 @@ impl TrafficCounter {
         counter
     }
 
-    /// Applies the inputs, and reads the counters if that is due. Blocks for some milliseconds.
+    /// Applies the inputs, and reads the counters once every [`READ_INTERVAL`]. Blocks for a few milliseconds.
     pub fn step(&mut self, now: Instant, inputs: impl IntoIterator<Item = TrafficInput>) {
         let mut has_changes = false;
         for input in inputs {
@@ -58,8 +58,8 @@ impl TrafficCounter {
                 TrafficInput::Visibility(visibility) => self.set_visibility(visibility),
                 TrafficInput::Service(key, service) if self.services.get(&key) == service.as_ref() => {}
                 TrafficInput::Service(key, service) => {
-                    // Read the counters before the first change, so that past traffic goes to a port's previous
-                    // Service.
+                    // Read the counters before applying the first change. If a port moves to another Service, its
+                    // earlier traffic is then still attributed to the old Service.
                     if !std::mem::replace(&mut has_changes, true) {
                         self.try_with_tables(Self::read_counters);
                     }
@@ -89,7 +89,8 @@ impl TrafficCounter {
         }
     }
 
-    /// Runs `work` if counting is active. After a failure the tables' state is unknown, so `step` recreates them.
+    /// Runs `work` if counting is active. If `work` fails, the tables' state is unknown, so counting stops until `step`
+    /// recreates them.
     fn try_with_tables(&mut self, work: impl FnOnce(&mut Self, &mut Counting) -> io::Result<()>) {
         let Some(mut counting) = self.counting.take() else {
             return;

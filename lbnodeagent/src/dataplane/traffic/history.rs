@@ -1,4 +1,5 @@
-//! Keeps totals and one minute of history for each recently active Service port. Does no I/O and reads no clock.
+//! Keeps totals and one minute of history for each recently active Service port. The history is divided into
+//! *intervals* of about five seconds. This module does no I/O and reads no clock.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -10,7 +11,8 @@ use super::Visibility;
 use super::ports::{Port, VipPort};
 
 pub(super) const MAX_ACTIVE_PORTS: u16 = 1_000;
-/// A port keeps its counters for this long without traffic, which spans several scrapes.
+/// How long an idle port keeps its counters. This is long enough for Prometheus to scrape the final values several
+/// times.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_mins(15);
 const INTERVALS_PER_MINUTE: usize = 12;
 
@@ -25,7 +27,7 @@ struct PortHistory {
 /// A port's traffic during the last minute, in one IP family.
 #[derive(Debug, Default)]
 struct RecentTraffic {
-    /// Traffic of the interval that hasn't ended yet.
+    /// The traffic so far in the current interval.
     current: TrafficCounts,
     /// Completed intervals, newest first.
     intervals: VecDeque<TrafficCounts>,
@@ -33,7 +35,7 @@ struct RecentTraffic {
 
 impl RecentTraffic {
     fn end_interval(&mut self) {
-        // A family without any traffic takes no memory.
+        // To save memory, record no intervals until this IP family has had some traffic.
         if !self.current.is_zero() || !self.intervals.is_empty() {
             push_interval(&mut self.intervals, std::mem::take(&mut self.current));
         }
@@ -93,7 +95,7 @@ impl TrafficHistory {
         });
     }
 
-    /// Forgets the last minute, because counting was interrupted. The totals continue.
+    /// Discards the last minute's history after counting was interrupted. The totals are kept.
     pub(super) fn restart(&mut self) {
         self.interval_lengths.clear();
         for port in self.ports.values_mut() {

@@ -1,4 +1,4 @@
-//! The counted traffic, for `/metrics` and `/state`.
+//! Exposes the traffic counts to the `/metrics` and `/state` endpoints.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -51,7 +51,7 @@ const COUNTERS: [CounterSpec; 5] = [
     },
 ];
 
-/// Clones share their state. The lock is never held during a system call.
+/// A shared handle to the traffic history. Its lock is never held during a system call.
 #[derive(Clone, Debug, Default)]
 pub struct TrafficMetrics(Arc<Mutex<TrafficHistory>>);
 

@@ -1,7 +1,7 @@
-//! The table `purelb-traffic` in `nf_tables`, which counts packets and never changes or drops one.
+//! The nftables table `purelb-traffic`, which counts packets but never changes or drops them.
 //!
-//! For each family, in the language of `nft`. `TO` is `ip daddr . meta l4proto . th dport`, and `FROM` is the same for
-//! the source:
+//! Each IP family has its own table. The listing shows the IPv4 table in `nft` syntax. `TO` stands for
+//! `ip daddr . meta l4proto . th dport`, and `FROM` stands for `ip saddr . meta l4proto . th sport`.
 //!
 //! ```text
 //! chain prerouting {
@@ -26,12 +26,15 @@
 //! }
 //! ```
 //!
-//! `prerouting` runs after DSR has passed on the packets of other nodes, and before kube-proxy translates the
-//! destination. `postrouting` runs once the source of a reply is the VIP again. The loopback interface carries the
-//! agent's probes. A peer's probes come from 192.0.0.8, and can reach a Pod until this node has its DSR table.
+//! `prerouting` runs after DSR has forwarded the packets that other nodes serve, and before kube-proxy translates the
+//! destination. `postrouting` runs after a reply's source has been translated back to the VIP.
 //!
-//! A port gets its other counters only if it has room in `received`, so it's never counted in part. Counters have no
-//! timeout: one that expired and returned between two readings would look like one that had kept counting.
+//! Probes aren't counted. This agent's probes use the loopback interface. Other nodes' DSR probes come from 192.0.0.8,
+//! and can reach a Pod if this node hasn't written its DSR table yet.
+//!
+//! A port is added to the other counter sets only if it fits in `received`, so it is counted either fully or not at
+//! all. Counters have no timeout. If a counter expired and was recreated between two readings, the agent couldn't tell
+//! that it had restarted from 0.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -63,7 +66,8 @@ const POSTROUTING_HOOK: ChainHook = ChainHook("filter", NF_INET_POST_ROUTING, 12
 
 type CountField = fn(&mut TrafficCounts) -> &mut u64;
 
-/// Attempts are read first, so that the SYN-ACKs and resets read afterwards include the replies to those attempts.
+/// The counter sets, in the order in which they are read. `attempts` comes first, so that the SYN-ACK and reset counts
+/// include the replies to those attempts.
 const COUNTER_SETS: [(&str, CounterUnit, CountField); 5] = [
     ("attempts", CounterUnit::Packets, |counts| &mut counts.attempts),
     ("answered", CounterUnit::Packets, |counts| &mut counts.answered),
@@ -119,7 +123,7 @@ impl TrafficTables {
         Ok(())
     }
 
-    /// The traffic since the last call.
+    /// Reads the counters, and returns each port's traffic since the last call. Ports without traffic are omitted.
     pub(super) fn read_increase(&mut self) -> io::Result<BTreeMap<VipPort, TrafficCounts>> {
         // A netlink dump can miss elements while a set grows, so start from the previous counts.
         let mut counts = self.counts.clone();
@@ -147,7 +151,7 @@ impl TrafficTables {
         Ok(increase)
     }
 
-    /// Frees the counters that had no traffic since the last call.
+    /// Deletes the counters for ports that have had no traffic since the last call.
     pub(super) fn remove_idle_counters(&mut self) -> io::Result<()> {
         let mut batch = NftBatch::new();
         delete_counters(&mut self.counts, &std::mem::take(&mut self.active_ports), &mut batch);
@@ -209,7 +213,7 @@ fn create_table(table: NftTable, batch: &mut NftBatch) {
     }
     rules! { table, batch, NEW_FLOW_CHAIN;
         is_ct_confirmed(), accept_packet();
-        // Don't count established connections as attempts. After a failover, conntrack sees them as new.
+        // After a failover, conntrack sees established connections as new. Don't count them as connection attempts.
         is_tcp_without_syn(), accept_packet();
         count_request("attempts");
     }

@@ -9,8 +9,8 @@ use decisions::placement::plan::ManagedService;
 
 /// This many ports per Service are always counted, regardless of how many ports other Services have.
 const GUARANTEED_PORTS: usize = 16;
-/// The total limit for VIP and port pairs beyond the guaranteed ports. The kernel charges each set element to the
-/// agent's memory limit.
+/// Maximum number of counted (VIP, port) pairs in excess of `GUARANTEED_PORTS`, summed over all Services. It is limited
+/// because the kernel charges each set element to the agent's memory limit.
 const MAX_EXTRA_PORTS: usize = 16_384;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,7 +43,7 @@ pub struct ServicePorts {
 }
 
 impl ServicePorts {
-    /// `None` if kube-proxy doesn't handle the Service.
+    /// Returns the Service's VIPs and ports, or `None` if kube-proxy doesn't handle the Service.
     pub fn of(service: &ManagedService) -> Option<Self> {
         (!service.has_other_proxy).then(|| Self {
             vips: service.vips.clone(),
