@@ -309,7 +309,7 @@ fn strip_purelb_prefix(key: &str) -> &str {
     key.strip_prefix(KEY_PREFIX).unwrap_or(key)
 }
 
-/// [Sanitises](sanitize()) an untrusted annotation value and truncates it to the length limit for `key`. An ellipsis is
+/// [Sanitises](sanitize_line) an untrusted annotation value and truncates it to the limit for `key`. An ellipsis is
 /// appended to a truncated value. The result therefore still exceeds the limit, so [`is_too_long`] can detect the
 /// truncation.
 pub fn truncate_value(key: &str, value: &str) -> String {

@@ -266,9 +266,9 @@ pub struct AddressPool {
         regex(pattern = r"^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))$")
     )]
     pub aggregation: Option<String>,
-    /// Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-    /// default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-    /// can be any host on the link.
+    /// Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+    /// default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+    /// any host on the link.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 45))]
     pub gateway: Option<String>,

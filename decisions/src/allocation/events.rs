@@ -260,8 +260,8 @@ pub fn service_deleted() -> Notice {
     Notice::normal(Reason::AddressReleased, "Service is being deleted")
 }
 
-/// The event for addresses that can't be returned to their provider because the group is invalid or deleted. If the
-/// group is invalid, `finalizer` blocks the Service's deletion until the group is fixed.
+/// The event for addresses that can't be returned to their provider because the group is invalid, was deleted or has
+/// changed providers. If the group is invalid, `finalizer` blocks the Service's deletion until the group is fixed.
 pub fn release_impossible(group: &str, is_rejected: bool, finalizer: &str) -> Notice {
     let message = if is_rejected {
         format!(

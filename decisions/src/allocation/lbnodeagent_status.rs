@@ -89,8 +89,8 @@ fn is_named_in(agent: &LBNodeAgent, problem: &str) -> bool {
     problem.starts_with(&format!("LBNodeAgent {namespace}/{}:", agent.name_any()))
 }
 
-/// Returns the problem, if any, with an LBNodeAgent that is in the install namespace. Some problems that the nodes
-/// don't report come with an event.
+/// Returns the problem, if any, with an LBNodeAgent in the install namespace. If its `nodeSelector` matches no node,
+/// also returns a warning event.
 fn find_problem(
     agent: &LBNodeAgent,
     nodes: &BTreeMap<String, NodeLabels>,

@@ -79,7 +79,7 @@ pub fn unread_key(key: &str, ledger: &Ledger) -> Option<IgnoredAnnotation> {
 
 /// Warns about a label that was probably meant to be an annotation.
 fn misplaced_label_warning(service: &Service, label: &str) -> Option<String> {
-    // A label must match more closely than an annotation would, because users invent their own labels for a group's
+    // Allow fewer typos in labels than in annotations, because users invent their own labels for a group's
     // `serviceSelector`.
     let is_similar = |key: &&str| label.starts_with("purelb") && strsim::osa_distance(truncate_quoted(label), key) <= 2;
     let own = USER_KEYS.into_iter().find(is_similar);

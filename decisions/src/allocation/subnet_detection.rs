@@ -81,8 +81,9 @@ impl ReportedLinks {
         }
     }
 
-    /// The subnets to use for a group that names no interface. They come from the link that has the group's IPv4 pool
-    /// or, failing that, the link that has the node IP.
+    /// The subnets for a group that names no interface. Prefers the link whose subnet matches the group's IPv4 pool,
+    /// then the link with the node IP. Other links are considered if neither exists, or if the chosen link has never
+    /// had a global IPv6 prefix.
     fn subnets_of_implied_link(&self, group: &Group, node_ips: &[IpAddr]) -> Subnets {
         let with_pool = self.links.iter().find(|(_, link)| link.has_ipv4_pool_of(group));
         let with_node_ip = || self.links.iter().find(|(_, link)| link.has_any_of(node_ips));

@@ -232,12 +232,12 @@ impl ConflictDetector {
         })
     }
 
-    /// Returns the VIPs that must be probed now, and the VIPs that must be planned again later, each with its delay.
-    /// Both lists can include VIPs outside `scope`.
+    /// Returns two lists: the VIPs to probe now, and (VIP, delay) pairs to reconcile later. Both lists can include VIPs
+    /// outside `scope`.
     ///
     /// `owned` contains the VIPs in `scope` whose election this node has won. Those that are also in `pending` can't be
-    /// announced until a probe finds them free. The rest are already announced, and only their routine probes are
-    /// subject to the rate limiter, `pace`.
+    /// announced until a probe finds them free. The rest are already announced. The rate limiter, `pace`, delays
+    /// routine probes of announced VIPs, but never probes of pending VIPs.
     pub fn due_probes(
         &mut self,
         now: Uptime,

@@ -210,8 +210,8 @@ pub enum UnannouncedReason {
     NoSubnet,
     /// The group's `nodeSelector` selects no live node that could announce the VIP.
     NotSelected,
-    /// The Service lacks the endpoints that it needs. Either its traffic policy is `Local` and no eligible node has an
-    /// endpoint, or it has no endpoints at all and is configured to be announced only while it has some.
+    /// The Service has no usable endpoint. Either its traffic policy is `Local` and no eligible node has an endpoint,
+    /// or it has no endpoints and sets `purelb.io/announce-without-endpoints: "false"`.
     NoEndpoint,
     /// Other nodes route the VIP, but this node doesn't. This node has no endpoint for the VIP, isn't selected by the
     /// VIP's group, or is less healthy than a node that advertises the VIP.

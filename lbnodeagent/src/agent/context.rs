@@ -30,7 +30,7 @@ pub struct AgentSettings {
     pub node: String,
     /// This node's address, for gossip.
     pub host: IpAddr,
-    /// The API server's address, if it is known by its address.
+    /// The IP address that the agent uses to reach the API server. `None` if the agent connects by hostname.
     pub api_server: Option<IpAddr>,
     /// The install namespace: ServiceGroups and LBNodeAgents are read from here only.
     pub namespace: String,

@@ -141,8 +141,8 @@ fn serving_endpoints<'a>(slices: &[&'a SliceEndpoints], port: &NamedPort, family
 /// Divides a port's endpoints into live and dead Pods. Returns `None` if no Pod is live, or if none is dead or
 /// unreachable.
 ///
-/// A node can also be alive but unreachable. Connections to its Pods are never dropped. The bypass avoids those Pods
-/// only if a reachable Pod exists and the choice isn't left to kube-proxy (`max_live_pods` is not 0).
+/// Pods on a live but unreachable node keep their connections. The bypass avoids these Pods, but treats them as live if
+/// no other Pod is live, or if `max_live_pods` is 0 (kube-proxy chooses the Pod).
 fn classify_pods(endpoints: &[(&Endpoint, u16)], dead_nodes: &DeadNodes, max_live_pods: usize) -> Option<PortPods> {
     let mut live = BTreeSet::new();
     let mut dead = BTreeSet::new();

@@ -66,9 +66,9 @@ struct TableState {
 pub struct TableWriter(BTreeMap<OwnedTable, TableState>);
 
 impl TableWriter {
-    /// Starts a write, and returns the change that `content` produces for the required [`WriteMode`]. Returns `None` if
-    /// there is no change, if another write is running, or if writes to the table are paused. After applying the
-    /// change, pass the outcome to [`Self::finish_write`].
+    /// Starts a write. Calls `content` with the [`WriteMode`] that the table needs, and returns the resulting change.
+    /// Returns `None` if there is no change, if another write is running, or if writes to the table are paused. After
+    /// applying the change, pass the outcome to [`Self::finish_write`].
     pub fn begin_write<T>(
         &mut self,
         now: Uptime,

@@ -387,7 +387,7 @@ impl KernelSnapshot {
 
     /// Treats the unmanaged addresses that satisfy `should_adopt` as managed, for example to take over VIPs that
     /// another load balancer left behind. [`super::diff_addresses`] then marks each adopted address as the agent's if
-    /// it is a desired VIP, and removes it otherwise.
+    /// it is a desired VIP, and removes it otherwise. The control-plane VIP is never adopted.
     pub fn adopt_unmarked(&mut self, should_adopt: impl Fn(&KernelAddress) -> bool) {
         for address in self.addresses.iter_mut().filter(|address| !address.is_managed) {
             address.is_managed = !address.is_api_address && should_adopt(address);

@@ -182,7 +182,7 @@ impl CandidateNode {
             })
     }
 
-    /// Returns one of this candidate's probed addresses that has stopped replying, if any has. If the candidate is
+    /// Returns a probed address of this candidate that has stopped replying, if there is one. If the candidate is
     /// probed in the VIP's subnet, its addresses in other subnets are ignored.
     pub fn silent_target(&self, name: &str, states: &PeerStates, vip: LinkAddress) -> Option<ProbeTarget> {
         let first = ProbeTarget {

@@ -23,8 +23,8 @@ fn has_non_preempting_group(groups: &GroupIndex, shared: &SharedVip<'_>) -> bool
     group.is_some_and(|group| !group.preempts)
 }
 
-/// Whether a VIP's current holder ranks first in the election. This requires `preempt: false`. All nodes ignore that
-/// setting while any active agent is too old to support it.
+/// Whether the election favors a VIP's current holder. True if the VIP's group sets `preempt: false` and every active
+/// peer supports that setting.
 pub(super) fn prefers_holder(input: &PlanInput<'_>, shared: &SharedVip<'_>) -> bool {
     has_non_preempting_group(input.groups, shared) && input.active_peers().all(|peer| !peer.always_preempts)
 }

@@ -13,8 +13,8 @@ pub(super) const MAX_FULL_SLOT_TABLES: usize = 256;
 /// The maximum number of hash slots per IP family, across all backend sets. The kernel charges about 100 bytes per slot
 /// to the agent's memory.
 pub(super) const MAX_SLOTS: usize = 1 << 17;
-/// Unused IDs are pruned once they may outnumber the used ones by this many. The margin keeps pruning rare, because
-/// pruning rewrites all hash slots in the kernel.
+/// Unused IDs are pruned when the total exceeds twice the number left by the last prune, plus this margin. The margin
+/// keeps pruning rare, because pruning rewrites all hash slots in the kernel.
 const MAX_UNUSED_IDS: usize = 64;
 /// An ID's serial number must be below this limit, so that it fits in the bits between the flags and the slot count.
 const SERIAL_NUMBER_LIMIT: u32 = 1 << 20;

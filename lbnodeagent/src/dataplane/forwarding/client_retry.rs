@@ -32,7 +32,9 @@ pub(super) struct ClientRetry {
 }
 
 impl ClientRetry {
-    /// Records the counters of one interval, and schedules a retry if a client has failed.
+    /// Records one interval's counters. If a client has failed and no retry is scheduled, schedules one, provided that
+    /// forwarding has worked before and probation has ended. If forwarding hasn't worked or probation hasn't ended, the
+    /// failure restarts probation instead.
     pub(super) fn record(&mut self, now: Uptime, counts: &CounterValues, has_worked: bool) {
         let ended = counts.get(FlowCounter::SampledCompleted) + counts.get(FlowCounter::SampledDelivered);
         let has_failure = counts.get(FlowCounter::Rescued) > 0 || self.open_samples > ended;

@@ -139,8 +139,8 @@ fn assign_by_quota(candidates: &[SlotCandidate<'_>]) -> Vec<Option<usize>> {
     owners
 }
 
-/// Assigns the free slots in `owners` to `candidates`, in descending order of weight and within each candidate's quota.
-/// Each candidate comes with the index that is stored in `owners`.
+/// Assigns the free slots in `owners`, starting with the (candidate, slot) pair that has the highest weight. No
+/// candidate exceeds its quota. `candidates` pairs each candidate with the index to store in `owners`.
 fn fill_free_slots(owners: &mut [Option<usize>], candidates: &[(usize, &SlotCandidate<'_>)]) {
     let mut quotas = divide_free_slots(owners, candidates);
     let best_bid = |quotas: &[usize], slot: u8| {

@@ -9,8 +9,8 @@ use decisions::placement::plan::ManagedService;
 
 /// This many ports per Service are always counted, regardless of how many ports other Services have.
 const GUARANTEED_PORTS: usize = 16;
-/// Maximum number of counted (VIP, port) pairs in excess of `GUARANTEED_PORTS`, summed over all Services. It is limited
-/// because the kernel charges each set element to the agent's memory limit.
+/// How many (VIP, port) pairs can be counted across all Services, beyond each Service's `GUARANTEED_PORTS`. The cap is
+/// needed because the kernel charges each set element to the agent's memory limit.
 const MAX_EXTRA_PORTS: usize = 16_384;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -85,7 +85,7 @@ impl KernelClient {
         applied
     }
 
-    /// Adds the API servers' address with its own mark, or refreshes its lifetime.
+    /// Adds the control-plane VIP with its own mark, or refreshes its lifetime.
     pub(crate) fn add_api_address(&self, vip: &VipAddress) -> Result<(), KernelError> {
         let mark = self.mark.attribute(API_ADDRESS_PROTOCOL, API_ADDRESS_METRIC);
         let request = NewAddress(vip_message(vip, mark));

@@ -1,9 +1,9 @@
 //! Rate limits ("budgets") for the DSR messages that this node sends to one peer about one flow. They keep a packet
 //! storm in check, whatever its cause.
 //!
-//! A search for the node that tracks a flow queries each peer once. A flow therefore needs at most one query per peer
-//! and search. Most flows cause only a few searches, and get the small budget. A *busy* flow causes a search with every
-//! packet, for example because the flow table is full, and gets the large budget. Packets that are duplicated in the
+//! To find the node that tracks a flow, this node queries each peer once. This is called a *search*. Most flows cause
+//! only a few searches and are limited by [`SMALL_BUDGET`]. A *busy* flow causes a search with every packet, for
+//! example because the flow table is full, and is limited by [`LARGE_BUDGET`]. Packets that are duplicated in the
 //! middle of a search don't make a flow busy.
 //!
 //! Each flow's token buckets are stored in set elements. If a set is full, or if the kernel rejects this module's

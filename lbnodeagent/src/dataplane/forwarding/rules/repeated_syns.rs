@@ -1,5 +1,5 @@
 //! Handles retransmitted SYNs. A flow is *repeated* once its client has retransmitted the SYN. It is *contested* once
-//! this node has also replied, so that the client may accept either this node's SYN-ACK or the peer's.
+//! this node has replied to a SYN that it had forwarded to a peer. The client might then accept either node's SYN-ACK.
 
 use super::bridged_frames::is_bridged_frame;
 use super::delivery::forward_to_peer;
@@ -164,9 +164,9 @@ impl ChainWriter<'_> {
         sequence([self.table.load_source(KEY_REG), load_source_port(port), number])
     }
 
-    /// Matches if a retransmitted SYN suggests that forwarding is broken. That is the case if the peer in the priority
-    /// field is alive, hasn't confirmed the SYN with a receipt, and hasn't recently completed a handshake with this
-    /// client.
+    /// Matches if a retransmitted SYN suggests that forwarding is broken: the peer is alive, but has neither sent a
+    /// receipt for the SYN nor recently completed a handshake with this client. The priority field must hold the peer's
+    /// number.
     fn is_peer_suspect(&self) -> NftExpr {
         let is_unproven = sequence([self.load_client_and_peer(), is_not_in_set(PROVEN_CLIENTS_SET)]);
         sequence([is_live_peer(), is_unproven, self.lacks_receipt()])

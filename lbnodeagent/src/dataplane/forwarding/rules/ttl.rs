@@ -38,8 +38,8 @@ const SEARCH_TTL: u8 = 250;
 
 impl ChainWriter<'_> {
     pub(super) fn write_ttl_chains(&mut self) {
-        // Add 1 to the TTL, although nftables has no addition. Adding 1 inverts all bits up to and including the lowest
-        // zero bit, so there is one rule for each position of that bit.
+        // nftables can't add, so increment the TTL by flipping bits. Adding 1 inverts all bits up to and including the
+        // lowest zero bit, so there is one rule for each position of that bit.
         for bit in 0..u8::BITS {
             rules! { self, RefundHop;
                 load_payload(SCRATCH_REG, Network, self.ttl_offset(), 1), compare_masked([1 << bit], Equal, [0]),
