@@ -503,6 +503,7 @@ pub const ESTABLISHED: &str = "Established";
 #[skip_serializing_none]
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
+#[schemars(rename = "Session")] // Its name in docs/state.schema.json.
 pub struct BgpSession {
     /// The neighbour's address or name.
     pub neighbor: String,
@@ -521,6 +522,7 @@ pub struct BgpSession {
 #[skip_serializing_none]
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
+#[schemars(rename = "Move")] // Its name in docs/state.schema.json.
 pub struct VipMove {
     /// Time of the move.
     #[schemars(schema_with = "crate::schema::time")]

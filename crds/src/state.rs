@@ -156,6 +156,7 @@ pub struct Vip {
 #[skip_serializing_none]
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
+#[schemars(rename = "Watch")] // Its name in docs/state.schema.json.
 pub struct MonitoredPeer {
     /// Name of the monitored node.
     pub node: String,
@@ -225,6 +226,7 @@ pub struct Group {
 /// Service waiting for an address.
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
+#[schemars(rename = "Waiting")] // Its name in docs/state.schema.json.
 pub struct PendingService {
     /// Service, as `namespace/name`.
     pub service: String,
@@ -258,6 +260,7 @@ pub struct ForeignHost {
 #[skip_serializing_none]
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
+#[schemars(rename = "Change")] // Its name in docs/state.schema.json.
 pub struct AddressChange {
     /// Time of the change.
     #[schemars(schema_with = "crate::schema::time")]
