@@ -392,7 +392,7 @@ spec:
             description: Where this object is used, and any problems with it. Written by the allocator.
             properties:
               conditions:
-                description: "`Ready`: it is valid, and no node reports a problem with it."
+                description: "`Ready`: the spec is valid, and no node reports problems with it."
                 items:
                   description: One aspect of the object's current state.
                   properties:
@@ -828,7 +828,7 @@ spec:
             description: Where this object is used, and any problems with it. Written by the allocator.
             properties:
               conditions:
-                description: "`Ready`: it is valid, and no node reports a problem with it."
+                description: "`Ready`: the spec is valid, and no node reports problems with it."
                 items:
                   description: One aspect of the object's current state.
                   properties:
@@ -1016,7 +1016,7 @@ spec:
                   description: An address in use by a host outside the cluster.
                   properties:
                     interface:
-                      description: The interface it was found on.
+                      description: Interface with the conflict.
                       type: string
                     ip:
                       description: The address.
@@ -1062,7 +1062,7 @@ spec:
                   description: An address in use by a host outside the cluster.
                   properties:
                     interface:
-                      description: The interface it was found on.
+                      description: Interface with the conflict.
                       type: string
                     ip:
                       description: The address.
@@ -1213,7 +1213,7 @@ spec:
                     description: Reason why the agent cannot query the daemon. Absent if it can.
                     type: string
                   sessions:
-                    description: Its BGP sessions.
+                    description: BGP sessions.
                     items:
                       description: A BGP session.
                       properties:
@@ -1419,9 +1419,9 @@ spec:
                         type: string
                       gateway:
                         description: |-
-                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                          can be any host on the link.
+                          Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                          default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                          any host on the link.
                         maxLength: 45
                         type: string
                       pool:
@@ -1487,9 +1487,9 @@ spec:
                           type: string
                         gateway:
                           description: |-
-                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                            can be any host on the link.
+                            Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                            default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                            any host on the link.
                           maxLength: 45
                           type: string
                         pool:
@@ -1556,9 +1556,9 @@ spec:
                         type: string
                       gateway:
                         description: |-
-                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                          can be any host on the link.
+                          Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                          default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                          any host on the link.
                         maxLength: 45
                         type: string
                       pool:
@@ -1624,9 +1624,9 @@ spec:
                           type: string
                         gateway:
                           description: |-
-                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                            can be any host on the link.
+                            Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                            default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                            any host on the link.
                           maxLength: 45
                           type: string
                         pool:
@@ -1722,9 +1722,7 @@ spec:
                 description: Addresses assigned by NetBox (purelb.io/v1).
                 properties:
                   aggregation:
-                    description: |-
-                      Prefix of an IPv4 address on the dummy interface when it is routed: default (the address alone) or a
-                      length such as /24.
+                    description: "Prefix to advertise for routed IPv4 VIPs: `default` (the single address) or a length such as `/24`."
                     maxLength: 7
                     pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))?$
                     type: string
@@ -1909,9 +1907,9 @@ spec:
                         type: string
                       gateway:
                         description: |-
-                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                          can be any host on the link.
+                          Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                          default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                          any host on the link.
                         maxLength: 45
                         type: string
                       pool:
@@ -1969,9 +1967,9 @@ spec:
                           type: string
                         gateway:
                           description: |-
-                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                            can be any host on the link.
+                            Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                            default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                            any host on the link.
                           maxLength: 45
                           type: string
                         pool:
@@ -2030,9 +2028,9 @@ spec:
                         type: string
                       gateway:
                         description: |-
-                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                          can be any host on the link.
+                          Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                          default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                          any host on the link.
                         maxLength: 45
                         type: string
                       pool:
@@ -2090,9 +2088,9 @@ spec:
                           type: string
                         gateway:
                           description: |-
-                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                            can be any host on the link.
+                            Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                            default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                            any host on the link.
                           maxLength: 45
                           type: string
                         pool:
@@ -2299,11 +2297,11 @@ spec:
                 type: array
               conditions:
                 description: |-
-                  `Ready`: it assigns addresses, and nodes can announce them. `AddressesLeftOut`: some addresses in its ranges are
-                  never assigned, and why. `ForeignHosts`: hosts outside the cluster use so many of its addresses that not all
+                  `Ready`: the group assigns addresses, and nodes can announce them. `AddressesLeftOut`: some addresses in its
+                  ranges are never assigned. `ForeignHosts`: hosts outside the cluster use so many of its addresses that not all
                   affected Services are reassigned. `AddressesOutside`: Services keep addresses that are no longer in its ranges.
-                  `RemoteInSubnet`: it is remote, and nodes have an interface in its subnet. `NoRoutingDaemon`: its addresses are
-                  routed, and no node's agent knows of a routing daemon. `NoNodeSelected`: its `nodeSelector` selects no node.
+                  `RemoteInSubnet`: nodes have an interface in this remote group's subnet. `NoRoutingDaemon`: its addresses are
+                  routed, but no agent has found a routing daemon. `NoNodeSelected`: its `nodeSelector` selects no node.
                 items:
                   description: One aspect of the object's current state.
                   properties:
@@ -2374,8 +2372,8 @@ spec:
                 type: integer
               problem:
                 description: >-
-                  Why its addresses are not assigned or not announced, or routers may learn wrong
-                  routes to them. Absent if nothing is wrong.
+                  Why addresses aren't assigned or announced, or why routers may learn wrong
+                  routes. Absent if nothing is wrong.
                 type: string
             type: object
         required:
@@ -2550,9 +2548,9 @@ spec:
                         type: string
                       gateway:
                         description: |-
-                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                          can be any host on the link.
+                          Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                          default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                          any host on the link.
                         maxLength: 45
                         type: string
                       pool:
@@ -2618,9 +2616,9 @@ spec:
                           type: string
                         gateway:
                           description: |-
-                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                            can be any host on the link.
+                            Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                            default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                            any host on the link.
                           maxLength: 45
                           type: string
                         pool:
@@ -2687,9 +2685,9 @@ spec:
                         type: string
                       gateway:
                         description: |-
-                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                          can be any host on the link.
+                          Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                          default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                          any host on the link.
                         maxLength: 45
                         type: string
                       pool:
@@ -2755,9 +2753,9 @@ spec:
                           type: string
                         gateway:
                           description: |-
-                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                            can be any host on the link.
+                            Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                            default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                            any host on the link.
                           maxLength: 45
                           type: string
                         pool:
@@ -2853,9 +2851,7 @@ spec:
                 description: Addresses assigned by NetBox (purelb.io/v1).
                 properties:
                   aggregation:
-                    description: |-
-                      Prefix of an IPv4 address on the dummy interface when it is routed: default (the address alone) or a
-                      length such as /24.
+                    description: "Prefix to advertise for routed IPv4 VIPs: `default` (the single address) or a length such as `/24`."
                     maxLength: 7
                     pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))?$
                     type: string
@@ -3040,9 +3036,9 @@ spec:
                         type: string
                       gateway:
                         description: |-
-                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                          can be any host on the link.
+                          Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                          default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                          any host on the link.
                         maxLength: 45
                         type: string
                       pool:
@@ -3100,9 +3096,9 @@ spec:
                           type: string
                         gateway:
                           description: |-
-                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                            can be any host on the link.
+                            Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                            default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                            any host on the link.
                           maxLength: 45
                           type: string
                         pool:
@@ -3161,9 +3157,9 @@ spec:
                         type: string
                       gateway:
                         description: |-
-                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                          can be any host on the link.
+                          Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                          default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                          any host on the link.
                         maxLength: 45
                         type: string
                       pool:
@@ -3221,9 +3217,9 @@ spec:
                           type: string
                         gateway:
                           description: |-
-                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                            can be any host on the link.
+                            Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                            default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                            any host on the link.
                           maxLength: 45
                           type: string
                         pool:
@@ -3438,11 +3434,11 @@ spec:
                 type: array
               conditions:
                 description: |-
-                  `Ready`: it assigns addresses, and nodes can announce them. `AddressesLeftOut`: some addresses in its ranges are
-                  never assigned, and why. `ForeignHosts`: hosts outside the cluster use so many of its addresses that not all
+                  `Ready`: the group assigns addresses, and nodes can announce them. `AddressesLeftOut`: some addresses in its
+                  ranges are never assigned. `ForeignHosts`: hosts outside the cluster use so many of its addresses that not all
                   affected Services are reassigned. `AddressesOutside`: Services keep addresses that are no longer in its ranges.
-                  `RemoteInSubnet`: it is remote, and nodes have an interface in its subnet. `NoRoutingDaemon`: its addresses are
-                  routed, and no node's agent knows of a routing daemon. `NoNodeSelected`: its `nodeSelector` selects no node.
+                  `RemoteInSubnet`: nodes have an interface in this remote group's subnet. `NoRoutingDaemon`: its addresses are
+                  routed, but no agent has found a routing daemon. `NoNodeSelected`: its `nodeSelector` selects no node.
                 items:
                   description: One aspect of the object's current state.
                   properties:
@@ -3513,8 +3509,8 @@ spec:
                 type: integer
               problem:
                 description: >-
-                  Why its addresses are not assigned or not announced, or routers may learn wrong
-                  routes to them. Absent if nothing is wrong.
+                  Why addresses aren't assigned or announced, or why routers may learn wrong
+                  routes. Absent if nothing is wrong.
                 type: string
             type: object
         required:
@@ -3538,7 +3534,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -3557,7 +3553,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
     component: allocator
     app.kubernetes.io/component: allocator
 ---
@@ -3570,7 +3566,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 ---
@@ -3583,7 +3579,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
     component: purelb-bird
     app.kubernetes.io/component: purelb-bird
 data:
@@ -3631,7 +3627,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -3678,7 +3674,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -3703,7 +3699,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -3723,7 +3719,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -3744,7 +3740,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -3800,7 +3796,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
     component: allocator
     app.kubernetes.io/component: allocator
 rules:
@@ -3818,7 +3814,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 rules:
@@ -3855,7 +3851,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -3876,7 +3872,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
     component: allocator
     app.kubernetes.io/component: allocator
 roleRef:
@@ -3897,7 +3893,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 roleRef:
@@ -3918,7 +3914,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
     component: purelb-bird
     app.kubernetes.io/component: purelb-bird
 spec:
@@ -3938,7 +3934,7 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.9.0"
+        app.kubernetes.io/version: "0.10.0"
         component: purelb-bird
         app.kubernetes.io/component: purelb-bird
       annotations:
@@ -3958,7 +3954,7 @@ spec:
         - operator: Exists
       containers:
         - name: bird
-          image: "localhost/bellwether/bird:0.9.0"
+          image: "localhost/bellwether/bird:0.10.0"
           imagePullPolicy: IfNotPresent
           command: [/bin/sh, /etc/bgp/start]
           readinessProbe:
@@ -3989,7 +3985,7 @@ spec:
             - name: expected
               mountPath: /run/bird/expected
         - name: bgp
-          image: "localhost/bellwether/lbnodeagent:0.9.0"
+          image: "localhost/bellwether/lbnodeagent:0.10.0"
           imagePullPolicy: IfNotPresent
           command: [/lbnodeagent, bgp]
           env:
@@ -4078,7 +4074,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -4096,7 +4092,7 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.9.0"
+        app.kubernetes.io/version: "0.10.0"
         component: lbnodeagent
         app.kubernetes.io/component: lbnodeagent
       annotations:
@@ -4125,7 +4121,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: lbnodeagent
-          image: "localhost/bellwether/lbnodeagent:0.9.0"
+          image: "localhost/bellwether/lbnodeagent:0.10.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: PURELB_NODE_NAME
@@ -4232,7 +4228,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
     component: allocator
     app.kubernetes.io/component: allocator
 spec:
@@ -4252,7 +4248,7 @@ spec:
         app: purelb
         app.kubernetes.io/name: purelb
         app.kubernetes.io/instance: purelb
-        app.kubernetes.io/version: "0.9.0"
+        app.kubernetes.io/version: "0.10.0"
         component: allocator
         app.kubernetes.io/component: allocator
       annotations:
@@ -4280,7 +4276,7 @@ spec:
               component: allocator
       containers:
         - name: allocator
-          image: "localhost/bellwether/allocator:0.9.0"
+          image: "localhost/bellwether/allocator:0.10.0"
           imagePullPolicy: IfNotPresent
           env:
             - name: PURELB_NAMESPACE
@@ -4347,7 +4343,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -4377,7 +4373,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
     component: lbnodeagent
     app.kubernetes.io/component: lbnodeagent
 spec:
@@ -4404,7 +4400,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4444,7 +4440,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4512,7 +4508,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4552,7 +4548,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4582,7 +4578,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -4620,7 +4616,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
 spec:
   policyName: purelb-authors
   validationActions: [Deny]
@@ -4633,7 +4629,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
 spec:
   policyName: purelb-allocator
   validationActions: [Deny]
@@ -4646,7 +4642,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
 spec:
   policyName: purelb-history
   validationActions: [Deny]
@@ -4659,7 +4655,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
 spec:
   policyName: purelb-secrets
   validationActions: [Deny]
@@ -4672,7 +4668,7 @@ metadata:
     app: purelb
     app.kubernetes.io/name: purelb
     app.kubernetes.io/instance: purelb
-    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/version: "0.10.0"
 spec:
   policyName: purelb-lbnodeagent
   validationActions: [Deny]

@@ -127,9 +127,9 @@ spec:
                         type: string
                       gateway:
                         description: |-
-                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                          can be any host on the link.
+                          Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                          default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                          any host on the link.
                         maxLength: 45
                         type: string
                       pool:
@@ -195,9 +195,9 @@ spec:
                           type: string
                         gateway:
                           description: |-
-                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                            can be any host on the link.
+                            Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                            default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                            any host on the link.
                           maxLength: 45
                           type: string
                         pool:
@@ -264,9 +264,9 @@ spec:
                         type: string
                       gateway:
                         description: |-
-                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                          can be any host on the link.
+                          Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                          default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                          any host on the link.
                         maxLength: 45
                         type: string
                       pool:
@@ -332,9 +332,9 @@ spec:
                           type: string
                         gateway:
                           description: |-
-                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                            can be any host on the link.
+                            Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                            default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                            any host on the link.
                           maxLength: 45
                           type: string
                         pool:
@@ -430,9 +430,7 @@ spec:
                 description: Addresses assigned by NetBox (purelb.io/v1).
                 properties:
                   aggregation:
-                    description: |-
-                      Prefix of an IPv4 address on the dummy interface when it is routed: default (the address alone) or a
-                      length such as /24.
+                    description: "Prefix to advertise for routed IPv4 VIPs: `default` (the single address) or a length such as `/24`."
                     maxLength: 7
                     pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))?$
                     type: string
@@ -617,9 +615,9 @@ spec:
                         type: string
                       gateway:
                         description: |-
-                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                          can be any host on the link.
+                          Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                          default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                          any host on the link.
                         maxLength: 45
                         type: string
                       pool:
@@ -677,9 +675,9 @@ spec:
                           type: string
                         gateway:
                           description: |-
-                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                            can be any host on the link.
+                            Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                            default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                            any host on the link.
                           maxLength: 45
                           type: string
                         pool:
@@ -738,9 +736,9 @@ spec:
                         type: string
                       gateway:
                         description: |-
-                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                          can be any host on the link.
+                          Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                          default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                          any host on the link.
                         maxLength: 45
                         type: string
                       pool:
@@ -798,9 +796,9 @@ spec:
                           type: string
                         gateway:
                           description: |-
-                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                            can be any host on the link.
+                            Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                            default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                            any host on the link.
                           maxLength: 45
                           type: string
                         pool:
@@ -1007,11 +1005,11 @@ spec:
                 type: array
               conditions:
                 description: |-
-                  `Ready`: it assigns addresses, and nodes can announce them. `AddressesLeftOut`: some addresses in its ranges are
-                  never assigned, and why. `ForeignHosts`: hosts outside the cluster use so many of its addresses that not all
+                  `Ready`: the group assigns addresses, and nodes can announce them. `AddressesLeftOut`: some addresses in its
+                  ranges are never assigned. `ForeignHosts`: hosts outside the cluster use so many of its addresses that not all
                   affected Services are reassigned. `AddressesOutside`: Services keep addresses that are no longer in its ranges.
-                  `RemoteInSubnet`: it is remote, and nodes have an interface in its subnet. `NoRoutingDaemon`: its addresses are
-                  routed, and no node's agent knows of a routing daemon. `NoNodeSelected`: its `nodeSelector` selects no node.
+                  `RemoteInSubnet`: nodes have an interface in this remote group's subnet. `NoRoutingDaemon`: its addresses are
+                  routed, but no agent has found a routing daemon. `NoNodeSelected`: its `nodeSelector` selects no node.
                 items:
                   description: One aspect of the object's current state.
                   properties:
@@ -1082,8 +1080,8 @@ spec:
                 type: integer
               problem:
                 description: >-
-                  Why its addresses are not assigned or not announced, or routers may learn wrong
-                  routes to them. Absent if nothing is wrong.
+                  Why addresses aren't assigned or announced, or why routers may learn wrong
+                  routes. Absent if nothing is wrong.
                 type: string
             type: object
         required:
@@ -1258,9 +1256,9 @@ spec:
                         type: string
                       gateway:
                         description: |-
-                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                          can be any host on the link.
+                          Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                          default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                          any host on the link.
                         maxLength: 45
                         type: string
                       pool:
@@ -1326,9 +1324,9 @@ spec:
                           type: string
                         gateway:
                           description: |-
-                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                            can be any host on the link.
+                            Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                            default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                            any host on the link.
                           maxLength: 45
                           type: string
                         pool:
@@ -1395,9 +1393,9 @@ spec:
                         type: string
                       gateway:
                         description: |-
-                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                          can be any host on the link.
+                          Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                          default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                          any host on the link.
                         maxLength: 45
                         type: string
                       pool:
@@ -1463,9 +1461,9 @@ spec:
                           type: string
                         gateway:
                           description: |-
-                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                            can be any host on the link.
+                            Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                            default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                            any host on the link.
                           maxLength: 45
                           type: string
                         pool:
@@ -1561,9 +1559,7 @@ spec:
                 description: Addresses assigned by NetBox (purelb.io/v1).
                 properties:
                   aggregation:
-                    description: |-
-                      Prefix of an IPv4 address on the dummy interface when it is routed: default (the address alone) or a
-                      length such as /24.
+                    description: "Prefix to advertise for routed IPv4 VIPs: `default` (the single address) or a length such as `/24`."
                     maxLength: 7
                     pattern: ^(default|/([89]|[1-9][0-9]|1[01][0-9]|12[0-8]))?$
                     type: string
@@ -1748,9 +1744,9 @@ spec:
                         type: string
                       gateway:
                         description: |-
-                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                          can be any host on the link.
+                          Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                          default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                          any host on the link.
                         maxLength: 45
                         type: string
                       pool:
@@ -1808,9 +1804,9 @@ spec:
                           type: string
                         gateway:
                           description: |-
-                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                            can be any host on the link.
+                            Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                            default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                            any host on the link.
                           maxLength: 45
                           type: string
                         pool:
@@ -1869,9 +1865,9 @@ spec:
                         type: string
                       gateway:
                         description: |-
-                          Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                          default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                          can be any host on the link.
+                          Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                          default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                          any host on the link.
                         maxLength: 45
                         type: string
                       pool:
@@ -1929,9 +1925,9 @@ spec:
                           type: string
                         gateway:
                           description: |-
-                            Router in a local pool's subnet. Return traffic to clients behind it uses this router instead of the node's
-                            default route. If unset, return traffic follows the node's routes. If the subnet is a single address, the router
-                            can be any host on the link.
+                            Router in a local pool's subnet. Replies to clients behind this router go through it instead of the node's
+                            default route. If unset, replies follow the node's routes. If the subnet is a single address, the router can be
+                            any host on the link.
                           maxLength: 45
                           type: string
                         pool:
@@ -2146,11 +2142,11 @@ spec:
                 type: array
               conditions:
                 description: |-
-                  `Ready`: it assigns addresses, and nodes can announce them. `AddressesLeftOut`: some addresses in its ranges are
-                  never assigned, and why. `ForeignHosts`: hosts outside the cluster use so many of its addresses that not all
+                  `Ready`: the group assigns addresses, and nodes can announce them. `AddressesLeftOut`: some addresses in its
+                  ranges are never assigned. `ForeignHosts`: hosts outside the cluster use so many of its addresses that not all
                   affected Services are reassigned. `AddressesOutside`: Services keep addresses that are no longer in its ranges.
-                  `RemoteInSubnet`: it is remote, and nodes have an interface in its subnet. `NoRoutingDaemon`: its addresses are
-                  routed, and no node's agent knows of a routing daemon. `NoNodeSelected`: its `nodeSelector` selects no node.
+                  `RemoteInSubnet`: nodes have an interface in this remote group's subnet. `NoRoutingDaemon`: its addresses are
+                  routed, but no agent has found a routing daemon. `NoNodeSelected`: its `nodeSelector` selects no node.
                 items:
                   description: One aspect of the object's current state.
                   properties:
@@ -2221,8 +2217,8 @@ spec:
                 type: integer
               problem:
                 description: >-
-                  Why its addresses are not assigned or not announced, or routers may learn wrong
-                  routes to them. Absent if nothing is wrong.
+                  Why addresses aren't assigned or announced, or why routers may learn wrong
+                  routes. Absent if nothing is wrong.
                 type: string
             type: object
         required:

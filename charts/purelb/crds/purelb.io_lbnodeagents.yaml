@@ -379,7 +379,7 @@ spec:
             description: Where this object is used, and any problems with it. Written by the allocator.
             properties:
               conditions:
-                description: "`Ready`: it is valid, and no node reports a problem with it."
+                description: "`Ready`: the spec is valid, and no node reports problems with it."
                 items:
                   description: One aspect of the object's current state.
                   properties:
@@ -815,7 +815,7 @@ spec:
             description: Where this object is used, and any problems with it. Written by the allocator.
             properties:
               conditions:
-                description: "`Ready`: it is valid, and no node reports a problem with it."
+                description: "`Ready`: the spec is valid, and no node reports problems with it."
                 items:
                   description: One aspect of the object's current state.
                   properties:

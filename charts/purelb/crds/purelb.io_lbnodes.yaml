@@ -126,7 +126,7 @@ spec:
                   description: An address in use by a host outside the cluster.
                   properties:
                     interface:
-                      description: The interface it was found on.
+                      description: Interface with the conflict.
                       type: string
                     ip:
                       description: The address.
@@ -172,7 +172,7 @@ spec:
                   description: An address in use by a host outside the cluster.
                   properties:
                     interface:
-                      description: The interface it was found on.
+                      description: Interface with the conflict.
                       type: string
                     ip:
                       description: The address.
@@ -323,7 +323,7 @@ spec:
                     description: Reason why the agent cannot query the daemon. Absent if it can.
                     type: string
                   sessions:
-                    description: Its BGP sessions.
+                    description: BGP sessions.
                     items:
                       description: A BGP session.
                       properties:
