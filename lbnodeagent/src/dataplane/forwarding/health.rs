@@ -7,7 +7,7 @@
 //! - A client is *rescued* if its forwarded SYNs get no reply and this node serves the connection instead.
 //! - A *sample* is a connection that is picked at random and forwarded to test an unproven hop.
 //! - During a *pause*, the node forwards no new connections in Auto mode.
-//! - An *early retry* resumes forwarding after [`EARLY_RETRY_DELAY`], instead of after several minutes.
+//! - An *early retry* resumes forwarding after `EARLY_RETRY_DELAY`, instead of after several minutes.
 //! - During a *hold-down*, VIPs with the `Local` policy are kept on nodes with Pods, so that they don't depend on DSR.
 
 use std::collections::{BTreeMap, BTreeSet};
