@@ -13,14 +13,19 @@ const INSTALL_PAGE: &str = include_str!("../../../docs/install.md");
 const RIGHT_REGISTRY: &str = "localhost/bellwether";
 const WRONG_REGISTRY: &str = "localhost/misspelt";
 
-/// Runs README's Helm command with further arguments.
-async fn install(lab: &Lab, registry: &str, extra: &[&str]) -> Result<String> {
+/// Returns the arguments of README's Helm command, followed by `extra`.
+fn helm_arguments(registry: &str, extra: &[&str]) -> Result<Vec<String>> {
     let command = README.lines().find_map(|line| line.strip_prefix("    helm "));
     let command = command.context("README has no Helm command")?;
     let command = command
         .replace("REGISTRY", registry)
         .replace("charts/purelb", CHART_DIR);
-    lab.helm(command.split(' ').chain(extra.iter().copied())).await
+    let arguments = command.split(' ').chain(extra.iter().copied());
+    Ok(arguments.map(str::to_owned).collect())
+}
+
+async fn install(lab: &Lab, registry: &str, extra: &[&str]) -> Result<String> {
+    lab.helm(helm_arguments(registry, extra)?).await
 }
 
 async fn wait_for_pull_failure(lab: &Lab, component: &str) -> Result<()> {
@@ -56,24 +61,44 @@ fn failed_install_shows_cause_and_can_be_repeated() -> Result<()> {
         lab.kubectl_script("kubectl wait --for=condition=Ready lbna/default -n purelb --timeout=2m")
             .await?;
 
-        // Over the definitions of another version, the Job runs first.
+        // Helm 3 doesn't update the CRDs that another version left behind, so the Job runs before the installation.
         lab.helm(["uninstall", "purelb", "-n", "purelb"]).await?;
-        fail_crd_job(&lab).await?;
-        install(&lab, RIGHT_REGISTRY, &["--wait"]).await?;
+        outdate_crd(&lab).await?;
+        let result = lab.helm3(helm_arguments(WRONG_REGISTRY, &["--timeout=5s"])?).await;
+        check_job_failed(&lab, result, "pre-install").await?;
+        lab.helm3(helm_arguments(RIGHT_REGISTRY, &["--wait"])?).await?;
 
-        fail_crd_job(&lab).await?;
+        // Helm 4 updates them itself, but only with the flag that the manual names.
+        lab.helm(["uninstall", "purelb", "-n", "purelb"]).await?;
+        outdate_crd(&lab).await?;
+        check_error(install(&lab, RIGHT_REGISTRY, &[]).await, "conflict")?;
+        install(&lab, RIGHT_REGISTRY, &["--wait", "--force-conflicts"]).await?;
+        let crd = lab.kubectl(["get", "crd", "lbnodes.purelb.io", "-o", "yaml"]).await?;
+        ensure!(crd.contains("additionalPrinterColumns"), "{crd}");
+
+        outdate_crd(&lab).await?;
+        let result = install(&lab, WRONG_REGISTRY, &["--timeout=5s"]).await;
+        check_job_failed(&lab, result, "pre-upgrade").await?;
         check_removal(&lab).await
     })
 }
 
-/// Outdates a definition, and installs with a wrong image. The Job's Pod must outlast Helm.
-async fn fail_crd_job(lab: &Lab) -> Result<()> {
+async fn outdate_crd(lab: &Lab) -> Result<()> {
     let patch = r#"[{"op": "remove", "path": "/spec/versions/0/additionalPrinterColumns"}]"#;
     lab.kubectl(["patch", "crd", "lbnodes.purelb.io", "--type=json", "-p", patch])
         .await?;
+    Ok(())
+}
 
-    let result = install(lab, WRONG_REGISTRY, &["--timeout=5s"]).await;
-    ensure!(result.is_err(), "Helm did not wait for the Job");
+fn check_error(result: Result<String>, expected: &str) -> Result<()> {
+    let error = format!("{:#}", result.err().context("Helm succeeded")?);
+    ensure!(error.contains(expected), "{error}");
+    Ok(())
+}
+
+/// Checks that Helm failed at `hook`, and that the Job's Pod remains to show the cause.
+async fn check_job_failed(lab: &Lab, result: Result<String>, hook: &str) -> Result<()> {
+    check_error(result, hook)?;
     wait_for_pull_failure(lab, "crds").await
 }
 
