@@ -70,9 +70,10 @@ fn foreign_marks_keep_their_bits_and_routes() -> Result<()> {
             meta mark & 0x60 != 0x20 ip daddr 10.244.12.0/24 meta mark set meta mark & 0xffffff9f | 0x40; }; }'";
         run_script(&lab, OWNER, kubespan).await?;
 
-        // Host ports masquerade packets with 0x2000, so no bit of the agent may be left by then.
+        // Host ports masquerade packets with 0x2000, so no bit of the agent may be left by then. The kernel's MLD
+        // reports seem to have a mark, such as 0xd4, because it stores a buffer size in the same field.
         let leftovers = "table inet left { chain postrouting { type filter hook postrouting priority 0; \
-            meta mark & 0x309f != 0 counter; }; }";
+            icmpv6 type mld2-listener-report accept; meta mark & 0x309f != 0 counter; }; }";
         lab.exec(OWNER, ["nft", leftovers]).await?;
         wait_until("a Pod of w12 answers", WAIT_TIMEOUT, async || {
             let (sessions, peer) = (connect(&lab, "outside", CLUSTER_VIP)?, lab.node("w12")?);
