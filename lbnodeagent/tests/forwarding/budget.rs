@@ -37,8 +37,9 @@ fn storm_of_bridged_nodes_is_limited() {
             let mut network = bridged_network().await;
             (network.dead_nodes, network.max_frames) = ([4].into(), 3_000);
 
-            for (index, packet) in FAMILIES.into_iter().flat_map(searched_packets).enumerate() {
-                // A new table has a new budget and no remembered flows.
+            // Each packet has its own flow. On a slow machine, a search expires and node 1 starts to track its flow.
+            for (packet, port) in FAMILIES.into_iter().flat_map(searched_packets).zip(2_000..) {
+                // A new table has a new budget.
                 for node in [1, 2, 3] {
                     network.on(node, || {
                         let mut table = table_of_node(node, &NODES, &[2]).with_vips(|vip| vip.has_moved = true);
@@ -51,7 +52,7 @@ fn storm_of_bridged_nodes_is_limited() {
                 }
 
                 let started_at = Instant::now();
-                let journey = network.send(1, packet).await;
+                let journey = network.send(1, ClientPacket { port, ..packet }).await;
                 println!("{} frames", journey.frames);
 
                 // The budget refills during the journey, which takes seconds in emulation. Each flooded frame causes
@@ -62,7 +63,7 @@ fn storm_of_bridged_nodes_is_limited() {
 
                 // A new UDP flow doesn't wait for a dead peer.
                 let is_flooded = packet.destination_port != 53 || !is_noticed;
-                assert_eq!(flooded > 10, is_flooded, "packet {index}: {journey:?}");
+                assert_eq!(flooded > 10, is_flooded, "port {port}: {journey:?}");
             }
         });
     }
