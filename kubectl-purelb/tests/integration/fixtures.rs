@@ -23,7 +23,8 @@ fn thread_cpu_time() -> Duration {
 /// Fails if `work` takes much more CPU time per VIP in a cluster with 2,000 VIPs than in one with 125.
 pub(crate) fn assert_linear_in_vips(work: impl Fn(&ClusterSnapshot)) {
     let [small, large] = [125, 2_000].map(|vips| {
-        let cluster = large_cluster(vips, 50);
+        // With many nodes, their fixed cost would hide the growth.
+        let cluster = large_cluster(vips, 3);
         let started = thread_cpu_time();
         for _ in 0..2_000 / vips {
             work(&cluster);
@@ -34,7 +35,7 @@ pub(crate) fn assert_linear_in_vips(work: impl Fn(&ClusterSnapshot)) {
     // Linear growth gives 1, and quadratic growth 16.
     let ratio = large.div_duration_f64(small);
     println!("a VIP among 2,000 takes {ratio:.2} times as long as one among 125 ({large:?} and {small:?} in total)");
-    assert!(ratio < 4.0, "{ratio}");
+    assert!(ratio < 2.5, "{ratio}");
 }
 
 /// The documents of a text, as if it were the standard input.
