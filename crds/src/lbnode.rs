@@ -321,7 +321,7 @@ impl ForwardingStatus {
         }
     }
 
-    /// Whether DSR is active, but the node's flow table can't track any more flows.
+    /// Whether DSR is active, but the node's flow table has no room for new flows.
     pub fn is_flow_table_full(&self) -> bool {
         self.reason == FLOW_TABLE_FULL_REASON
     }

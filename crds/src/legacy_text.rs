@@ -1,7 +1,7 @@
 //! Extracts data from human-readable status messages. This is the fallback for objects written by releases before 0.3,
 //! which may lack the equivalent structured fields.
 //!
-//! Those old releases also parse the messages that the current release writes, so the message formats must not change.
+//! The message formats must not change, because releases before 0.3 parse them during an upgrade or rollback.
 //! The code that writes each message has a test for its format.
 
 use std::net::IpAddr;

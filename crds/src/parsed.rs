@@ -138,9 +138,9 @@ impl<'de, K: DeserializeOwned> Deserialize<'de> for Parsed<K> {
 struct JsonRepairer {
     json: Vec<u8>,
     fault: Option<ParseFault>,
-    /// How many more individual fields may be omitted. Once this reaches zero, whole top-level sections are omitted, up
-    /// to `parts_left` times.
+    /// The remaining number of individual fields that may be omitted.
     fields_left: usize,
+    /// The remaining number of whole top-level sections that may be omitted once `fields_left` is zero.
     parts_left: usize,
     /// Whether the object has been reduced to a [`BareObject`], so that nothing more can be removed.
     is_bare: bool,

@@ -164,8 +164,8 @@ pub struct MonitoredPeer {
     pub address: String,
     /// Interface that probes are sent from.
     pub interface: String,
-    /// Who replies: `agent`, only the `kernel`, or nobody (`silent`; `unheard` if it never has). `unknown` before the
-    /// first result.
+    /// Probe result: `agent` if the agent replies, `kernel` if only the kernel does, `silent` if replies have stopped,
+    /// `unheard` if the node has never replied, or `unknown` before the first result.
     pub verdict: String,
     /// When monitoring started.
     #[schemars(schema_with = "crate::schema::time")]

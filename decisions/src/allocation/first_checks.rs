@@ -77,9 +77,8 @@ impl FirstChecks {
         addresses.iter().copied().filter(has_served).collect()
     }
 
-    /// Forgets an address that no Service holds any more, unless it failed its first check. The failure is remembered
-    /// in case the status update that replaces the address fails, because the status would then still show the address
-    /// as announced.
+    /// Forgets a released address, unless it failed its first check. The failure is remembered in case the status
+    /// update that replaces the address fails, because the status would then still show the address as announced.
     pub(crate) fn forget(&mut self, ip: IpAddr) {
         if self.0.get(&ip) != Some(&FirstCheck::Failed) {
             self.0.remove(&ip);

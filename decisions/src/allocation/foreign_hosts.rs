@@ -94,8 +94,8 @@ impl QuarantineTable {
         self.is_former(ip) && self.quarantined.contains_key(&ip)
     }
 
-    /// Removes the "former address" mark from an address that no Service holds any more. A quarantined address keeps
-    /// the mark until its quarantine ends.
+    /// Removes the "former address" mark from a released address. A quarantined address keeps the mark until its
+    /// quarantine ends.
     pub(crate) fn forget_former(&mut self, ip: IpAddr) {
         if !self.quarantined.contains_key(&ip) {
             self.former.remove(&ip);

@@ -48,7 +48,7 @@ pub struct HistoryEntry {
     pub event: HistoryEvent,
 }
 
-/// What happened to an address.
+/// An event in the history of an address.
 #[skip_serializing_none]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "what", rename_all = "lowercase")]

@@ -22,7 +22,7 @@ use crate::allocation::condition;
 use crate::allocation::ledger::Ledger;
 use crate::lists::parse_valid;
 
-/// Who assigned the addresses in a Service's status.
+/// The origin of the addresses in a Service's status, which decides whether the allocator may manage them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum IngressOwnership {
     /// The Service has no address.

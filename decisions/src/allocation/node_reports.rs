@@ -319,10 +319,10 @@ impl Default for AddressesToRecheck {
     }
 }
 
-/// What the nodes report about one Service's addresses.
+/// The combined node reports for one Service's addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AnnouncementReports {
-    /// Who announces each address.
+    /// The nodes that announce each address.
     pub announced: Announced,
     /// The addresses that are in use by hosts outside the cluster.
     pub conflicts: BTreeMap<IpAddr, Conflict>,

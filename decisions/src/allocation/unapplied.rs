@@ -112,7 +112,7 @@ impl ComparedService<'_> {
             return None;
         }
 
-        // If no group contains an address any more, take the group's name from the Service's status. For an address
+        // If an address is no longer in any group, take the group's name from the Service's status. For an address
         // that was adopted from an earlier installation, take it from the `allocated-from` annotation.
         let adopted_from = || allocated_from(self.service).next().map(ToOwned::to_owned);
         let mut recorded = grant_record(self.service, self.grant)

@@ -84,7 +84,7 @@ pub struct PlanInput<'a> {
     /// them.
     pub uncontested: &'a BTreeSet<IpAddr>,
     /// Links on which this node gets no reply from any host. The node keeps the VIPs that it already has on these
-    /// links, but doesn't take over any more.
+    /// links, but doesn't take over other VIPs there.
     pub blocked_links: &'a BTreeSet<u32>,
     /// The VIPs that each node says it holds. Only groups with `preempt: false` use this table.
     pub holders: &'a HolderTable,

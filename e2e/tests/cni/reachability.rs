@@ -193,7 +193,8 @@ async fn check_demo_service(lab: &Lab, client_ns: &str, name: &str) -> Result<()
     wait_for_burst(lab, client_ns, &ip).await.map(drop)
 }
 
-/// A pool on a second network, with a gateway. Cilium in kube-proxy's place routes replies itself, and agents say so.
+/// Checks a pool on a second network with a gateway. If Cilium replaces kube-proxy, it routes the replies itself, and
+/// the agents must report that.
 pub(super) async fn check_vlan(site: &mut CniSite<'_>) -> Result<()> {
     let lab = site.lab;
     vlan::add_vlan(lab).await?;

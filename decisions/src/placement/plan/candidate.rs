@@ -91,7 +91,7 @@ pub enum DepartureAge {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Alive,
-    /// The node may keep the VIPs that it already announces, but can't take any more. This applies while its agent is
+    /// The node may keep the VIPs that it already announces, but can't take new ones. This applies while its agent is
     /// absent or starting, or until the first probe of the node has finished.
     KeepsOwn,
     Gone,

@@ -41,7 +41,7 @@ impl ChainWriter<'_> {
     }
 
     /// Writes the chains that send this node's probes, echo the peers' probes, and record the echoes that come back.
-    /// Probes and echoes are told apart by their TTL, because a switch may have rewritten the DSCP.
+    /// The TTL distinguishes probes from echoes, because a switch may have rewritten the DSCP.
     pub(super) fn write_probe_chains(&mut self) {
         let is_local = is_from_link(LOOPBACK_IFINDEX);
         rules! { self, SendProbe;
