@@ -296,6 +296,40 @@ pub enum ForwardingReason {
     ConnectionsFail,
 }
 
+impl ForwardingReason {
+    const ALL: [Self; 9] = [
+        Self::Disabled,
+        Self::Idle,
+        Self::NoKubeProxy,
+        Self::KernelRefused,
+        Self::TableFull,
+        Self::PacketsDropped,
+        Self::StatefulFirewall,
+        Self::DscpRewritten,
+        Self::ConnectionsFail,
+    ];
+
+    /// Returns the string that represents this reason in [`ForwardingStatus::reason`].
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Disabled => "Disabled",
+            Self::Idle => "Idle",
+            Self::NoKubeProxy => "NoKubeProxy",
+            Self::KernelRefused => "KernelRefused",
+            Self::TableFull => "TableFull",
+            Self::PacketsDropped => "PacketsDropped",
+            Self::StatefulFirewall => "StatefulFirewall",
+            Self::DscpRewritten => "DscpRewritten",
+            Self::ConnectionsFail => "ConnectionsFail",
+        }
+    }
+
+    /// Parses the value of [`ForwardingStatus::reason`].
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|reason| reason.as_str() == name)
+    }
+}
+
 const FLOW_TABLE_FULL_REASON: &str = "FlowTableFull";
 
 impl ForwardingStatus {
@@ -330,26 +364,35 @@ impl ForwardingStatus {
     pub fn inactive(reason: ForwardingReason, cause: &str) -> Self {
         Self {
             active: false,
-            reason: format!("{reason:?}"),
+            reason: reason.as_str().to_owned(),
             message: crate::event::truncate(&format!("forwarding is off: {cause}"), MAX_TEXT_BYTES),
             queries_disabled: false,
         }
     }
 
+    /// Why DSR is off. Returns `None` if DSR is on, or if the reason is unknown because a newer agent wrote it.
+    pub fn known_reason(&self) -> Option<ForwardingReason> {
+        ForwardingReason::from_name(&self.reason)
+    }
+
     /// Whether DSR is off only because its probes or forwarded connections fail. In that case, a ServiceGroup with
     /// `directServerReturn: true` still uses DSR.
     pub fn is_overridable(&self) -> bool {
+        use ForwardingReason::{ConnectionsFail, DscpRewritten, PacketsDropped, StatefulFirewall};
+
         matches!(
-            self.reason.as_str(),
-            "PacketsDropped" | "StatefulFirewall" | "DscpRewritten" | "ConnectionsFail"
+            self.known_reason(),
+            Some(PacketsDropped | StatefulFirewall | DscpRewritten | ConnectionsFail)
         )
     }
 
     /// Whether established connections break when a VIP moves to or from this node.
     pub fn moves_break_connections(&self) -> bool {
-        match self.reason.as_str() {
-            "NoKubeProxy" | "KernelRefused" | "PacketsDropped" | "StatefulFirewall" | "DscpRewritten" => true,
-            "Disabled" => self.queries_disabled || self.message.ends_with(QUERIES_OFF_CAUSE),
+        use ForwardingReason::{Disabled, DscpRewritten, KernelRefused, NoKubeProxy, PacketsDropped, StatefulFirewall};
+
+        match self.known_reason() {
+            Some(NoKubeProxy | KernelRefused | PacketsDropped | StatefulFirewall | DscpRewritten) => true,
+            Some(Disabled) => self.queries_disabled || self.message.ends_with(QUERIES_OFF_CAUSE),
             _ => false,
         }
     }
@@ -357,7 +400,9 @@ impl ForwardingStatus {
     /// Whether DSR is off because of a fault on the node or in the network. It isn't a fault if DSR is disabled or
     /// idle, or if the node has no kube-proxy.
     pub fn is_fault(&self) -> bool {
-        !self.active && !matches!(self.reason.as_str(), "Disabled" | "Idle" | "NoKubeProxy")
+        use ForwardingReason::{Disabled, Idle, NoKubeProxy};
+
+        !self.active && !matches!(self.known_reason(), Some(Disabled | Idle | NoKubeProxy))
     }
 }
 
@@ -477,6 +522,47 @@ impl AnnouncementProblem {
     }
 }
 
+/// Why no routing daemon advertises a routed VIP. The entries of [`LBNodeStatus::unadvertised`] and a Service's
+/// `purelb.io/Announced` condition store this value as a string.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UnadvertisedReason {
+    /// The routing daemon doesn't respond to the agent.
+    NoAnswer,
+    /// The daemon has no established BGP session for the VIP's IP family.
+    NoSession,
+    /// The daemon has established sessions, but none of them exports a prefix that covers the VIP.
+    NotExported,
+    /// Only the allocator uses this reason: all nodes with a routing daemon are drained, or a newer agent has reported
+    /// an unknown reason.
+    NotAdvertised,
+}
+
+impl UnadvertisedReason {
+    const ALL: [Self; 4] = [Self::NoAnswer, Self::NoSession, Self::NotExported, Self::NotAdvertised];
+
+    /// Returns the string that represents this reason in an LBNode or a condition.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::NoAnswer => "NoAnswer",
+            Self::NoSession => "NoSession",
+            Self::NotExported => "NotExported",
+            Self::NotAdvertised => "NotAdvertised",
+        }
+    }
+
+    /// Parses the reason of a Service's `purelb.io/Announced` condition. If the result is `Some`, the VIP is routed:
+    /// nodes hold it for their routing daemons, although no daemon advertises it.
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|reason| reason.as_str() == name)
+    }
+
+    /// Returns the reason for an entry of [`LBNodeStatus::unadvertised`]. An unknown reason becomes
+    /// [`Self::NotAdvertised`].
+    pub fn for_entry(entry: &UnannouncedAddress) -> Self {
+        Self::from_name(&entry.reason).unwrap_or(Self::NotAdvertised)
+    }
+}
+
 /// A routing daemon.
 #[skip_serializing_none]
 #[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -540,4 +626,41 @@ pub struct VipMove {
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde calls it with a reference")]
 const fn is_false(value: &bool) -> bool {
     !*value
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reasons_keep_their_stored_names() {
+        let forwarding = ForwardingReason::ALL.map(|reason| ForwardingStatus::inactive(reason, "").reason);
+        assert_eq!(
+            forwarding.join(" "),
+            "Disabled Idle NoKubeProxy KernelRefused TableFull PacketsDropped StatefulFirewall DscpRewritten \
+             ConnectionsFail"
+        );
+        for reason in ForwardingReason::ALL {
+            assert_eq!(ForwardingStatus::inactive(reason, "").known_reason(), Some(reason));
+        }
+
+        let unadvertised = UnadvertisedReason::ALL.map(UnadvertisedReason::as_str);
+        assert_eq!(unadvertised, ["NoAnswer", "NoSession", "NotExported", "NotAdvertised"]);
+    }
+
+    #[test]
+    fn unknown_reason_from_newer_agent_is_still_a_fault() {
+        let reason = "FromTheFuture".to_owned();
+        let status = ForwardingStatus {
+            reason: reason.clone(),
+            ..ForwardingStatus::default()
+        };
+        assert!(status.is_fault() && !status.is_overridable() && !status.moves_break_connections());
+
+        let entry = UnannouncedAddress {
+            reason,
+            ..UnannouncedAddress::default()
+        };
+        assert_eq!(UnadvertisedReason::for_entry(&entry), UnadvertisedReason::NotAdvertised);
+    }
 }

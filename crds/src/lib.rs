@@ -8,8 +8,8 @@
 //!
 //! A release may add variants to the following enums, so include a wildcard arm when you `match` on them:
 //!
-//! - the reasons [`event::Reason`], [`problem::ProblemReason`], [`lbnode::ForwardingReason`] and
-//!   [`lbnode::AnnouncementProblem`]
+//! - the reasons [`event::Reason`], [`problem::ProblemReason`], [`lbnode::ForwardingReason`],
+//!   [`lbnode::AnnouncementProblem`] and [`lbnode::UnadvertisedReason`]
 //! - the errors [`PoolError`], [`servicegroup::GroupError`], [`selector::SelectorError`] and
 //!   [`annotations::IgnoredAnnotation`]
 //!

@@ -20,6 +20,7 @@ use std::time::Duration;
 use crds::conflict::{self, Conflict, Mac};
 use crds::lbnode::{
     AnnouncementProblem, LBNodeStatus, MAX_DEAD_NODES, MAX_GATEWAYS, MAX_HOST_ADDRESSES, MAX_MOVES, MAX_VIPS,
+    UnadvertisedReason,
 };
 use crds::lbnodeagent::DUMMY_INTERFACE;
 use crds::legacy_text;
@@ -51,9 +52,6 @@ const MAX_SUBNETS: usize = 64;
 /// How long the allocator waits for a new owner to report an address that its previous owner has released. With 10,000
 /// addresses, agents update their LBNodes only every few seconds.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The known reasons why a routing daemon doesn't advertise a route. Agents from other releases may report different
-/// reasons.
-const UNADVERTISED_REASONS: [&str; 3] = ["NoAnswer", "NoSession", "NotExported"];
 
 /// A node's report about one address.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,7 +63,7 @@ pub enum AddressReport {
     /// The node doesn't announce the address. Contains the reason and message.
     Unannounced(AnnouncementProblem, String),
     /// The node has the address, but its routing daemon doesn't advertise it. Contains the reason and message.
-    Unadvertised(&'static str, String),
+    Unadvertised(UnadvertisedReason, String),
 }
 
 /// The parts of an LBNode that the allocator uses.
@@ -244,8 +242,8 @@ fn parse_reports(status: &LBNodeStatus) -> Vec<(IpAddr, AddressReport)> {
         reports.extend(entry.ip.parse().ok().zip(report));
     }
     for entry in status.unadvertised.iter().take(MAX_VIPS) {
-        let reason = UNADVERTISED_REASONS.into_iter().find(|known| *known == entry.reason);
-        let report = AddressReport::Unadvertised(reason.unwrap_or("NotAdvertised"), truncate_node_text(&entry.message));
+        let reason = UnadvertisedReason::for_entry(entry);
+        let report = AddressReport::Unadvertised(reason, truncate_node_text(&entry.message));
         reports.extend(entry.ip.parse().ok().map(|ip| (ip, report)));
     }
 
@@ -573,12 +571,12 @@ impl NodeReports {
         if self.summary.lacks_routing_daemon {
             let message = "all nodes with a routing daemon are drained, or their agents have stopped. Undrain one, or \
                 run the daemon on another node";
-            return announced_by_nobody("NotAdvertised", message);
+            return announced_by_nobody(UnadvertisedReason::NotAdvertised.as_str(), message);
         }
 
         let needs_daemon = self.has_routing_daemon();
         let mut causes = self.reports_about(ip).filter_map(|(_, (_, report))| match report {
-            AddressReport::Unadvertised(cause, _) => Some(*cause),
+            AddressReport::Unadvertised(cause, _) => Some(cause.as_str()),
             AddressReport::Unannounced(cause, _) => Some(cause.as_str()),
             _ => None,
         });

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crds::Family;
-use crds::lbnode::{ESTABLISHED, ForwardingStatus, POD_AFFINITY_REQUIRED};
+use crds::lbnode::{ESTABLISHED, ForwardingReason, ForwardingStatus, POD_AFFINITY_REQUIRED};
 use crds::lbnodeagent::LocalConfig;
 use decisions::placement::config::NodeConfig;
 use decisions::placement::conflict::ConflictDetector;
@@ -211,10 +211,10 @@ fn has_bgp_session(agent: &AgentView<'_>) -> bool {
 
 /// Whether a node can't forward at all. Its agent gossips this as `reaches_pods: false`.
 fn cannot_forward(status: &ForwardingStatus) -> bool {
-    match status.reason.as_str() {
-        "NoKubeProxy" | "KernelRefused" | "TableFull" => true,
+    match status.known_reason() {
+        Some(ForwardingReason::NoKubeProxy | ForwardingReason::KernelRefused | ForwardingReason::TableFull) => true,
         // A node still has its table if only the ServiceGroups turn forwarding off.
-        "Disabled" => status.moves_break_connections(),
+        Some(ForwardingReason::Disabled) => status.moves_break_connections(),
         _ => false,
     }
 }

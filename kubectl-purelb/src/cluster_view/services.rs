@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crds::conflict::Mac;
-use crds::lbnode::MAX_VIPS;
+use crds::lbnode::{MAX_VIPS, UnadvertisedReason};
 use crds::legacy_text::{self, AnnouncedEntry};
 use crds::record::{self, Granted};
 use crds::service::is_load_balancer;
@@ -117,6 +117,15 @@ impl AnnouncementState {
         match self {
             Self::Local { node, .. } => Some(node),
             _ => None,
+        }
+    }
+
+    /// Whether nodes hold the VIP for their routing daemons, even if no daemon advertises it.
+    pub(crate) fn is_routed(&self) -> bool {
+        match self {
+            Self::Routed { .. } => true,
+            Self::Nobody { reason, .. } => UnadvertisedReason::from_name(reason).is_some(),
+            Self::Local { .. } | Self::Unreported | Self::External => false,
         }
     }
 

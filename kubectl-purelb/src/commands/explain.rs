@@ -581,7 +581,7 @@ fn add_dsr_facts(facts: &mut FactList, view: &ClusterView<'_>, key: &ServiceKey,
     };
     let mut states = managed.vips.iter().map(|vip| &vip.announcement);
     let owners: Vec<&str> = states.clone().filter_map(AnnouncementState::owner).collect();
-    let is_routed = states.any(|state| matches!(state, AnnouncementState::Routed { .. }));
+    let is_routed = states.any(AnnouncementState::is_routed);
 
     let mode = ForwardingMode::for_service(view.api_cache.groups(), service);
     let has_hints = view.api_cache.endpoints(key).any(|slice| slice.has_hints);

@@ -3,7 +3,7 @@
 use crds::{Family, ServiceKey};
 use decisions::placement::plan::ManagedService;
 
-use crate::cluster_view::{AnnouncementState, AssignedVip, ClusterView};
+use crate::cluster_view::{AssignedVip, ClusterView};
 use crate::render::{join_first, text_if};
 use crate::verdict::{Health, MIN_ATTEMPTS, PortVerdict, Verdict};
 
@@ -103,7 +103,7 @@ fn after_no_reply(
 fn after_lost_replies(port: &PortVerdict<'_>, vips: &[AssignedVip]) -> String {
     let step = if port.health < Health::Degraded {
         "A few clients may have gone offline. If others fail, check the return route and any firewall on it"
-    } else if vips.iter().any(is_routed) {
+    } else if vips.iter().any(|vip| vip.announcement.is_routed()) {
         "For clients in the node subnet, routing is asymmetric: exempt them from the router's firewall \
          (docs/routers.md). For others, check the return route"
     } else {
@@ -132,7 +132,7 @@ fn without_packets(view: &ClusterView<'_>, key: &ServiceKey, vips: &[AssignedVip
     };
 
     let ip = vip.ip;
-    let step = if is_routed(vip) {
+    let step = if vip.announcement.is_routed() {
         format!("check that the router has a route to {ip}, and that its import filter accepts it")
     } else {
         let (command, protocol) = if ip.is_ipv4() {
@@ -167,8 +167,4 @@ fn describe_open_ports(view: &ClusterView<'_>, key: &ServiceKey) -> String {
     let is_web = ports.iter().all(|(port, _)| matches!(port, 80 | 443));
     let lacks_udp = !is_web && ports.iter().all(|(_, protocol)| *protocol != "UDP");
     format!("Only {list} {verb} open{}", text_if(lacks_udp, " (no UDP)"))
-}
-
-const fn is_routed(vip: &AssignedVip) -> bool {
-    matches!(vip.announcement, AnnouncementState::Routed { .. })
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use crds::lbnode::ForwardingReason;
 use crds::problem::ProblemReason;
 use crds::{Family, LBNodeAgent, LBNodeStatus};
 use decisions::placement::config::{ConfigError, namespaced_name};
@@ -311,7 +312,8 @@ fn check_forwarding(view: &ClusterView<'_>) -> impl Iterator<Item = Finding> {
         } else {
             return None;
         };
-        let hint = excluded_nodes_hint(view).filter(|_| status.reason == "ConnectionsFail");
+        let connections_fail = status.known_reason() == Some(ForwardingReason::ConnectionsFail);
+        let hint = excluded_nodes_hint(view).filter(|_| connections_fail);
         let message = describe_dsr(status) + &hint.unwrap_or_default();
         Some(finding_for_nodes(&code, &nodes, Scope::DataPath, &message))
     })

@@ -16,8 +16,8 @@ const MAX_LISTED_NODES: usize = 4;
 pub(super) fn check_pod_nodes(view: &ClusterView<'_>, key: &ServiceKey, vip: &AssignedVip) -> Option<Finding> {
     let ip = vip.ip;
     let service = view.announced_service(key)?;
-    let is_routed = matches!(vip.announcement, AnnouncementState::Routed { .. });
-    if !is_routed || !service.is_traffic_local {
+    let is_advertised = matches!(vip.announcement, AnnouncementState::Routed { .. });
+    if !is_advertised || !service.is_traffic_local {
         return None;
     }
     check_missing_daemon(view, key, ip).or_else(|| check_stopped_agents(view, key, ip))

@@ -27,7 +27,7 @@ impl Scope {
             vip.announcement,
             AnnouncementState::Nobody { .. } | AnnouncementState::Unreported
         );
-        let is_routed = is_routed(vip);
+        let is_routed = vip.announcement.is_routed();
         let holds = |node: &str| {
             vip.announcement.owner() == Some(node)
                 || is_routed && view.agents_routing(vip.ip).any(|(hop, _)| hop == node)
@@ -54,19 +54,5 @@ impl Scope {
             Self::Layer2 => !is_routed,
             Self::AllServices => true,
         }
-    }
-}
-
-/// Whether nodes hold the VIP for their routing daemons, even if these advertise nothing.
-fn is_routed(vip: &AssignedVip) -> bool {
-    match &vip.announcement {
-        AnnouncementState::Routed { .. } => true,
-        AnnouncementState::Nobody { reason, .. } => {
-            matches!(
-                reason.as_str(),
-                "NoAnswer" | "NoSession" | "NotExported" | "NotAdvertised"
-            )
-        }
-        _ => false,
     }
 }

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use crds::annotations::{self, BRAND, IgnoredAnnotation};
+use crds::lbnode::UnadvertisedReason;
 use crds::service::{annotation, ingress, is_load_balancer, non_vip_ingress};
 use crds::servicegroup::Group;
 use crds::{ServiceKey, conflict};
@@ -353,9 +354,9 @@ fn check_announcement(view: &ClusterView<'_>, key: &ServiceKey, vip: &AssignedVi
             (&PLB434, message)
         }
         AnnouncementState::Routed { remark } => (&PLB433, format!("{ip} is routed; {}", remark.as_ref()?)),
-        AnnouncementState::Nobody { reason, message } => match reason.as_str() {
-            conflict::REASON => (&PLB431, message.clone()),
-            "NotAdvertised" => (&PLB432, format!("no node announces {ip}: {message}")),
+        AnnouncementState::Nobody { reason, message } => match UnadvertisedReason::from_name(reason) {
+            _ if reason == conflict::REASON => (&PLB431, message.clone()),
+            Some(UnadvertisedReason::NotAdvertised) => (&PLB432, format!("no node announces {ip}: {message}")),
             _ => (&PLB430, format!("no node announces {ip}: {message}")),
         },
     };

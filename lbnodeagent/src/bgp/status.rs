@@ -15,7 +15,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use crds::Family;
-use crds::lbnode::{BgpSession, ESTABLISHED, RoutingDaemon};
+use crds::lbnode::{BgpSession, ESTABLISHED, RoutingDaemon, UnadvertisedReason};
 use decisions::Uptime;
 use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -252,11 +252,11 @@ impl UnadvertisedCause {
     }
 
     /// As a reason in the LBNode.
-    pub(crate) const fn reason(&self) -> &'static str {
+    pub(crate) const fn reason(&self) -> UnadvertisedReason {
         match self {
-            Self::NoAnswer(_) => "NoAnswer",
-            Self::NoSession(_) => "NoSession",
-            Self::NotExported(_) => "NotExported",
+            Self::NoAnswer(_) => UnadvertisedReason::NoAnswer,
+            Self::NoSession(_) => UnadvertisedReason::NoSession,
+            Self::NotExported(_) => UnadvertisedReason::NotExported,
         }
     }
 

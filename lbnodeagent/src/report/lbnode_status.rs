@@ -237,7 +237,7 @@ fn add_vips(status: &mut LBNodeStatus, input: &StatusInput<'_>) {
             Placement::Routed(_) => {
                 status.routed += 1;
                 if let (Some(cause), Some(daemon)) = (input.unadvertised.get(ip), input.daemon) {
-                    let entry = unannounced_entry(*ip, cause.reason(), &cause.message(daemon, *ip));
+                    let entry = unannounced_entry(*ip, cause.reason().as_str(), &cause.message(daemon, *ip));
                     status.unadvertised.push(entry);
                 }
             }

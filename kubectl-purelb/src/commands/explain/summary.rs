@@ -206,7 +206,7 @@ fn has_served(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_
         let owner = vip.announcement.owner();
         let status = owner.and_then(|owner| view.agents.get(owner)?.status);
         let last_move = status.and_then(|status| status.moves.iter().find(|moved| moved.ip.parse() == Ok(vip.ip)));
-        let is_routed = matches!(vip.announcement, AnnouncementState::Routed { .. });
+        let is_routed = vip.announcement.is_routed();
         let may_hold = !is_routed || view.agents.get(node).is_some_and(|it| it.routing_daemon().is_some());
         owner.map_or(may_hold, |owner| owner == node)
             || last_move.is_some_and(|moved| moved.from.as_deref() == Some(node))
