@@ -1,4 +1,4 @@
-//! Detection of live nodes: gossip, the failure detector, and the conclusions from both.
+//! Determines which nodes are alive and healthy, using gossip, heartbeats and health checks.
 
 pub mod allowlist;
 pub mod blocked_probe_port;

@@ -1,17 +1,17 @@
-//! Allowlist for an agent's ports: the addresses of this cluster's Nodes.
+//! Restricts the agent's ports to the IP addresses of this cluster's Nodes.
 //!
-//! Keys authenticate senders, not addresses. But packets from other addresses need not be read at all. Until the Nodes
-//! are known, as when an agent starts, every address is allowed: joining must not wait for the API server, and all
-//! limits apply then too.
+//! The gossip key already authenticates senders. The allowlist only saves the agent from processing packets from hosts
+//! outside the cluster. Until a starting agent has listed the Nodes, every address is allowed, because joining the
+//! gossip must not depend on the API server. The other limits on incoming traffic still apply during that time.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, PoisonError, RwLock};
 
-/// IPv6 addresses of one subnet differ only in these last bits (RFC 4291 section 2.5.4).
+/// The length of an IPv6 interface ID. Addresses in one subnet differ only in these low bits (RFC 4291 section 2.5.4).
 const INTERFACE_ID_BITS: u32 = 64;
 
-/// Clones share the list.
+/// The allowed source addresses. All clones share one list.
 #[derive(Clone, Debug, Default)]
 pub struct PeerAllowlist(Arc<RwLock<Option<BTreeSet<IpAddr>>>>);
 
@@ -20,14 +20,15 @@ impl PeerAllowlist {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = Some(addresses);
     }
 
-    /// Whether the list contains this address, or does not exist yet.
+    /// Whether `address` is on the list. Before the list is first set, every address is allowed.
     pub fn allows(&self, address: IpAddr) -> bool {
         let allowed = self.0.read().unwrap_or_else(PoisonError::into_inner);
         let address = address.to_canonical();
         allowed.as_ref().is_none_or(|allowed| allowed.contains(&address))
     }
 
-    /// Also allows IPv6 addresses in the subnet of a listed one: a node may send from a temporary address (RFC 8981).
+    /// Like [`Self::allows`], but also accepts any IPv6 address in the same /64 as a listed address, because a node may
+    /// send from a temporary address (RFC 8981).
     pub(crate) fn allows_subnet(&self, address: IpAddr) -> bool {
         if self.allows(address) {
             return true;

@@ -1,7 +1,8 @@
-//! Agents that reply to gossip but not to the failure detector, as behind a firewall that drops its port.
+//! Detects peers that respond to gossip but not to the failure detector, usually because a firewall blocks its port.
 //!
-//! Gossip uses the same network. So a member that replies to gossip at the probed address is alive, and the failure
-//! detector is overruled. If that persists, it is reported as a problem. Pure: time is a parameter.
+//! Gossip and the failure detector use the same network. If a member still gossips from the probed address, it must be
+//! alive, so the failure detector's result is overruled. If this continues, the agent reports a problem. This module
+//! doesn't read a clock: callers pass in the time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,7 +16,8 @@ use crate::liveness::detector::{DETECTOR_PORT, PeerState, PeerStates, ProbeTarge
 use crate::liveness::members::LiveMembers;
 use crate::liveness::timers::OVERRULE_DELAY;
 
-/// How long a member must be silent before that is reported, and must reply again before the report ends.
+/// How long a peer's agent must fail to reply before it is reported. It must also reply for this long before the report
+/// is cleared.
 const REPORT_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
@@ -35,20 +37,20 @@ struct BlockedTarget {
     since: Uptime,
     is_reported: bool,
     has_kernel_answer: bool,
-    /// Since when its agent replies.
+    /// When the peer's agent started to reply again.
     recovered_at: Option<Uptime>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct OverruledTargets {
-    /// Targets whose state the failure detector has to reset. Each silence is overruled once.
+    /// The targets that the failure detector must reset. A target is listed only once each time it goes silent.
     pub overruled: Vec<ProbeTarget>,
     pub recheck_in: Option<Duration>,
 }
 
 impl BlockedPortDetector {
-    /// Overrules the states that gossip disproves. Only continuous targets are reported, so that only a few nodes
-    /// report the same peer.
+    /// Changes a `Silent` state to `Unknown` if gossip shows that the peer is alive, and updates the list of blocked
+    /// peers. Only continuously probed targets are reported as blocked, so that only a few nodes report each peer.
     pub fn review_peer_states(
         &mut self,
         now: Uptime,
@@ -92,7 +94,8 @@ impl BlockedPortDetector {
         review
     }
 
-    /// Updates which nodes do not reply, and which do again. Returns the time until a report begins or ends.
+    /// Updates the list of peers whose agents don't reply to probes. Returns the time until the next report is raised
+    /// or cleared.
     fn update_blocked(
         &mut self,
         now: Uptime,
@@ -114,14 +117,15 @@ impl BlockedPortDetector {
                 PeerState::Silent | PeerState::Unheard if has_gossip_address(target, members) => {
                     waits.extend(self.record_no_answer(now, target, false));
                 }
-                // Nothing arrives from that address, on any port.
+                // The peer doesn't gossip from this address, so nothing shows that only the probe port is blocked.
                 PeerState::Silent | PeerState::Unheard => _ = self.blocked.remove(target),
             }
         }
         waits.into_iter().min()
     }
 
-    /// Returns the time until the report of the target ends.
+    /// Records that the target's agent replies. If the target is still reported, returns the time until the report is
+    /// cleared.
     fn record_answer(&mut self, now: Uptime, target: &ProbeTarget) -> Option<Duration> {
         let entry = self.blocked.get_mut(target)?;
         let age = now.saturating_duration_since(*entry.recovered_at.get_or_insert(now));
@@ -132,7 +136,8 @@ impl BlockedPortDetector {
         None
     }
 
-    /// Returns the time until the target is reported.
+    /// Records that the target's agent doesn't reply. If the target isn't reported yet, returns the time until it will
+    /// be.
     fn record_no_answer(&mut self, now: Uptime, target: &ProbeTarget, has_kernel_answer: bool) -> Option<Duration> {
         let entry = self.blocked.entry(target.clone()).or_insert(BlockedTarget {
             since: now,
@@ -147,7 +152,7 @@ impl BlockedPortDetector {
         (!entry.is_reported).then(|| REPORT_DELAY.saturating_sub(age))
     }
 
-    /// Describes the blocked nodes, the impact, and the remedy.
+    /// Returns a message that lists the blocked peers, explains the impact and says how to fix it.
     pub fn problem(&self) -> Option<String> {
         let reported = || self.blocked.iter().filter(|(_, entry)| entry.is_reported);
         let mut nodes: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
@@ -184,7 +189,8 @@ impl BlockedPortDetector {
     }
 }
 
-/// Whether a member gossips from the probed address, or reaches its gateway from there, as behind an isolated port.
+/// Whether gossip shows that the probed address works. Either the member gossips from that address, or it reports that
+/// it reaches its gateway from there, as it does if the switch uses port isolation.
 fn is_known_to_work(target: &ProbeTarget, members: &LiveMembers) -> bool {
     let member = members.get(&target.node);
     let mut health = member.into_iter().flat_map(|member| &member.meta.health);
@@ -232,8 +238,8 @@ mod tests {
         ["a", "b"].map(to_entry).into()
     }
 
-    /// The seconds at which the report about node a begins or ends, given these changes of its state. `None` means that
-    /// it is not probed.
+    /// Applies `changes` to the state of node "a", and returns the times, in seconds, at which its report is raised or
+    /// cleared. A state of `None` means that the node isn't probed.
     fn report_changes(changes: &[(u64, Option<PeerState>)], members: &LiveMembers) -> Vec<(u64, bool)> {
         let mut detector = BlockedPortDetector::default();
         let (mut state, mut deadline, mut before) = (Some(PeerState::Agent), None, false);
@@ -264,7 +270,8 @@ mod tests {
     fn blocked_peer_is_reported_until_it_answers() {
         use PeerState::{Agent, Node, Silent, Unheard, Unknown};
 
-        // When the peer's state changes, and when it is reported or the report ends, in seconds.
+        // Each case lists the peer's state changes, and then when the report is raised or cleared. Times are in
+        // seconds.
         let cases = [
             (
                 "its kernel answers, then its agent again",
@@ -351,7 +358,7 @@ mod tests {
         assert_eq!(review_at(5, silent), (0, PeerState::Unknown));
         assert_eq!(review_at(6, silent), (0, PeerState::Unknown));
         assert_eq!(review_at(7, PeerState::Unheard), (0, PeerState::Unheard));
-        // A new silence is overruled again.
+        // If the peer goes silent again, it is overruled again.
         assert_eq!(review_at(8, silent), (0, silent));
         assert_eq!(review_at(13, silent), (1, PeerState::Unknown));
 

@@ -1,9 +1,10 @@
-//! Candidates for VIPs: the members of the gossip, and nodes that have left it a short time ago.
+//! Tracks the candidates for VIP elections: the current gossip members, and the nodes that have recently left.
 //!
-//! A node that gossip considers dead is not forgotten at once. It may be alive and reply to the failure detector: a
-//! node that returns from isolation considers all others dead. Or its agent was killed, while its kernel still replies
-//! for its VIPs. Such nodes stay as *departed* candidates, and the results of the failure detector decide whether they
-//! take part in an election. A node that announced its shutdown is not kept. Pure: time is a parameter.
+//! A node that gossip declares dead isn't forgotten immediately, for two reasons. It may be alive and still reply to
+//! the failure detector: for example, a node that returns from isolation believes that all its peers are dead. Or only
+//! its agent was killed, and its kernel still answers for its VIPs. These nodes are kept as *departed* candidates, and
+//! the failure detector's results decide whether they take part in an election. A node that announced its shutdown is
+//! dropped. This module doesn't read a clock: callers pass in the time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,7 +18,7 @@ use crate::liveness::detector::{PeerState, PeerStates, has_peer_state};
 use crate::liveness::members::{LiveMembers, NodeMeta};
 use crate::liveness::timers::{AGENT_REPLACEMENT_GRACE, AGENT_RESTART_GRACE, DEPARTED_RETENTION, FIRST_PROBE_GRACE};
 
-/// The last metadata of current and departed members.
+/// The last known metadata of each current or departed member.
 #[derive(Debug, Default)]
 pub struct MemberHistory {
     members: BTreeMap<String, MemberRecord>,
@@ -28,12 +29,12 @@ struct MemberRecord {
     meta: NodeMeta,
     former_macs: BTreeSet<Mac>,
     gossip_address: IpAddr,
-    /// `None` while it is a member.
+    /// When the node left the gossip. `None` while it is a member.
     departed_at: Option<Uptime>,
 }
 
 impl MemberRecord {
-    /// The value of [`CandidateNode::former_macs`] once the node publishes `meta`.
+    /// Computes [`CandidateNode::former_macs`] for a node that has just published `meta`.
     fn former_macs_after(&self, meta: &NodeMeta) -> BTreeSet<Mac> {
         let [before, after]: [BTreeSet<Mac>; 2] =
             [&self.meta, meta].map(|meta| meta.macs.values().chain(&meta.unnumbered_macs).copied().collect());
@@ -44,7 +45,7 @@ impl MemberRecord {
         }
     }
 
-    /// How long the node keeps its VIPs without an agent.
+    /// How long the node may keep its VIPs while its agent isn't running.
     const fn restart_grace(&self) -> Duration {
         if self.meta.keeps_addresses {
             AGENT_REPLACEMENT_GRACE
@@ -55,9 +56,12 @@ impl MemberRecord {
 }
 
 impl MemberHistory {
-    /// Returns the candidates other than this node. For a newcomer, other starting nodes are candidates too, so that
-    /// not every node takes every VIP when a cluster starts. Running nodes treat a starting node as before its restart,
-    /// or ignore it if it is unknown. They release a VIP only once the other node has it.
+    /// Updates the history, and returns all candidates except this node.
+    ///
+    /// If this node is a newcomer, other starting nodes count as candidates too. Otherwise every node would take every
+    /// VIP when a cluster starts. If this node is already running, it uses a starting peer's metadata from before the
+    /// restart, or ignores the peer if there is none. This ensures that it releases a VIP only after the peer has taken
+    /// it.
     pub fn update_candidates(
         &mut self,
         now: Uptime,
@@ -72,7 +76,8 @@ impl MemberHistory {
 
         for (name, member) in live_members.iter().filter(|(name, _)| *name != local_node) {
             let is_candidate = member.meta.generation > 0 && (is_newcomer || !member.meta.is_starting);
-            // An agent that has just started sends no subnets yet. Its kernel still holds its VIPs.
+            // A restarted agent doesn't publish its subnets at first, but its kernel still holds its VIPs. Keep the old
+            // record.
             if !is_candidate && self.members.contains_key(name) {
                 continue;
             }
@@ -134,7 +139,8 @@ impl MemberHistory {
         candidates.collect()
     }
 
-    /// Another agent that does not rank by health, and is a member or replies.
+    /// Returns the name of a peer that has health ranking disabled. A departed peer counts only if its agent still
+    /// replies to probes.
     pub(crate) fn agent_without_ranking(&self, peer_states: &PeerStates) -> Option<&str> {
         let answers = |name: &str| has_peer_state(peer_states, name, PeerState::Agent);
         let (name, _) = self
@@ -145,7 +151,7 @@ impl MemberHistory {
         Some(name)
     }
 
-    /// Time until the grace period of a departed node ends.
+    /// Returns the time until the next grace period of a departed node ends.
     pub(crate) fn next_change_in(&self, now: Uptime) -> Option<Duration> {
         let departures = self
             .members
@@ -157,7 +163,8 @@ impl MemberHistory {
     }
 }
 
-/// A starting agent counts as forwarding: it tests its kernel, and notifies all members at once if that fails.
+/// Whether a node supports DSR. A starting agent is assumed to, because it tests its kernel and immediately notifies
+/// all members if the test fails.
 const fn can_forward(meta: &NodeMeta) -> bool {
     meta.reaches_pods || meta.generation == 0 || (meta.is_starting && meta.reads_selectors)
 }
@@ -172,7 +179,7 @@ mod tests {
 
     const NOW: Uptime = Uptime::from_secs(10);
 
-    /// Members by name, generation, and whether they are leaving.
+    /// Builds the members from (name, generation, is leaving) tuples.
     fn live_members(metas: &[(&str, u64, bool)]) -> LiveMembers {
         metas
             .iter()
@@ -191,7 +198,7 @@ mod tests {
             .collect()
     }
 
-    /// Updates the candidates of node "me", without results of the failure detector.
+    /// Updates the candidates of node "me", with no failure detector results.
     fn update(
         departed: &mut MemberHistory,
         now: Uptime,
@@ -337,7 +344,7 @@ mod tests {
             assert_eq!(candidates["back"].addresses.len(), 1, "{is_newcomer}");
             assert_eq!(candidates["new"].addresses.len(), expected_subnets, "{is_newcomer}");
 
-            // They have started.
+            // Both agents have finished starting.
             let candidates = update(
                 &mut departed,
                 later,

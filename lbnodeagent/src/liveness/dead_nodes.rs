@@ -1,12 +1,13 @@
-//! Detects nodes whose kernel is dead too, so that connections can avoid their Pods.
+//! Detects nodes that are completely down, including their kernel, so that connections can avoid their Pods.
 //!
-//! A node becomes a suspect if the failure detector receives nothing from it, or if it leaves the gossip. An orderly
-//! leave counts too, since a shutdown begins with one. Suspects are probed at their own address, where the kernel
-//! replies even without an agent.
+//! A node becomes a *suspect* if the failure detector hears nothing from it, or if it leaves the gossip. That includes
+//! a graceful leave, which is the first step of a node shutdown. Each suspect is probed at its node IP, where the
+//! kernel replies even if no agent is running.
 //!
-//! Until the first result, a suspect of the failure detector counts as dead, since the detector probes the kernel as
-//! well. A suspect of gossip does not, since gossip only sees agents. A dead node that replies again may have rebooted
-//! and have no Pods yet. It stays dead until its agent is back, or its kernel has replied for `RECOVERY_DELAY`.
+//! Until the first probe result arrives, a node that the failure detector suspects counts as dead, because the detector
+//! has already probed its kernel. A node that has only left the gossip counts as alive, because gossip only monitors
+//! agents. If a dead node replies again, it may have rebooted and have no Pods yet. It therefore counts as dead until
+//! its agent is back, or until its kernel has been replying for `RECOVERY_DELAY`.
 
 pub mod prober;
 #[cfg(test)]
@@ -24,41 +25,42 @@ use decisions::placement::peer_state::OFF_LINK_INDEX;
 use crate::liveness::detector::{PeerState, PeerStates};
 use crate::liveness::members::LiveMembers;
 
-/// How long a dead node must reply to probes before it counts as alive without its agent.
+/// How long a dead node's kernel must reply to probes before the node counts as alive, if its agent doesn't return.
 const RECOVERY_DELAY: Duration = Duration::from_secs(30);
 const MIN_RECHECK_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeadNodes {
     pub(crate) nodes: BTreeSet<NodeNameHash>,
-    /// Nodes that have been dead for so long that their connections are reset.
+    /// The nodes that have been dead long enough for open connections to their Pods to be reset.
     pub(crate) resetting: BTreeSet<NodeNameHash>,
-    /// Living nodes whose Pods of a family are hard to reach. Connections avoid them, but none is dropped.
+    /// Live nodes whose Pods can't be reached reliably in one IP family. New connections avoid these Pods, but open
+    /// connections aren't dropped.
     pub(crate) unreachable: BTreeSet<(NodeNameHash, Family)>,
 }
 
 /// A node that may be dead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SuspectNode {
-    /// The address of its agent.
+    /// The node's gossip address and port.
     pub address: SocketAddr,
-    /// The start of the suspicion, which also identifies it.
+    /// When the node became a suspect. Probe results carry this value, so that stale results can be ignored.
     pub since: Uptime,
 }
 
 /// Nodes that may be dead, by name.
 pub type SuspectNodes = BTreeMap<String, SuspectNode>;
-/// The start of each suspicion, and whether the suspect has replied to its last probe.
+/// The latest probe result for each node name: when the node became a suspect, and whether it replied.
 pub type SuspectProbeResults = BTreeMap<String, (Uptime, bool)>;
 
 #[derive(Debug, Default)]
 pub struct DeadNodeDetector {
-    /// The last known addresses of members.
+    /// The last known gossip address of each current or former member.
     addresses: BTreeMap<String, SocketAddr>,
     suspects: SuspectNodes,
-    /// Suspects of the failure detector.
+    /// The suspects whose kernels don't reply to the failure detector.
     silent: BTreeSet<String>,
-    /// Suspects that did not reply to a probe, and since when they reply again.
+    /// The suspects that have failed a probe, each with the time at which it started to reply again, if it has.
     recovering: BTreeMap<String, Option<Uptime>>,
 }
 
@@ -87,7 +89,7 @@ impl DeadNodeDetector {
         for (target, state) in peer_states {
             if *state == PeerState::Silent && !answering.contains(&target.node) {
                 missing.insert(target.node.as_str());
-                // Kernels are not probed over routers.
+                // The failure detector can only probe a kernel that is on the same link.
                 self.silent
                     .extend((target.link != OFF_LINK_INDEX).then(|| target.node.clone()));
             }
@@ -106,7 +108,7 @@ impl DeadNodeDetector {
         self.recovering.retain(|name, _| self.suspects.contains_key(name));
     }
 
-    /// Adds a node that is no member, and so a suspect.
+    /// Starts tracking a node that isn't a gossip member. It becomes a suspect in the next update.
     pub(crate) fn add_node(&mut self, name: String, address: SocketAddr) {
         self.addresses.insert(name, address);
     }
@@ -116,7 +118,8 @@ impl DeadNodeDetector {
         &self.suspects
     }
 
-    /// The dead nodes, and when to call this again. Open connections are reset after `reset_after`, if at all.
+    /// Returns the dead nodes, and how soon to call this again. Open connections to a node's Pods are reset once it has
+    /// been a suspect for `reset_after`, or never if that is `None`.
     pub fn find_dead_nodes(
         &mut self,
         now: Uptime,
@@ -136,7 +139,7 @@ impl DeadNodeDetector {
             if self.seems_dead(name, results) {
                 dead.nodes.insert(id);
                 match reset_after.map(|after| (suspect.since + after).saturating_duration_since(now)) {
-                    // Only a probed node's connections are reset.
+                    // Don't reset connections until a probe has confirmed that the node is dead.
                     Some(Duration::ZERO) if has_answered.is_some() => _ = dead.resetting.insert(id),
                     remaining => waits.extend(remaining),
                 }
@@ -156,8 +159,8 @@ impl DeadNodeDetector {
         (dead, waits.into_iter().min().map(|wait| wait.max(MIN_RECHECK_DELAY)))
     }
 
-    /// Whether a node is a suspect and failed its probe. Until the result, a suspect of the failure detector counts as
-    /// dead.
+    /// Whether the node is a suspect that failed its latest probe. If there is no result yet, the node counts as dead
+    /// only if the failure detector can't reach its kernel.
     pub fn seems_dead(&self, name: &str, results: &SuspectProbeResults) -> bool {
         let suspect = self.suspects.get(name);
         suspect.is_some_and(|suspect| !probe_result(results, name, suspect).unwrap_or(!self.silent.contains(name)))
@@ -171,7 +174,7 @@ impl DeadNodeDetector {
     }
 }
 
-/// Whether a suspect has replied to its last probe. The result of an earlier suspicion does not count.
+/// Whether a suspect replied to its latest probe. Results from an earlier outage are ignored.
 fn probe_result(results: &SuspectProbeResults, name: &str, suspect: &SuspectNode) -> Option<bool> {
     let (since, has_answered) = results.get(name)?;
     (*since == suspect.since).then_some(*has_answered)

@@ -1,4 +1,4 @@
-//! Whether another agent follows on this node when this one stops, as in an upgrade.
+//! Predicts whether a new agent will start on this node after the current one stops, as it does in an upgrade.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use tokio::time::timeout;
 const DAEMON_SET_NAME: &str = "lbnodeagent";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether the agents' DaemonSet and their namespace stay. Without a response they count as staying: nobody can
-/// uninstall without the API server.
+/// Returns true unless the agents' DaemonSet or namespace is being deleted. If the API server doesn't respond, the
+/// result is also true, because an uninstall isn't possible without the API server.
 pub(crate) async fn is_restart_expected(client: &Client, namespace: &str) -> bool {
     let (is_set_deleted, is_terminating) = tokio::join!(
         is_daemon_set_deleted(client, namespace),
@@ -39,17 +39,18 @@ pub(crate) async fn is_rolling_out(client: &Client, namespace: &str) -> Option<b
     }
 }
 
-/// Whether a DaemonSet has Pods of an earlier template. A node without a Pod counts as desired but not as updated, so
-/// the comparison is with the Pods that exist.
+/// Whether a DaemonSet still has Pods from an older template. This compares the updated Pods with the existing Pods
+/// rather than the desired number, because a node without any Pod would otherwise look outdated.
 pub(crate) fn has_outdated_pods(set: &DynamicObject) -> bool {
     let status = |field: &str| set.data.get("status")?.get(field)?.as_i64();
-    // The API server leaves out a count of 0.
+    // The API server omits counts that are 0.
     let count = |field: &str| status(field).unwrap_or_default();
     status("observedGeneration") < set.metadata.generation
         || count("updatedNumberScheduled") < count("currentNumberScheduled")
 }
 
-/// An uninstall deletes the DaemonSet, and also the agents' account and rights.
+/// Whether an error indicates an uninstall, which deletes the DaemonSet, the agents' ServiceAccount and its
+/// permissions.
 fn is_uninstall_error(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if matches!(status.code, 401 | 403 | 404))
 }
@@ -63,9 +64,10 @@ async fn is_daemon_set_deleted(client: &Client, namespace: &str) -> bool {
     }
 }
 
-/// Whether the namespace is being deleted. Kubernetes then stops the Pods first, while the DaemonSet is unchanged.
+/// Whether the namespace is being deleted. In that case, Kubernetes stops the Pods before it touches the DaemonSet.
 ///
-/// A refusal proves nothing: a rollback withdraws this permission before the Pods stop.
+/// A denied request doesn't indicate an uninstall here, because a rollback also revokes this permission before the Pods
+/// stop.
 pub(crate) async fn is_namespace_terminating(client: &Client, namespace: &str) -> bool {
     let namespaces: Api<crds::Parsed<PartialObjectMeta<Namespace>>> = Api::all(client.clone());
     let response = timeout(REQUEST_TIMEOUT, namespaces.get(namespace)).await;

@@ -1,7 +1,9 @@
-//! Checks of this node's ability to serve. They run in rounds: each reads the replies to the last one, and asks again.
+//! Health checks that test whether this node can serve clients. They run in rounds: each round reads the replies to the
+//! previous round's requests, and then sends new ones.
 //!
-//! A node gossips the checks that it passes. It demotes itself while it fails a check that another node, the *witness*,
-//! passes. So a fault that all nodes share moves nothing, and all agents elect by the same facts.
+//! Each node gossips the checks that it passes. A node demotes itself only if it fails a check that another node,
+//! called a *witness*, passes. As a result, a fault that affects all nodes moves no VIPs, and all agents base their
+//! elections on the same data.
 
 mod answer_history;
 mod check;

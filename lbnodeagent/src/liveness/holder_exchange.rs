@@ -1,8 +1,9 @@
-//! The protocol by which agents learn which VIPs their peers hold, without the API server. Pure: time is a parameter.
+//! The protocol that agents use to tell each other which VIPs they hold, without the API server. This module doesn't
+//! read a clock: callers pass in the time.
 //!
-//! An agent sends its list to every reachable peer when the list changes, when the peer returns or partly fails,
-//! and now and then otherwise. It repeats the request until the peer replies with its own list. An agent that tracks no
-//! peers only replies.
+//! An agent sends a request with its VIP list to each reachable peer when the list changes, when the peer returns or
+//! becomes partly unreachable, and periodically otherwise. It repeats the request until the peer replies with its own
+//! list. An agent that tracks no peers sends no requests, but still replies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,19 +18,20 @@ use crate::liveness::timers::{
     ABSENT_PEER_TIMEOUT, LIST_POLL_INTERVAL, LIST_RETRY_INTERVAL, LIST_TIMEOUT, MAX_RECOVERY_DELAY, RETURN_GRACE,
 };
 
-/// Limits a node to ten polls a second in a large cluster.
+/// The poll interval grows by this much per peer, which limits a node to ten polls per second in a large cluster.
 const POLL_INTERVAL_PER_PEER: Duration = Duration::from_millis(100);
-/// The epoch of a node that may be cut off. Its clients are probably served elsewhere, so it loses every conflict.
+/// The epoch of a node that may be cut off. Another node is probably serving its clients, so this is the lowest epoch,
+/// which loses every conflict.
 const CUT_OFF_EPOCH: u64 = 0;
 /// The epoch of a connected node that hasn't taken a VIP yet.
 const FIRST_EPOCH: u64 = 1;
 
-/// A peer as the gossip and the failure detector see it.
+/// Whether and how a peer can be reached, according to gossip and the failure detector.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PeerContact {
     pub(crate) address: IpAddr,
     pub(crate) is_reachable: bool,
-    /// Whether the failure detector misses it in any subnet.
+    /// Whether the failure detector reports the peer as silent in at least one subnet.
     pub(crate) is_partly_silent: bool,
     pub(crate) is_gossip_member: bool,
 }
@@ -40,11 +42,11 @@ impl PeerContact {
     }
 }
 
-/// The result of an election for this node.
+/// What an election means for this node's hold on a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum VipOutcome {
     Held,
-    /// This node lacks the subnet, or has to wait before it takes the VIP.
+    /// This node can't hold the VIP right now, for example because it has lost the subnet or a takeover must wait.
     Prevented,
     Released,
 }
@@ -52,21 +54,22 @@ pub(crate) enum VipOutcome {
 #[derive(Debug)]
 struct PeerSession {
     contact: PeerContact,
-    /// The version of the peer's list in the table.
+    /// The version of the peer's list that this node has stored.
     received: ListVersion,
-    /// The version of this node's list that the peer has.
+    /// The version of this node's list that the peer has acknowledged.
     acknowledged: ListVersion,
     last_request_at: Uptime,
     is_poll_due: bool,
     unanswered_since: Option<Uptime>,
     wait: Option<ListWait>,
-    /// The failure detector finds a returning peer in one subnet after the other. This limits the wait for the last.
+    /// After an outage, the failure detector finds a peer again one subnet at a time. This is the deadline for the
+    /// remaining subnets.
     recovers_until: Option<Uptime>,
     has_timed_out: bool,
 }
 
-/// The wait for a new list. It ends when the peer has replied and is reachable, since only then does the election
-/// count it as a holder.
+/// A wait for a peer's current list. A reply alone doesn't end it: a peer that holds VIPs must also be reachable,
+/// because the election ignores unreachable holders.
 #[derive(Clone, Copy, Debug)]
 struct ListWait {
     since: Uptime,
@@ -137,7 +140,8 @@ impl PeerSession {
     }
 }
 
-/// The default doesn't know this node's VIPs yet, and doesn't reply.
+/// This node's state in the protocol. The `Default` value doesn't know this node's VIPs yet, so it doesn't reply to
+/// requests.
 #[derive(Debug, Default)]
 pub(crate) struct HolderExchange {
     node: String,
@@ -148,14 +152,14 @@ pub(crate) struct HolderExchange {
     highest_epoch: u64,
     sessions: BTreeMap<String, PeerSession>,
     is_cut_off: bool,
-    /// Set while this node waits for lists because it may have missed a takeover itself.
+    /// Set while this node waits for its peers' lists because they may have taken its VIPs without its knowledge.
     is_catching_up: bool,
     startup_grace_ends_at: Option<Uptime>,
     subnet_grace_ends_at: BTreeMap<IpNet, Uptime>,
 }
 
 impl HolderExchange {
-    /// `vips` are the addresses that the previous process has left on this node.
+    /// `vips` are the VIPs that the previous agent left on this node.
     pub(crate) fn new(node: &str, session: u64, vips: BTreeSet<IpAddr>, takeover_delay: Duration) -> Self {
         let local = HeldVips {
             epoch: CUT_OFF_EPOCH,
@@ -195,7 +199,7 @@ impl HolderExchange {
         Some(self.sessions.get(peer)?.contact.address)
     }
 
-    /// Replaces the tracked peers, and waits for the lists of those that have become reachable.
+    /// Replaces the tracked peers, and starts waiting for the list of each peer that has just become reachable.
     pub(crate) fn set_peers(&mut self, now: Uptime, peers: BTreeMap<String, PeerContact>) {
         let was_alone = !self.has_reachable_peer();
         self.sessions.retain(|name, _| peers.contains_key(name));
@@ -215,14 +219,16 @@ impl HolderExchange {
                     session.start_wait(now);
                 }
                 (true, false) if !self.is_catching_up => session.wait = None,
-                // If lists no longer pass, both agents must time out together: one releases VIPs that the other takes.
+                // Poll the peer as soon as contact gets worse. If messages no longer get through, both agents must time
+                // out at the same time, because one then releases the VIPs that the other takes.
                 (true, true) => session.is_poll_due |= contact.is_worse_than(session.contact),
                 _ => {}
             }
             session.contact = contact;
         }
 
-        // If this node is the one that returns, the peers that still seem dead probably aren't.
+        // If this node was the one that was offline, the peers that still look dead are probably alive too, so wait for
+        // their lists as well.
         if has_returning_peer && (was_alone || self.is_cut_off) {
             self.catch_up(now, |status| status == ListStatus::LastKnown);
         }
@@ -239,13 +245,13 @@ impl HolderExchange {
         }
     }
 
-    /// Gives the other agents some time to start too.
+    /// Starts a grace period after this agent's start, in which the VIPs' holders may still be starting too.
     pub(crate) fn start_startup_grace(&mut self, now: Uptime) {
         self.startup_grace_ends_at = Some(now + RETURN_GRACE);
         self.table.has_just_started = true;
     }
 
-    /// Gives the peers some time to regain this subnet too.
+    /// Starts a grace period after this node has regained `subnet`, in which its peers may be about to regain it too.
     pub(crate) fn start_subnet_grace(&mut self, now: Uptime, subnet: IpNet) {
         self.subnet_grace_ends_at.insert(subnet, now + RETURN_GRACE);
         self.table.regained_subnets.insert(subnet);
@@ -254,7 +260,8 @@ impl HolderExchange {
         }
     }
 
-    /// Waits for new lists from the peers with a matching status, because this node may have missed a takeover.
+    /// Starts waiting for a fresh list from each peer whose status `matches`, because this node may have missed a
+    /// takeover.
     pub(crate) fn catch_up(&mut self, now: Uptime, matches: impl Fn(ListStatus) -> bool) {
         for (name, session) in &mut self.sessions {
             if matches(session.status())
@@ -267,7 +274,7 @@ impl HolderExchange {
         self.is_catching_up = self.sessions.values().any(|session| session.wait.is_some());
     }
 
-    /// Ends the waits that are over. Returns whether any status has changed.
+    /// Ends the grace periods and waits that have finished or timed out. Returns whether that changed the holder table.
     pub(crate) fn update_statuses(&mut self, now: Uptime) -> bool {
         let mut is_changed = self.startup_grace_ends_at.take_if(|at| *at <= now).is_some();
         self.table.has_just_started = self.startup_grace_ends_at.is_some();
@@ -280,7 +287,8 @@ impl HolderExchange {
                 .recovers_until
                 .take_if(|at| *at <= now || !session.contact.is_partly_silent);
             let is_recovering = self.is_catching_up && session.recovers_until.is_some();
-            // Nothing depends on whether a peer without VIPs is reachable. It may be an agent that can't start.
+            // If a peer holds no VIPs, its reply is enough. It may never become reachable, for example if its agent
+            // can't finish starting.
             let holds_nothing = self.table.peers.get(name).is_some_and(|peer| peer.held.is_empty());
             let is_settled = holds_nothing || (session.contact.is_reachable && !is_recovering);
             session.wait.take_if(|wait| wait.has_reply && is_settled);
@@ -339,7 +347,8 @@ impl HolderExchange {
         self.table.local.epoch = epoch;
     }
 
-    /// Removes VIPs that another node has taken from the lists of unreachable peers, which can't report that.
+    /// Removes VIPs from the lists of unreachable peers once another node holds them, because an unreachable peer can't
+    /// update its own list.
     fn forget_moved_vips(&mut self) {
         let (absent, others): (Vec<_>, Vec<_>) = self
             .table
@@ -361,7 +370,7 @@ impl HolderExchange {
         }
     }
 
-    /// Returns the reply to a request, and the VIPs whose election may now have a different result.
+    /// Processes a message from a peer. Returns the reply to send, if any, and the VIPs whose elections must be rerun.
     pub(crate) fn handle_message(&mut self, message: HolderMessage) -> (Option<HolderMessage>, BTreeSet<IpAddr>) {
         let HolderMessage {
             sender,
@@ -373,7 +382,7 @@ impl HolderExchange {
         self.highest_epoch = self.highest_epoch.max(list.as_ref().map_or(0, |list| list.epoch));
 
         let mut changed = BTreeSet::new();
-        // An untracked peer must not keep repeating its list.
+        // Acknowledge the list even if the peer isn't tracked, so that it doesn't keep resending the list.
         let mut received = version;
         if let (Some(session), Some(entry)) = (self.sessions.get_mut(&sender), self.table.peers.get_mut(&sender)) {
             if version.session == session.received.session && version.sequence < session.received.sequence {
@@ -391,7 +400,7 @@ impl HolderExchange {
             session.acknowledged = acknowledged;
             received = session.received;
 
-            // Only a reply proves that messages pass in both directions.
+            // Only a reply proves that messages get through in both directions.
             if is_reply && received == version {
                 session.unanswered_since = None;
                 session.has_timed_out = false;
@@ -406,7 +415,7 @@ impl HolderExchange {
         )
     }
 
-    /// The requests to send now, each with its destination.
+    /// Returns the requests that are due, each with its destination IP.
     pub(crate) fn take_due_requests(&mut self, now: Uptime) -> Vec<(IpAddr, HolderMessage)> {
         let poll_interval = self.poll_interval();
         let mut due = Vec::new();

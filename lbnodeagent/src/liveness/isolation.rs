@@ -1,8 +1,8 @@
-//! Isolation: when a node without contact to others yields its local VIPs to other hosts, for each family separately.
+//! Decides, for each IP family, when an isolated node must give up its local VIPs to other hosts.
 //!
-//! A node that reaches neither the API server nor another node may be the broken one, and the others have then taken
-//! over its VIPs. It must not compete with them if its segment partly works again. Pure, except for
-//! `probe_api_server`.
+//! If a node can reach neither the API server nor another node, the fault may be its own, in which case the other nodes
+//! have taken over its VIPs. It must not compete with them if part of its connectivity returns. Only `probe_api_server`
+//! does I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,42 +16,43 @@ pub use crate::liveness::timers::ISOLATION_TIMEOUT;
 
 const API_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Evidence of contact to other nodes, for one family.
+/// The evidence that this node is in contact with the cluster in one IP family.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[allow(clippy::struct_excessive_bools)] // Each by itself.
+#[allow(clippy::struct_excessive_bools)] // The fields are independent.
 pub struct ContactEvidence {
-    /// There are other nodes that have addresses of the family.
+    /// Whether other nodes have addresses in this family, and the family is in use.
     pub has_peers: bool,
-    /// Gossip uses this family. Gossip never pauses, so silence is evidence even if nothing was ever received.
+    /// Whether gossip uses this family. Gossip is sent continuously, so its absence indicates isolation even if no
+    /// packet has ever arrived.
     pub is_gossip_family: bool,
-    /// Packets of another node arrive by this family: gossip or probes.
+    /// Whether gossip or probes from another node arrive in this family.
     pub has_peer_traffic: bool,
-    /// The API server responds, possibly by this family.
+    /// Whether the API server responds. This is false if the agent is known to connect to it in the other family.
     pub is_api_reachable: bool,
 }
 
 impl ContactEvidence {
-    /// Whether there should be other nodes, but no packets arrive.
+    /// Whether the cluster has other nodes, but no packets arrive from them.
     pub const fn is_isolated(&self) -> bool {
         self.has_peers && !self.has_peer_traffic
     }
 }
 
-/// Since when this node is isolated, for each family.
+/// Tracks how long this node has been isolated in each IP family.
 #[derive(Clone, Debug, Default)]
 pub struct IsolationTracker {
     since: BTreeMap<Family, Uptime>,
-    /// Families by which packets of other nodes have ever arrived.
+    /// The families in which a packet from another node has ever arrived.
     families_with_traffic: BTreeSet<Family>,
 }
 
-/// Decision about a node's local VIPs of one family.
+/// What to do with this node's local VIPs in one IP family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IsolationAction {
     Keep,
-    /// Keep them, and check again after this time.
+    /// Keep the VIPs for now, and check again after this long.
     KeepFor(Duration),
-    /// Release those for which another host replies.
+    /// Release each VIP that another host answers for.
     Release,
 }
 
@@ -62,7 +63,8 @@ impl IsolationTracker {
             self.families_with_traffic.insert(family);
         }
 
-        // Without VIPs of this family no node probes another one, so nothing was ever received.
+        // Nodes only probe each other continuously in families that have VIPs. If gossip uses the other family and no
+        // packet has ever arrived in this one, silence is normal.
         let is_expected = evidence.is_gossip_family || self.families_with_traffic.contains(&family);
         if !evidence.is_isolated() || evidence.is_api_reachable || !is_expected {
             self.since.remove(&family);
@@ -80,12 +82,12 @@ impl IsolationTracker {
 /// Whether the API server responds.
 pub(crate) async fn probe_api_server(client: &Client) -> bool {
     let response = timeout(API_PROBE_TIMEOUT, client.apiserver_version()).await;
-    // An error response comes from an API server too.
+    // Even an error response shows that the API server is reachable.
     matches!(response, Ok(Ok(_) | Err(kube::Error::Api(_))))
 }
 
-/// Detects that no gossip arrives at all. If the kernel rejects the packets that this node sends, as an output filter
-/// does, memberlist considers that a local fault and no member dead: it keeps members from which nothing arrives.
+/// Detects when no gossip arrives at all. memberlist can miss this: if the kernel rejects outgoing packets, for example
+/// because of a firewall rule, memberlist treats that as a local fault and never declares a member dead.
 #[derive(Debug, Default)]
 pub struct GossipSilenceDetector {
     bytes: Option<u64>,
@@ -93,7 +95,8 @@ pub struct GossipSilenceDetector {
 }
 
 impl GossipSilenceDetector {
-    /// Called every few seconds with the bytes received so far. Returns whether gossip has stopped or resumed.
+    /// Call this every few seconds with the total number of gossip bytes received. Returns whether gossip has stopped
+    /// or resumed since the previous call.
     pub const fn record_bytes(&mut self, bytes: u64) -> bool {
         let is_silent = matches!(self.bytes, Some(before) if before == bytes);
         let is_changed = self.is_silent != is_silent;
@@ -101,7 +104,7 @@ impl GossipSilenceDetector {
         is_changed
     }
 
-    /// Whether nothing has arrived since the last check.
+    /// Whether no gossip arrived between the last two calls to [`Self::record_bytes`].
     pub const fn is_silent(&self) -> bool {
         self.is_silent
     }

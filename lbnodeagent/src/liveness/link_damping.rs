@@ -1,9 +1,10 @@
-//! Damping: links, and subnets of a link, carry no VIPs for a moment after they have come back.
+//! Link damping: keeps VIPs off a link or subnet for a short hold-down time after it comes back up.
 //!
-//! When a cable is plugged in again, the node's neighbour entries are still those of the failure (the kernel repeats an
-//! ARP request that got no reply only after a second), the switch may not forward yet, and gossip has not reported the
-//! owners of VIPs yet. Another node holds them meanwhile, so waiting costs nothing: a VIP that moved back at once got
-//! replies up to a second late. Damping also helps with links that flap. Pure: time is a parameter.
+//! Right after a cable is plugged back in, the node's neighbour entries are still marked as failed, and the kernel
+//! waits a second before it retries an ARP request. The switch port may not be forwarding yet, and gossip hasn't yet
+//! told the node about its peers. A VIP that moved back immediately could be unresponsive for up to a second. Waiting
+//! costs nothing, because another node holds the VIPs in the meantime. Damping also helps with flapping links. This
+//! module doesn't read a clock: callers pass in the time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,7 +15,8 @@ use ipnet::IpNet;
 use crate::liveness::timers::{LOSS_PROPAGATION_TIME, MAX_HOLD_DOWN, MEMBER_DISCOVERY_DELAY, MIN_HOLD_DOWN};
 use crate::vips::kernel::KernelSnapshot;
 
-/// A subnet that is back within this time counts as unchanged: one address has replaced another.
+/// A subnet that disappears for less than this isn't damped, because the node has probably just replaced one of its
+/// addresses.
 const ADDRESS_SWAP_WINDOW: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
@@ -22,7 +24,7 @@ pub struct LinkDamper {
     links: BTreeMap<u32, LinkDampingState>,
     subnets: BTreeMap<(u32, IpNet), SubnetDampingState>,
     is_initialized: bool,
-    /// Since when there has been another member.
+    /// When this node went from being alone to having another gossip member. `None` while it is alone.
     first_peer_at: Option<Uptime>,
 }
 
@@ -41,9 +43,11 @@ enum SubnetDampingState {
 }
 
 impl LinkDamper {
-    /// Marks links that came back a moment ago as without carrier, except in the first call. Withholds subnets that
-    /// came back a moment ago, and those that a link lost while no other member is known, so that their VIPs do not
-    /// become routed ones. Returns when to check again.
+    /// Applies damping to `snapshot`, and returns how soon to call this again.
+    ///
+    /// A link that has just come up is marked as having no carrier, except in the first call. A subnet that has just
+    /// appeared is marked as damped. So is a lost subnet while no other member is known, so that its VIPs aren't
+    /// mistaken for routed VIPs.
     pub(crate) fn damp_links(
         &mut self,
         now: Uptime,
@@ -121,7 +125,7 @@ impl LinkDamper {
 
         let mut waits = Vec::new();
         for key in offered {
-            // Subnets that come with a link are damped with the link.
+            // A subnet that appears together with its link needs no damping of its own.
             let state = match self.subnets.get(&key) {
                 _ if !stable_links.contains(&key.0) => Stable,
                 None => AddedAt(now),
@@ -147,14 +151,14 @@ impl LinkDamper {
     }
 }
 
-/// Whether there are other nodes, and whether any is a member.
+/// Whether the cluster has other nodes, and whether this node is in contact with any of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerPresence {
-    /// There are none that could hold a VIP meanwhile.
+    /// There is no other node that could hold the VIPs during a hold-down.
     NoPeers,
-    /// At least one is a member.
+    /// At least one other node is a gossip member.
     Connected,
-    /// None is a member now.
+    /// Other nodes exist, but none of them is currently a gossip member.
     Disconnected,
 }
 
@@ -166,7 +170,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Returns whether eth0 is offered, and when to check again.
+    /// Returns whether eth0 may carry VIPs, and how soon to check again.
     fn damp_link(damper: &mut LinkDamper, now: Uptime, carrier: bool, peers: PeerPresence) -> (bool, Option<Duration>) {
         let mut snapshot = KernelSnapshot {
             links: vec![Link {
@@ -232,7 +236,7 @@ mod tests {
         );
     }
 
-    /// Returns the subnets that eth0 offers with these addresses, and those that are withheld.
+    /// Gives eth0 these addresses, and returns its usable subnets and its damped subnets.
     fn damp_subnets(damper: &mut LinkDamper, now: Uptime, addresses: &[&str], peers: PeerPresence) -> (String, String) {
         let mut snapshot = KernelSnapshot {
             links: vec![Link {

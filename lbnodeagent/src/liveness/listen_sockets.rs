@@ -1,4 +1,4 @@
-//! Sockets that listen on one address family each, so that a node without IPv6 works too.
+//! Creates separate listening sockets for IPv4 and IPv6, so that the agent also works on a node without IPv6.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -8,7 +8,7 @@ use socket2::{Domain, Socket, Type};
 
 const LISTEN_BACKLOG: i32 = 1024;
 
-/// A port at every address of the node.
+/// Returns the IPv4 and IPv6 wildcard addresses with this port.
 pub(crate) fn wildcard_addresses(port: u16) -> Vec<SocketAddr> {
     vec![
         (Ipv4Addr::UNSPECIFIED, port).into(),
@@ -16,7 +16,7 @@ pub(crate) fn wildcard_addresses(port: u16) -> Vec<SocketAddr> {
     ]
 }
 
-/// Binds a socket, which never blocks. A stream socket listens.
+/// Binds a non-blocking socket. A stream socket also starts listening.
 pub(crate) fn bind(address: SocketAddr, kind: Type) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind, None)?;
     if address.is_ipv6() {
@@ -25,7 +25,7 @@ pub(crate) fn bind(address: SocketAddr, kind: Type) -> io::Result<Socket> {
     socket.set_nonblocking(true)?;
 
     if kind == Type::STREAM {
-        // Connections of the process before this one may linger.
+        // The previous agent's connections may still be in `TIME_WAIT`.
         socket.set_reuse_address(true)?;
     }
     socket.bind(&address.into())?;
@@ -35,7 +35,7 @@ pub(crate) fn bind(address: SocketAddr, kind: Type) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Whether a socket could not be bound because the kernel has no IPv6.
+/// Whether a bind failed because IPv6 isn't available in the kernel.
 pub(crate) fn is_ipv6_unavailable(address: SocketAddr, error: &io::Error) -> bool {
     let errno = error.raw_os_error().map(Errno::from_raw);
     address.is_ipv6() && matches!(errno, Some(Errno::EAFNOSUPPORT | Errno::EADDRNOTAVAIL))

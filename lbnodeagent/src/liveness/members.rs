@@ -1,7 +1,7 @@
-//! Gossip through memberlist: which nodes are alive, and the [`NodeMeta`] of each.
+//! Uses the memberlist crate's gossip protocol to learn which nodes are alive, and to share each node's [`NodeMeta`].
 //!
-//! This module owns the memberlist, its settings and its keys. It turns memberlist's events into one value, the live
-//! members, and publishes that through a `watch` channel.
+//! This module owns the memberlist instance, its settings and its keys. It turns memberlist's events into a map of the
+//! live members, and publishes that map through a `watch` channel.
 
 mod allowed_addresses;
 mod compaction;
@@ -48,24 +48,25 @@ use transport::{GossipSockets, GossipTransport, Inbox, SocketError};
 use crate::liveness::allowlist::PeerAllowlist;
 use crate::liveness::listen_sockets::wildcard_addresses;
 
-/// Turns memberlist's own log off. It logs an error for every unreadable packet, so anybody who can reach the port
-/// could fill the log. This module logs what matters.
+/// A log filter that disables memberlist's own logging. memberlist logs an error for every packet that it can't decode,
+/// so anyone who can reach the port could flood the log. This module logs the important events itself.
 pub const MEMBERLIST_LOG_FILTER: &str = "memberlist_core=off,memberlist_net=off,memberlist_proto=off";
 
-/// Limits of [`Membership::leave`]: for notifying the members, and for closing the sockets.
+/// The timeouts for the two steps of [`Membership::leave`]: notifying the members, and closing the sockets.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(400);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// How long [`Membership::set_meta`] waits for the change to be sent out.
 const UPDATE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Longer holder messages go over TCP. With headers and encryption, this fits into IPv6's minimum MTU.
+/// Holder messages that are longer than this are sent over TCP. With headers and encryption, a message of this size
+/// fits in the minimum IPv6 MTU.
 const MAX_DATAGRAM_MESSAGE_LEN: usize = 1100;
-/// Beyond this, the oldest received holder messages are dropped. Their senders repeat them.
+/// If more received holder messages than this are queued, the oldest are dropped. Their senders will resend them.
 const MAX_QUEUED_MESSAGES: usize = 128;
 
 type GossipMemberlist = Memberlist<GossipTransport, GossipDelegate>;
-/// For the delegates of memberlist that the agent does not implement.
+/// A placeholder for the memberlist delegates that the agent doesn't implement.
 type NoopDelegate = VoidDelegate<SmolStr, SocketAddr>;
 type GossipDelegate = CompositeDelegate<
     SmolStr,
@@ -79,30 +80,30 @@ type GossipDelegate = CompositeDelegate<
 
 #[derive(Clone, Debug)]
 pub struct GossipConfig {
-    /// Name of this node, unique in the cluster.
+    /// This node's name, which must be unique in the cluster.
     pub node_name: String,
-    /// This node's address and the port, TCP and UDP, by which others know it first. It may change later: see
+    /// The IP and port (TCP and UDP) that this node initially advertises. The IP can change later: see
     /// [`Membership::set_meta`].
     pub address: SocketAddr,
-    /// Addresses to listen on. IPv6 ones are left out if the kernel has no IPv6.
+    /// The addresses to listen on. IPv6 addresses are skipped if the kernel doesn't support IPv6.
     pub bind: Vec<SocketAddr>,
     pub keys: GossipKeys,
-    /// The first metadata of this node.
+    /// This node's initial metadata.
     pub meta: NodeMeta,
-    /// Addresses that may open a stream: see [`stream_limits`].
+    /// The source addresses that may open a TCP stream: see [`stream_limits`].
     pub allowlist: PeerAllowlist,
     pub refused_streams: Counter,
 }
 
 impl GossipConfig {
-    /// Listens on [`GOSSIP_PORT`] at every address of the node.
+    /// Creates a configuration that listens on [`GOSSIP_PORT`] on all of the node's addresses.
     pub fn new(node_name: impl Into<String>, host: IpAddr, keys: GossipKeys) -> Self {
         Self {
             node_name: node_name.into(),
             address: SocketAddr::new(host, GOSSIP_PORT),
             bind: wildcard_addresses(GOSSIP_PORT),
             keys,
-            // No subnets yet: a node takes part in elections only once it knows the Services.
+            // Publish no subnets yet, because a node must not take part in elections until it has listed the Services.
             meta: NodeMeta::default(),
             allowlist: PeerAllowlist::default(),
             refused_streams: Counter::default(),
@@ -115,17 +116,16 @@ pub enum GossipError {
     /// The sockets could not be opened, or the transport failed.
     #[error("gossip on {address} cannot start: {cause}")]
     Start { address: SocketAddr, cause: String },
-    /// The address is one that no other node could reach.
+    /// The address to advertise is a wildcard address, which other nodes can't connect to.
     #[error("gossip needs this node's own address, not {0}")]
     Unspecified(SocketAddr),
-    /// A peer could not be joined.
     #[error("cannot join {peer}: {cause}")]
     Join {
         peer: SocketAddr,
         failure: JoinFailure,
         cause: String,
     },
-    /// This node has left.
+    /// This node has already left the gossip.
     #[error("gossip has ended")]
     Left,
 }
@@ -133,24 +133,25 @@ pub enum GossipError {
 /// Why a peer could not be joined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JoinFailure {
-    /// This node has no route to the address, or its host replied that no program listens on the port.
+    /// There is no route to the peer, or nothing is listening on its gossip port.
     Unreachable,
-    /// The peer replied, but the two have no key in common.
+    /// The peer replied, but it has no gossip key in common with this node.
     KeyMismatch,
-    /// The peer did not reply in time, or closed the connection: it may be gone, about to stop, or short of CPU time.
+    /// The peer timed out or closed the connection. It may be down, shutting down or starved of CPU.
     NoResponse,
 }
 
-/// Why a node that is running does not let this one join.
+/// Why this node can't join a peer whose agent is running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum JoinRefusal {
-    /// The peer accepts connections and does not reply.
+    /// The peer accepts connections but doesn't reply.
     NoResponse,
-    /// The peer has another key.
+    /// The peer uses a different gossip key.
     WrongKey,
 }
 
-/// This node's part in the gossip. Dropping it without [`Membership::leave`] looks to the others like a crash.
+/// This node's membership in the gossip. If it is dropped without a call to [`Membership::leave`], the other nodes see
+/// a crash.
 pub struct Membership {
     gossip: Arc<Gossip>,
     live_members: watch::Receiver<LiveMembers>,
@@ -161,15 +162,17 @@ pub struct Membership {
     name: String,
 }
 
-/// The current memberlist, and the parts that outlast it.
+/// The current memberlist instance, and the sockets and delegate that are reused when the instance is replaced.
 struct Gossip {
-    /// Calls hold a read lock until they return, so that [`compaction`] never replaces a list that is in use.
+    /// Every call into memberlist holds the read lock until it returns, so that [`compaction`] never replaces an
+    /// instance that is in use.
     list: tokio::sync::RwLock<GossipMemberlist>,
     sockets: Arc<GossipSockets>,
     local: LocalNodeDelegate,
 }
 
-/// Creates a memberlist that knows only this node. It receives nothing until the sockets deliver to its inbox.
+/// Creates a memberlist instance whose only member is this node. It receives nothing until the returned inbox is passed
+/// to [`GossipSockets::deliver_to`].
 async fn create_list(
     sockets: &Arc<GossipSockets>,
     local: &LocalNodeDelegate,
@@ -184,10 +187,10 @@ async fn create_list(
 }
 
 impl Gossip {
-    /// Has memberlist send this node's current metadata, and waits at most so long until it is sent.
+    /// Tells memberlist to broadcast this node's current metadata, and waits up to `wait` for it to be sent.
     async fn broadcast_meta(&self, wait: Duration) -> Result<(), GossipError> {
         let update = async { self.list.read().await.update_node(wait).await };
-        // Memberlist counts its time from when it has its locks.
+        // memberlist's own timeout only starts once it has acquired its locks, so add an outer timeout.
         match timeout(UPDATE_TIMEOUT * 2, update).await {
             Ok(Err(Error::NotRunning)) => return Err(GossipError::Left),
             Ok(Err(error)) => tracing::debug!(%error, "metadata not sent yet"),
@@ -197,7 +200,7 @@ impl Gossip {
         Ok(())
     }
 
-    /// Also updates the addresses at which the members are reached.
+    /// Reads the live members from memberlist, and updates the transport's address book with their current addresses.
     async fn read_live_members(&self) -> LiveMembers {
         let members = self.list.read().await.online_members().await;
         let live_members = members.iter().map(|node| {
@@ -219,7 +222,8 @@ impl Gossip {
         live_members
     }
 
-    /// Memberlist's tasks hold it too, so it runs until this is called.
+    /// Stops memberlist and closes the sockets. Dropping the instance isn't enough, because its background tasks hold
+    /// references to it.
     async fn shut_down(&self) {
         let _ = self.list.read().await.shutdown().await;
         self.sockets.close().await;
@@ -237,14 +241,14 @@ impl Drop for Membership {
 }
 
 impl Membership {
-    /// Opens the sockets and starts to gossip, alone at first: see [`Membership::join`] and
-    /// [`Membership::keep_joined`].
+    /// Opens the sockets and starts gossiping. The node has no peers until [`Membership::join`] or
+    /// [`Membership::keep_joined`] is called.
     ///
-    /// The receiver holds the live members, this node included, and wakes on every change.
+    /// The returned receiver holds the live members, including this node, and is notified of every change.
     pub fn start(
         config: GossipConfig,
     ) -> BoxFuture<'static, Result<(Self, watch::Receiver<LiveMembers>), GossipError>> {
-        // Boxed, so that the caller's crate does not compile memberlist again.
+        // The future is boxed so that the caller's crate doesn't have to compile memberlist's generic code again.
         Box::pin(Self::open(config))
     }
 
@@ -284,22 +288,22 @@ impl Membership {
         Ok((members, live_members))
     }
 
-    /// The live members, this node included.
+    /// Returns the live members, including this node.
     pub fn snapshot(&self) -> LiveMembers {
         self.live_members.borrow().clone()
     }
 
-    /// Why an agent did not let this node join in the last round of [`Membership::keep_joined`].
+    /// If a running agent refused this node's latest join attempt in [`Membership::keep_joined`], returns the reason.
     pub fn join_refusal(&self) -> Option<JoinRefusal> {
         *self.join_refusal.borrow()
     }
 
-    /// The holder messages that arrive from now on.
+    /// Subscribes to the holder messages that arrive after this call.
     pub fn holder_messages(&self) -> broadcast::Receiver<HolderMessage> {
         self.gossip.local.holder_messages.subscribe()
     }
 
-    /// Sends a message in the background, also to a node that isn't a member. It may get lost.
+    /// Sends a holder message in the background. The recipient doesn't have to be a member. Delivery isn't guaranteed.
     pub fn send_holder_message(&self, to: SocketAddr, message: &HolderMessage) {
         let gossip = self.gossip.clone();
         let bytes = message.encode();
@@ -316,7 +320,7 @@ impl Membership {
         });
     }
 
-    /// Exchanges the full state with a peer, so that all members of both learn of each other.
+    /// Exchanges the full member list with a peer, so that the members known to either side learn about each other.
     pub async fn join(&self, peer: SocketAddr) -> Result<(), GossipError> {
         let list = self.gossip.list.read().await;
         let Err(error) = list.join(MaybeResolvedAddress::resolved(peer)).await else {
@@ -327,7 +331,8 @@ impl Membership {
             Error::NotRunning => return Err(GossipError::Left),
             Error::Transport(SocketError(error)) => match error.kind() {
                 ErrorKind::ConnectionRefused | ErrorKind::NetworkUnreachable => JoinFailure::Unreachable,
-                // An agent that cannot read a stream replies with an error, encrypted with its own key.
+                // If the peer can't decrypt the stream, it replies with an error that is encrypted with its own key,
+                // which this node can't decrypt either.
                 ErrorKind::InvalidData => JoinFailure::KeyMismatch,
                 _ => JoinFailure::NoResponse,
             },
@@ -338,10 +343,11 @@ impl Membership {
         Err(GossipError::Join { peer, failure, cause })
     }
 
-    /// Sends new metadata of this node to the others. Returns how many subnets there was no room for. Only the last
-    /// metadata of a stopping agent is awaited, for up to half a second.
+    /// Publishes new metadata for this node, and returns the number of subnets that didn't fit in it. This doesn't wait
+    /// for the broadcast unless the agent is stopping, in which case it waits up to half a second.
     ///
-    /// If this node has lost the address by which the members know it, it advertises another one of its subnets.
+    /// If this node has lost its initial gossip address, the metadata also advertises one of its other addresses as a
+    /// replacement.
     pub async fn set_meta(&self, meta: &NodeMeta) -> Result<usize, GossipError> {
         let moved_to = self.replacement_address(meta);
         let (omitted_subnets, is_changed) = self.gossip.local.update_meta(|state| {
@@ -353,7 +359,7 @@ impl Membership {
             let current = moved_to.unwrap_or(self.address.ip());
             self.gossip.sockets.address_book.set_local(vec![current]);
             let is_last = meta.is_leaving || meta.keeps_addresses;
-            // memberlist takes zero for no limit.
+            // memberlist treats a zero timeout as unlimited.
             let shortest_wait = Duration::from_nanos(1);
             let wait = if is_last { UPDATE_TIMEOUT } else { shortest_wait };
             self.gossip.broadcast_meta(wait).await?;
@@ -361,8 +367,8 @@ impl Membership {
         Ok(omitted_subnets)
     }
 
-    /// Notifies the members if this node has lost the address by which they know it, or has it again. `node_addresses`
-    /// are those of its Node.
+    /// Notifies the members if this node has lost or regained its initial gossip address. `node_addresses` are the
+    /// addresses in this node's Node object.
     async fn track_local_address(&self, node_addresses: &[IpAddr]) {
         let local = &self.gossip.local;
         let meta = local.meta();
@@ -374,8 +380,8 @@ impl Membership {
         self.gossip.sockets.address_book.set_local(addresses);
     }
 
-    /// The address that members use if the initial one is gone: one of the same subnet if possible, otherwise of the
-    /// same family.
+    /// If this node has lost its initial gossip address, picks a replacement. It prefers an address in the same subnet,
+    /// and then one in the same IP family.
     fn replacement_address(&self, meta: &NodeMeta) -> Option<IpAddr> {
         let initial = self.address.ip();
         if transport::is_local_address(initial) {
@@ -388,8 +394,8 @@ impl Membership {
         nearest.map(ipnet::IpNet::addr)
     }
 
-    /// Notifies the members that this node leaves, and closes the sockets. Takes at most half a second. Afterwards all
-    /// calls return [`GossipError::Left`].
+    /// Tells the members that this node is leaving, and closes the sockets. This takes at most half a second. Later
+    /// calls that need the gossip return [`GossipError::Left`].
     pub async fn leave(&self) {
         self.has_left.send_replace(true);
         let leave = async { self.gossip.list.read().await.leave(LEAVE_TIMEOUT).await };
@@ -400,9 +406,10 @@ impl Membership {
     }
 }
 
-/// Memberlist's settings.
+/// Returns the settings for memberlist.
 ///
-/// Time until the members remove a node that was cut off, measured on two cores with three nodes and encryption:
+/// The table shows how long the members take to remove a disconnected node. It was measured on two cores, with three
+/// nodes and encryption enabled.
 ///
 /// | settings | removed after |
 /// |---|---|
@@ -412,28 +419,29 @@ impl Membership {
 /// | probe 100/50 ms, suspicion 4, no reliable pings | 0.50 – 0.94 s |
 /// | probe 200/100 ms, suspicion 4, no reliable pings (in use) | 1.03 – 1.72 s |
 ///
-/// The last two rows come from the ignored test in `tests/members.rs`. It froze one of three or five members on
-/// loopback, 120 and 40 times, half of them with four busy loops. The other rows were measured separately.
+/// The last two rows come from the ignored test in `tests/members.rs`. That test froze one member on loopback, 120
+/// times in a cluster of three and 40 times in a cluster of five. Half of the runs competed with four busy loops. The
+/// other rows were measured separately.
 ///
-/// A node counts as dead after a probe (200 ms) and the suspicion (4 × 200 ms), and can refute that until then. With
-/// half of these times and twice as much gossip, sixty agents on two CPUs kept declaring each other dead
-/// (`make bench-watch`). Faster failover is the task of the failure detector.
+/// A node is declared dead after one probe interval (200 ms) plus the suspicion timeout (4 × 200 ms), during which it
+/// can refute the suspicion. With these times halved and twice as much gossip, 60 agents on two CPUs kept declaring
+/// each other dead (`make bench-watch`). Fast failover comes from the failure detector, not from gossip.
 fn memberlist_options(keys: &GossipKeys) -> Options {
     Options::lan()
         .with_probe_interval(Duration::from_millis(200))
         .with_probe_timeout(Duration::from_millis(100))
-        // 4 × the probe interval once the nodes confirm each other's suspicion; up to three times that while only one
-        // has it, as when just its own link is bad.
+        // The suspicion timeout is four probe intervals if other nodes confirm the suspicion. It is up to three times
+        // longer if only one node suspects the member, because that node's own link may be at fault.
         .with_suspicion_mult(4)
         .with_suspicion_max_timeout_mult(3)
         .with_disable_reliable_pings(true)
-        // Bounds joins and state exchanges over TCP.
+        // The timeout for joins and state exchanges over TCP.
         .with_timeout(Duration::from_secs(2))
         // This timer causes a third of an idle agent's wakeups.
         .with_gossip_interval(Duration::from_millis(50))
-        // Repairs what lost packets left different.
+        // A periodic full state exchange repairs any differences caused by lost packets.
         .with_push_pull_interval(Duration::from_secs(10))
-        // A node that comes back with another address is let in.
+        // Allow a dead node to rejoin with a different address.
         .with_dead_node_reclaim_time(Duration::from_secs(1))
         // memberlist must never remove a member: see `compaction`.
         .with_gossip_to_the_dead_time(Duration::MAX)
@@ -444,7 +452,7 @@ fn memberlist_options(keys: &GossipKeys) -> Options {
         .with_secret_keys(keys.secondary.clone())
 }
 
-/// Publishes the live members whenever memberlist reports a change, and compacts the list in between.
+/// Publishes the live members whenever memberlist reports a change, and compacts the member list when that is due.
 async fn publish_members(gossip: Arc<Gossip>, sender: watch::Sender<LiveMembers>) {
     let mut schedule = CompactionSchedule::default();
     loop {
@@ -495,13 +503,14 @@ fn log_member_changes(before: &LiveMembers, current: &LiveMembers) {
     }
 }
 
-/// Gives memberlist this node's metadata, and receives its events and user messages. Clones share their state.
+/// Supplies this node's metadata to memberlist, and receives memberlist's events and user messages. Clones share their
+/// state.
 #[derive(Clone)]
 struct LocalNodeDelegate {
     meta: Arc<RwLock<LocalMeta>>,
     limiter: StreamLimiter,
-    /// Signals that memberlist had an event. Memberlist holds its locks during the call, so the delegate must not call
-    /// it.
+    /// Notified when a member joins, leaves or changes. memberlist holds its locks while it calls the delegate, so the
+    /// delegate can't read the members itself.
     member_event: Arc<Notify>,
     holder_messages: broadcast::Sender<HolderMessage>,
 }
@@ -519,7 +528,8 @@ impl LocalNodeDelegate {
         self.meta.read().unwrap_or_else(PoisonError::into_inner).meta.clone()
     }
 
-    /// Changes the metadata. Returns the number of subnets left out, and whether there is anything new to send.
+    /// Applies `change` to the metadata and re-encodes it. Returns the number of subnets that didn't fit, and whether
+    /// the encoded metadata changed.
     fn update_meta(&self, change: impl FnOnce(&mut LocalMeta)) -> (usize, bool) {
         let mut state = self.meta.write().unwrap_or_else(PoisonError::into_inner);
         change(&mut state);
@@ -554,7 +564,7 @@ impl NodeDelegate for LocalNodeDelegate {
         state.encoded.clone()
     }
 
-    /// Agents announce their streams and report their VIPs in such messages.
+    /// Handles a user message, which is either a stream announcement or a holder message.
     async fn notify_message(&self, message: Cow<'_, [u8]>) {
         let stream = str::from_utf8(&message).ok().and_then(|text| text.parse().ok());
         if let Some(stream) = stream {
@@ -569,7 +579,7 @@ impl NodeDelegate for LocalNodeDelegate {
 mod tests {
     use super::*;
 
-    /// The library removes members that have been dead for a configured time, and may panic afterwards.
+    /// By default, memberlist removes members that have been dead for a while, and it can panic after doing so.
     #[test]
     fn memberlist_never_removes_a_member() {
         let options = memberlist_options(&GossipKeys::new(&[7; 16], []).unwrap());

@@ -1,10 +1,12 @@
-//! The takeover delay: an agent learns of a failure only when it has lasted that long.
+//! Implements the takeover delay, by hiding each failure from the agent until it has lasted that long.
 //!
-//! A node that pauses, as a virtual machine does in a live migration, looks like a dead one. This filter withholds the
-//! three signs of that: a silent peer, a member that vanishes without notice, and the lost carrier of an own link. The
-//! election reads the filtered state, so it needs no rule for pauses. Pure: time is a parameter.
+//! A paused node, such as a virtual machine during a live migration, looks like a dead one. This filter hides the three
+//! symptoms of a pause: a silent peer, a member that disappears without notice, and a local link that loses its
+//! carrier. Elections only see the filtered state, so they need no special rules for pauses. This module doesn't read a
+//! clock: callers pass in the time.
 //!
-//! Outages in quick succession share one delay, or a flapping link would never fail over: see [`OutageSeries`].
+//! Outages in quick succession share one delay, because a flapping link would otherwise never fail over: see
+//! [`OutageSeries`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,11 +17,14 @@ use crate::liveness::detector::{PeerState, PeerStates, ProbeTarget};
 use crate::liveness::members::LiveMembers;
 use crate::vips::kernel::Link;
 
-/// Outages of a series that each get the whole delay. Taking a snapshot and deleting it pause a virtual machine twice.
+/// How many outages in a series each get the full delay. A virtual machine pauses twice when a snapshot is taken and
+/// then deleted.
 const MAX_PAUSES_IN_SERIES: u32 = 2;
-/// An outage is remembered for this many times its length, up to one delay. Rare, brief stalls thus form no series.
+/// An outage is remembered for this multiple of its duration, but no longer than the takeover delay. Occasional brief
+/// stalls therefore don't form a series.
 const OUTAGE_MEMORY_FACTOR: u32 = 10;
-/// The failure detector adapts to rapid flaps, and then reports only the ends of some of them.
+/// The minimum time to remember an outage, unless the takeover delay is shorter. The failure detector adapts its
+/// timeout to a flapping link, so it reports outages as shorter than they are, and misses some.
 const MIN_OUTAGE_MEMORY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
@@ -27,18 +32,18 @@ pub(crate) struct PauseFilter {
     delay: Duration,
     /// Targets that the failure detector reports as silent.
     silent: Failures<ProbeTarget>,
-    /// Members that the gossip has lost.
+    /// Members that have disappeared from the gossip without notice.
     vanished: Failures<String>,
     without_carrier: Failures<u32>,
     /// The links that were usable in the last filtered snapshot.
     usable_links: BTreeSet<u32>,
 }
 
-/// Present and recent failures of one kind.
+/// The current and recent failures of one kind.
 #[derive(Debug)]
 struct Failures<K> {
     series: BTreeMap<K, OutageSeries>,
-    /// The failures whose delay is still running, each with the time at which its delay ends.
+    /// The failures that are still hidden, each with the time at which its delay ends.
     withheld: BTreeMap<K, Uptime>,
 }
 
@@ -52,7 +57,7 @@ impl<K> Default for Failures<K> {
 }
 
 impl<K: Ord + Clone> Failures<K> {
-    /// Replaces the present failures.
+    /// Records which failures currently exist, and recomputes which of them are hidden.
     fn update(&mut self, now: Uptime, delay: Duration, present: impl Iterator<Item = K>) {
         let present: BTreeSet<K> = present.collect();
         self.series.retain(|key, series| {
@@ -77,13 +82,15 @@ impl<K: Ord + Clone> Failures<K> {
     }
 }
 
-/// Outages of one peer or link, each of which began while an earlier one was still remembered.
+/// A run of outages of one peer or link. An outage joins the series if it begins while an earlier one is still
+/// remembered.
 #[derive(Debug)]
 struct OutageSeries {
     started_at: Uptime,
     /// The start of the current outage.
     down_since: Option<Uptime>,
-    /// How many more outages get the whole delay, including the current one. Later ones count from `started_at`.
+    /// How many more outages get the full delay, including the current one. After that, the delay is measured from
+    /// `started_at`.
     pauses_left: u32,
     remembered_until: Uptime,
 }
@@ -98,7 +105,7 @@ impl OutageSeries {
         }
     }
 
-    /// Returns when the delay of the current outage ends.
+    /// Records that an outage is in progress, and returns when its delay ends.
     fn record_down(&mut self, now: Uptime, delay: Duration) -> Uptime {
         let down_since = *self.down_since.get_or_insert(now);
         self.delay_end(down_since, delay)
@@ -115,7 +122,7 @@ impl OutageSeries {
             return;
         };
 
-        // After a failover, only a whole delay without an outage ends the series.
+        // If the outage caused a failover, the series only ends after a full delay without another outage.
         if now >= self.delay_end(down_since, delay) {
             self.pauses_left = 0;
             self.remembered_until = now + delay;
@@ -130,7 +137,7 @@ impl OutageSeries {
 }
 
 impl PauseFilter {
-    /// A delay of zero withholds nothing.
+    /// With a zero delay, the filter hides nothing.
     pub(crate) fn new(delay: Duration) -> Self {
         Self {
             delay,
@@ -138,7 +145,8 @@ impl PauseFilter {
         }
     }
 
-    /// Gives targets that have just fallen silent their state in `previous`, the last result of this function.
+    /// Hides targets that have recently gone silent, by restoring their state from `previous`. Pass the last filtered
+    /// states as `previous`.
     pub(crate) fn filter_states(&mut self, now: Uptime, previous: &PeerStates, states: &mut PeerStates) {
         let silent = states
             .iter()
@@ -152,7 +160,8 @@ impl PauseFilter {
         }
     }
 
-    /// Keeps members of `previous` that have just vanished, unless their agents have announced that they stop.
+    /// Adds back the members of `previous` that have recently disappeared, unless their agents announced that they were
+    /// stopping.
     pub(crate) fn filter_members(&mut self, now: Uptime, previous: &LiveMembers, members: &mut LiveMembers) {
         let running = previous
             .values()
@@ -165,7 +174,8 @@ impl PauseFilter {
         members.extend(kept.map(|member| (member.name.clone(), member.clone())));
     }
 
-    /// Marks links that have just lost their carrier as having one. A link that was set down is down at once.
+    /// Marks links that have recently lost their carrier as still having one. A link that is administratively down
+    /// isn't hidden.
     pub(crate) fn filter_links(&mut self, now: Uptime, links: &mut [Link]) {
         let lost = links.iter().filter(|link| link.is_up && !link.has_carrier);
         let was_usable = |index: &u32| self.usable_links.contains(index) || self.without_carrier.is_present(index);
@@ -179,8 +189,8 @@ impl PauseFilter {
         self.usable_links = usable.map(|link| link.index).collect();
     }
 
-    /// Whether a peer may be paused, or this node may be cut off for a moment. Requests without a reply prove nothing
-    /// then.
+    /// Whether a peer's failure is currently hidden. The peer may be paused, or this node may be briefly cut off, so
+    /// unanswered requests prove nothing during this time.
     pub(crate) fn is_waiting_for_peer(&self) -> bool {
         !self.silent.withheld.is_empty() || !self.vanished.withheld.is_empty()
     }
@@ -193,7 +203,7 @@ impl PauseFilter {
         self.without_carrier.withheld.contains_key(&link)
     }
 
-    /// The first end of a delay after `now`.
+    /// Returns the next time after `now` at which a hidden failure becomes visible.
     pub(crate) fn next_deadline(&self, now: Uptime) -> Option<Uptime> {
         self.silent
             .withheld
@@ -210,7 +220,7 @@ impl PauseFilter {
 mod tests {
     use super::*;
 
-    /// The seconds at which a filter with a delay of 10 s reports a link as down. `outages` are ranges of seconds.
+    /// Returns the seconds in which a filter with a 10 s delay reports a link as down. `outages` are ranges of seconds.
     fn reported_down(outages: &[(u64, u64)]) -> Vec<u64> {
         let mut filter = PauseFilter::new(Duration::from_secs(10));
         let is_down = |second: &u64| {

@@ -1,8 +1,9 @@
-//! Which nodes probe which: a few probe each node, however many nodes and VIPs there are.
+//! Decides which nodes probe which, so that each node is probed by only a few others, regardless of the number of nodes
+//! and VIPs.
 //!
-//! The nodes of a subnet form a ring, in an order that each computes from gossip alone, and each probes the next ones.
-//! A node without neighbours in its subnet is probed over routers, by its predecessors in the ring of all nodes. All
-//! other nodes check a node only after an alert. Pure.
+//! The nodes in a subnet form a ring, whose order every node computes from gossip alone. Each node continuously probes
+//! the next few nodes in the ring. A node with too few neighbours in its subnets is also probed across routers, by its
+//! predecessors in a ring of all nodes. Other nodes only probe it after an alert. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,27 +21,27 @@ use crate::liveness::detector::{
 use crate::liveness::members::LiveMembers;
 use crate::vips::kernel::KernelSnapshot;
 
-/// Number of nodes that probe a node over each of its subnets. If they die with it, their predecessors in the ring
-/// detect its death a tenth of a second later.
+/// The number of nodes that continuously probe each node in each of its subnets. If they fail together with that node,
+/// their predecessors in the ring detect its failure about 0.1 s later.
 pub const PROBERS_PER_TARGET: usize = 2;
 
 #[derive(Clone, Copy, Debug)]
 pub struct AssignmentInput<'a> {
     pub local_node: &'a str,
-    /// The subnets of this node, with its own address there, and their links.
+    /// This node's subnets, each given as a link index and the node's own IP with its prefix length.
     pub subnets: &'a [(u32, IpNet)],
-    /// Families in which neighbours are probed all the time, not only after an alert.
+    /// The IP families in which neighbours are probed continuously, rather than only after an alert.
     pub families: &'a BTreeSet<Family>,
-    /// All nodes, this one included.
+    /// All candidates, including this node.
     pub candidates: &'a BTreeMap<String, CandidateNode>,
-    /// Members of the gossip, with their addresses.
+    /// The gossip members, whose addresses are used to probe nodes in other subnets.
     pub live_members: &'a LiveMembers,
     pub peer_states: &'a PeerStates,
     /// This node's links and addresses.
     pub kernel: &'a KernelSnapshot,
 }
 
-/// The targets of a node that do not depend on VIPs.
+/// Computes this node's probe targets from the rings. These don't depend on which nodes own VIPs.
 pub fn assign_ring_targets(input: &AssignmentInput<'_>) -> ProbeAssignment {
     let mut assignment = ProbeAssignment::new();
     for (link, subnet) in input.subnets {
@@ -61,7 +62,8 @@ pub fn assign_ring_targets(input: &AssignmentInput<'_>) -> ProbeAssignment {
     assignment
 }
 
-/// Adds the owners whose VIPs this node would take over. New targets are probed continuously.
+/// Adds the owners of the VIPs for which this node is the standby. An owner that isn't already a ring target is probed
+/// continuously.
 pub fn add_owner_targets(ring_assignment: &ProbeAssignment, owner_targets: &ProbeTargets) -> ProbeAssignment {
     let mut assignment = ring_assignment.clone();
     for (target, neighbor_probe) in owner_targets {
@@ -77,7 +79,8 @@ pub fn add_owner_targets(ring_assignment: &ProbeAssignment, owner_targets: &Prob
     assignment
 }
 
-/// A node that gossip considers dead causes no alert while it replies, so it is probed slowly.
+/// Chooses how to probe a node. If a node has left the gossip but still answers probes, nobody sends an alert about it,
+/// so it is probed slowly instead.
 const fn probe_mode(candidate: &CandidateNode, is_next: bool) -> ProbeMode {
     match candidate.state {
         _ if is_next => ProbeMode::Continuous,
@@ -92,7 +95,7 @@ impl<'a> AssignmentInput<'a> {
         peers.map(|(name, candidate)| (name.as_str(), candidate))
     }
 
-    /// The other nodes with an address, by name.
+    /// Builds a probe target for each peer for which `address` returns an IP. The result is keyed by node name.
     fn build_ring(
         &self,
         link: u32,
@@ -106,7 +109,8 @@ impl<'a> AssignmentInput<'a> {
         ring.collect()
     }
 
-    /// The next nodes in the ring are probed continuously, if `allows_continuous` permits it.
+    /// Chooses the probe settings for each node in a ring. This node's successors are probed continuously if
+    /// `allows_continuous` returns true for them.
     fn configure_ring(
         &self,
         ring: BTreeMap<&'a str, ProbeTarget>,
@@ -130,7 +134,7 @@ impl<'a> AssignmentInput<'a> {
         })
     }
 
-    /// The nodes of a ring in their order, starting after this node.
+    /// Returns the nodes in ring order, starting after this node.
     fn ring_order<'b>(&self, ring: &BTreeMap<&'b str, ProbeTarget>) -> Vec<&'b str> {
         let local_id = node_id(self.local_node);
         let mut ring: Vec<([u8; 16], &str)> = ring.keys().map(|name| (node_id(name), *name)).collect();
@@ -140,7 +144,8 @@ impl<'a> AssignmentInput<'a> {
         ring.into_iter().map(|(_, name)| name).collect()
     }
 
-    /// The next nodes after this one. Skips silent nodes and those that departed long ago, since they probe no node.
+    /// Returns the next nodes in the ring. Nodes that are silent or departed long ago are skipped, because they can't
+    /// probe their own successors.
     fn ring_successors<'b>(&self, ring: &BTreeMap<&'b str, ProbeTarget>, ring_order: &[&'b str]) -> BTreeSet<&'b str> {
         let is_alive = |name: &&str| {
             let member_state = self.candidates.get(*name).map(|candidate| candidate.state);
@@ -156,7 +161,7 @@ impl<'a> AssignmentInput<'a> {
             .collect()
     }
 
-    /// Nodes that have too few neighbours to probe them, in all of their subnets.
+    /// Returns the peers that have no subnet with enough other nodes to probe them.
     fn nodes_in_sparse_subnets(&self) -> BTreeSet<&'a str> {
         let mut sizes: BTreeMap<IpNet, usize> = BTreeMap::new();
         for candidate in self.candidates.values() {
@@ -178,7 +183,7 @@ mod tests {
     use super::*;
     use crate::liveness::members::{Member, NodeMeta};
 
-    /// Nodes n000, n001, … with these addresses. The first address is the one for gossip.
+    /// A cluster of nodes named n000, n001 and so on. Each node gossips from its first address.
     struct TestCluster {
         candidates: BTreeMap<String, CandidateNode>,
         live_members: LiveMembers,

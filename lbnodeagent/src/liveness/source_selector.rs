@@ -1,7 +1,7 @@
-//! The source address of probes and alerts.
+//! Chooses the source IP for probes and alerts.
 //!
-//! Peers refuse packets from addresses outside their allowlist. The kernel chooses such an address if its route to a peer
-//! leaves by a card that neither the Node nor the LBNodeAgent names.
+//! Peers drop packets from addresses that aren't on their allowlist. The kernel can pick such an address if the route
+//! to a peer uses a NIC that neither the Node nor the LBNodeAgent refers to.
 
 use std::collections::BTreeSet;
 use std::io::{self, IoSlice};
@@ -15,10 +15,11 @@ use socket2::{MsgHdr, SockRef};
 use super::allowlist::PeerAllowlist;
 use super::members::kernel_source_address;
 
-/// Clones share their state. The default leaves every choice to the kernel.
+/// Clones share their state. The default value always lets the kernel choose the source IP.
 #[derive(Clone, Debug, Default)]
 pub struct SourceSelector {
-    /// All agents have the same list, and it includes this node.
+    /// This agent's allowlist, which includes its own node. All agents build the same list, so it shows which source
+    /// IPs the peers accept.
     allowlist: PeerAllowlist,
     published: Arc<RwLock<BTreeSet<IpNet>>>,
 }
@@ -36,19 +37,20 @@ impl SourceSelector {
         *self.published.write().unwrap_or_else(PoisonError::into_inner) = addresses;
     }
 
-    /// Sends a datagram from an address that the peer accepts, if this node has one.
+    /// Sends a datagram from a source IP that the peer accepts, if this node has one.
     ///
     /// # Errors
-    /// If the kernel sends nothing.
+    /// Fails if the kernel can't send the datagram from any address.
     pub fn send_to(&self, socket: &UdpSocket, bytes: &[u8], to: SocketAddr) -> io::Result<usize> {
-        // The published address may just have gone.
+        // If the selected address has just been removed, fall back to the kernel's choice.
         let sent = self
             .select_source(to.ip())
             .and_then(|source| send_from(socket, source, bytes, to).ok());
         sent.map_or_else(|| socket.send_to(bytes, to), Ok)
     }
 
-    /// `None` keeps the kernel's choice, which suits the routes and the network's filters.
+    /// Returns a source IP only if peers would reject the kernel's choice. Otherwise the kernel's choice is better,
+    /// because it matches the routes and the network's source filters.
     fn select_source(&self, to: IpAddr) -> Option<IpAddr> {
         let source = {
             let published = self.published.read().unwrap_or_else(PoisonError::into_inner);
@@ -61,13 +63,13 @@ impl SourceSelector {
 }
 
 fn send_from(socket: &UdpSocket, source: IpAddr, bytes: &[u8], to: SocketAddr) -> io::Result<usize> {
-    // `struct in_pktinfo` and `struct in6_pktinfo`, each without an interface.
+    // Build a `struct in_pktinfo` or `struct in6_pktinfo` with the interface index set to 0.
     let (level, kind, info) = match source {
         IpAddr::V4(ip) => (IPPROTO_IP, IP_PKTINFO, [[0; 4], ip.octets(), [0; 4]].concat()),
         IpAddr::V6(ip) => (IPPROTO_IPV6, IPV6_PKTINFO, [&ip.octets()[..], &[0; 4]].concat()),
     };
 
-    // `struct cmsghdr` (`cmsg(3)`).
+    // Prepend a `struct cmsghdr` (see `cmsg(3)`).
     let level_and_kind = [level, kind].map(i32::to_ne_bytes).concat();
     let length = size_of::<usize>() + level_and_kind.len() + info.len();
     let control = [&length.to_ne_bytes()[..], &level_and_kind, &info].concat();

@@ -1,4 +1,5 @@
-//! The timers that decide when a node takes or releases a VIP. The test at the end lists their required order.
+//! The timers that control when a node takes or releases a VIP. The test at the end of this file lists which timers
+//! must be shorter than which, and why.
 
 use std::time::Duration;
 
@@ -6,86 +7,98 @@ use decisions::placement::conflict::RETAINED_ADDRESS_SECONDS;
 
 // ---- Detecting a failure -------------------------------------------------------------------------
 
-/// Applies while a node has few targets, and enough CPU time.
+/// The normal time between heartbeats. A node requests a longer interval if it has many targets or is short of CPU.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval of probes to a silent node, to notice its return.
+/// How often a silent node is probed to detect its recovery.
 pub(crate) const SILENT_PROBE_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a reply from the kernel counts for a node that probes continuously.
+/// How long a reply from a peer's kernel stays valid, if the peer is probed continuously.
 pub(crate) const KERNEL_ANSWER_TTL: Duration = Duration::from_secs(1);
-/// If a node has been silent and a member for this long, the failure detector is wrong. A node that receives nothing also
-/// rejoins the gossip, but only for a moment.
+/// If a node is still a gossip member after it has been silent for this long, the failure detector is overruled. The
+/// delay is needed because a node that can send but not receive also rejoins the gossip briefly.
 pub(crate) const OVERRULE_DELAY: Duration = Duration::from_secs(5);
 
 // ---- Nodes that have left the gossip -------------------------------------------------------------
 
-/// How long a departed node remains a candidate without a reply: longer than the failure detector needs for a result.
+/// How long a departed node remains a candidate without answering a probe. This must be longer than the failure
+/// detector needs to produce a result.
 pub(crate) const FIRST_PROBE_GRACE: Duration = Duration::from_secs(1);
-/// How long a node whose agent is gone keeps its VIPs while its kernel replies: an agent that was killed is back in
-/// seconds.
+/// How long a node keeps its VIPs if its agent is gone but its kernel still replies. A killed agent normally restarts
+/// within seconds.
 pub(crate) const AGENT_RESTART_GRACE: Duration = Duration::from_secs(30);
-/// The same if the agent has left its VIPs for the next one. They expire a little earlier, and probes notice that.
+/// Replaces `AGENT_RESTART_GRACE` if the agent deliberately left its VIPs for the next agent. Those VIPs expire in the
+/// kernel slightly earlier, which the probes detect.
 pub(crate) const AGENT_REPLACEMENT_GRACE: Duration = Duration::from_secs(RETAINED_ADDRESS_SECONDS as u64 + 10);
-/// How long a node that has left the gossip is retained, unless its agent replies to the failure detector. Gossip uses
-/// one address of each node, so a node may be reachable by the other family only.
+/// How long a node is remembered after it has left the gossip. It is kept for longer if its agent still answers the
+/// failure detector. Gossip uses only one address per node, so the node may still be reachable in the other IP family.
 pub(crate) const DEPARTED_RETENTION: Duration = Duration::from_mins(10);
 
 // ---- Taking and releasing a VIP ------------------------------------------------------------------
 
-/// The wait after each attempt to ask other hosts whether this node's own link works.
+/// Before a takeover, this node probes other hosts to check that its own link works. These are the timeouts for the two
+/// attempts.
 pub(crate) const ANSWER_TIMEOUTS: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(60)];
-/// Two hosts can fail together, such as a node and a router on one hypervisor. A takeover then waits only this long.
+/// How long a takeover is delayed if the link check had only one or two hosts to probe, and none replied. Two hosts can
+/// really fail together, for example a node and a router on the same hypervisor.
 pub(crate) const DOUBLE_FAILURE_DELAY: Duration = Duration::from_secs(1);
-/// Time that an address stays after another node has won it, or after this one has notified the members that it stops.
-/// The successor adds and announces it first, so that a planned move loses no packets.
+/// How long a node keeps a VIP after another node has won it, or after it has announced its own shutdown. The new owner
+/// adds and announces the VIP during this time, so a planned move loses no packets.
 pub(crate) const HANDOVER_DELAY: Duration = Duration::from_millis(500);
-/// How long a recovered owner is notified that its VIPs were taken over. It is longer than the VIPs linger here, so
-/// that the owner announces them while both nodes have them.
+/// How long a node keeps telling a recovered owner that it took over the owner's VIPs. This is longer than
+/// `HANDOVER_DELAY`, so that the owner reannounces the VIPs for as long as both nodes have them.
 pub(crate) const TAKEOVER_NOTICE_PERIOD: Duration = Duration::from_millis(1500);
-/// How long a node must be isolated before it yields. Its successors need less than a second. Half a minute outlasts
-/// the restart of an API server or a switch, which must not cost the VIPs of all nodes at once.
+/// How long a node must be isolated before it gives up VIPs to other hosts. Its standbys take over in under a second,
+/// but this timeout must outlast the restart of an API server or a switch. Otherwise all nodes could drop their VIPs at
+/// once.
 pub const ISOLATION_TIMEOUT: Duration = Duration::from_secs(30);
-/// A node notices within this time that no packets arrive, so its isolation can begin this long after its takeovers.
+/// How long an owner waits before it reannounces its VIPs, after a long-departed node has claimed one. That node can
+/// take this long to notice that it is isolated and release the VIPs.
 pub(crate) const LATE_RECLAIM_DELAY: Duration = Duration::from_secs(10);
-/// Limits two nodes that stay apart to the rate of their periodic announcements.
+/// The minimum time between delayed reannouncements. It keeps two nodes that stay partitioned from announcing more
+/// often than the periodic announcements do.
 pub(crate) const LATE_RECLAIM_INTERVAL: Duration = Duration::from_mins(2);
-/// Time between the probes of an isolated node: those of the API server, and those for its VIPs.
+/// How often an isolated node probes the API server, and checks whether other hosts answer for its VIPs.
 pub(crate) const ISOLATION_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 // ---- Starting and returning ----------------------------------------------------------------------
 
-/// Time that a node waits for others that start with it, after it has announced that it takes part in elections.
+/// After a starting node has announced itself, it waits this long for other nodes that are starting at the same time.
 pub(crate) const JOIN_DELAY: Duration = Duration::from_millis(300);
-/// Time that a starting agent waits for other members, before it assumes that it is alone.
+/// How long a starting agent waits to find other members before it assumes that it is alone.
 pub(crate) const MEMBER_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time in which a node counts other starting nodes as candidates. It is longer than all nodes need to get the same
-/// configuration.
+/// For this long after it joins the elections, a node counts other starting nodes as candidates. This is longer than a
+/// configuration change takes to reach all nodes.
 pub(crate) const NEWCOMER_PERIOD: Duration = Duration::from_secs(5);
 /// After a link has returned, the failure detector needs up to this long to find the peers again.
 pub(crate) const MAX_RECOVERY_DELAY: Duration = Duration::from_millis(1500);
-/// Wait after the first member for further ones. A node that comes back learns of all members from one, in several
-/// messages. Without this wait it would take VIPs of members that it does not know yet.
+/// After a returning node has found its first peer, it waits this long for the rest. It learns about all members from
+/// that peer, but in several messages. Without this wait, it would take the VIPs of members that it hasn't heard of
+/// yet.
 pub(crate) const MEMBER_DISCOVERY_DELAY: Duration = Duration::from_millis(300);
-/// How long a link must have been usable: a round of ARP and some of gossip.
+/// How long a link must be up before it carries VIPs. This allows for one ARP retry and a few rounds of gossip.
 pub(crate) const MIN_HOLD_DOWN: Duration = Duration::from_millis(1500);
-/// Longest time that a returning link waits for other members.
+/// The longest that a recovered link is held down while this node waits to find other members.
 pub(crate) const MAX_HOLD_DOWN: Duration = Duration::from_secs(4);
-/// Longest time until the other members know that this node has lost a subnet, if they receive it at all.
+/// An upper bound on the time that gossip needs to tell the other members that this node has lost a subnet.
 pub(crate) const LOSS_PROPAGATION_TIME: Duration = Duration::from_secs(10);
 
 // ---- Lists of held VIPs, for `preempt: false` ----------------------------------------------------
 
-/// Time until a request without a reply is repeated.
+/// How often an unanswered request is repeated.
 pub(crate) const LIST_RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// Shortest time between requests to a peer while nothing changes.
+/// The minimum time between routine requests to a peer, while no list changes.
 pub(crate) const LIST_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a returning node waits for a peer that shows no sign of life. An ARP retry takes one second. The wait
-/// ends just after a repeated request, so a link has little time to return unnoticed.
+/// How long a returning node waits for a peer that shows no sign of life. This allows for ARP retries, which take one
+/// second each. The timeout ends just after a request is repeated, which minimises the window in which a link can
+/// recover unnoticed.
 pub(crate) const ABSENT_PEER_TIMEOUT: Duration = Duration::from_millis(2030);
-/// How long a running peer may fail to report its VIPs, beyond the takeover delay. Both nodes then elect by the hash.
+/// How long a running peer may fail to report its VIPs, in addition to the takeover delay. After that, both nodes fall
+/// back to the default hash-based election.
 pub(crate) const LIST_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a node that has started or regained a subnet leaves VIPs to holders that may be returning too.
+/// After a node starts or regains a subnet, it waits this long before it takes VIPs whose holders may be recovering at
+/// the same time.
 pub(crate) const RETURN_GRACE: Duration = Duration::from_secs(5);
-/// Asking the peers blocks further takeovers, so a node that may be cut off first finishes its failover.
+/// How long a node that may be cut off waits before it repeats a takeover announcement. It has to ask its peers first,
+/// which blocks further takeovers, so this delay lets the current failover finish.
 pub(crate) const REPEAT_DELAY: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
@@ -97,7 +110,7 @@ mod tests {
         let link_check: Duration = ANSWER_TIMEOUTS.iter().sum();
         let retained_lifetime = Duration::from_secs(RETAINED_ADDRESS_SECONDS.into());
 
-        // The shorter time, the longer time, and what goes wrong otherwise.
+        // Each row has a shorter time, a longer time, and what would go wrong if their order were reversed.
         #[rustfmt::skip]
         let order = [
             (HEARTBEAT_INTERVAL, FIRST_PROBE_GRACE, "a node that gossip wrongly declares dead loses its VIPs"),

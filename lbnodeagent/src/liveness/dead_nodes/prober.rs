@@ -1,4 +1,4 @@
-//! Probes suspects with TCP connections, to which their kernels reply even without an agent.
+//! Probes suspect nodes by opening a TCP connection, which a live kernel answers even if no agent is running.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -12,27 +12,27 @@ use tokio::time::timeout;
 use super::{SuspectNode, SuspectNodes, SuspectProbeResults};
 use crate::job_timer::JobTimer;
 
-/// How long a suspect has to reply to each probe. Its kernel needs a fraction of a millisecond, but a probe may get
-/// lost, and on busy machines packets wait for half a second. A wrong result would end connections.
+/// The timeout for each connection attempt. A kernel replies in under a millisecond, but a packet can be lost, or
+/// delayed by half a second on a busy machine. A false result would reset working connections.
 const CONNECT_TIMEOUTS: [Duration; 3] = [
     Duration::from_millis(250),
     Duration::from_millis(250),
     Duration::from_millis(500),
 ];
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// A suspect that still replies after this time runs without an agent, and is probed less often.
+/// If a suspect still replies after this long, the node is simply running without an agent, so it is probed less often.
 const SLOW_PROBE_AFTER: Duration = Duration::from_mins(2);
 const SLOW_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Decides when suspects are probed.
+/// Schedules the probes of suspect nodes.
 #[derive(Debug, Default)]
 pub struct SuspectProber {
-    /// Timer and start of the last probe, by node and start of the suspicion.
+    /// Each suspect's timer and the start time of its latest probe, keyed by node name and [`SuspectNode::since`].
     probes: BTreeMap<(String, Uptime), (JobTimer, Uptime)>,
 }
 
 impl SuspectProber {
-    /// The suspects to probe now. Removes the results of suspicions that are over.
+    /// Returns the suspects to probe now, and removes outdated entries from `results`.
     pub fn start_due_probes(
         &mut self,
         now: Uptime,
@@ -54,7 +54,7 @@ impl SuspectProber {
         due
     }
 
-    /// Returns whether `results` have changed.
+    /// Stores a probe result and schedules the next probe. Returns whether `results` changed.
     pub fn record_result(
         &mut self,
         name: String,
@@ -80,7 +80,7 @@ impl SuspectProber {
     }
 }
 
-/// Whether a host replies; a refused connection is a reply.
+/// Whether a host responds to a TCP connection attempt. A refused connection counts as a response.
 pub async fn probe_host(address: SocketAddr) -> bool {
     for connect_timeout in CONNECT_TIMEOUTS {
         match timeout(connect_timeout, TcpStream::connect(address)).await {

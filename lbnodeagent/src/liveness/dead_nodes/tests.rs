@@ -75,7 +75,7 @@ fn silent_node_without_probe_reply_is_dead() {
         assert_eq!(detector.dead_names(&dead).eq(["a"]), expected, "{name}");
         assert!(dead.resetting.is_empty(), "{name}");
 
-        // A deleted Node is no suspect.
+        // A deleted Node is no longer a suspect.
         detector.update_suspects(now, "this", &live_members(&["this"]), &peer_states(states), |_| false);
         assert!(detector.suspects().is_empty(), "{name}");
     }

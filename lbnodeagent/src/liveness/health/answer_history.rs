@@ -1,6 +1,6 @@
-//! Which of the last requests a host has replied to.
+//! Records which recent requests a host has answered.
 
-/// A bit for each request, the lowest for the latest. Windows are shorter than 64 requests.
+/// One bit per request, with the latest request in the lowest bit. A `window` argument must be less than 64.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct AnswerHistory {
     answered: u64,
@@ -25,7 +25,8 @@ impl AnswerHistory {
         self.missed.trailing_ones()
     }
 
-    /// How often a miss has followed a reply. An outage is one gap, however long it lasts.
+    /// Counts how often a miss directly followed a reply in the last `window` requests. An outage of any length is one
+    /// gap.
     pub(super) const fn gaps(self, window: u32) -> u32 {
         count_latest(self.missed & self.answered >> 1, window)
     }

@@ -1,4 +1,5 @@
-//! When the samples of one check make this node a witness, and when they demote it. Pure: time is a parameter.
+//! Tracks the samples of one health check, and decides whether this node is a witness for it or is demoted by it. This
+//! module doesn't read a clock: callers pass in the time.
 
 use std::time::Duration;
 
@@ -6,15 +7,16 @@ use decisions::Uptime;
 
 use super::answer_history::AnswerHistory;
 
-/// How long a check must pass until the node returns. It doubles with each demotion.
+/// The initial hold-down time, for which a check must pass before a demotion ends. It doubles with each demotion.
 const MIN_HOLD_DOWN: Duration = Duration::from_secs(3);
-/// After twice this time without a failure, the hold-down is the shortest again.
+/// The upper limit of the hold-down time. After twice this long without a failure, the hold-down time is reset.
 const MAX_HOLD_DOWN: Duration = Duration::from_mins(1);
-/// How long a demotion lasts without a witness. A witness that has lost one reply is back sooner.
+/// How long a demotion continues after its last witness is gone. A witness that has only lost one reply passes the
+/// check again within this time.
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(10);
-/// Samples in a row that make a witness.
+/// How many consecutive samples must be free of failures for this node to be a witness.
 const PASSING_SAMPLES: u32 = 4;
-/// The samples in which a second gap shows that the results are unreliable.
+/// A check counts as unreliable if it has failed on two separate occasions within this many samples.
 const GAP_WINDOW: u32 = 32;
 
 #[derive(Debug, Default)]
@@ -22,10 +24,10 @@ pub(super) struct Check {
     pub(super) samples: AnswerHistory,
     pub(super) has_ever_passed: bool,
     pub(super) is_demoted: bool,
-    /// Failed samples in a row, during all of which there was a witness.
+    /// The number of consecutive failed samples that were taken while another node passed the check.
     witnessed_failures: u32,
     hold_down: Duration,
-    /// When a failure last had a witness.
+    /// The last time that this node was demoted and failing while another node passed the check.
     failed_at: Uptime,
 }
 
@@ -36,12 +38,14 @@ impl Check {
         self.witnessed_failures = if has_passed { 0 } else { self.witnessed_failures + 1 };
     }
 
-    /// Drops the samples of a check that does not apply. That ends a demotion, and is no evidence against other nodes.
+    /// Discards the samples of a check that no longer applies. This node then stops being a witness, and any demotion
+    /// ends after its hold-down time.
     pub(super) fn clear(&mut self) {
         (self.samples, self.witnessed_failures) = Default::default();
     }
 
-    /// Begins a demotion after `max_failures`, or ends it.
+    /// Demotes this node after `max_failures` consecutive failures with a witness, and ends the demotion when it is
+    /// over.
     pub(super) fn update_demotion(&mut self, now: Uptime, has_witness: bool, max_failures: u32) {
         if !has_witness {
             self.witnessed_failures = 0;
@@ -74,7 +78,8 @@ impl Check {
         self.samples.gaps(GAP_WINDOW) > 1
     }
 
-    /// Whether this node is a witness. That ends with the first failed sample, long before another node is demoted.
+    /// Whether this node is a witness for the check. One failed sample ends that status, so in a shared fault it ends
+    /// well before another node would be demoted.
     pub(super) const fn is_passing(&self) -> bool {
         self.samples.answers(1) > 0 && self.samples.misses(PASSING_SAMPLES) == 0 && !self.is_unreliable()
     }

@@ -1,19 +1,24 @@
-//! Whether the node's firewall drops the connections of Services, in one family. Pure: time is counted in rounds.
+//! Detects whether the node's firewall drops connections to Services in one IP family. Time is measured in health check
+//! rounds.
 //!
-//! Dropped probes prove nothing, since a firewall may pass packets by their translation, interface or port. Dropped
-//! connections prove nothing either, since a network policy drops some too. A fault needs both.
+//! Dropped probes alone prove nothing, because a firewall may accept real traffic by its NAT status, interface or port.
+//! Dropped connections alone prove nothing either, because a network policy also drops connections. The check fails
+//! only if both probes and connections are dropped.
 
 use super::round::{FirewallReading, FirewallVerdict};
 
-/// Rounds between probes without a cause. The firewall may log each one.
+/// The number of rounds between routine probes. They are rare because the firewall may log each one.
 const PROBE_INTERVAL: u64 = 48;
-/// The table may come this many rounds after the first VIP.
+/// The DSR table may be written up to this many rounds after the first VIP appears. During that time, every round tries
+/// to take the first reading.
 const TABLE_DELAY: u64 = 8;
-/// Dropped first packets that show a fault. One refused connection has up to 11.
+/// How many initial packets of connections must be dropped to indicate a fault. With retransmissions, a single blocked
+/// connection can account for up to 11.
 const MIN_DROPS: u64 = 16;
-/// Rounds without a drop after which a report ends.
+/// A reported problem is cleared after this many rounds without a dropped connection.
 const REPORT_TIMEOUT: u64 = 48;
-/// The same for a failed check, about five minutes. A demotion keeps away the connections that could end it.
+/// A failed check is cleared after this many rounds without a dropped connection (about five minutes). A demoted node
+/// gets no connections, so it can't observe that the firewall has been fixed.
 const FAILURE_TIMEOUT: u64 = 512;
 
 #[derive(Debug, Default)]
@@ -21,11 +26,12 @@ pub(crate) struct FirewallMonitor {
     rounds: u64,
     is_probe_requested: bool,
     last: Option<FirewallReading>,
-    /// First packets that were dropped under the last verdict. If that is `Closed`, no connection has passed since.
+    /// The number of initial packets dropped since the verdict last changed. With the `Closed` verdict, the count also
+    /// restarts whenever a connection gets through.
     drops: u64,
-    /// The round of the last drop.
+    /// The round in which a connection was last dropped.
     dropped_at: u64,
-    /// A connection has passed while all probes were dropped, so the probes do not apply to this firewall.
+    /// Set if a connection got through while all probes were dropped. The probes then say nothing about real traffic.
     is_selective: bool,
 }
 
@@ -34,7 +40,7 @@ impl FirewallMonitor {
         self.is_probe_requested = true;
     }
 
-    /// Begins a round, and returns whether it probes the firewall.
+    /// Starts a round, and returns whether the firewall should be probed in it.
     pub(super) fn plan_round(&mut self, has_table: bool) -> bool {
         let round = self.rounds;
         self.rounds += 1;
@@ -69,7 +75,7 @@ impl FirewallMonitor {
 
         match (before.verdict, reading.verdict) {
             (_, FirewallVerdict::Open) => (self.drops, self.is_selective) = (0, false),
-            // After another verdict, the connections may have passed before the firewall changed.
+            // Both readings must be `Closed`. Otherwise the connections may have passed before the firewall changed.
             (FirewallVerdict::Closed, FirewallVerdict::Closed) if passed > 0 => {
                 (self.drops, self.is_selective) = (0, true);
             }
@@ -77,7 +83,7 @@ impl FirewallMonitor {
         }
     }
 
-    /// Whether the firewall passes the connections of Services, if that is known.
+    /// Whether the firewall accepts connections to Services. `None` if that is unknown.
     pub(crate) fn is_open(&self) -> Option<bool> {
         match self.last?.verdict {
             FirewallVerdict::Open | FirewallVerdict::DropsForLocalPods => Some(true),
@@ -85,7 +91,7 @@ impl FirewallMonitor {
         }
     }
 
-    /// The fault that demotes no node, with its remedy.
+    /// Describes a firewall fault that is reported but doesn't demote the node, and how to fix it.
     pub(super) fn problem(&self) -> Option<&'static str> {
         match self.last.filter(|_| self.drops >= MIN_DROPS)?.verdict {
             FirewallVerdict::DropsForLocalPods => Some(
@@ -106,7 +112,7 @@ mod tests {
     use super::FirewallVerdict::{Closed, DropsForLocalPods, Open};
     use super::*;
 
-    /// A verdict of the probes, with the first packets that the firewall has passed and dropped before them.
+    /// A probe verdict, with the numbers of initial packets that the firewall accepted and dropped before the probes.
     type Step = (FirewallVerdict, u64, u64);
 
     fn run_steps(steps: &[Step]) -> FirewallMonitor {

@@ -1,4 +1,4 @@
-//! The checks of the kernel in one family: firewall, routes and connection tracking. Pure: time is counted in rounds.
+//! Checks the kernel's firewall, routes and conntrack table for one IP family. Time is measured in health check rounds.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -6,24 +6,25 @@ use std::net::IpAddr;
 use super::firewall_monitor::FirewallMonitor;
 use super::round::{HostQuery, HostReading};
 
-/// Rounds between readings, unless one has found a fault.
+/// The number of rounds between routine readings. A suspected fault is rechecked sooner.
 const READ_INTERVAL: u64 = 8;
 
 #[derive(Debug, Default)]
 pub(crate) struct HostMonitor {
     rounds: u64,
     pub(crate) firewall: FirewallMonitor,
-    /// `None` while the main table has a default route.
+    /// The next hops of all routing tables. `None` while the main table has a default route, as they aren't needed
+    /// then.
     pub(crate) next_hops: Option<BTreeSet<(u32, Option<IpAddr>)>>,
-    /// Remote Pods that have had a route of their own.
+    /// The sampled Pods on other nodes that have had a route other than the default route.
     routed_pods: BTreeSet<IpAddr>,
-    /// Readings in a row in which one of them has none.
+    /// The number of consecutive readings in which one of the `routed_pods` had lost its route.
     lost_route_readings: u32,
     is_conntrack_full: bool,
 }
 
 impl HostMonitor {
-    /// The query of this round without its Pods, if one is due.
+    /// Returns the kernel query for this round, if one is due. The caller fills in the Pods.
     pub(crate) fn plan_round(&mut self, has_table: bool, has_default_route: bool) -> Option<HostQuery> {
         let round = self.rounds;
         self.rounds += 1;
@@ -57,7 +58,7 @@ impl HostMonitor {
         self.is_conntrack_full = reading.is_conntrack_full;
     }
 
-    /// The faults that demote no node, each with its remedy.
+    /// Describes the faults that are reported but don't demote the node, and how to fix them.
     pub(crate) fn problems(&self) -> impl Iterator<Item = &'static str> + use<> {
         let problems = [
             (

@@ -1,4 +1,5 @@
-//! Whether a link loses packets, by probes to the agents of two peers. The losses of a single peer may be its own.
+//! Detects packet loss on a link by sending echo probes to the agents of two peers. One peer isn't enough, because the
+//! loss could be on that peer's own link.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -6,15 +7,17 @@ use std::net::IpAddr;
 use super::answer_history::AnswerHistory;
 use super::round::{EchoCount, EchoRequest};
 
-/// Probes of each length in a round, once one was lost.
+/// After a probe is lost, each round sends this many short probes and this many long probes to each peer.
 const BURST: u32 = 4;
-/// Of so many probes, a sound link loses one at most, and a lossy one a fifth.
+/// The number of recent probes that are evaluated. A healthy link loses at most one of them, and a lossy link loses at
+/// least `MAX_LOST`, which is about 20%.
 const WINDOW: u32 = 48;
 const MAX_LOST: u32 = 10;
-/// A lossy link has a changing choice of peers.
+/// On a lossy link, the set of responding peers keeps changing. Once more than this many are tracked, the peers that
+/// are no longer probed are dropped.
 const MAX_PEERS: usize = 4;
 
-/// A peer whose agent replies in the subnet.
+/// A peer whose agent responds in the subnet, and can therefore be sent echo probes.
 #[derive(Clone, Debug)]
 pub(crate) struct EchoPeer {
     pub(crate) node: String,
@@ -26,14 +29,14 @@ pub(crate) struct EchoPeer {
 pub(super) enum LossVerdict {
     Sound,
     Lossy,
-    /// There are too few probes, losses or peers for either.
+    /// There is too little data to call the link either healthy or lossy.
     Unclear,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct LossMonitor {
     peers: BTreeMap<IpAddr, PeerLosses>,
-    /// The probes of the last round.
+    /// The probes that were sent in the previous round.
     sent: Vec<EchoRequest>,
     has_missed: bool,
 }
@@ -74,7 +77,8 @@ impl LossMonitor {
         self.sent.clone()
     }
 
-    /// A round without any reply counts as an outage, and not as loss.
+    /// Records the replies to the previous round. If a peer answered none of its probes, that is an outage rather than
+    /// packet loss, so it isn't added to the peer's history.
     pub(super) fn record_round(&mut self, echoes: &BTreeMap<IpAddr, EchoCount>) {
         self.has_missed &= self.sent.is_empty();
         for EchoRequest { ip, count: sent, .. } in std::mem::take(&mut self.sent) {
@@ -87,13 +91,14 @@ impl LossMonitor {
             }
         }
 
-        // A peer that is no longer probed is forgotten in time.
+        // After a round without losses, forget the peers that are no longer probed.
         if !self.has_missed && !echoes.is_empty() {
             self.peers.retain(|ip, _| echoes.contains_key(ip));
         }
     }
 
-    /// One peer is enough if the gateway has losses too.
+    /// Judges the link by the short probes. A `Lossy` verdict needs losses to two peers, or to one peer and the
+    /// gateway.
     pub(super) fn short_verdict(&self, is_gateway_lossy: bool) -> LossVerdict {
         self.verdict(|peer| peer.short, if is_gateway_lossy { 1 } else { 2 })
     }

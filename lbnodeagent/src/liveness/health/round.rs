@@ -1,4 +1,4 @@
-//! The requests and readings of a round of checks.
+//! The data types for one round of health checks: the requests to send, and the results that come back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,25 +13,25 @@ use crate::vips::neighbor::frame::Mac;
 pub struct NeighborRequest {
     pub link: u32,
     pub ip: IpAddr,
-    /// Unspecified in an ARP probe.
+    /// The source IP. It is 0.0.0.0 in an ARP probe.
     pub own_ip: IpAddr,
     pub own_mac: Mac,
 }
 
-/// Probes to the failure detector of a peer, to each of which it replies once.
+/// Echo probes for a peer's failure detector, which sends one reply per probe.
 #[derive(Clone, Debug)]
 pub struct EchoRequest {
     pub node: String,
     pub ip: IpAddr,
     pub count: EchoCount,
-    /// The length of a long probe as an IP packet, in bytes.
+    /// The size of a long probe in bytes, including the IP header.
     pub long_len: u32,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EchoCount {
     pub short: u32,
-    /// Probes padded to [`EchoRequest::long_len`].
+    /// The number of probes that are padded to [`EchoRequest::long_len`].
     pub long: u32,
 }
 
@@ -44,11 +44,11 @@ impl EchoCount {
 pub struct HealthRound {
     pub requests: Vec<NeighborRequest>,
     pub echoes: Vec<EchoRequest>,
-    /// The interfaces whose setting `forwarding` is read.
+    /// The interfaces whose `forwarding` sysctl should be read.
     pub interfaces: BTreeSet<(Family, String)>,
     pub hosts: BTreeMap<Family, HostQuery>,
     pub reads_traffic: bool,
-    /// Whether to listen for the ARP and neighbour discovery of all hosts.
+    /// Whether to listen for ARP and NDP packets from any host, rather than only for replies.
     pub listens_to_all: bool,
 }
 
@@ -56,21 +56,23 @@ pub struct HealthRound {
 pub struct HealthReadings {
     /// The hosts that have replied since the last round.
     pub answers: BTreeSet<LinkAddress>,
-    /// The probes of the last round that got a reply, by peer.
+    /// How many of the previous round's echo probes each peer answered.
     pub echoes: BTreeMap<IpAddr, EchoCount>,
-    /// The links with frames of any host, if the last round listened to all.
+    /// The links on which an ARP or NDP packet arrived from any host. Only filled in if the previous round set
+    /// [`HealthRound::listens_to_all`].
     pub active_links: BTreeSet<u32>,
-    /// The interfaces from which the kernel forwards no packets.
+    /// The interfaces on which IP forwarding is disabled.
     pub not_forwarding: BTreeSet<(Family, String)>,
     pub hosts: BTreeMap<Family, HostReading>,
-    /// The bytes that each interface has sent and received.
+    /// The total number of bytes that each interface has sent and received.
     pub traffic: BTreeMap<String, u64>,
 }
 
 /// The kernel state to read for one IP family.
 #[derive(Debug, Default)]
 pub struct HostQuery {
-    /// A few Pods of Services, on this node and on others. No packet reaches them.
+    /// The IPs of a few Service Pods on this node and on other nodes. They are the destinations of firewall probes,
+    /// which are dropped before they reach the Pods.
     pub local_pods: Vec<IpAddr>,
     pub remote_pods: Vec<IpAddr>,
     pub probes_firewall: bool,
@@ -79,11 +81,12 @@ pub struct HostQuery {
 
 #[derive(Debug, Default)]
 pub struct HostReading {
-    /// `None` if no probe has reached the firewall.
+    /// `None` if the firewall wasn't probed, or the probes gave no verdict.
     pub firewall: Option<FirewallReading>,
-    /// The links and next hops of the routes in all tables. A route for a large part of the Internet has no next hop here.
+    /// The link and gateway of each route in any routing table. Default routes, and similarly broad routes such as
+    /// `0.0.0.0/1`, are listed without their gateway.
     pub next_hops: BTreeSet<(u32, Option<IpAddr>)>,
-    /// For each remote Pod, whether it has a route other than the default one.
+    /// For each Pod on another node, whether it is covered by a route other than the default route.
     pub pod_routes: BTreeMap<IpAddr, bool>,
     pub is_conntrack_full: bool,
 }
@@ -91,18 +94,18 @@ pub struct HostReading {
 #[derive(Clone, Copy, Debug)]
 pub struct FirewallReading {
     pub verdict: FirewallVerdict,
-    /// First packets of real connections that have reached the firewall, and that have passed it, in all.
+    /// Running totals of the real connections whose initial packet reached the firewall, and of those that it accepted.
     pub reached: u64,
     pub passed: u64,
 }
 
-/// The result of the probes alone.
+/// What the probe packets show about the firewall, without taking real connections into account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FirewallVerdict {
     /// The firewall forwards packets to unknown addresses, or to a Pod.
     Open,
-    /// The firewall drops packets for local Pods. A network policy may be the cause.
+    /// The firewall drops packets to this node's own Pods, possibly because of a network policy.
     DropsForLocalPods,
-    /// The firewall drops all probes, including those that no network policy applies to.
+    /// The firewall drops all probes, even those that no network policy applies to.
     Closed,
 }

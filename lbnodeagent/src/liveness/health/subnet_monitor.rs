@@ -1,4 +1,4 @@
-//! The health checks of one subnet. Pure: time is a parameter.
+//! Runs the health checks for one subnet. This module doesn't read a clock: callers pass in the time.
 
 use std::time::Duration;
 
@@ -10,61 +10,66 @@ use super::check::Check;
 use super::loss_monitor::{EchoPeer, LossMonitor, LossVerdict};
 use super::round::{EchoRequest, HealthReadings, NeighborRequest};
 
-/// Least time between two ARP requests of a node, for all its subnets together. A reply may take as long.
+/// The minimum time between a node's ARP requests, across all of its subnets. It is also the timeout for a reply.
 pub(crate) const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
-/// Misses in a row after which a gateway is silent. A router that limits ARP rarely drops so many.
+/// A gateway counts as silent after this many consecutive missed requests. A router that rate-limits ARP rarely drops
+/// this many in a row.
 const MAX_GATEWAY_MISSES: u32 = 7;
-/// The same for a report without a witness. Each earlier gap adds four.
+/// If no other node passes the check, a failure is reported only after this many consecutive misses. Each earlier
+/// outage in the recent history raises the threshold by four.
 const REPORTED_GATEWAY_MISSES: u32 = 12;
-/// Replies to the last 32 requests that make a gateway steady. After a long outage they take at least 12 s, in which
-/// every suspect node is probed again.
+/// A gateway counts as steady if it answered this many of the last 32 requests. After a long outage, that takes at
+/// least 12 s, which is enough to probe every suspect node again.
 const STEADY_GATEWAY_ANSWERS: u32 = 24;
-/// Bytes a second with which a link may be full: most of 10 Mbit/s.
+/// A link that carries more bytes per second than this may be saturated. This is 80% of a 10 Mbit/s link.
 const BUSY_RATE: u128 = 1_000_000;
-/// How long losses of a busy link can stay in the window.
+/// How long a link still counts as busy after its traffic has dropped. Losses from the busy period can stay in the
+/// probe history for this long.
 const BUSY_MEMORY: Duration = Duration::from_secs(16);
 
-/// The facts about a subnet that change only with a full sync.
+/// A subnet's configuration, which only changes in a full sync.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SubnetSetup {
     pub(crate) link: u32,
     pub(crate) interface: String,
-    /// The length of long probes as IP packets. They fit the link, because a healthy network may drop fragments.
+    /// The size of long probes, including the IP header. It never exceeds the link's MTU, because even a healthy
+    /// network may drop fragments.
     pub(crate) long_probe_len: u32,
     pub(crate) gateways: Vec<NeighborRequest>,
-    /// Shows this node's presence to peers that have no address in the subnet.
+    /// A broadcast ARP probe that shows peers that this node is on the link. It is needed if some nodes have no IP in
+    /// the subnet, and so can't exchange heartbeats there.
     pub(crate) beacon: Option<NeighborRequest>,
-    /// The link carries the gossip, and so the traffic between Pods.
+    /// Whether the link carries the gossip, and therefore also the traffic between Pods.
     pub(crate) is_node_network: bool,
     pub(crate) holds_vip: bool,
 }
 
-/// The facts about a subnet in one round.
+/// What is known about a subnet in the current round, from the peers and from the kernel.
 #[derive(Clone, Debug, Default)]
-#[allow(clippy::struct_excessive_bools)] // Independent facts.
+#[allow(clippy::struct_excessive_bools)] // The fields are independent.
 pub(crate) struct SubnetFacts {
-    /// The checks that another node passes, as bits.
+    /// A bit mask of the checks that at least one other node passes.
     pub(crate) witnessed: u8,
-    /// The other members in the subnet, and those of them whose gateway replies.
+    /// The number of other members in the subnet, and how many of them pass the gateway check.
     pub(crate) peer_count: usize,
     pub(crate) gateway_witnesses: usize,
-    /// The targets of the failure detector that are silent, on all links.
+    /// The number of failure detector targets that are silent, across all links.
     pub(crate) silent_targets: usize,
-    /// An agent replies in this subnet, but its gossip does not arrive.
+    /// Whether a peer's agent answers probes in this subnet although it isn't a gossip member.
     pub(crate) is_gossip_split: bool,
-    /// Heartbeats or gossip arrive in this subnet.
+    /// Whether heartbeats or gossip arrive on this subnet's link.
     pub(crate) has_peer_traffic: bool,
     pub(crate) needs_beacon: bool,
-    /// A gateway that has stopped replying gets further requests.
+    /// Whether to keep sending requests to a gateway that has stopped replying.
     pub(crate) retries_gateway: bool,
-    /// No route leads to a router.
+    /// Whether the node has no route to any router.
     pub(crate) lacks_route: bool,
-    /// A missing route is a fault even if only half of the nodes have a gateway. That is not so for IPv6 alone, because
-    /// some nodes often have an IPv6 default route by accident.
+    /// Whether a missing route is a fault when only half of the nodes have a gateway, rather than a majority. This is
+    /// false if only the IPv6 route is missing, because nodes often pick up an IPv6 default route by accident.
     pub(crate) is_half_enough: bool,
     pub(crate) is_forwarding: bool,
     pub(crate) is_firewall_open: Option<bool>,
-    /// Rounds in which every peer sends a beacon.
+    /// Every peer that sends beacons sends at least one within this many rounds.
     pub(crate) beacon_rounds: u64,
 }
 
@@ -72,38 +77,40 @@ pub(crate) struct SubnetFacts {
 pub(crate) struct SubnetMonitor {
     pub(crate) setup: SubnetSetup,
     pub(crate) facts: SubnetFacts,
-    /// Other nodes serve the subnet, so this one ranks behind them until its link has worked.
+    /// Set if other nodes were already serving the subnet when this node joined it. This node then ranks below them
+    /// until its link is proven to work.
     is_on_probation: bool,
     rounds: u64,
     /// The highest [`SubnetFacts::peer_count`] so far.
     max_peer_count: usize,
-    /// By [`HealthCheck`].
+    /// Indexed by [`HealthCheck`].
     checks: [Check; HealthCheck::VARIANTS.len()],
     loses_long_frames: bool,
     losses: LossMonitor,
-    /// Since when a request to the gateway waits for its reply.
+    /// When the outstanding gateway request was sent, if there is one.
     gateway_asked_at: Option<Uptime>,
-    /// Counts the misses. Each selects the next gateway.
+    /// Selects the gateway to probe. It is incremented after each miss, so that the gateways are tried in turn.
     gateway_index: usize,
-    /// The last reply from the gateway.
+    /// When the gateway last replied.
     gateway_seen_at: Uptime,
-    /// Until this round, a peer may demote itself by this node's result, or VIPs may come here. So that must be fresh.
+    /// Gateway requests are urgent until this round, because a peer has just failed or lost its gateway. This node's
+    /// result must be up to date, since the peer may demote itself because of it, or VIPs may move here.
     in_doubt_until: u64,
-    /// Until this round, the loss of a peer is recent.
+    /// Until this round, a peer counts as recently failed, so one missed gateway request is enough for a demotion.
     peer_lost_until: u64,
-    /// The rounds of the last requests to the gateway, and of the last beacon.
+    /// The rounds in which the last gateway request and the last beacon were sent.
     asked_in: [u64; 2],
     heard_in: Option<u64>,
     traffic: Option<(Uptime, u64)>,
     busy_until: Uptime,
 }
 
-/// A request that waits for its turn.
+/// A request that is ready to be sent. Only one request per IP family is sent in each round.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WaitingRequest {
     pub(crate) request: NeighborRequest,
     pub(crate) waited_rounds: u64,
-    /// Its reply may change a result.
+    /// Whether the reply could change the result of a check.
     pub(crate) is_urgent: bool,
 }
 
@@ -125,7 +132,7 @@ impl SubnetMonitor {
         &self.checks[check as usize]
     }
 
-    /// The gateway, if it has replied before.
+    /// The gateway, if it has answered any of the last 32 requests.
     pub(crate) fn known_gateway(&self) -> Option<NeighborRequest> {
         self.gateway()
             .filter(|_| self.check(HealthCheck::Gateway).samples.answers(32) > 0)
@@ -136,7 +143,7 @@ impl SubnetMonitor {
         gateways.get(self.gateway_index.checked_rem(gateways.len())?).copied()
     }
 
-    /// Whether the gateway responds, and has done so for a while.
+    /// Whether the gateway has replied recently, and has answered most of the last 32 requests.
     pub(crate) fn is_gateway_steady(&self) -> bool {
         let samples = self.check(HealthCheck::Gateway).samples;
         samples.answers(4) > 0 && samples.answers(32) >= STEADY_GATEWAY_ANSWERS
@@ -146,7 +153,8 @@ impl SubnetMonitor {
         self.check(HealthCheck::Gateway).samples.misses_in_a_row() >= MAX_GATEWAY_MISSES
     }
 
-    /// A gateway that is silent or drops requests gets half as many.
+    /// Returns the gateway request and the beacon, if this subnet needs them. A silent or unreliable gateway is asked
+    /// at most every second round.
     pub(crate) fn waiting_requests(&self) -> impl Iterator<Item = WaitingRequest> + use<> {
         let check = self.check(HealthCheck::Gateway);
         let [gateway_waited, beacon_waited] = self.asked_in.map(|round| self.rounds - round);
@@ -180,7 +188,8 @@ impl SubnetMonitor {
         }
     }
 
-    /// The probes to peers. A subnet without losses is probed only in its turn.
+    /// Returns the echo probes for this round. A subnet with recent losses is probed in every round, and the other
+    /// subnets take turns.
     pub(crate) fn plan_echoes(&mut self, peers: impl FnOnce() -> Vec<EchoPeer>, is_turn: bool) -> Vec<EchoRequest> {
         if is_turn || self.losses.is_unsettled() {
             return self.losses.plan_round(peers(), self.setup.long_probe_len);
@@ -192,12 +201,13 @@ impl SubnetMonitor {
         self.losses.is_unsettled()
     }
 
-    /// Discards a round: its request to the gateway counts as neither replied to nor missed.
+    /// Discards the current round, so that its gateway request counts as neither answered nor missed.
     pub(crate) const fn skip_round(&mut self) {
         self.gateway_asked_at = None;
     }
 
-    /// Evaluates a round. If the gateway has missed requests and replies again, returns the time of its reply before.
+    /// Updates all checks with the results of a round. If the gateway replies again after missing requests, returns the
+    /// time of its last reply before the outage.
     pub(crate) fn record_round(
         &mut self,
         now: Uptime,
@@ -234,15 +244,16 @@ impl SubnetMonitor {
     }
 
     fn update_check(&mut self, now: Uptime, check: HealthCheck, readings: &HealthReadings) {
-        // Clients can fill a link, so its losses must not move addresses.
+        // Clients can saturate a link, so losses on a busy link must not move VIPs.
         let may_be_full = now < self.busy_until && !self.check(HealthCheck::PacketLoss).is_passing();
         let host_failures = if self.is_on_probation { 1 } else { 4 };
-        // VIPs may just have come from a node that still reaches the gateway, so one miss is enough.
+        // If a peer has just gone silent, this node may be the one that is cut off, and may have taken VIPs from a
+        // healthy node. One missed gateway request is then enough for a demotion.
         let is_after_peer_loss =
             self.rounds < self.peer_lost_until && !self.check(HealthCheck::Gateway).is_unreliable();
         let gateway_misses = if is_after_peer_loss { 1 } else { MAX_GATEWAY_MISSES };
 
-        // `None` if the check does not apply, and `Some(None)` if this round has no sample.
+        // The sample is `None` if the check doesn't apply, and `Some(None)` if it has no result in this round.
         let (sample, max_failures, is_conclusive) = match check {
             HealthCheck::PacketLoss => (Some(self.sample_loss()), 2, now >= self.busy_until),
             HealthCheck::Gateway => (self.sample_gateway(now, readings), gateway_misses, !may_be_full),
@@ -262,7 +273,8 @@ impl SubnetMonitor {
         }
     }
 
-    /// While the gateway replies to every request, losses are those of the peers.
+    /// Returns whether the packet loss check passes. If the gateway answers every request, any losses are blamed on the
+    /// peers' links.
     fn sample_loss(&self) -> Option<bool> {
         let gateway = self.check(HealthCheck::Gateway);
         match self.losses.short_verdict(gateway.is_unreliable()) {
@@ -272,8 +284,8 @@ impl SubnetMonitor {
         }
     }
 
-    /// Whether enough nodes have a gateway that this one should have one too. A single node with a gateway doesn't
-    /// become half of the cluster because another node is down.
+    /// Whether enough nodes have a gateway that this node is expected to have one too. "Half" is measured against the
+    /// largest peer count seen so far, so that a node failure doesn't turn one node into half of the cluster.
     const fn is_gateway_usual(&self) -> bool {
         let facts = &self.facts;
         let is_majority = 2 * facts.gateway_witnesses > facts.peer_count + 1;
@@ -281,12 +293,13 @@ impl SubnetMonitor {
         is_majority || (is_half && facts.is_half_enough)
     }
 
-    /// Whether the gateway check fails because no route leads to a router.
+    /// Whether the gateway check is failing because the node has no route to a router.
     pub(crate) fn has_lost_route(&self) -> bool {
         self.gateway().is_none() && self.check(HealthCheck::Gateway).is_failing()
     }
 
-    /// A node without routes has a fault only if it had a gateway before, or if a gateway is usual.
+    /// Returns this round's sample for the gateway check. A node without a gateway fails it only if it has no route to
+    /// a router, and either it used to reach a gateway or enough other nodes do.
     #[expect(clippy::option_option, reason = "see the caller")]
     fn sample_gateway(&mut self, now: Uptime, readings: &HealthReadings) -> Option<Option<bool>> {
         let Some(gateway) = self.gateway() else {
@@ -334,13 +347,16 @@ impl SubnetMonitor {
         }
     }
 
-    /// A peer without gossip may reach the gateway. If it does not, it demotes itself too, and the order stays.
+    /// Whether another node passes `check`. A peer that answers probes but isn't in the gossip can't report its
+    /// results, so it is assumed to reach the gateway. If it doesn't, it demotes itself too, and the ranking is
+    /// unchanged.
     fn has_witness(&self, check: HealthCheck) -> bool {
         self.facts.witnessed & check.bit() != 0
             || (check == HealthCheck::Gateway && self.facts.is_gossip_split && self.check(check).has_ever_passed)
     }
 
-    /// Whether another node passes a check of the link that this one has never passed.
+    /// Whether another node passes the link check or gateway check while this node has never passed it. Also true
+    /// before the first round.
     fn is_unproven(&self) -> bool {
         let has_gateway = self.gateway().is_some() || self.check(HealthCheck::Gateway).is_failing();
         let is_unproven = |check| self.has_witness(check) && !self.check(check).has_ever_passed;
@@ -360,7 +376,8 @@ impl SubnetMonitor {
         health
     }
 
-    /// The worst failure that is not normal for this network: a gateway may ignore all requests.
+    /// Returns the most severe failure that should be reported. A link or gateway check that has never passed is
+    /// reported only if it demotes the node, because some gateways ignore all requests.
     pub(crate) fn failed_check(&self) -> Option<HealthCheck> {
         HealthCheck::VARIANTS.iter().copied().rfind(|check| {
             let state = self.check(*check);
@@ -376,7 +393,7 @@ impl SubnetMonitor {
         })
     }
 
-    /// Whether the link passes short packets, and loses long ones.
+    /// Whether the link loses full-size frames although it delivers short ones.
     pub(crate) fn loses_long_frames(&self) -> bool {
         self.loses_long_frames && !self.check(HealthCheck::PacketLoss).is_failing()
     }

@@ -12,7 +12,8 @@ use super::subnet_monitor::{SubnetFacts, SubnetMonitor};
 
 const ROUND: Duration = Duration::from_millis(600);
 
-/// Runs rounds with two peers, while another node passes all checks. `answers` gets the peer and the probes.
+/// Runs rounds with two peers, while another node passes all checks. `answers` maps a peer and the probes sent to it to
+/// the probes that it answers.
 fn run_rounds(bytes_per_round: u64, answers: impl Fn(u8, EchoCount) -> EchoCount) -> SubnetMonitor {
     let peers = || {
         [1, 2]
@@ -80,7 +81,7 @@ fn loss_of_long_frames_is_only_reported() {
     assert_eq!((monitor.failed_check(), monitor.health().penalty()), (None, 0));
 }
 
-/// Whether the gateway is steady after these runs of requests with or without a reply.
+/// Whether the gateway counts as steady after these runs of (answered, number of requests).
 fn is_steady_after(runs: &[(bool, usize)]) -> bool {
     let gateway = NeighborRequest {
         link: 2,
@@ -117,7 +118,7 @@ fn gateway_is_not_steady_during_or_just_after_isolation() {
     assert!(!is_steady_after(&[(true, 60), (false, 60), (true, 20)]));
 }
 
-/// Runs rounds until one has a query, and records this reading.
+/// Runs rounds until one includes a kernel query, and records `reading` as its result.
 fn read_host(monitor: &mut HostMonitor, reading: &HostReading) {
     let query = std::iter::repeat_with(|| monitor.plan_round(true, true))
         .flatten()

@@ -1,4 +1,4 @@
-//! Addresses that may contact this agent.
+//! Collects the IP addresses that are allowed to contact this agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,13 +7,14 @@ use decisions::placement::api_cache::PeerAddresses;
 
 use super::member::LiveMembers;
 
-/// Addresses of the Nodes: those in the API server, and those of interfaces that an agent has reported. The latter
-/// count for as long as the Node exists, since a node that gossip considers dead may still run.
+/// The interface addresses that each node's agent has gossiped. They stay allowed for as long as the Node exists,
+/// because a node that gossip has declared dead may still be running.
 #[derive(Debug, Default)]
 pub struct AllowedNodeAddresses(BTreeMap<String, BTreeSet<IpAddr>>);
 
 impl AllowedNodeAddresses {
-    /// Records the addresses that the members report now, and returns all addresses.
+    /// Records the addresses that the members currently report. Returns all recorded addresses, together with the
+    /// addresses in the Node objects.
     pub fn update(&mut self, nodes: &PeerAddresses, live_members: &LiveMembers) -> BTreeSet<IpAddr> {
         self.0
             .retain(|name, _| nodes.contains_key(name) || live_members.contains_key(name));
@@ -21,7 +22,7 @@ impl AllowedNodeAddresses {
         for (name, member) in live_members {
             let reported = member.meta.subnets.iter().map(ipnet::IpNet::addr);
             let addresses = self.0.entry(name.clone()).or_default();
-            // New reports replace old ones. An agent that has just started reports nothing yet.
+            // New addresses replace the old ones, unless the agent has just started and reports none yet.
             if !member.meta.subnets.is_empty() {
                 addresses.clear();
             }

@@ -1,11 +1,12 @@
-//! Forgets members that have gone, by replacing the memberlist with one that knows only the living.
+//! Discards dead members by replacing the memberlist instance with a new one that knows only the live members.
 //!
-//! memberlist 0.8.5 corrupts its index when it removes a member, and panics at a later message. So it is configured to
-//! remove none. But dead members stay targets of gossip, which then reaches fewer living ones. All members that have
-//! gone also lengthen the timeouts and the state that nodes exchange.
+//! memberlist 0.8.5 corrupts its index when it removes a member, and then panics on a later message, so it is
+//! configured to never remove one. However, it keeps gossiping to dead members, so each message reaches fewer live
+//! ones. The entries of dead and departed members (*tombstones*) also lengthen the timeouts, and enlarge the state that
+//! nodes exchange.
 //!
-//! The new list joins the old one within the process, and then takes over its sockets. Neither the agent nor the other
-//! nodes see a change of the members.
+//! The new instance joins the old one in memory, and then takes over its sockets. Neither the agent nor the other nodes
+//! see a change in membership.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,11 +19,12 @@ use tokio::time::Instant;
 use super::transport::ACTIVE_LIST_ADDRESS;
 use super::{Gossip, GossipMemberlist, create_list};
 
-/// How long a list remembers the last death, so that older messages cannot bring that member back.
+/// How long tombstones are kept after the latest departure, so that delayed messages can't resurrect that member.
 const TOMBSTONE_PERIOD: Duration = Duration::from_secs(30);
-/// More members that have gone, and more than are alive, are forgotten at once.
+/// If there are more tombstones than this, and they outnumber the live members, the list is compacted immediately.
 const MAX_TOLERATED_TOMBSTONES: usize = 4;
-/// A compaction sends one message about each living member. So a list keeps fewer than one tombstone for so many.
+/// A compaction sends one message per live member, so it is only worthwhile once there is at least one tombstone per
+/// this many live members.
 const MEMBERS_PER_TOMBSTONE: usize = 4;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -63,14 +65,16 @@ impl CompactionSchedule {
 }
 
 impl Gossip {
-    /// Replaces the list, unless it is in use or the new one would differ in a living member.
+    /// Replaces the memberlist instance with a compacted one. Does nothing if the instance is in use, or if the new one
+    /// wouldn't have exactly the same live members.
     pub(super) async fn compact(&self) {
         let Ok(mut list) = self.list.try_write() else { return };
         let Ok((mut other, inbox)) = create_list(&self.sockets, &self.local).await else {
             return;
         };
 
-        // A join leaves out suspects, too. They are cleared or dead within seconds.
+        // A join skips suspected members too, so the lists can differ. A later attempt will succeed, because a
+        // suspicion is resolved within seconds.
         let joined = other.join(MaybeResolvedAddress::resolved(ACTIVE_LIST_ADDRESS)).await;
         if joined.is_ok() && live_states(&other).await == live_states(&list).await {
             self.sockets.deliver_to(inbox);

@@ -1,8 +1,8 @@
-//! Counters of gossip: bytes, and packets that do not decrypt.
+//! Gossip metrics: the bytes sent and received, and the packets that can't be decrypted.
 //!
-//! memberlist counts bytes through the crate `metrics`, and logs an event for each packet that it cannot read. Anybody
-//! who reaches the port could fill the disk with those, so the events are counted instead, and only the first is
-//! logged.
+//! memberlist reports byte counts through the `metrics` crate, and logs an event for each packet that it can't read.
+//! Anyone who can reach the port could fill the disk with those events, so they are counted instead, and only the first
+//! is logged.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -21,23 +21,24 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::Context;
 use tracing_subscriber::registry::LookupSpan;
 
-/// Target of memberlist's log events about packets that it cannot read, but also about timeouts and empty streams.
+/// The `tracing` target under which memberlist logs unreadable packets. It also logs timeouts and empty streams there.
 const DECODE_LOG_TARGET: &str = "memberlist_core::network";
-/// The field of these events with their error, and its text if no key fits. memberlist logs errors only as text.
+/// The log field that holds the error, and the error's text when no key can decrypt a packet. memberlist logs errors
+/// only as text, so they have to be matched as strings.
 const ERROR_FIELD: &str = "err";
 const DECRYPT_ERROR: &str = "no installed keys could decrypt";
 
 type TrafficLabels = [(&'static str, &'static str); 2];
 const RECEIVED_LABELS: TrafficLabels = [("direction", "received"), ("over", "udp")];
 
-/// The names of memberlist's counters, and their labels here.
+/// Maps the names of memberlist's counters to the labels of the agent's metric.
 const MEMBERLIST_COUNTERS: [(&str, TrafficLabels); 3] = [
     ("memberlist.packet.sent", [("direction", "sent"), ("over", "udp")]),
     ("memberlist.packet.received", RECEIVED_LABELS),
     ("memberlist.stream.sent", [("direction", "sent"), ("over", "tcp")]),
 ];
 
-/// Counts of one process. Cheap to clone.
+/// The gossip counters of this process. Clones share the counters.
 #[derive(Clone, Debug, Default)]
 pub struct GossipMetrics {
     bytes: Family<TrafficLabels, Counter>,
@@ -47,23 +48,24 @@ pub struct GossipMetrics {
 }
 
 impl GossipMetrics {
-    /// Has memberlist count here, once per process.
+    /// Installs these counters as the process's global `metrics` recorder, which memberlist reports to.
     pub fn install_recorder(&self) {
-        // Fails if a test has set another recorder in this process.
+        // This only fails if a recorder is already installed, which can happen in tests.
         let _ = metrics::set_global_recorder(self.clone());
     }
 
-    /// A layer of the log that counts packets and streams that memberlist cannot decrypt.
+    /// Returns a `tracing` layer that counts the packets and streams that memberlist can't decrypt.
     pub fn log_layer<S: Subscriber + for<'a> LookupSpan<'a>>(&self) -> impl Layer<S> + use<S> {
         DecryptFailureLayer(self.clone()).with_filter(Targets::new().with_target(DECODE_LOG_TARGET, LevelFilter::WARN))
     }
 
-    /// Bytes of packets received. Each member receives some every second.
+    /// The total number of UDP bytes received. This grows every second while the node is in contact with another
+    /// member.
     pub fn received_bytes(&self) -> u64 {
         self.bytes.get_or_create(&RECEIVED_LABELS).get()
     }
 
-    /// Resolves at the first packet or stream that memberlist cannot decrypt.
+    /// Waits until memberlist first fails to decrypt a packet or stream.
     pub async fn first_decrypt_failure(&self) {
         self.first_undecryptable.notified().await;
     }
@@ -96,7 +98,7 @@ impl<S: Subscriber> Layer<S> for DecryptFailureLayer {
     }
 }
 
-/// Passes memberlist's counts on to a Prometheus counter.
+/// Forwards the increments of a memberlist counter to a Prometheus counter.
 struct CounterBridge(Counter<u64, AtomicU64>);
 
 impl CounterFn for CounterBridge {

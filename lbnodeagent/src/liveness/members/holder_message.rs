@@ -1,4 +1,4 @@
-//! The message in which agents report the VIPs that they hold. It travels as an encrypted memberlist user message,
+//! The message that agents use to report which VIPs they hold. It is sent as an encrypted memberlist user message,
 //! which older releases ignore.
 
 use std::collections::BTreeSet;
@@ -11,28 +11,30 @@ const MESSAGE_TAG: u8 = 0xf8;
 const FLAG_REPLY: u8 = 1;
 const FLAG_HAS_LIST: u8 = 2;
 
-/// Identifies one state of an agent's list. The default stands for no list.
+/// Identifies one version of an agent's VIP list. The default value means that there is no list.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ListVersion {
-    /// Distinguishes the processes of a node.
+    /// Distinguishes successive agent processes on the same node.
     pub session: u64,
-    /// Increases with each change in a session.
+    /// Incremented whenever the list changes within a session.
     pub sequence: u64,
 }
 
-/// **Encoding**, big endian: tag (1), flags (1), `version` (16), `received` (16), the length of the sender's name (1)
-/// and the name. If there is a list, its epoch (8) follows, and then each VIP as its length (1) and its bytes.
-/// Suspended VIPs follow after a length of zero.
+/// A request or reply in the holder exchange.
+///
+/// The encoding is big endian, with sizes in bytes: tag (1), flags (1), `version` (16), `received` (16), the length of
+/// the sender's name (1), and the name. If a list is included, its epoch (8) comes next, followed by each VIP as a
+/// length (1) and an address. A zero length separates the held VIPs from the suspended ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HolderMessage {
     pub sender: String,
-    /// Every request gets a reply.
+    /// False for a request, which the recipient must answer.
     pub is_reply: bool,
     /// The current version of the sender's list.
     pub version: ListVersion,
     /// The version of the recipient's list that the sender has.
     pub received: ListVersion,
-    /// Omitted if the recipient already has this version.
+    /// The sender's list. It is omitted if the recipient already has this version.
     pub list: Option<HeldVips>,
 }
 
@@ -57,7 +59,8 @@ impl HolderMessage {
         bytes
     }
 
-    /// Decodes untrusted input, whose length the transport has limited. Returns `None` for anything else.
+    /// Decodes untrusted input, whose length the transport has already limited. Returns `None` if the input isn't a
+    /// valid holder message.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (&[MESSAGE_TAG, flags], mut rest) = bytes.split_first_chunk()? else {
             return None;
@@ -76,7 +79,7 @@ impl HolderMessage {
     }
 }
 
-/// The longest field is a Node name, which has at most 253 bytes.
+/// Writes a field with a one-byte length prefix. The longest field is a Node name, which has at most 253 bytes.
 fn write_field(bytes: &mut Vec<u8>, field: &[u8]) {
     let len = u8::try_from(field.len()).unwrap_or(u8::MAX);
     bytes.push(len);
@@ -116,7 +119,7 @@ fn read_list(mut bytes: &[u8]) -> Option<HeldVips> {
     })
 }
 
-/// Reads up to an empty field or the end.
+/// Reads VIPs until it reaches an empty field or the end of the input.
 fn read_vips(bytes: &mut &[u8]) -> Option<BTreeSet<IpAddr>> {
     let mut vips = BTreeSet::new();
     while !bytes.is_empty() {

@@ -1,4 +1,5 @@
-//! Staying joined: an agent retries the peers that the API server lists until all of them are members.
+//! Keeps the gossip connected, by repeatedly trying to join every peer that the API server lists but that isn't a
+//! member.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -12,24 +13,24 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{GossipError, JoinFailure, JoinRefusal, Membership};
 
-/// Missing peers are retried fast at first, and slowly afterwards.
+/// Missing peers are retried at the fast interval during `FAST_RETRY_PERIOD`, and at the slow interval afterwards.
 const FAST_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const FAST_RETRY_PERIOD: Duration = Duration::from_secs(15);
 const SLOW_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a peer that could not be joined has to accept a connection.
+/// The timeout for checking whether a peer accepts TCP connections, after an attempt to join it got no response.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// One peer is enough to learn of all members. Some more find the parts of a split cluster.
+/// Joining one peer is enough to discover all members. Trying a few more helps to reconnect a partitioned cluster.
 const MAX_PEERS_PER_ROUND: usize = 5;
 
 impl Membership {
-    /// Joins the peers that are not members: every second at first and after the peers have changed, then every five. A
-    /// peer that is a member already costs nothing. Ends when this node has left; continues with the last peers when
-    /// the sender is gone.
+    /// Keeps trying to join the peers that aren't members. Attempts are a second apart at first and after `peers`
+    /// changes, and five seconds apart later. Existing members aren't contacted. The loop ends when this node leaves
+    /// the gossip. If the sender of `peers` is dropped, it continues with the last value.
     ///
-    /// The reason why a peer cannot be joined is logged once. For peers that run and do not let this node join, as with
-    /// another key, see [`Membership::join_refusal`].
+    /// Each kind of failure is logged once per peer. If a running peer refuses this node, for example because its key
+    /// differs, [`Membership::join_refusal`] returns the reason.
     pub async fn keep_joined(&self, mut peers: watch::Receiver<PeerAddresses>) {
         let mut fast_until = Instant::now() + FAST_RETRY_PERIOD;
         let mut logged = BTreeSet::new();
@@ -70,7 +71,8 @@ impl Membership {
         }
     }
 
-    /// The peers that are not members, each with its addresses: first those of the family that this node started with.
+    /// Returns the peers that aren't members, with their addresses. Addresses in the same IP family as this node's
+    /// initial gossip address come first.
     fn missing_peers(&self, peers: &PeerAddresses) -> Vec<(String, Vec<SocketAddr>)> {
         let live_members = self.live_members.borrow();
         let is_missing = |name: &String| *name != self.name && !live_members.contains_key(name);
@@ -83,11 +85,11 @@ impl Membership {
         missing.collect()
     }
 
-    /// Joins a peer through the first of its addresses that replies. Also returns why an agent that runs there does not
-    /// let this node join.
+    /// Tries a peer's addresses in order until a join succeeds. If the peer's agent is running but refuses this node,
+    /// also returns the reason.
     ///
-    /// If the peer is silent in one family, the other family is not tried. Gossip would go on in the first one, find
-    /// the peer dead again, and addresses would move each time.
+    /// If the peer doesn't respond in one IP family, the other family isn't tried. Even after a successful join, gossip
+    /// would keep using the first family and declare the peer dead again, and VIPs would move each time.
     async fn join_any_address(&self, addresses: &[SocketAddr]) -> (Result<(), GossipError>, Option<JoinRefusal>) {
         let mut worst = (Ok(()), None);
         let mut silent_family = None;
@@ -106,7 +108,7 @@ impl Membership {
                     silent_family = Some(address.is_ipv4());
                     accepts_connections(*address).await.then_some(JoinRefusal::NoResponse)
                 }
-                // An agent that is starting may listen a moment later.
+                // This isn't a refusal, because the peer's agent may just be starting.
                 JoinFailure::Unreachable => None,
             };
 
@@ -126,7 +128,7 @@ const fn describe_join_failure(refusal: Option<JoinRefusal>) -> &'static str {
     }
 }
 
-/// Whether a program accepts connections there.
+/// Whether a TCP connection to `address` succeeds.
 async fn accepts_connections(address: SocketAddr) -> bool {
     matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)))
 }

@@ -1,4 +1,4 @@
-//! The gossip keys: parsed once, never shown.
+//! Parses the gossip encryption keys, and keeps them out of debug output.
 
 use std::fmt;
 
@@ -8,11 +8,11 @@ use memberlist::proto::{SecretKey, SecretKeys};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the gossip key ML_GROUP must have 16, 24 or 32 bytes (AES-128, -192 or -256), this one has {0}")]
 pub struct KeyLengthError(
-    /// Its length in bytes.
+    /// The key's length in bytes.
     pub usize,
 );
 
-/// The key with which this node encrypts, and further keys that it accepts during a rotation.
+/// The primary key, which this node encrypts with, and the secondary keys that it also accepts during a key rotation.
 #[derive(Clone, PartialEq, Eq)]
 pub struct GossipKeys {
     pub(super) primary: SecretKey,
@@ -20,8 +20,8 @@ pub struct GossipKeys {
 }
 
 impl GossipKeys {
-    /// Keys from their raw bytes. To change the key of a running cluster give the new one as secondary to all nodes,
-    /// then as primary with the old one as secondary, then alone.
+    /// Parses raw keys. To rotate the key in a running cluster, first give all nodes the new key as a secondary key.
+    /// Then make it the primary key, with the old one as a secondary key. Finally, remove the old key.
     pub fn new<'a>(primary: &[u8], secondary: impl IntoIterator<Item = &'a [u8]>) -> Result<Self, KeyLengthError> {
         Ok(Self {
             primary: parse_key(primary)?,
@@ -29,7 +29,7 @@ impl GossipKeys {
         })
     }
 
-    /// The primary key comes first. Keys for other purposes are derived from these.
+    /// Returns all keys, starting with the primary key. Other protocols derive their keys from these.
     pub(crate) fn raw_keys(&self) -> impl Iterator<Item = &[u8]> {
         std::iter::once(&self.primary).chain(&self.secondary).map(AsRef::as_ref)
     }

@@ -5,15 +5,15 @@ use std::net::SocketAddr;
 
 use super::node_meta::NodeMeta;
 
-/// By node name, this node included.
+/// The live members by node name, including this node.
 pub type LiveMembers = BTreeMap<String, Member>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     pub name: String,
-    /// Address at which it receives gossip now.
+    /// The member's current gossip address.
     pub addr: SocketAddr,
-    /// Its metadata; empty if it speaks another version.
+    /// The member's metadata. This is the default value if the metadata can't be decoded.
     pub meta: NodeMeta,
 }
 
@@ -25,7 +25,7 @@ impl Member {
         Self { name, addr, meta }
     }
 
-    /// An entry of [`LiveMembers`].
+    /// Converts the member to a key-value pair for [`LiveMembers`].
     pub(crate) fn into_entry(self) -> (String, Self) {
         (self.name.clone(), self)
     }

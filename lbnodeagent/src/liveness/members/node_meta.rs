@@ -1,7 +1,7 @@
-//! Metadata of a node in gossip: at most 512 bytes.
+//! Encodes and decodes the metadata that each node gossips, which is limited to 512 bytes.
 //!
-//! This module owns the encoding. Agents of different releases run side by side during an upgrade, so each must be able
-//! to read the others: see [`NodeMeta`] before you add anything.
+//! Agents from different releases run side by side during an upgrade, so each must be able to read the other's
+//! metadata. Read the notes on [`NodeMeta`] before you add a field.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,141 +11,153 @@ use ipnet::IpNet;
 
 use crate::vips::neighbor::frame::Mac;
 
-/// Most bytes a node's metadata may have (`META_MAX_SIZE` of memberlist, as of `HashiCorp`'s).
+/// The maximum size of a node's metadata in bytes. This is memberlist's `META_MAX_SIZE`.
 pub const MAX_META_LEN: usize = 512;
 
-/// Version of the layout below. Agents reject every other version and then treat the node as one without subnets, so
-/// raising it puts addresses on two nodes during an upgrade. Add an extension instead.
+/// The version of the encoding. Agents reject any other version, and treat its sender as having no subnets. Changing
+/// this value would therefore put VIPs on two nodes during an upgrade, so add an extension instead.
 const VERSION: u8 = 1;
 const HEADER_LEN: usize = 10;
-/// The upper half of the flags is a number.
+/// The upper four bits of the flags byte hold the handback count.
 const HANDBACK_COUNT_SHIFT: u32 = 4;
-/// Added to the prefix length of an IPv6 subnet, so that one byte encodes the family too.
+/// Added to the prefix length of an IPv6 subnet, so that a single byte encodes both the length and the IP family.
 const V6_PREFIX_OFFSET: u8 = 64;
-/// First byte of an extension: the prefix length of a single IPv6 address.
+/// The first byte of an extension entry. It is the encoded prefix length of an IPv6 /128.
 const ENTRY_EXTENSION: u8 = 128 + V6_PREFIX_OFFSET;
-/// First byte of that address. `fe00::/9` is reserved by the IETF, so no node has such an address.
+/// The first byte of the fake IPv6 address in an extension entry. The IETF reserves `fe00::/9`, so no node has an
+/// address in that range.
 const EXTENSION_MARKER: u8 = 0xfe;
-/// Kinds of extensions are below this: `fe80::/10` is link-local.
+/// An extension's kind, which is the second byte of the fake address, must be below this value. Higher values would
+/// overlap the link-local range `fe80::/10`.
 const EXTENSION_KIND_LIMIT: u8 = 0x80;
-/// Extension: an Ethernet address (6), then which subnets it belongs to (8, a bit for each, the lowest for the first
-/// subnet).
+/// An extension that holds a MAC address (6 bytes), and a bit mask of the subnets that use it (8 bytes). The lowest bit
+/// stands for the first subnet.
 const EXT_MAC: u8 = 1;
-/// Extension: the number of the subnet, counted from 0, in which this node receives gossip now (1).
+/// An extension that holds the zero-based index (1 byte) of the subnet entry with the node's current gossip address.
 const EXT_GOSSIP_ADDRESS: u8 = 2;
-/// Extension: more flags (2), see [`NodeMeta::flags_mut`].
+/// An extension that holds two more bytes of flags: see [`NodeMeta::flags_mut`].
 const EXT_FLAGS: u8 = 3;
-/// Extension: the number of the first subnet in which the node has no address (1). It has none in the later ones either.
+/// An extension that holds the index (1 byte) of the first unnumbered subnet, in which the node has no IP of its own.
+/// All later subnets are unnumbered too.
 const EXT_UNNUMBERED: u8 = 4;
-/// Extension: two Ethernet addresses (6 each) of links with such subnets. An odd one is written twice.
+/// An extension that holds two MAC addresses (6 bytes each) of links with unnumbered subnets. If only one is left to
+/// write, it is written twice.
 const EXT_UNNUMBERED_MACS: u8 = 5;
-/// Extension: for up to four subnets their number counted from 1 (1), the passed checks (1) and the demoting ones (1).
+/// An extension that holds the health of up to four subnets. Each takes three bytes: the subnet's one-based index, the
+/// checks that the node passes, and the checks that demote it.
 const EXT_HEALTH: u8 = 6;
 const EXTENSION_LEN: usize = 17;
-/// First byte of an Ethernet address as written by agents that know no extensions.
+/// The first byte of a MAC address entry in the legacy format, which agents used before extensions were introduced.
 const ENTRY_LEGACY_MAC: u8 = 255;
 
-/// State of a node that all members know.
+/// The state that a node publishes to all gossip members.
 ///
-/// **Encoding**: version (1), flags (bit 0 leaving, bit 1 drained, bit 2 starting, bit 3 has a forwarding table;
-/// the upper four count handbacks), instance generation (8, big endian), then entries. The first byte of an entry is a
-/// prefix length: 0 to 32 for an IPv4 subnet, 64 to 192 for an IPv6 subnet. This node's own address in that subnet
-/// follows (4 or 16 bytes). Subnets in which it has none come last, with their first address, and an extension says
-/// where they begin. So releases that do not know them elect among the same nodes.
+/// **Encoding**, with sizes in bytes: version (1), flags (1), generation (8, big endian), and then a list of entries.
+/// In the flags, bit 0 means leaving, bit 1 drained, bit 2 starting, and bit 3 that the node has a DSR table. The upper
+/// four bits hold the handback count.
 ///
-/// **To extend it**, add a kind of extension: an entry for the single IPv6 address `fe` (1), kind (1, below 128), data
-/// (14). All releases accept it: those that do not know extensions take it for a subnet in which no address is.
-/// Extensions follow the subnets. Decoders ignore kinds that they do not know, and everything from the first byte on
-/// that starts no entry they know.
+/// A subnet entry starts with a prefix length: 0 to 32 for IPv4, or 64 to 192 for IPv6. The node's own address in that
+/// subnet follows (4 or 16). Unnumbered subnets, in which the node has no address, come last and use their network
+/// address. An extension marks where they begin. Older releases read them as ordinary subnets, and so elect among the
+/// same nodes.
 ///
-/// Agents that know no extensions write Ethernet addresses as 255 (1), the address (6), the number of subnets (1) and
-/// their indexes (1 each), and reject whatever else is no subnet. [`NodeMeta::encode`] adds entries of that form while
-/// there are such agents.
+/// **To add a field**, define a new kind of extension. An extension is encoded like an IPv6 /128 subnet whose address
+/// is `0xfe` (1), the kind (1, below 128) and the data (14). Every release accepts this, because releases without
+/// extensions see a subnet that contains no VIP. Extensions come after the subnets. A decoder skips unknown kinds, and
+/// stops at the first entry whose first byte it doesn't recognise.
 ///
-/// A dual-stack interface takes 39 bytes: 12 of them fit. If there is no room, health is left out first, then
-/// Ethernet addresses, and then subnets.
+/// Releases without extensions encode a MAC address as 255 (1), the address (6), the number of subnets (1) and their
+/// indexes (1 each). They reject any other entry that isn't a subnet. [`NodeMeta::encode`] adds these legacy entries
+/// while any member needs them.
+///
+/// A dual-stack interface takes 39 bytes, so 12 of them fit. If space runs out, health is omitted first, then MAC
+/// addresses, and finally subnets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[allow(clippy::struct_excessive_bools)] // Independent flags.
+#[allow(clippy::struct_excessive_bools)] // The flags are independent.
 pub struct NodeMeta {
-    /// The agent is about to stop and hands over its VIPs.
+    /// The agent is about to stop, and is handing over its VIPs.
     pub is_leaving: bool,
-    /// The agent is about to stop, and leaves its VIPs on the node for the next one. Releases that do not know this
-    /// treat it like an agent that was killed.
+    /// The agent is about to stop, but leaves its VIPs on the node for the next agent. Releases that don't know this
+    /// flag behave as if the agent had been killed.
     pub keeps_addresses: bool,
-    /// The node carries no VIPs: it is excluded from external load balancers, or about to be deleted.
+    /// The node must not hold VIPs, because it is excluded from external load balancers or is about to be deleted.
     pub is_drained: bool,
-    /// The agent has just started. It takes part in elections only among other starting agents, and no running node
-    /// releases a VIP for it yet.
+    /// The agent has just started. Only other starting agents count it as a candidate, so running nodes don't release
+    /// VIPs to it yet.
     pub is_starting: bool,
-    /// The node's kernel has the forwarding table, and replies to the connection lookups of peers.
+    /// The node's kernel has the DSR table, and answers flow queries from peers.
     pub has_forwarding_table: bool,
-    /// The rules of kube-proxy are in the node's kernel, and no other proxy has replaced it.
+    /// The node's kernel has kube-proxy's rules, and no other proxy has replaced kube-proxy.
     pub has_proxy_rules: bool,
-    /// kube-proxy or its replacement reports on its health port that it works.
+    /// The health endpoint of kube-proxy or its replacement reports that it is healthy.
     pub is_proxy_healthy: bool,
-    /// The agent reads `nodeSelector` and `preferredNodes` of ServiceGroups, and labels in `purelb.io/node-affinity`.
-    /// While one does not, no agent elects by them, or two nodes would announce an address, or none.
+    /// The agent supports `nodeSelector` and `preferredNodes` in ServiceGroups, and labels in
+    /// `purelb.io/node-affinity`. Elections use these only if every agent supports them. Otherwise a VIP could be
+    /// announced by two nodes or by none.
     pub reads_selectors: bool,
-    /// The same for the condition `purelb.io/NodeSelector` of Services.
+    /// The agent reads the `purelb.io/NodeSelector` condition of Services. Elections use it only if every agent does.
     pub reads_recorded_selectors: bool,
-    /// Packets to all ports of addresses reach a node with a Pod, whichever node receives them: this node forwards
-    /// them, and serves those that others forward. While one does not, Services with policy Local need a Pod on the
-    /// node that has their address.
+    /// DSR works on this node for all VIP ports: the node forwards packets to nodes with a Pod, and serves the packets
+    /// that other nodes forward to it. Unless every node sets this, the VIP of a Service with the Local traffic policy
+    /// must be on a node with a Pod.
     pub reaches_pods: bool,
-    /// The node's table replies to probes, and its agent elects by `has_forwarding_failed`. While one does not, no
-    /// agent does.
+    /// The node's DSR table answers probes, and its agent takes `has_forwarding_failed` into account in elections. That
+    /// flag is used only if every agent sets this one.
     pub answers_probes: bool,
-    /// Forwarding fails on this node, or has failed not long ago. Without a setting, addresses with the policy Local
-    /// follow their Pods.
+    /// DSR is failing on this node, or has failed recently. Unless DSR is explicitly configured, the VIPs of Services
+    /// with the Local traffic policy then move to nodes with a Pod.
     pub has_forwarding_failed: bool,
-    /// The agent ranks nodes by their `health`. While one does not, no agent does.
+    /// The agent ranks nodes by their `health`. Health affects elections only if every agent sets this.
     pub ranks_by_health: bool,
-    /// The agent has found no routing daemon that it could query.
+    /// The agent hasn't found a routing daemon that it can query.
     pub has_no_daemon: bool,
-    /// Its routing daemon advertises none of its routed addresses.
+    /// The node's routing daemon advertises none of its routed VIPs.
     pub advertises_nothing: bool,
-    /// The agent has queried its routing daemon, and that advertises all its routed addresses.
+    /// The agent has confirmed that its routing daemon advertises all of its routed VIPs.
     pub advertises_all: bool,
-    /// Its failure detector replies to probes with padding.
+    /// The agent's failure detector answers long (padded) echo probes.
     pub accepts_long_probes: bool,
-    /// The agent reports the VIPs that it holds, and honors `preempt: false`. While one does not, no agent honors it.
+    /// The agent reports which VIPs it holds, and supports `preempt: false`. That setting takes effect only if every
+    /// agent supports it.
     pub reports_held_vips: bool,
-    /// The agent prefers nodes with a Pod for VIPs with the policy Local. While one does not, no agent does.
+    /// The agent prefers nodes with a Pod for Services with the Local traffic policy. Elections use this preference
+    /// only if every agent supports it.
     pub prefers_pod_nodes: bool,
-    /// Its watch of Services or EndpointSlices is interrupted, and its kube-proxy's may be too.
+    /// The agent's watch on Services or EndpointSlices is interrupted. kube-proxy on that node may be out of date too.
     pub has_outdated_view: bool,
-    /// The results of its checks, for those of `subnets` and `unnumbered_subnets` that it checks.
+    /// The health check results for each checked subnet in `subnets` and `unnumbered_subnets`.
     pub health: BTreeMap<IpNet, SubnetHealth>,
-    /// Counts how often the node has released VIPs that another node may have held all the time, modulo
-    /// `NodeMeta::HANDBACK_MODULUS`. It had wrongly considered that node dead, or received two changes of objects out
-    /// of order. Neighbours may send to the wrong node until the right one announces the VIPs again.
+    /// The number of *handbacks*, modulo `NodeMeta::HANDBACK_MODULUS`. In a handback, this node releases VIPs that
+    /// another node may have held all along. That happens if it wrongly considered the other node dead, or saw two API
+    /// changes out of order. Neighbours may still send traffic to this node, so peers reannounce their VIPs when the
+    /// count changes.
     pub handback_count: u8,
-    /// Grows with every start of the agent on this node; 0 if unknown.
+    /// Increases each time the agent starts on this node. 0 means unknown.
     pub generation: u64,
-    /// Subnets that the node's interfaces offer, each as the node's own address there and the length of its prefix.
+    /// The subnets in which the node can announce VIPs, each given as the node's own IP and the prefix length.
     pub subnets: BTreeSet<IpNet>,
-    /// Ethernet addresses by the node's own addresses.
+    /// The MAC address for each of the node's own IPs.
     pub macs: BTreeMap<IpAddr, Mac>,
-    /// Subnets that ServiceGroups put on its interfaces, and in which it has no address.
+    /// The subnets that ServiceGroups assign to the node's interfaces, but in which the node has no IP of its own.
     pub unnumbered_subnets: BTreeSet<IpNet>,
-    /// The Ethernet addresses of these interfaces.
+    /// The MAC addresses of the interfaces with unnumbered subnets.
     pub unnumbered_macs: BTreeSet<Mac>,
-    /// The address at which the node receives gossip, if its address has changed since its agent started. One of
+    /// The node's current gossip address, if it has changed since the agent started. It must be one of the addresses in
     /// `subnets`.
     pub moved_to: Option<IpAddr>,
 }
 
-/// Metadata as it goes over the wire.
+/// Metadata in its wire format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EncodedMeta {
     /// At most [`MAX_META_LEN`] bytes.
     pub bytes: Vec<u8>,
-    /// Subnets for which there was no room: the last in the order of [`IpNet`], IPv4 before IPv6, unnumbered ones after
-    /// the others.
+    /// The number of subnets that didn't fit. Subnets are written in [`IpNet`] order, with IPv4 before IPv6 and
+    /// unnumbered subnets last, and the ones at the end are omitted.
     pub omitted_subnets: usize,
 }
 
-/// Why bytes are not valid metadata.
+/// Why metadata can't be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MetaError {
     #[error("metadata is cut short")]
@@ -154,15 +166,15 @@ pub enum MetaError {
     UnknownVersion(u8),
 }
 
-/// A part of the metadata behind its header.
+/// One of the entries that follow the metadata's header.
 enum MetaEntry<'a> {
     Subnet(IpNet),
     Extension(u8, [u8; 14]),
     LegacyMac(Mac, &'a [u8]),
 }
 
-/// The first entry, and the bytes behind it. `None` at the end, and at a first byte that a later release may have
-/// introduced.
+/// Parses the first entry, and returns it with the remaining bytes. Returns `None` at the end of the input, or at an
+/// unknown entry type that a later release may have added.
 fn next_entry(bytes: &[u8]) -> Result<Option<(MetaEntry<'_>, &[u8])>, MetaError> {
     let Some((first, rest)) = bytes.split_first() else {
         return Ok(None);
@@ -194,7 +206,7 @@ fn next_entry(bytes: &[u8]) -> Result<Option<(MetaEntry<'_>, &[u8])>, MetaError>
     Ok(Some((MetaEntry::Subnet(subnet), rest)))
 }
 
-/// Whether the agent that wrote this reads Ethernet addresses only in their legacy form.
+/// Whether the agent that encoded `bytes` can only read MAC addresses in the legacy format.
 pub(super) fn needs_legacy_macs(bytes: &[u8]) -> bool {
     let mut rest = bytes.get(HEADER_LEN..).unwrap_or_default();
     let mut has_legacy_macs = false;
@@ -212,18 +224,20 @@ pub(super) fn needs_legacy_macs(bytes: &[u8]) -> bool {
 impl NodeMeta {
     pub(crate) const HANDBACK_MODULUS: u8 = 16;
 
-    /// Whether its agent has sent metadata, and is not about to stop. All rules about running agents count these.
+    /// Whether the node's agent has published its metadata and isn't leaving. Rules that refer to "running" agents use
+    /// this definition.
     pub(crate) const fn takes_part(&self) -> bool {
         self.generation > 0 && !self.is_leaving
     }
 
-    /// Whether its watches are known to work. Agents that take no part in elections don't report interruptions, nor do
-    /// releases without `prefers_pod_nodes`.
+    /// Whether the agent's watches are known to be working. That is unknown if the agent has no DSR table, or if it is
+    /// too old to set `prefers_pod_nodes`, because it may not report interruptions then.
     pub(crate) const fn has_current_view(&self) -> bool {
         self.takes_part() && self.has_forwarding_table && self.prefers_pod_nodes && !self.has_outdated_view
     }
 
-    /// Whether the two differ only in the checks that the node passes. These move no VIP.
+    /// Whether the two values are equal, apart from health details that don't affect the node's rank. Those differences
+    /// can't move a VIP.
     pub(crate) fn ranks_like(&self, other: &Self) -> bool {
         let rank = |meta: &Self| Self {
             health: meta.health.iter().map(|(net, health)| (*net, health.rank())).collect(),
@@ -232,15 +246,15 @@ impl NodeMeta {
         self == other || rank(self) == rank(other)
     }
 
-    /// Subnets that do not fit are left out, the same ones every time. `with_legacy_macs` repeats Ethernet addresses in
-    /// their legacy form.
+    /// Encodes the metadata. If some subnets don't fit, the same ones are omitted every time. If `with_legacy_macs` is
+    /// set, MAC addresses are also written in the legacy format.
     pub fn encode(&self, with_legacy_macs: bool) -> EncodedMeta {
         let [flags, extra_flags @ ..] = self.clone().pack_flags();
         let mut bytes = vec![VERSION, (self.handback_count << HANDBACK_COUNT_SHIFT) | flags];
         bytes.extend(self.generation.to_be_bytes());
 
         let written = append_subnets(&mut bytes, &self.subnets, MAX_META_LEN);
-        // Unnumbered subnets leave room for the extension that marks them, the flags and one Ethernet address.
+        // Leave room for three extensions: the marker for unnumbered subnets, the flags, and one MAC address.
         let unnumbered = append_subnets(&mut bytes, &self.unnumbered_subnets, MAX_META_LEN - 3 * EXTENSION_LEN);
 
         let mut try_append = |entry: &[u8]| {
@@ -305,7 +319,8 @@ impl NodeMeta {
         }
     }
 
-    /// Each flag with its byte and its bit. Byte 0 is in the header, and the other two are the data of [`EXT_FLAGS`].
+    /// Returns each flag with its byte index and bit mask. Byte 0 is in the header, and bytes 1 and 2 are in the
+    /// [`EXT_FLAGS`] extension.
     fn flags_mut(&mut self) -> [(&mut bool, usize, u8); 20] {
         [
             (&mut self.is_leaving, 0, 0x01),
@@ -376,7 +391,8 @@ impl NodeMeta {
                             .extend(subnet.map(|subnet| (*subnet, SubnetHealth { passed, demoted })));
                     }
                 }
-                // It is the first extension: later ones must not refer to a subnet that it removes.
+                // This must be the first extension, because it moves entries out of `subnets`, and no MAC or gossip
+                // address may refer to those entries.
                 MetaEntry::Extension(EXT_UNNUMBERED, [first, ..])
                     if meta.macs.is_empty() && meta.moved_to.is_none() =>
                 {
@@ -558,8 +574,8 @@ mod tests {
         );
     }
 
-    /// Decodes subnets and Ethernet addresses like an agent that knows no extensions. The oldest ones read no Ethernet
-    /// addresses either. `None` if such an agent rejects the metadata.
+    /// Decodes subnets and MAC addresses like a release without extensions. The oldest releases don't read MAC
+    /// addresses either. Returns `None` if that release would reject the metadata.
     fn decode_as_old_agent(bytes: &[u8], reads_macs: bool) -> Option<(BTreeSet<IpNet>, BTreeMap<IpAddr, Mac>)> {
         let (mut subnets, mut macs) = (Vec::new(), BTreeMap::new());
         let mut rest = bytes.get(10..).filter(|_| bytes[0] == 1)?;
@@ -603,7 +619,7 @@ mod tests {
 
         for (with_legacy_macs, reads_macs) in [(false, false), (false, true), (true, true)] {
             let (mut subnets, macs) = decode_as_old_agent(&meta.encode(with_legacy_macs).bytes, reads_macs).unwrap();
-            // They take extensions for subnets of one address that nobody has.
+            // Old agents see each extension as a /128 subnet with an unused address.
             subnets.retain(|net| !(reserved_net.contains(net) && net.prefix_len() == 128));
             assert_eq!(subnets, meta.subnets);
             assert_eq!(

@@ -1,14 +1,14 @@
-//! Limits for gossip's TCP streams, applied before memberlist reads them: allowed senders, open streams, and the length
-//! of a frame.
+//! Limits gossip's TCP streams before memberlist reads them: who may connect, how many streams may be open, and how
+//! long a frame may be.
 //!
-//! memberlist allocates a buffer of the length that a stream's first bytes state, before it knows whether the sender
-//! has the key. So the first bytes are read here. A stream is closed if it is not encrypted as agents do it, or longer
-//! than [`MAX_FRAME_LEN`], and nothing passes behind the one frame that a stream has each way. The same goes for
-//! replies to this node's own calls.
+//! memberlist allocates a buffer of the size given in a stream's header, before it knows whether the sender has the
+//! key. This module therefore reads the header first. It closes the stream if the frame isn't encrypted in the agents'
+//! format, or is longer than [`MAX_FRAME_LEN`]. A stream carries one frame in each direction, and any further data is
+//! ignored. The same checks apply to replies on outgoing streams.
 //!
-//! All streams together hold at most 2 × `MAX_OPEN_STREAMS` × [`MAX_FRAME_LEN`], 64 MiB, and for no longer than
-//! memberlist's time-out. Half of that is for streams that were announced: only agents can do that, since it takes the
-//! key.
+//! Incoming streams can use at most 2 × `MAX_OPEN_STREAMS` × [`MAX_FRAME_LEN`] (64 MiB) in total, and only until
+//! memberlist's timeout. Half of that is reserved for *announced* streams. An agent announces a stream by sending an
+//! encrypted UDP message before it connects, which is only possible with the key.
 
 use std::collections::HashMap;
 use std::io::{Error, ErrorKind, Result};
@@ -23,38 +23,42 @@ use tokio::net::TcpStream;
 
 use crate::liveness::allowlist::PeerAllowlist;
 
-/// Enough for the state of 800 members with the largest metadata, or of thousands with usual metadata.
+/// The maximum frame size in bytes. It fits the state of 800 members with the largest possible metadata, or thousands
+/// of members with typical metadata.
 pub const MAX_FRAME_LEN: usize = 512 * 1024;
-/// Streams that are open at once without an announcement.
+/// The maximum number of open unannounced streams. Announced streams have a separate limit of the same size.
 pub(crate) const MAX_OPEN_STREAMS: usize = 64;
-/// Limit for those from one address. If Pods' traffic is masqueraded, it has their node's address.
+/// The maximum number of unannounced streams from one source IP. Masqueraded Pod traffic counts towards the limit of
+/// its node's IP.
 pub const MAX_STREAMS_PER_ADDRESS: usize = 4;
-/// Time that an announced stream has to connect.
+/// How long a sender has to connect after it has announced a stream.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A frame's header as memberlist writes it: a tag, the algorithm, and the length of the encrypted data, big endian.
+/// The size of memberlist's frame header: a tag (1 byte), the algorithm (1) and the length of the encrypted data (4,
+/// big endian).
 pub const FRAME_HEADER_LEN: usize = 6;
 const TAG_ENCRYPTED: u8 = 15;
 /// AES-GCM without padding, see `memberlist_options`.
 const ALGORITHM_NO_PADDING: u8 = 1;
-/// A nonce precedes the encrypted data and a tag follows it. Its length includes neither.
+/// The encrypted data is preceded by a nonce and followed by an authentication tag. The length in the header includes
+/// neither.
 const NONCE_AND_TAG_LEN: usize = 12 + 16;
 
-/// Why a stream's first bytes are refused.
+/// Why a stream's frame header was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameHeaderError {
-    /// Not encrypted, or not as agents do it.
+    /// The frame is unencrypted, or uses a different algorithm than the agents do.
     #[error("the stream is not from an agent")]
     Foreign,
-    /// Longer than [`MAX_FRAME_LEN`].
+    /// The frame is longer than [`MAX_FRAME_LEN`].
     #[error("the stream announces {0} bytes, but the limit is {MAX_FRAME_LEN}")]
     Long(usize),
 }
 
-/// The number of bytes that follow a frame's header.
+/// Returns the number of bytes that follow a frame's header.
 ///
 /// # Errors
-/// If the frame is not from an agent, or too long.
+/// Fails if the frame isn't in the agents' format, or is too long.
 pub fn frame_len(header: [u8; FRAME_HEADER_LEN]) -> std::result::Result<usize, FrameHeaderError> {
     let [TAG_ENCRYPTED, ALGORITHM_NO_PADDING, length @ ..] = header else {
         return Err(FrameHeaderError::Foreign);
@@ -82,9 +86,9 @@ pub(super) struct StreamLimiter {
 
 #[derive(Debug, Default)]
 struct OpenStreams {
-    /// The address of each open stream, or `None` for one that was announced.
+    /// The source IP of each open stream, or `None` if the stream was announced.
     sources: Vec<Option<IpAddr>>,
-    /// Announced streams that have not connected yet, and their deadlines.
+    /// The announced streams that haven't connected yet, with their deadlines.
     reservations: HashMap<SocketAddr, Instant>,
 }
 
@@ -96,7 +100,7 @@ impl StreamLimiter {
         }
     }
 
-    /// Reserves a permit for a stream from this address and port, which an agent has announced.
+    /// Reserves a permit for a stream that an agent has announced. `stream` is its source address and port.
     pub(super) fn reserve(&self, stream: SocketAddr) {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
@@ -131,10 +135,10 @@ impl StreamLimiter {
     }
 }
 
-/// Counts a stream as open until it is dropped.
+/// A stream counts as open until its permit is dropped.
 #[derive(Debug)]
 pub(super) struct StreamPermit {
-    /// `None` for one that was announced.
+    /// The stream's source IP, or `None` if the stream was announced.
     address: Option<IpAddr>,
     open: Arc<Mutex<OpenStreams>>,
 }
@@ -151,7 +155,7 @@ impl Drop for StreamPermit {
 type ReadHalf = Box<dyn AsyncRead + Unpin + Send + Sync>;
 type WriteHalf = Box<dyn AsyncWrite + Unpin + Send + Sync>;
 
-/// A stream of one frame each way.
+/// A stream that carries one frame in each direction.
 pub(super) struct GossipStream {
     reader: GossipReader<ReadHalf>,
     writer: GossipWriter,
@@ -164,7 +168,7 @@ impl GossipStream {
         Self::from_halves(Box::new(reader), Box::new(writer), permit)
     }
 
-    /// Both ends of a stream in memory.
+    /// Returns the two ends of an in-memory stream.
     pub(super) fn pair() -> [Self; 2] {
         let ends: [_; 2] = tokio::io::duplex(MAX_FRAME_LEN).into();
         ends.map(|end| {
@@ -224,7 +228,7 @@ impl Connection for GossipStream {
     }
 }
 
-/// Reads one frame of limited length, and then ends.
+/// Reads a single frame of limited size, and then reports the end of the stream.
 #[derive(Debug)]
 pub struct GossipReader<R> {
     inner: R,
@@ -247,7 +251,8 @@ impl<R: AsyncRead + Unpin + Send + Sync> GossipReader<R> {
         }
     }
 
-    /// Reads and checks the header. Returns its unconsumed part, and how many bytes may follow it.
+    /// Reads and validates the header. Returns the part of the header that hasn't been consumed yet, and the number of
+    /// body bytes that remain.
     async fn read_header(&mut self) -> Result<(&[u8], usize)> {
         while let Some(missing @ [_, ..]) = self.header.get_mut(self.header_received..) {
             match self.inner.read(missing).await? {
@@ -296,7 +301,7 @@ impl<R: AsyncRead + Unpin + Send + Sync> ProtoReader for GossipReader<R> {
         Ok(())
     }
 
-    /// Memberlist peeks only at the header.
+    /// Only supports peeking at the header, which is all that memberlist needs.
     async fn peek(&mut self, buffer: &mut [u8]) -> Result<usize> {
         let (header, _) = self.read_header().await?;
         Ok(copy_prefix(header, buffer))
@@ -382,7 +387,7 @@ mod tests {
         }
     }
 
-    /// Decodes a stream with memberlist's decoder, through the guard.
+    /// Decodes a stream with memberlist's decoder, reading it through a `GossipReader`.
     async fn decode(bytes: &[u8]) -> Result<Vec<u8>> {
         let mut decoder = ProtoDecoder::new();
         let keys: Vec<SecretKey> = vec![SecretKey::try_from(&[7_u8; 16][..]).unwrap()];

@@ -1,9 +1,10 @@
-//! Gossip's sockets: UDP and TCP on every address of the node, IPv4 and IPv6.
+//! The gossip sockets, which listen for UDP and TCP on all of the node's IPv4 and IPv6 addresses.
 //!
-//! memberlist identifies each member by the address that its agent had at start. [`AddressBook`] has the addresses at
-//! which a member is reached now: its current one, and those of the other family if there is no route to it.
+//! memberlist knows each member by the address that its agent started with. [`AddressBook`] translates that to the
+//! member's current address, and falls back to the other IP family if there is no route to it.
 //!
-//! The sockets outlast a memberlist: see [`super::compaction`]. Each memberlist has a [`GossipTransport`] on them.
+//! The sockets stay open when the memberlist instance is replaced (see [`super::compaction`]). Each instance uses them
+//! through its own [`GossipTransport`].
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -33,26 +34,28 @@ use super::member::{LiveMembers, Member};
 use super::stream_limits::{GossipStream, StreamLimiter};
 use crate::liveness::listen_sockets::{bind, is_ipv6_unavailable};
 
-/// Port for gossip, TCP and UDP, as `PureLB` uses it.
+/// The TCP and UDP port for gossip. PureLB uses the same port.
 pub const GOSSIP_PORT: u16 = 7934;
 
-/// Stands for the memberlist that receives from the sockets now. A stream to it stays in this process.
+/// A pseudo-address for the memberlist instance that currently receives from the sockets. A stream to this address
+/// never leaves the process.
 pub(super) const ACTIVE_LIST_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
-/// Each packet may have 64 KiB, whoever sent it, so the queue takes up to 8 MiB. The kernel buffers further ones.
+/// A packet from any sender can be up to 64 KiB, so the queue can use up to 8 MiB. When it is full, further packets
+/// wait in the kernel's socket buffer.
 const MAX_QUEUED_PACKETS: usize = 128;
-/// Size of a socket's receive buffer, if the kernel allows that much.
+/// The requested size of each UDP socket's receive buffer, in bytes. The kernel may grant less.
 const RECEIVE_BUFFER_SIZE: usize = 2 << 20;
-/// Payload of the largest packet that memberlist sends: an Ethernet frame without the headers of IPv6 and UDP.
+/// The largest UDP payload that memberlist may send: the Ethernet MTU minus the IPv6 and UDP headers.
 const MAX_PACKET_SIZE: usize = 1500 - 40 - 8;
-/// Time for a peer to read the announcement of a stream before the stream comes.
+/// The delay between announcing a stream and connecting, which gives the peer time to process the announcement.
 const RESERVATION_DELAY: Duration = Duration::from_millis(10);
-/// Pause after a connection could not be accepted, as when there are too many open files.
+/// The delay after `accept` fails, for example because the process has too many open files.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 type Instant = <TokioRuntime as RuntimeLite>::Instant;
 
-/// A socket operation that failed.
+/// An I/O error from a gossip socket.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub(super) struct SocketError(#[from] pub(super) io::Error);
@@ -75,16 +78,18 @@ impl TransportError for SocketError {
     }
 }
 
-/// The addresses of members, and the source addresses of this node. Clones share their state.
+/// The members' current addresses, and this node's source addresses. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub(super) struct AddressBook(Arc<RwLock<AddressBookEntries>>);
 
 #[derive(Debug, Default)]
 struct AddressBookEntries {
-    /// This node's addresses. Streams come from the first one of their family, by which peers know this node.
+    /// This node's addresses. An outgoing stream uses the first one in its IP family, which is the address that peers
+    /// know.
     local: Vec<IpAddr>,
-    /// By the address that memberlist knows: for each member that started with it, the addresses to try, in this order.
-    /// There are two such members if one has changed its address and another node has it now.
+    /// Maps a member's initial address, which memberlist uses, to the addresses to try, in order of preference. There
+    /// is one list per member that started with that address. Two members can share it if one changed its IP and the
+    /// other then got the old one.
     members: HashMap<SocketAddr, Vec<Vec<SocketAddr>>>,
 }
 
@@ -107,7 +112,7 @@ impl AddressBook {
         self.0.write().unwrap_or_else(PoisonError::into_inner).members = members;
     }
 
-    /// The addresses to try for each member that memberlist knows by this one.
+    /// Returns the addresses to try for each member that memberlist knows as `address`.
     fn destinations(&self, address: SocketAddr) -> Vec<Vec<SocketAddr>> {
         let table = self.0.read().unwrap_or_else(PoisonError::into_inner);
         let entry = table.members.get(&address);
@@ -120,7 +125,7 @@ impl AddressBook {
     }
 }
 
-/// The gossip address of a member, then its addresses of the other family.
+/// Returns a member's gossip address, followed by its addresses in the other IP family.
 fn member_addresses(member: &Member) -> Vec<SocketAddr> {
     let other_family = member
         .meta
@@ -132,13 +137,13 @@ fn member_addresses(member: &Member) -> Vec<SocketAddr> {
     std::iter::once(member.addr).chain(other_family).collect()
 }
 
-/// Whether this node has an address, according to the kernel's routes.
+/// Whether `address` is assigned to this node, according to the kernel's routes.
 pub(super) fn is_local_address(address: IpAddr) -> bool {
-    // The kernel uses one source for all loopback addresses.
+    // The route lookup doesn't work for loopback addresses, because the kernel picks the same source for all of them.
     address.is_loopback() || kernel_source_address(address).is_ok_and(|source| source == address)
 }
 
-/// The address from which the kernel would send to `to`.
+/// Returns the source IP that the kernel would use for packets to `to`.
 pub(crate) fn kernel_source_address(to: IpAddr) -> io::Result<IpAddr> {
     let any = if to.is_ipv4() {
         IpAddr::from([0; 4])
@@ -146,22 +151,22 @@ pub(crate) fn kernel_source_address(to: IpAddr) -> io::Result<IpAddr> {
         IpAddr::from([0_u16; 8])
     };
     let socket = StdUdpSocket::bind((any, 0))?;
-    // Sends nothing.
+    // Connecting a UDP socket only looks up the route, and sends no packets.
     socket.connect((to, GOSSIP_PORT))?;
     Ok(socket.local_addr()?.ip())
 }
 
-/// The queues through which one memberlist receives.
+/// The queues that deliver packets and streams to one memberlist instance.
 #[derive(Clone)]
 pub(super) struct Inbox {
     packets: PacketProducer<SocketAddr, Instant>,
     streams: StreamProducer<SocketAddr, GossipStream>,
 }
 
-/// The inbox that gets the packets and streams of the sockets. Clones share their state.
+/// The inbox that currently receives the sockets' packets and streams. Clones share their state.
 type ActiveInbox = watch::Sender<Option<Inbox>>;
 
-/// Closes the stream if no memberlist runs.
+/// Passes a stream to the active memberlist instance, or closes it if there is none.
 async fn deliver_stream(inbox: &ActiveInbox, from: SocketAddr, stream: GossipStream) {
     let inbox = inbox.borrow().clone();
     if let Some(inbox) = inbox {
@@ -180,7 +185,7 @@ pub(super) struct GossipSockets {
 }
 
 impl GossipSockets {
-    /// Opens the sockets. They deliver nothing before [`Self::deliver_to`].
+    /// Opens the sockets. Incoming traffic is dropped until [`Self::deliver_to`] is called.
     pub(super) fn open(config: GossipConfig, limiter: &StreamLimiter) -> io::Result<Self> {
         let inbox = ActiveInbox::default();
         let mut udp = Vec::new();
@@ -216,7 +221,7 @@ impl GossipSockets {
         self.inbox.send_replace(Some(inbox));
     }
 
-    /// Returns when the ports are free.
+    /// Closes the sockets, and waits until their ports are free.
     pub(super) async fn close(&self) {
         self.udp.write().unwrap_or_else(PoisonError::into_inner).clear();
         self.tasks.lock().await.shutdown().await;
@@ -235,8 +240,8 @@ impl GossipSockets {
         }
     }
 
-    /// Connects from the address by which peers know this node. Announces the stream first, so that it is accepted
-    /// however many others come from that address.
+    /// Opens a TCP stream from the address that peers know for this node. The stream is announced first, so that the
+    /// peer accepts it even if the limit for this source IP has been reached.
     async fn connect(&self, to: SocketAddr) -> io::Result<GossipStream> {
         let new_socket = if to.is_ipv4() {
             TcpSocket::new_v4
@@ -247,7 +252,7 @@ impl GossipSockets {
         if let Some(source) = self.address_book.source_address(to) {
             match socket.bind(SocketAddr::new(source, 0)) {
                 Ok(()) => self.announce_stream(socket.local_addr()?, to).await,
-                // The address has just gone: the kernel chooses another one.
+                // The address has just been removed, so let the kernel choose the source.
                 Err(_) => socket = new_socket()?,
             }
         }
@@ -267,7 +272,7 @@ impl GossipSockets {
     }
 }
 
-/// The access of one memberlist to the sockets.
+/// Connects one memberlist instance to the shared sockets.
 pub(super) struct GossipTransport {
     sockets: Arc<GossipSockets>,
     packets: PacketSubscriber<SocketAddr, Instant>,
@@ -275,7 +280,8 @@ pub(super) struct GossipTransport {
 }
 
 impl GossipTransport {
-    /// The transport can send at once. It receives when the sockets deliver to its inbox.
+    /// Creates a transport and its inbox. The transport can send immediately, but only receives once the inbox is
+    /// passed to [`GossipSockets::deliver_to`].
     pub(super) fn with_inbox(sockets: Arc<GossipSockets>) -> (Self, Inbox) {
         let (packet_producer, packets) = packet_stream::<Self>(MAX_QUEUED_PACKETS);
         let (stream_producer, streams) = promised_stream::<Self>();
@@ -340,8 +346,8 @@ impl Transport for GossipTransport {
         for member in self.sockets.address_book.destinations(*to) {
             for address in member {
                 let result = self.sockets.send(address, packet.as_slice()).await;
-                // A packet that a filter rejects must not go by the other family: this node has to detect that it is
-                // isolated in this one.
+                // Fall back to the other IP family only if there is no route. If a firewall rejects the packet, a
+                // fallback would hide that this node is isolated in this family.
                 let has_route = result.as_ref().map_err(io::Error::kind) != Err(ErrorKind::NetworkUnreachable);
                 sent = sent.or(result);
                 if has_route {
@@ -391,7 +397,7 @@ impl Transport for GossipTransport {
         false
     }
 
-    /// Leaves the sockets open, for the next memberlist.
+    /// Closes the queues, but leaves the sockets open for the next memberlist instance.
     async fn shutdown(&self) -> Result<(), SocketError> {
         self.packets.close();
         self.streams.close();
@@ -399,12 +405,12 @@ impl Transport for GossipTransport {
     }
 }
 
-/// Hands packets to memberlist.
+/// Receives UDP packets and passes them to the active memberlist instance.
 async fn receive_packets(socket: Arc<UdpSocket>, inbox: ActiveInbox) {
     let received = metrics::counter!("memberlist.packet.received");
     let mut buffer = vec![0; usize::from(u16::MAX)];
     loop {
-        // An error refers to an earlier packet that was not delivered.
+        // An error here reports that an earlier outgoing packet wasn't delivered, so it can be ignored.
         let Ok((length, from)) = socket.recv_from(&mut buffer).await else {
             continue;
         };
@@ -414,7 +420,7 @@ async fn receive_packets(socket: Arc<UdpSocket>, inbox: ActiveInbox) {
             continue;
         };
         let packet = Packet::new(from, TokioRuntime::now(), Bytes::copy_from_slice(packet));
-        // The packet is dropped if no memberlist runs.
+        // If there is no active memberlist instance, the packet is dropped.
         let inbox = inbox.borrow().clone();
         if let Some(inbox) = inbox {
             let _ = inbox.packets.send(packet).await;
@@ -422,7 +428,8 @@ async fn receive_packets(socket: Arc<UdpSocket>, inbox: ActiveInbox) {
     }
 }
 
-/// Passes admitted streams to memberlist, and closes all others at once.
+/// Accepts TCP connections. Those that the limiter admits are passed to memberlist, and the rest are closed
+/// immediately.
 async fn accept_streams(listener: TcpListener, limiter: StreamLimiter, refused_streams: Counter, inbox: ActiveInbox) {
     loop {
         let (stream, from) = match listener.accept().await {
@@ -473,7 +480,7 @@ mod tests {
         assert_eq!(address_book.destinations(first), [[first]], "one that is no member yet");
 
         let live_members: LiveMembers = [
-            // The node had the address 192.0.2.1, which the second one has now.
+            // Node "a" started with 192.0.2.1, which now belongs to node "b".
             member("a", "192.0.2.7", &["192.0.2.7/24", "2001:db8::7/64"]),
             member("b", "192.0.2.1", &["192.0.2.1/24"]),
         ]
