@@ -1,16 +1,16 @@
-//! The node agent as a state machine. It decides which VIPs (addresses of Services) this node has, and announces them.
+//! The node agent's state machine, which decides which VIPs this node holds, and announces them.
 //!
-//! The runtime passes events to [`Agent::handle_input`], and calls [`Agent::step`] after them and at
-//! [`Agent::next_deadline`]. There are two kinds of steps:
+//! The runtime passes events to [`Agent::handle_input`]. It calls [`Agent::step`] after each batch of events, and at
+//! [`Agent::next_deadline`]. There are two kinds of step:
 //!
-//! - A *full sync* reads the kernel, evaluates all nodes, and places all VIPs. It follows changes of the members, the
-//!   kernel or the configuration.
-//! - Any other step places only the VIPs that have changed, by the results of the last full sync.
+//! - A *full sync* reads the kernel's state, evaluates all nodes, and places all VIPs. It runs after a change to the
+//!   members, the kernel or the configuration.
+//! - Any other step places only the VIPs that have changed, and reuses the results of the last full sync.
 //!
-//! This file has the order of the work. Each field of [`Agent`] is a part that owns its state. A part reads `ctx`, and
-//! adds its actions and deadlines to `effects`. The agent reaches the node only through a [`HostOperations`]: Linux in
-//! [`crate::runtime`], or a model in the simulation. No step waits for the API server: while that is unreachable, the
-//! cached objects apply.
+//! This file defines the order of the work. Each field of [`Agent`] is a component that owns its state, reads its
+//! inputs from `ctx`, and adds its actions and deadlines to `effects`. The agent accesses the node only through
+//! [`HostOperations`], which [`crate::runtime`] implements for Linux and the simulation implements for virtual nodes. A
+//! step never waits for the API server. While the API server is unreachable, the agent uses its cached objects.
 
 mod address_conflicts;
 mod announcements;
@@ -104,23 +104,24 @@ const FULL_SYNC_INTERVAL: Duration = Duration::from_mins(5);
 pub enum AgentInput {
     /// An API object was created, changed or deleted.
     Watch(WatchEvent),
-    /// The same for a Service that is not of type LoadBalancer.
+    /// A Service whose type isn't LoadBalancer was created, changed or deleted.
     OtherService(watcher::Event<ExternalIpService>),
-    /// The watch of LoadBalancer Services or of EndpointSlices has failed or resumed.
+    /// The watch on LoadBalancer Services or on EndpointSlices has failed or resumed.
     WatchStatus(WatchStatus),
-    /// The result of [`Effect::ProbeConflicts`]: the probed addresses, and the hosts that use some of them.
+    /// The result of [`Effect::ProbeConflicts`]: the addresses that were probed, and the host that answered for each
+    /// address in use.
     ConflictProbeDone(Vec<LinkAddress>, io::Result<BTreeMap<IpAddr, AnsweringHost>>),
-    /// Another host has announced a VIP of this node.
+    /// Another host has announced one of this node's VIPs.
     AddressClaimed(LinkAddress, Mac),
-    /// The result of [`Effect::ProbeIsolatedVips`]: the host that replies for each address.
+    /// The result of [`Effect::ProbeIsolatedVips`]: the MAC address of the host that answered for each contested VIP.
     IsolationProbeDone(BTreeMap<IpAddr, Mac>),
     /// The result of [`Effect::SolicitRouters`].
     PrefixesAdvertised(BTreeSet<LinkPrefix>),
-    /// Another node considered this one dead, and has announced its VIPs meanwhile.
+    /// Another node believed that this node was dead, and announced its VIPs during that time.
     TakenOver,
     /// A peer reports the VIPs that it holds.
     HolderMessage(HolderMessage),
-    /// The peers in the forwarding table of the previous process.
+    /// The peers listed in the DSR table that the previous agent left behind.
     PreviousPeers(Vec<ForwardingPeer>),
     /// The result of [`Effect::StartJob`].
     JobDone(JobResult),
@@ -130,11 +131,12 @@ pub enum AgentInput {
 pub struct Agent {
     /// Settings, time, cached API objects, and the state of the other nodes.
     ctx: Context,
-    /// Actions for the host, and the deadlines of the next steps.
+    /// The actions for the host to execute, and the deadlines for later steps.
     effects: EffectQueue,
-    /// Schedules slow work that runs in the background, such as writes of the LBNode.
+    /// Schedules slow background work, such as writing the LBNode.
     jobs: JobScheduler,
-    /// Configuration, links and candidates for placing single VIPs. `None` while this node takes no part in elections.
+    /// The configuration, links and candidates from the last full sync, which later steps reuse to place individual
+    /// VIPs. `None` while this node isn't taking part in elections.
     last_sync: Option<FullSyncResult>,
     /// Selects the LBNodeAgent that applies to this node.
     config_selector: ConfigSelector,
@@ -142,30 +144,30 @@ pub struct Agent {
     participation: ElectionParticipation,
     /// Detects IPv6 prefixes that routers have stopped advertising.
     stale_prefixes: StalePrefixDetector,
-    /// Withholds VIPs that another program would take for the node's own address.
+    /// Keeps VIPs off this node if another program has mistaken one for the node IP.
     identity: IdentityGuard,
     /// Decides which other nodes are candidates for VIPs, and which ones to probe.
     peers: PeerTracker,
-    /// Checks whether this node can serve.
+    /// Runs the health checks that test whether this node can serve clients.
     health: HealthController,
-    /// Withholds takeovers on links on which no host replies.
+    /// Blocks takeovers on links where no other host responds.
     takeovers: TakeoverGuard,
     /// Elects the owner of each VIP, and computes this node's addresses and announcements.
     vips: VipPlanner,
-    /// Forwards packets to the node that serves their connection.
+    /// Implements DSR, which forwards packets to the node that serves their connection.
     forwarding: ForwardingController,
-    /// Closes the ports of VIPs that no Service uses.
+    /// Blocks traffic to VIP ports that no Service uses.
     port_filter: PortFilterController,
-    /// Routes new connections around Pods of dead nodes.
+    /// Steers new connections away from the Pods of dead nodes.
     bypass: PodBypassController,
-    /// Routes replies back over the link of their range.
+    /// Routes replies from a VIP through the interface and gateway that its ServiceGroup specifies.
     replies: ReplyRoutingController,
-    /// Emits events, and paces the updates of the LBNode.
+    /// Emits events, and rate-limits updates to the LBNode.
     reporter: NodeReporter,
 }
 
 impl Agent {
-    /// `generation` must be greater than 0, and than that of any earlier process on this node.
+    /// `generation` must be nonzero, and greater than the generation of every earlier agent on this node.
     pub fn new(settings: AgentSettings, metrics: AgentMetrics, generation: u64) -> Self {
         Self {
             participation: ElectionParticipation::new(generation, settings.rank_by_health),
@@ -188,7 +190,7 @@ impl Agent {
         }
     }
 
-    /// Records an event. The next [`Agent::step`] acts on all events since the last one.
+    /// Records an event. The next [`Agent::step`] acts on all events recorded since the previous step.
     pub fn handle_input(&mut self, now: Now, input: AgentInput) {
         let Self { ctx, effects, .. } = self;
         let uptime = now.uptime;
@@ -218,7 +220,7 @@ impl Agent {
                 effects.requeue_all(uptime);
             }
             AgentInput::JobDone(result) => {
-                // Probes fail while the table is lost, and that is no evidence.
+                // Probes always fail if the DSR table is missing or was modified, so ignore their results in that case.
                 if let JobResult::TablesChecked {
                     mismatches,
                     forwarding: Some(check),
@@ -252,18 +254,18 @@ impl Agent {
         }
     }
 
-    /// Records the families in which other nodes probe this one, and the gossip bytes received since the start. Returns
-    /// whether a full sync is necessary.
+    /// Records the IP families in which other nodes probe this one, and the total number of gossip bytes received.
+    /// Returns whether a full sync is needed.
     pub fn record_inbound_traffic(&mut self, probed_families: BTreeSet<Family>, gossip_bytes: u64) -> bool {
         self.peers.record_inbound_traffic(probed_families, gossip_bytes)
     }
 
-    /// Records a change of the gossip's members. Returns whether a full sync is necessary.
+    /// Records a change to the gossip members. Returns whether a full sync is needed.
     pub fn record_members(&mut self, members: &LiveMembers) -> bool {
         !self.ctx.update_passed_checks(members)
     }
 
-    /// The uptime at which the next step is due if nothing happens.
+    /// Returns when the next step is due, unless an event arrives earlier.
     pub fn next_deadline(&self) -> Option<Uptime> {
         let is_participating = self.last_sync.is_some();
         let deadlines = [
@@ -279,7 +281,8 @@ impl Agent {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Does all work that is due. It is a full sync if `force_full_sync` is set, or an event or a deadline requires it.
+    /// Does all the work that is due. The step is a full sync if `force_full_sync` is set, or if an event or deadline
+    /// requires one.
     pub async fn step(&mut self, host: &mut impl HostOperations, force_full_sync: bool) {
         self.ctx.now = host.now();
         let uptime = self.ctx.now.uptime;
@@ -317,7 +320,7 @@ impl Agent {
                 }
                 Some(last_sync)
             }
-            // This node takes no part in elections: only jobs are due.
+            // This node isn't taking part in elections, so there are no VIPs to place.
             (ReconcileScope::Vips(_), None) => None,
         };
         self.ctx.cluster.forget_moved_pods(self.effects.batched_vips());
@@ -340,7 +343,7 @@ impl Agent {
         }
         self.flush_effects(host).await;
 
-        // Last, because an announcement that was just deferred waits for the replies.
+        // Send these requests last, because deferring an announcement above can make new requests due.
         self.vips
             .holders
             .send_due_requests(self.ctx.now.uptime, &mut self.effects);
@@ -365,7 +368,7 @@ impl Agent {
         let missed_since = health.record_round(ctx, &round, &readings);
         host.send_health_requests(&health.plan_requests(ctx));
         if missed_since.is_some_and(|since| self.vips.last_takeover_at >= Some(since)) {
-            // The gateway may have missed the announcements.
+            // The gateway was unreachable during the last takeover, so it may have missed the announcements.
             effects.request_reannounce();
         }
 
@@ -378,7 +381,8 @@ impl Agent {
         }
     }
 
-    /// Takes over the VIPs of nodes that have just died. Clients wait for this, so it runs before the kernel is read.
+    /// Takes over the VIPs of nodes that have just failed. Clients are waiting, so this fast path runs before the full
+    /// sync reads the kernel's state.
     async fn fail_over(
         &mut self,
         host: &mut impl HostOperations,
@@ -393,7 +397,7 @@ impl Agent {
         self.sync_table(host, OwnedTable::Flows).await;
     }
 
-    /// Places single VIPs by the results of the last full sync.
+    /// Places the given VIPs, reusing the results of the last full sync.
     async fn reconcile_vips(
         &mut self,
         host: &mut impl HostOperations,
@@ -413,7 +417,7 @@ impl Agent {
         last_sync.kernel.addresses.retain(|address| !address.is_managed);
     }
 
-    /// The full sync. Returns `None` while this node takes no part in elections.
+    /// Runs a full sync. Returns `None` if this node isn't taking part in elections.
     async fn reconcile_all(&mut self, host: &mut impl HostOperations) -> Result<Option<FullSyncResult>, KernelError> {
         if self.participation.is_first_step() {
             let kernel = self.read_kernel(host).await?;
@@ -431,7 +435,8 @@ impl Agent {
         let Self { ctx, effects, .. } = self;
         ctx.metrics.record_reconcile("all");
 
-        // Adjust the snapshot: which interfaces and subnets may carry VIPs, and which addresses the agent manages.
+        // Adjust the snapshot to show which interfaces and subnets may carry VIPs, and which addresses the agent
+        // manages.
         self.config_selector.add_fallback_interfaces(ctx, &mut kernel);
         self.vips.adopt_leftovers(ctx, &config, &mut kernel);
         self.stale_prefixes.deprecate_stale(ctx, &config, &mut kernel, effects);
@@ -443,14 +448,14 @@ impl Agent {
 
         self.health.update_subnets(ctx, &kernel, &config);
 
-        // A node that has just started waits a moment for others that start with it.
+        // A node that has just started waits briefly for other nodes that are starting at the same time.
         let Some(mut local) = self.participation.build_meta(ctx, &kernel, &config, effects) else {
             let peers = self.peers.peer_candidates(ctx, false);
             self.vips.record_current_owners(ctx, &kernel, &config, &peers);
             return Ok(None);
         };
 
-        // Determine the candidates, and place all VIPs among them.
+        // Determine the candidates, and elect an owner for every VIP.
         let gossip_link = self.takeovers.gossip_link(ctx, &kernel);
         local.set_health(self.health.health(), PeerTracker::is_detached(ctx, gossip_link));
         let families = self.vips.families_in_use(ctx);
@@ -489,7 +494,7 @@ impl Agent {
         let visibility = traffic_inputs::visibility(self.port_filter.has_kube_proxy, &last_sync.kernel);
         traffic_inputs::send_visibility(&self.ctx, visibility, &mut self.effects);
 
-        // The members get this node's metadata last: they then release the VIPs that have moved here.
+        // Publish this node's metadata last, because it makes the peers release the VIPs that have moved here.
         let routed_count = self.vips.announcements.routed_vips().len();
         let meta = NodeMeta {
             is_starting: false,
@@ -505,8 +510,8 @@ impl Agent {
         Ok(Some(last_sync))
     }
 
-    /// Reads the kernel, selects this node's configuration, and creates the dummy interface for routed VIPs. Withdraws
-    /// everything and returns `None` if no LBNodeAgent applies.
+    /// Reads the kernel's state, selects this node's configuration, and creates the dummy interface for routed VIPs. If
+    /// no LBNodeAgent applies to this node, it withdraws all VIPs and returns `None`.
     async fn load_config(
         &mut self,
         host: &mut impl HostOperations,
@@ -528,8 +533,8 @@ impl Agent {
         Ok(Some((config, kernel)))
     }
 
-    /// Elects the owners of the VIPs in `scope`, changes this node's addresses, and announces the result. Returns
-    /// whether any address was changed.
+    /// Elects the owners of the VIPs in `scope`, adds or removes this node's addresses, and announces the result.
+    /// Returns whether any address change was attempted.
     async fn place_vips(
         &mut self,
         host: &mut impl HostOperations,
@@ -544,7 +549,8 @@ impl Agent {
         self.peers
             .update_probe_targets(ctx, &decision.plan, &decision.scope, nodes, blocked_links, effects);
 
-        // Rules come before addresses: open connections need them when the first packet arrives.
+        // Write the nftables rules before adding addresses, because open connections need them as soon as the first
+        // packet arrives.
         if self.forwarding.apply_plan(ctx, &decision) {
             self.mark_dead_peers();
         }
@@ -557,7 +563,7 @@ impl Agent {
             self.sync_table(host, OwnedTable::Replies).await;
         }
 
-        // Change the addresses, and announce them to the neighbours at once.
+        // Apply the address changes, and announce them to the neighbours immediately.
         let applied = host.change_addresses(changes).await;
         let Self { ctx, effects, vips, .. } = self;
         ctx.now = host.now();
@@ -565,7 +571,8 @@ impl Agent {
         let announced = vips.handle_kernel_results(ctx, last_sync, &decision, &applied, effects);
         self.flush_effects(host).await;
 
-        // One by one: the recorder limits its queue, and a new node announces thousands of VIPs.
+        // Flush after each VIP, so that the events don't pile up in memory. A new node can announce thousands of VIPs,
+        // and only the event recorder's queue is bounded.
         for (ip, service) in announced {
             reporter::emit_announcing_events(&self.ctx, &service, ip, &decision, &mut self.effects);
             self.flush_effects(host).await;
@@ -576,13 +583,13 @@ impl Agent {
         self.reporter.record_takeovers(ctx, &decision, started_at);
         vips.commit_decision(ctx, decision);
         if !vips.families_in_use(ctx).is_subset(&last_sync.nodes.probed_families) {
-            // The first VIP of its family: from now on, nodes probe each other continuously by that family.
+            // This is the first VIP in its IP family. A full sync starts the continuous probes in that family.
             effects.requeue_all(ctx.now.uptime);
         }
         !applied.is_empty()
     }
 
-    /// Forwards connections to live nodes, and routes new ones around Pods of dead nodes.
+    /// Updates the DSR table and the bypass, so that connections only go to live nodes and their Pods.
     async fn update_dataplane(&mut self, host: &mut impl HostOperations, is_full_sync: bool) {
         let Self { ctx, effects, .. } = self;
         let changed = ctx.cluster.take_changed_services();
@@ -613,7 +620,7 @@ impl Agent {
         self.participation.amend_meta(add_forwarding, &mut self.effects);
     }
 
-    /// Excludes from forwarding the nodes that do not reply.
+    /// Stops forwarding connections to nodes that don't respond.
     fn mark_dead_peers(&mut self) {
         let is_dead = |node: &str| self.bypass.seems_dead(&self.ctx, node);
         self.forwarding.mark_dead(&self.ctx, is_dead, &mut self.effects);
@@ -652,7 +659,7 @@ impl Agent {
         }
     }
 
-    /// Leaves the elections, and removes all addresses and rules of the agent.
+    /// Withdraws this node from the elections, and removes all of the agent's addresses and rules.
     async fn withdraw_all(&mut self, host: &mut impl HostOperations, kernel: &KernelSnapshot) {
         self.participation.leave_elections(&mut self.effects);
         self.vips.withdraw_all(&self.ctx, &mut self.effects);
@@ -671,7 +678,7 @@ impl Agent {
         self.update_status(kernel, None);
     }
 
-    /// Builds the status of this node's LBNode from all parts. `config` is `None` if no LBNodeAgent applies.
+    /// Collects this node's LBNode status from all components. `config` is `None` if no LBNodeAgent applies.
     fn update_status(&mut self, kernel: &KernelSnapshot, config: Option<&NodeConfig>) {
         let ctx = &self.ctx;
         let peer_view = &ctx.peer_view;
@@ -755,7 +762,7 @@ impl Agent {
         Ok(kernel)
     }
 
-    /// Executes the pending effects, and removes addresses.
+    /// Executes the pending effects, and then applies the address removals in `changes`.
     async fn remove_addresses(&mut self, host: &mut impl HostOperations, changes: Vec<AddressChange>, cause: &str) {
         self.flush_effects(host).await;
         if !changes.is_empty() {
@@ -765,7 +772,7 @@ impl Agent {
         }
     }
 
-    /// Executes the pending effects, and writes a table if that is due.
+    /// Executes the pending effects, and then writes `table` if it needs an update.
     async fn sync_table(&mut self, host: &mut impl HostOperations, table: OwnedTable) {
         self.flush_effects(host).await;
         while let Some(change) = self.next_table_change(table) {
@@ -779,7 +786,7 @@ impl Agent {
         }
     }
 
-    /// Asks the part that owns a table for its next change.
+    /// Asks the component that owns `table` for its next change.
     fn next_table_change(&mut self, table: OwnedTable) -> Option<TableChange> {
         let now = self.ctx.now.uptime;
         self.ctx.tables.begin_write(now, table, |mode| match table {
@@ -810,7 +817,8 @@ impl Agent {
     }
 
     async fn execute_effect(&mut self, host: &mut impl HostOperations, mut effect: Effect) {
-        // A node that hears nothing on a link would draw the clients of its successor.
+        // Don't reannounce on a link where this node hears no other host. That would attract clients away from the node
+        // that has taken over.
         if let (Effect::Reannounce(targets), Some(last_sync)) = (&mut effect, &self.last_sync) {
             targets.retain(|it| !last_sync.blocked_links.contains(&it.link) || self.ctx.hears_peer_on(it.link));
         }

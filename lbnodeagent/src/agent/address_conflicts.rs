@@ -1,7 +1,8 @@
-//! Foreign hosts that use addresses of Services. A VIP is probed before its first announcement, and periodically
-//! afterwards.
+//! Detects IP conflicts, in which a foreign host uses a VIP. Each VIP is probed before it is first announced, and
+//! periodically afterwards.
 //!
-//! A node on which no agent runs is foreign too: it may hold the control-plane VIP, and nobody reports that.
+//! A node without an agent counts as a foreign host too. For example, it may hold the control-plane VIP, and it has no
+//! agent to report that.
 
 mod known_hosts;
 
@@ -33,58 +34,60 @@ const DEFENSE_ANNOUNCEMENT: AnnounceSchedule = AnnounceSchedule {
     count: 1,
     interval: Duration::ZERO,
 };
-/// Time from a change until the addresses that Services will get next are probed.
+/// After a change, the agent waits this long before it probes the addresses that Services will be assigned next.
 const UPCOMING_PROBE_DELAY: Duration = Duration::from_millis(100);
 
-/// So many claims of a failed node get a reply in a row. Otherwise two nodes that consider each other dead would
-/// announce in turn for ever. They need about three seconds for these.
+/// The maximum number of consecutive claims from an unreachable node that this node answers by reannouncing the VIP.
+/// Without a limit, two nodes that consider each other dead would take turns announcing it forever. They reach this
+/// limit in about three seconds.
 const MAX_DEFENSES: u32 = 30;
-/// After this time without a defense, the count starts again.
+/// The defense count is reset after this long without a defense.
 const DEFENSE_PAUSE: Duration = Duration::from_secs(5);
 
-/// The state of a node that counts as one without an agent.
+/// A node in this state counts as having no agent.
 const LONG_GONE: MemberState = MemberState::Departed(DepartureAge::LongAgo);
 
-/// Results of conflict probes, and the time of the next one.
+/// Tracks the results of conflict probes, and schedules further probes.
 #[derive(Debug, Default)]
 pub(super) struct ConflictTracker {
     pub(super) detector: ConflictDetector,
     pub(super) upcoming_probe_at: Option<Uptime>,
     defenses: BTreeMap<IpAddr, RecentDefenses>,
     known_hosts: KnownHosts,
-    /// The hosts that have VIPs of this node too, as far as the LBNode reports them.
+    /// The hosts that also use one of this node's VIPs, as reported in the LBNode.
     duplicates: BTreeMap<LinkAddress, DuplicateHost>,
-    /// The running probes that only identify the sender of a claim.
+    /// The addresses that are being probed only to identify a host that has claimed them.
     claim_checks: BTreeSet<LinkAddress>,
-    /// For each running probe, the nodes at its start. An agent that replies and then leaves the gossip is no longer
-    /// known when the probe ends.
+    /// For each running probe, the nodes that were known when it started. An agent can reply to the probe and then
+    /// leave the gossip before the probe ends.
     nodes_at_probe_start: BTreeMap<LinkAddress, Arc<KnownNodes>>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct DuplicateHost {
     mac: Mac,
-    /// Some hosts only send gratuitous ARP, so a probe without a reply doesn't show that they are gone.
+    /// Whether the host has answered a routine probe. Some hosts only send gratuitous ARP, so an unanswered probe
+    /// doesn't show that they are gone.
     answers_probes: bool,
 }
 
 /// The kind of host that has replied to a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum HostKind {
-    /// A node with an agent. It has not released the VIP yet, or reports itself why it has the address.
+    /// A node with an agent. Either it hasn't released the VIP yet, or its agent will report why it has the address.
     Agent,
     AgentlessNode,
     Foreign,
 }
 
-/// The nodes at one moment, as the replies to a probe name them.
+/// A snapshot of the cluster's nodes, used to tell whether a reply to a conflict probe came from one of them.
 #[derive(Debug, Default)]
 struct KnownNodes {
-    /// The addresses of the nodes on which an agent runs, or was killed a moment ago.
+    /// The IPs of the nodes whose agent is running, or has only just stopped.
     agent_addresses: BTreeSet<IpAddr>,
-    /// The addresses that the candidates publish as their own.
+    /// The node IPs that the candidates publish in their metadata.
     own_addresses: BTreeSet<IpAddr>,
-    /// The Ethernet addresses that present and former members publish.
+    /// The MAC addresses that current and former members have published.
     macs: BTreeMap<Mac, HostKind>,
 }
 
@@ -118,7 +121,7 @@ impl KnownNodes {
             }
         }
 
-        // A starting member is no candidate yet.
+        // Include starting members, which aren't candidates yet.
         for Member { meta, .. } in ctx.peer_view.live_members.values() {
             let macs = meta.macs.values().chain(&meta.unnumbered_macs);
             nodes.macs.extend(macs.map(|mac| (*mac, HostKind::Agent)));
@@ -126,8 +129,8 @@ impl KnownNodes {
         nodes
     }
 
-    /// Identifies the host that replies for `ip`. A published Ethernet address is enough: the node may be cut off
-    /// before it can reply for one of its own addresses.
+    /// Classifies the host that answered for `ip`. A published MAC address is enough to identify a node, because the
+    /// node may be cut off before it can also answer for its node IP.
     fn identify(&self, ip: IpAddr, host: &AnsweringHost) -> HostKind {
         let by_address = match host.node_address {
             Some(address) if self.agent_addresses.contains(&address) => HostKind::Agent,
@@ -135,13 +138,14 @@ impl KnownNodes {
             None => HostKind::Foreign,
         };
 
-        // A VIP that is a node's own address is as much of a conflict as a foreign host.
+        // If the VIP is some node's own IP, that is a real conflict, so don't excuse the reply because of its MAC
+        // address.
         let by_mac = self.macs.get(&host.mac).filter(|_| !self.own_addresses.contains(&ip));
         by_mac.map_or(by_address, |kind| by_address.min(*kind))
     }
 }
 
-/// The replies to claims of failed nodes to one VIP.
+/// Counts how often this node has recently reannounced one VIP in response to another node's claims.
 #[derive(Debug, Default)]
 struct RecentDefenses {
     count: u32,
@@ -154,8 +158,8 @@ impl ConflictTracker {
         self.defenses.retain(|_, defenses| now < defenses.expires_at);
     }
 
-    /// The hosts that have VIPs of this node too. A node that has rejoined the gossip no longer counts, even before
-    /// the next probe.
+    /// Returns the hosts that also use one of this node's VIPs. A node that has rejoined the gossip is removed
+    /// immediately, without waiting for the next probe.
     pub(super) fn refresh_duplicates(&mut self, ctx: &Context) -> BTreeMap<LinkAddress, Mac> {
         let member_macs: BTreeSet<&Mac> = ctx
             .peer_view
@@ -174,8 +178,11 @@ impl ConflictTracker {
             .collect()
     }
 
-    /// Records which host has replied for an announced VIP, before the detector has that result. A node must reply to
-    /// two probes in a row: after a split brain has healed, it has the VIP for a moment until it rejoins the gossip.
+    /// Records which host answered for a VIP that this node announces. Call this before the result is passed to the
+    /// detector.
+    ///
+    /// Another node only counts as a duplicate after it has answered two consecutive probes. When a split brain heals,
+    /// it still has the VIP for a moment until it rejoins the gossip.
     fn record_duplicate(&mut self, address: LinkAddress, answer: Option<(Mac, HostKind)>) {
         let is_claim = self.claim_checks.remove(&address);
         let has_answered_before = self.duplicates.get(&address).is_some_and(|host| host.answers_probes);
@@ -186,12 +193,13 @@ impl ConflictTracker {
                 self.duplicates.insert(address, DuplicateHost { mac, answers_probes });
             }
         } else if has_answered_before {
-            // The detector remembers an IPv6 host for another minute, because its replies count as claims too.
+            // The host has stopped answering, so stop reporting it now. The detector would remember an IPv6 host for
+            // another minute, because IPv6 replies also count as claims.
             self.duplicates.remove(&address);
         }
     }
 
-    /// Probes addresses that were never announced, and periodically those that are.
+    /// Starts the conflict probes that are due: a first probe for each new VIP, and periodic probes for announced VIPs.
     pub(super) fn probe_planned_vips(
         &mut self,
         ctx: &Context,
@@ -212,13 +220,13 @@ impl ConflictTracker {
         self.start_probe(ctx, due, BTreeMap::new(), last_sync, effects);
     }
 
-    /// After a change, Services may get other addresses next.
+    /// Schedules a probe of the addresses that Services will be assigned next, since those may have changed.
     pub(super) fn schedule_upcoming_probe(&mut self, now: Uptime) {
         let soon = now + UPCOMING_PROBE_DELAY;
         self.upcoming_probe_at = Some(self.upcoming_probe_at.map_or(soon, |at| at.min(soon)));
     }
 
-    /// Announces a VIP again, because a node that cannot serve it has claimed it.
+    /// Reannounces a VIP because it was claimed by a node that can't serve it.
     pub(super) fn defend(&mut self, now: Uptime, target: AnnounceTarget, effects: &mut EffectQueue) {
         let defenses = self.defenses.entry(target.ip).or_default();
         if now >= defenses.expires_at {
@@ -274,7 +282,8 @@ impl ConflictTracker {
         self.detector.record_results(ctx.now.uptime, &decided, &taken);
 
         for (link, ip) in decided {
-            // Only one announcement: with more, both hosts would go on forever (RFC 5227 section 2.4).
+            // Defend the VIP with a single announcement. With more, the two hosts could keep answering each other
+            // forever (RFC 5227 section 2.4).
             if let (Some(_), Some(&target)) = (self.detector.foreign_host((link, ip)), announced.get(&ip)) {
                 effects.push(Effect::Announce {
                     target,
@@ -285,7 +294,8 @@ impl ConflictTracker {
         }
     }
 
-    /// Probes addresses that the detector has marked as being probed. `claims` are the hosts that have claimed them.
+    /// Starts a probe for the addresses in `due`, which the detector must already have marked as being probed. `claims`
+    /// has the MAC address of any host that claimed one of them.
     pub(super) fn start_probe(
         &mut self,
         ctx: &Context,
@@ -314,7 +324,8 @@ impl ConflictTracker {
             .iter()
             .filter(|(name, _)| *name != ctx.node_name());
         let peer_ips = peers.flat_map(|(_, peer)| peer.addresses.iter().map(ipnet::IpNet::addr));
-        // A Node may list an address of a Service. That does not make its former owner a foreign host.
+        // A Node's status can list a VIP among its addresses. Leave those out, so that the VIP's previous owner isn't
+        // mistaken for a foreign host.
         let services = ctx.cluster.managed_services();
         let node_ips = ctx.peers.values().flatten().filter(|ip| !services.has_vip(**ip));
         probe.node_addresses = peer_ips.chain(node_ips.copied()).collect();
@@ -331,7 +342,8 @@ impl ConflictTracker {
     }
 }
 
-/// The hosts whose replies are conflicts. A node counts as one with an agent if it had one at either end of the probe.
+/// Returns the hosts whose replies indicate a conflict. A node's reply isn't a conflict if the node had an agent at
+/// either the start or the end of the probe.
 fn conflicting_hosts(
     ctx: &Context,
     last_sync: Option<&FullSyncResult>,
@@ -348,7 +360,8 @@ fn conflicting_hosts(
         let kind = nodes.identify(ip, &host).min(kind_at_start);
         let is_conflict = match kind {
             HostKind::Agent => false,
-            // With IPVS and without strict ARP, every node replies for all Services. They have the same kube-proxy.
+            // With kube-proxy in IPVS mode and without strict ARP, every node answers ARP for every VIP. If this node
+            // does, assume that the other node is configured the same way.
             HostKind::AgentlessNode => ip.is_ipv6() || ctx.peer_view.arp_flux_interfaces.is_empty(),
             HostKind::Foreign => true,
         };
@@ -357,7 +370,7 @@ fn conflicting_hosts(
     conflicts.collect()
 }
 
-/// Whether an agent may have announced this address, and left it on its node when it stopped.
+/// Whether a stopped agent could have announced this VIP and left it on its node.
 fn may_be_retained(ctx: &Context, ip: IpAddr) -> bool {
     let cluster = &ctx.cluster;
     cluster.managed_services().has_vip(ip) && !cluster.is_new_vip(ip) && !cluster.has_conflict(ip)
@@ -405,7 +418,7 @@ mod tests {
     const ADDRESS: LinkAddress = (2, IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 9)));
     const OTHER_MAC: Mac = [6; 6];
 
-    /// Records a probe of an announced VIP. Returns whether the LBNode then lists a duplicate.
+    /// Records a probe result for an announced VIP. Returns whether the LBNode would then list a duplicate.
     fn record_probe(tracker: &mut ConflictTracker, ctx: &Context, answer: Option<HostKind>) -> bool {
         tracker.record_duplicate(ADDRESS, answer.map(|kind| (OTHER_MAC, kind)));
         let taken = answer.iter().map(|_| (ADDRESS.1, OTHER_MAC)).collect();

@@ -1,4 +1,5 @@
-//! Announcements of VIPs: to neighbours by ARP and neighbour discovery, and to routers by their daemon.
+//! Announces local VIPs to neighbours with ARP and NDP, and tracks the routed VIPs that the routing daemon should
+//! advertise.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -18,23 +19,23 @@ use crate::vips::reannounce::{AnnouncedVips, ReannounceSchedule};
 /// The VIPs that this node announces.
 #[derive(Debug, Default)]
 pub(super) struct VipAnnouncements {
-    /// Announced periodically.
+    /// The local VIPs, which are reannounced periodically.
     local: AnnouncedVips,
     schedule: ReannounceSchedule,
     late_reclaim_at: Option<Uptime>,
     late_reclaim_blocked_until: Uptime,
-    /// Their routes are checked in the routing daemon.
+    /// The routed VIPs. The agent checks that the routing daemon advertises them.
     routed: BTreeSet<IpAddr>,
 }
 
 impl VipAnnouncements {
-    /// Each with the link and the MAC of its announcements.
+    /// The local VIPs, each with the link and MAC address that it is announced with.
     pub(super) const fn local_vips(&self) -> &AnnouncedVips {
         &self.local
     }
 
-    /// Announces local VIPs that are new on a link or have another MAC there, as after a bond has changed its active
-    /// port.
+    /// Announces each local VIP that is new on its link or whose MAC address has changed, for example because a bond
+    /// switched its active port.
     pub(super) fn announce_to_neighbors(
         &mut self,
         last_sync: &FullSyncResult,
@@ -55,8 +56,9 @@ impl VipAnnouncements {
         let local: AnnouncedVips = plan.placements.iter().filter_map(to_target).collect();
         let moved = self.update_local(scope, local.clone(), effects);
 
-        // A node that hears nothing on a link would draw the clients of its successor. A new MAC is announced anyway:
-        // the failed port of a bond may be why the link is blocked.
+        // Don't announce on a blocked link, where this node hears no other host. That would attract clients away from
+        // the node that has taken over. A changed MAC address is announced anyway, because a failed bond port may be
+        // the reason that the link is blocked.
         let is_added = |link, ip| added.contains(&(link, ip)) && !last_sync.blocked_links.contains(&link);
         let is_new = |target: &&AnnounceTarget| moved.contains(&target.ip) || is_added(target.link, target.ip);
         for target in local.values().filter(is_new) {
@@ -95,7 +97,8 @@ impl VipAnnouncements {
         moved
     }
 
-    /// Reclaims the local VIPs. Each standby repeats its notice many times a second, so only the first is logged.
+    /// Requests a reannouncement of all local VIPs. Each standby repeats its notice many times per second, so only the
+    /// first notice is logged.
     pub(super) fn handle_takeover_notice(&self, effects: &mut EffectQueue) {
         if !self.local.is_empty() && !self.schedule.is_reclaiming() && !effects.is_reannounce_requested {
             tracing::info!("another node announced addresses of this node meanwhile: announcing them again");
@@ -103,7 +106,8 @@ impl VipAnnouncements {
         effects.request_reannounce();
     }
 
-    /// Reclaims the local VIPs from a node that may be about to isolate itself, and would release them without notice.
+    /// Schedules a delayed reannouncement of the local VIPs. The node that claimed one may be about to find that it is
+    /// isolated, and would then release the VIP without being able to tell this node.
     pub(super) fn reclaim_later(&mut self, now: Uptime) {
         if now >= self.late_reclaim_blocked_until {
             self.late_reclaim_at = Some(now + LATE_RECLAIM_DELAY);

@@ -1,4 +1,5 @@
-//! Bypasses Pods of dead nodes: passes the facts of a step to [`BypassPlanner`], which decides on the kernel's table.
+//! Steers connections away from the Pods of dead nodes. This module feeds each step's inputs to [`BypassPlanner`],
+//! which computes the nftables table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,11 +24,12 @@ use crate::report::metrics::gauge_value;
 pub(super) struct PodBypassController {
     pub(super) detector: DeadNodeDetector,
     bypass: BypassPlanner,
-    /// Other nodes that live, but whose Pods cannot be reached.
+    /// The peers that are alive, but whose Pods can't be reached in the given IP family.
     unreachable: BTreeSet<(NodeNameHash, Family)>,
-    /// Ports with dead Pods. None while the table of the previous process stays in use.
+    /// The Service ports that have Pods to bypass. `None` while the previous agent's table should stay in place.
     bypassed: Option<Arc<BypassedPorts>>,
-    /// The ports of the last write. The pointers differ only if the ports do.
+    /// The ports in the last table write. `bypassed` only gets a new `Arc` when the ports change, so comparing pointers
+    /// is enough.
     written: Option<Arc<BypassedPorts>>,
 }
 
@@ -36,13 +38,13 @@ impl PodBypassController {
         self.detector.dead_names(self.bypass.dead_nodes())
     }
 
-    /// Whether neither the agent nor the kernel of a node replies at the moment.
+    /// Whether both the agent and the kernel of `node` are currently unresponsive.
     pub(super) fn seems_dead(&self, ctx: &Context, node: &str) -> bool {
         self.detector.seems_dead(node, &ctx.job_results.suspect_answers)
     }
 
-    /// Routes new connections around Pods of dead nodes. Reconciles all Services if the dead nodes have changed, and
-    /// otherwise those in `changed`. Returns whether the dead nodes have changed.
+    /// Updates which Pods new connections should avoid. If the set of dead nodes has changed, this reconciles all
+    /// Services and returns true. Otherwise it only reconciles the Services in `changed`.
     pub(super) fn bypass_dead_pods(
         &mut self,
         ctx: &Context,
@@ -80,12 +82,12 @@ impl PodBypassController {
         have_nodes_changed
     }
 
-    /// Removes the bypass table of the previous process.
+    /// Arranges for the previous agent's bypass table to be removed.
     pub(super) fn remove_stale_table(&mut self) {
         self.bypassed.get_or_insert_default();
     }
 
-    /// The next change of the kernel's table, if any.
+    /// Returns the next update for the nftables table, if one is needed.
     pub(super) fn next_change(&mut self, mode: WriteMode) -> Option<BypassTableUpdate> {
         let bypassed = self.bypassed.clone()?;
         let written = self.written.replace(bypassed.clone());
@@ -94,7 +96,8 @@ impl PodBypassController {
         (mode == WriteMode::Renew || !is_unchanged).then_some(BypassTableUpdate { bypassed, previous })
     }
 
-    /// The Pods of a member are out of reach in a family if all its subnets on the link of the nodes' network fail.
+    /// Updates which peers have unreachable Pods. That is the case in an IP family if, in all of the peer's subnets on
+    /// the node network's link, it fails the IP forwarding, firewall or packet loss check.
     pub(super) fn update_health(&mut self, ctx: &Context, candidates: &BTreeMap<String, CandidateNode>) {
         const CHECKS: [HealthCheck; 2] = [HealthCheck::IpForward, HealthCheck::Firewall];
 
@@ -118,7 +121,7 @@ impl PodBypassController {
         }
     }
 
-    /// Has nodes probed that have not been members since this process started.
+    /// Starts probing nodes that haven't been gossip members since this agent started.
     pub(super) fn watch_nodes(&mut self, ctx: &Context, nodes: Vec<String>) {
         for name in nodes {
             let addresses = ctx.peers.get(&name).into_iter().flatten();

@@ -1,4 +1,4 @@
-//! Settings that apply to this node: its LBNodeAgent, and its interfaces for VIPs.
+//! Selects this node's configuration: the LBNodeAgent that applies to it, and the interfaces that can carry VIPs.
 
 use crds::LBNodeAgent;
 use crds::event::Notice;
@@ -15,19 +15,20 @@ use crate::vips::kernel::{DummyKind, DummyLink, KernelSnapshot, Link};
 
 #[derive(Debug, Default)]
 pub(super) struct ConfigSelector {
-    /// The last valid settings, and the name of their LBNodeAgent.
+    /// The last valid configuration, with the name of the LBNodeAgent that it came from.
     last_valid: Option<(String, NodeConfig)>,
-    /// The LBNodeAgent in use.
+    /// The name of the LBNodeAgent in use.
     pub(super) agent_name: Option<String>,
     pub(super) problem: Option<String>,
-    /// The interfaces of default routes.
+    /// Remembers which interfaces last had a default route.
     default_interfaces: LastDefaultInterfaces,
     group_links: GroupLinkSelector,
     dummy_name: Option<String>,
 }
 
 impl ConfigSelector {
-    /// The settings of this node; none if no LBNodeAgent applies. Also returns events about invalid LBNodeAgents.
+    /// Returns this node's configuration, or `None` if no LBNodeAgent applies. Also returns a warning for each invalid
+    /// LBNodeAgent.
     pub(super) fn select_config(
         &mut self,
         ctx: &Context,
@@ -70,9 +71,10 @@ impl ConfigSelector {
                 warnings.push(to_warning(agent, &error));
                 previous()
             }
-            // No LBNodeAgent: the same as the default one.
+            // If there are no LBNodeAgents at all, use the default settings.
             None if !has_agents => NodeConfig::from_spec(&LocalConfig::default()).ok(),
-            // The LBNodeAgent in use was deleted, which does not mean that none should apply.
+            // The LBNodeAgent in use was deleted. That doesn't mean that the node should stop announcing, so keep its
+            // settings.
             None if self.last_valid.as_ref().is_some_and(|(name, _)| !exists(name)) => previous(),
             None => None,
         };
@@ -92,7 +94,7 @@ impl ConfigSelector {
         (config, warnings)
     }
 
-    /// The problem of a node to which no LBNodeAgent applies.
+    /// Builds the problem message for a node that no LBNodeAgent applies to.
     fn unconfigured_message(&self, ctx: &Context, has_agents: bool, keeps_config: bool) -> String {
         let namespace = &ctx.settings.namespace;
         if !has_agents {
@@ -111,21 +113,22 @@ impl ConfigSelector {
         }
     }
 
-    /// Adds the interfaces to use in place of those of default routes.
+    /// Records in `kernel` the interfaces that can stand in for the default route's interface: those with a node IP,
+    /// and the one that last had a default route.
     pub(super) fn add_fallback_interfaces(&mut self, ctx: &Context, kernel: &mut KernelSnapshot) {
         let mut node_addresses = ctx.cluster.internal_ips(ctx.node_name());
         node_addresses.push(ctx.settings.host);
         self.default_interfaces.add_fallback_interfaces(kernel, &node_addresses);
     }
 
-    /// Adds the links that ServiceGroups name.
+    /// Adds the address ranges that ServiceGroups assign to specific links to `kernel`.
     pub(super) fn add_group_ranges(&mut self, ctx: &Context, config: &NodeConfig, kernel: &mut KernelSnapshot) {
         let services = ctx.cluster.managed_services();
         self.group_links
             .select_links(ctx.cluster.groups(), services, config, kernel);
     }
 
-    /// Whether the dummy interface of these settings exists, is up and in use.
+    /// Whether the dummy interface named in `config` exists, is up, and is the one that the agent is using.
     pub(super) fn is_dummy_ready(&self, config: &NodeConfig, kernel: &KernelSnapshot) -> bool {
         self.dummy_name.as_ref() == Some(&config.dummy_interface)
             && self.dummy_link(kernel).is_some_and(|link| link.is_up)

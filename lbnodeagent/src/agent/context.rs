@@ -1,4 +1,4 @@
-//! The inputs that all parts of an agent read: settings, time, API objects and the state of other nodes.
+//! The inputs that all of the agent's components share: settings, time, API objects and the state of other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -28,51 +28,51 @@ use crate::vips::kernel::{KernelSnapshot, Link};
 #[expect(clippy::struct_excessive_bools, reason = "independent settings")]
 pub struct AgentSettings {
     pub node: String,
-    /// This node's address, for gossip.
+    /// The node IP that the agent uses for gossip.
     pub host: IpAddr,
     /// The IP address that the agent uses to reach the API server. `None` if the agent connects by hostname.
     pub api_server: Option<IpAddr>,
-    /// The install namespace: ServiceGroups and LBNodeAgents are read from here only.
+    /// The installation namespace. ServiceGroups and LBNodeAgents in other namespaces are ignored.
     pub namespace: String,
-    /// How long routers may need to stop sending to a node that has withdrawn its routed addresses.
+    /// How long routers may keep sending traffic to a node after it has withdrawn its routed VIPs.
     pub route_withdrawal_delay: Duration,
     /// The routing daemon of this node, if one is configured.
     pub routing_daemon: Option<DaemonSocket>,
-    /// Whether new connections bypass Pods of dead nodes.
+    /// Whether new connections bypass the Pods of dead nodes.
     pub bypass_dead_nodes: bool,
     /// Whether nodes that fail a health check rank last.
     pub rank_by_health: bool,
-    /// Whether the traffic of each Service port is counted.
+    /// Whether to count the traffic to each Service port.
     pub count_traffic: bool,
-    /// How long a node must be silent before that has any effect.
+    /// How long a node must be unresponsive before it is treated as failed.
     pub takeover_delay: Duration,
-    /// Frames a second for announcements and conflict probes. 0 sets no limit.
+    /// The maximum number of announcements and conflict probes per second. 0 means unlimited.
     pub arp_burst_rate: u32,
-    /// Whether packets are forwarded to the nodes that serve their connections.
+    /// Whether DSR is enabled, so that packets are forwarded to the node that serves their connection.
     pub forward_connections: bool,
-    /// How long a node must be dead until open connections to its Pods are reset. 0 never resets them, and `None` is
-    /// the default.
+    /// How long a node must be dead before open connections to its Pods are reset. 0 disables resets, and `None`
+    /// selects the default.
     pub reset_after_seconds: Option<u16>,
-    /// The health port of this node's kube-proxy. `None` turns the check off.
+    /// The health port of this node's kube-proxy. `None` disables the check.
     pub proxy_port: Option<u16>,
     pub reply_routing: RoutingSettings,
 }
 
-/// What the host has detected about the other nodes, and about this node's ARP settings.
+/// The current state of the other nodes, and this node's ARP settings, as observed by the runtime.
 #[derive(Clone, Debug, Default)]
 pub struct PeerView {
-    /// The live members of the gossip, this node included.
+    /// The live gossip members, including this node.
     pub live_members: LiveMembers,
-    /// Why another agent does not let this one join, if it does not.
+    /// If a running agent refuses to let this node join the gossip, the reason.
     pub join_refusal: Option<JoinRefusal>,
-    /// Results of the failure detector.
+    /// The failure detector's result for each target.
     pub peer_states: PeerStates,
-    /// The penalties that the targets' heartbeats carry.
+    /// The health penalty that each target reported in its latest heartbeat.
     pub peer_penalties: BTreeMap<ProbeTarget, u8>,
-    /// The last replies of the targets that are silent now.
+    /// When each currently silent target last replied.
     pub last_seen: BTreeMap<ProbeTarget, Uptime>,
-    /// In IPVS mode: the interfaces on which the kernel replies to ARP for the addresses of all others (ip-sysctl,
-    /// `arp_ignore`).
+    /// If kube-proxy runs in IPVS mode, the interfaces on which the kernel answers ARP requests for addresses of other
+    /// interfaces (see `arp_ignore` in the kernel's ip-sysctl documentation).
     pub arp_flux_interfaces: BTreeSet<String>,
 }
 
@@ -80,26 +80,27 @@ pub struct PeerView {
 #[derive(Debug, Default)]
 pub(super) struct JobResults {
     pub(super) suspect_answers: SuspectProbeResults,
-    /// The result of the last probe, or true before the first.
+    /// Whether the API server responded to the latest probe. True until the first probe.
     pub(super) is_api_reachable: bool,
-    /// Routed addresses that no route is advertised to.
+    /// The routed VIPs that the routing daemon doesn't advertise, each with the cause.
     pub(super) unadvertised: BTreeMap<IpAddr, UnadvertisedCause>,
     pub(super) sessions: Option<RoutingDaemon>,
-    /// Gateways that have failed two checks in a row.
+    /// The gateways that have failed two consecutive checks.
     pub(super) silent_gateways: BTreeSet<LinkAddress>,
-    /// The problem of this node's kube-proxy.
+    /// The current fault of this node's kube-proxy, if any.
     pub(super) proxy_fault: Option<KubeProxyFault>,
-    /// The last response at its health port.
+    /// The latest result of probing kube-proxy's health port.
     pub(super) proxy_answer: Option<ProxyProbeResult>,
-    /// Links on which `arp_ignore` keeps the kernel from replying for VIPs with a host prefix.
+    /// The links on which `arp_ignore` prevents the kernel from answering ARP requests for /32 VIPs.
     pub(super) links_ignoring_arp: BTreeSet<u32>,
     /// Whether kube-proxy's rules are in this node's kernel. `None` if that is unknown.
     pub(super) has_proxy_rules: Option<bool>,
-    /// They were there, and the last reading has found none. The members learn this before the node withdraws.
+    /// Whether kube-proxy's rules existed earlier but were missing in the latest reading. This is gossiped before the
+    /// node withdraws its VIPs, so that the members can tell if they have all lost their rules.
     pub(super) misses_proxy_rules: bool,
 }
 
-/// What an agent knows and does not decide. All its parts get this as `ctx`.
+/// The agent's inputs, as opposed to its decisions. Every component receives them as `ctx`.
 #[derive(Debug)]
 pub(super) struct Context {
     pub(super) settings: AgentSettings,
@@ -107,15 +108,15 @@ pub(super) struct Context {
     pub(super) now: Now,
     pub(super) cluster: ApiCache,
     pub(super) interrupted_watches: InterruptedWatches,
-    /// The other Nodes of the cluster.
+    /// The addresses of the cluster's other Nodes.
     pub(super) peers: PeerAddresses,
-    /// Derived once in each full sync: see [`PeerTracker::derive_view`](super::peer_tracker::PeerTracker::derive_view).
+    /// Updated once per full sync by [`PeerTracker::derive_view`](super::peer_tracker::PeerTracker::derive_view).
     pub(super) peer_view: PeerView,
     pub(super) pauses: PauseFilter,
     pub(super) job_results: JobResults,
-    /// The state of the agent's tables in the kernel.
+    /// The state of the agent's nftables tables.
     pub(super) tables: TableWriter,
-    /// Whether the gateway of the nodes' network responds.
+    /// Whether the node network's gateway responds.
     reaches_gateway: bool,
 }
 
@@ -161,12 +162,13 @@ impl Context {
         }
     }
 
-    /// Returns the nodes that have become silent. Returns none if the members have changed too, since the last election
-    /// is then outdated.
+    /// Stores a new view of the peers, and returns the nodes that have just gone silent. If the members have changed
+    /// too, it returns no nodes, because a fast failover would then rely on outdated candidates.
     pub(super) fn update_peer_view(&mut self, view: PeerView, effects: &mut EffectQueue) -> BTreeSet<String> {
         for (name, member) in view.live_members.iter().filter(|(name, _)| *name != self.node_name()) {
-            // A member that returns, or reports a handback, may have considered this node dead and announced its VIPs.
-            // An agent that starts has not, unless it reports that later.
+            // A member that rejoins or reports a handback may have considered this node dead and announced its VIPs, so
+            // reannounce them right away. A starting agent hasn't done that, unless it reports a handback later, so a
+            // gradual refresh is enough.
             let before = self.peer_view.live_members.get(name).map(|member| &member.meta);
             let meta = &member.meta;
             match before.map(|before| (before.generation, before.handback_count)) {
@@ -177,7 +179,7 @@ impl Context {
             }
         }
 
-        // A member that vanishes may be cut off, and cannot say that it had this node's VIPs for a moment.
+        // A member that disappears may be cut off. If it briefly took this node's VIPs, it can't report that.
         effects.is_refresh_requested |= self
             .peer_view
             .live_members
@@ -199,7 +201,7 @@ impl Context {
         newly_silent
     }
 
-    /// The observed peers, without the failures whose takeover delay is still running.
+    /// Returns a copy of `observed` that hides the failures whose takeover delay hasn't expired yet.
     pub(super) fn withhold_peer_failures(&mut self, observed: &PeerView, effects: &mut EffectQueue) -> PeerView {
         let mut view = observed.clone();
         let (now, previous, pauses) = (self.now.uptime, &self.peer_view, &mut self.pauses);
@@ -217,7 +219,7 @@ impl Context {
         view
     }
 
-    /// Hides in `kernel` that links have lost their carrier, until the takeover delay has passed.
+    /// Makes links in `kernel` appear to keep their carrier until the takeover delay has expired.
     pub(super) fn withhold_carrier_losses(&mut self, kernel: &mut KernelSnapshot, effects: &mut EffectQueue) {
         self.pauses.filter_links(self.now.uptime, &mut kernel.links);
         if let Some(deadline) = self.pauses.next_deadline(self.now.uptime) {
@@ -225,7 +227,8 @@ impl Context {
         }
     }
 
-    /// Takes a change of the members that moves no VIP. Returns false for all others, which need a full sync.
+    /// Applies a membership update that can't move any VIP, and returns true. For any other update it returns false,
+    /// and a full sync is needed.
     pub(super) fn update_passed_checks(&mut self, members: &LiveMembers) -> bool {
         let is_silent = |name: &str| has_peer_state(&self.peer_view.peer_states, name, PeerState::Silent);
         let is_minor = |(new, old): (&Member, &Member)| {
@@ -236,7 +239,8 @@ impl Context {
                     && !is_silent(&new.name))
         };
 
-        // The return of a withheld member changes nothing in the view, but ends its delay.
+        // While the takeover delay hides a member's absence, its return looks like no change. A full sync is still
+        // needed to end the delay.
         let known = &self.peer_view.live_members;
         let is_minor = !self.pauses.is_waiting_for_peer()
             && members.len() == known.len()
@@ -251,7 +255,7 @@ impl Context {
         &self.settings.node
     }
 
-    /// The link with this node's address for gossip.
+    /// Returns the link that has this node's gossip address.
     pub(super) fn gossip_link<'a>(&self, kernel: &'a KernelSnapshot) -> Option<&'a Link> {
         let address = kernel
             .addresses
@@ -274,7 +278,7 @@ impl Context {
             .filter_map(|(name, member)| (name != self.node_name()).then_some(member))
     }
 
-    /// The peers whose watches are interrupted while this agent's are not.
+    /// Returns the peers whose watches are interrupted, or none if this agent's own watches are interrupted too.
     pub(super) fn outdated_peers(&self) -> impl Iterator<Item = &str> {
         self.other_members()
             .filter(|member| member.meta.has_outdated_view && self.interrupted_watches.is_empty())
@@ -299,8 +303,8 @@ impl Context {
         }
     }
 
-    /// Whether this node reaches another one, the API server or the gateway. If not, it is isolated itself, and its
-    /// connections resume later.
+    /// Whether this node can reach another member, the API server or the gateway. If it can't, the fault is probably
+    /// its own, so its connections should be kept until it reconnects.
     pub(super) fn is_connected(&self) -> bool {
         self.peer_view.live_members.len() > 1 || self.job_results.is_api_reachable || self.reaches_gateway
     }
@@ -308,7 +312,7 @@ impl Context {
 
 #[cfg(test)]
 impl Context {
-    /// The context of node "a".
+    /// Creates a context for node "a".
     pub(super) fn for_test() -> Self {
         let settings = AgentSettings {
             node: "a".into(),

@@ -18,7 +18,7 @@ use crate::vips::neighbor::{AnnounceSchedule, AnnounceTarget};
 use crate::vips::reannounce::AnnouncedVips;
 use crate::vips::router_solicitation::LinkPrefix;
 
-/// A change of the local VIPs that this node announces.
+/// A change to the set of local VIPs that this node announces.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AnnouncedVipsDelta {
     pub updated: Vec<AnnounceTarget>,
@@ -34,55 +34,55 @@ impl AnnouncedVipsDelta {
     }
 }
 
-/// An action whose result the step does not need.
+/// An action that a step requests without needing its result.
 #[derive(Debug)]
 pub enum Effect {
-    /// Remove the dummy interface of this name, if an agent has created it.
+    /// Remove the named dummy interface, if it was created by an agent.
     RemoveDummy(String),
     UpdateAnnouncedVips(AnnouncedVipsDelta),
-    /// Announce to the neighbours where a VIP is now.
+    /// Send gratuitous ARP or unsolicited neighbour advertisements for a VIP.
     Announce {
         target: AnnounceTarget,
         schedule: AnnounceSchedule,
-        /// Stop when the VIP has left that link.
+        /// Whether to stop announcing as soon as the VIP is removed from its link.
         verify_ownership: bool,
     },
-    /// Announce these VIPs once more.
+    /// Send one more announcement for each of these VIPs.
     Reannounce(Vec<AnnounceTarget>),
-    /// Probe whether foreign hosts use these addresses. The result is an
+    /// Check whether foreign hosts use these addresses. The result arrives as an
     /// [`AgentInput::ConflictProbeDone`](super::AgentInput::ConflictProbeDone).
     ProbeConflicts(Vec<LinkAddress>, ConflictProbeParams),
-    /// Probe which hosts reply for the VIPs of this isolated node. The result is an
+    /// Check whether other hosts answer for the VIPs of this isolated node. The result arrives as an
     /// [`AgentInput::IsolationProbeDone`](super::AgentInput::IsolationProbeDone).
     ProbeIsolatedVips(ConflictProbeParams),
-    /// Solicit the routers that may advertise these prefixes. The result is an
+    /// Send router solicitations to check whether these prefixes are still advertised. The result arrives as an
     /// [`AgentInput::PrefixesAdvertised`](super::AgentInput::PrefixesAdvertised).
     SolicitRouters(BTreeSet<LinkPrefix>),
-    /// Join the gossip of these Nodes.
+    /// Set the Nodes that the agent tries to join in the gossip.
     SetPeers(PeerAddresses),
     /// Accept packets only from these addresses.
     SetAllowlist(BTreeSet<IpAddr>),
-    /// Send this node's metadata to the members.
+    /// Publish this node's metadata to the gossip members.
     UpdateMeta(NodeMeta),
     /// Send a message to the gossip port at this address. It arrives as an
     /// [`AgentInput::HolderMessage`](super::AgentInput::HolderMessage).
     SendHolderMessage(IpAddr, HolderMessage),
-    /// Have the failure detector reply to the probes of other nodes.
+    /// Tell the failure detector to start answering other nodes' probes.
     AnswerProbes,
-    /// Have the failure detector probe these nodes.
+    /// Set the targets that the failure detector probes.
     SetProbeTargets(ProbeAssignment),
-    /// Have the heartbeats carry the penalties of this node in its subnets.
+    /// Set the health penalty that this node's heartbeats report in each subnet.
     SetOwnPenalties(BTreeMap<IpNet, u8>),
-    /// Alert these members if a node does not reply.
+    /// Set the members that are alerted when a probed node stops responding.
     SetAlertRecipients(Vec<IpAddr>),
-    /// Have the failure detector drop its state of a node, which is wrong.
+    /// Reset the failure detector's state for a target, because gossip shows that it is wrong.
     ResetPeerState(ProbeTarget),
     CountTraffic(Vec<TrafficInput>),
     EmitEvent(Box<ObjectReference>, Notice),
-    /// Report that this node is ready, or what it waits for.
+    /// Set the agent's readiness. An error says what the agent is waiting for.
     SetReady(Result<(), &'static str>),
-    /// The result is an [`AgentInput::JobDone`](super::AgentInput::JobDone).
+    /// Start a background job. The result arrives as an [`AgentInput::JobDone`](super::AgentInput::JobDone).
     StartJob(Job),
-    /// Used only during shutdown.
+    /// Wait before the next effect. This is only used during shutdown.
     Sleep(Duration),
 }

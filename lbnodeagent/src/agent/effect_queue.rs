@@ -1,4 +1,4 @@
-//! Pending work of an agent: the effects of this step, and the deadlines of the next steps.
+//! The agent's pending work: the effects of the current step, and the deadlines for later steps.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,26 +12,28 @@ use k8s_openapi::api::core::v1::ObjectReference;
 
 use super::effect::Effect;
 
-/// Wait before something that has failed is tried again.
+/// The delay before a failed operation is retried.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// After changing addresses, an agent batches changes of Services for this long. To add an address, the kernel walks
-/// all addresses of the interface. With 10,000 that takes a millisecond, and a third of that for additions that follow
-/// at once.
+/// After the agent has changed addresses, it batches further Service changes for this long. To add an address, the
+/// kernel scans all of the interface's addresses. With 10,000 addresses, that takes about 1 ms, but only a third as
+/// long for additions in quick succession.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
 
-/// Effects in the order of their execution, and the VIPs to reconcile later.
+/// The effects to execute, in order, and the VIPs to reconcile later.
 #[derive(Debug, Default)]
 pub(super) struct EffectQueue {
     pending: Vec<Effect>,
-    /// Set if neighbours may send the traffic for this node's VIPs elsewhere.
+    /// Set if neighbours may be sending this node's VIP traffic to another node. All local VIPs are then reannounced
+    /// together.
     pub(super) is_reannounce_requested: bool,
-    /// The same if that is unlikely, so that the VIPs are announced one after the other.
+    /// Set if neighbours are unlikely, but not certain, to have outdated entries. The local VIPs are then reannounced
+    /// gradually, one at a time.
     pub(super) is_refresh_requested: bool,
     full_sync_at: Option<Uptime>,
     vip_timers: Timers<IpAddr, Uptime>,
-    /// VIPs to reconcile in the next step, in addition to those of changed Services.
+    /// The VIPs to reconcile in the next step, in addition to the VIPs of changed Services.
     dirty: BTreeSet<IpAddr>,
-    /// VIPs of changed Services wait until then.
+    /// The VIPs of changed Services aren't reconciled before this time.
     batch_until: Uptime,
 }
 
@@ -48,7 +50,7 @@ impl EffectQueue {
         std::mem::take(&mut self.pending)
     }
 
-    /// Has all local VIPs announced again at the end of the step.
+    /// Requests that all local VIPs be reannounced at the end of the step.
     pub(super) const fn request_reannounce(&mut self) {
         self.is_reannounce_requested = true;
     }
@@ -63,12 +65,12 @@ impl EffectQueue {
         self.vip_timers.set_if_earlier(vip, deadline);
     }
 
-    /// Has VIPs reconciled in the next step.
+    /// Marks VIPs to be reconciled in the next step.
     pub(super) fn mark_dirty(&mut self, vips: impl IntoIterator<Item = IpAddr>) {
         self.dirty.extend(vips);
     }
 
-    /// Delays further changes of Services by [`BATCH_DELAY`].
+    /// Holds back further Service changes for [`BATCH_DELAY`].
     pub(super) fn start_batching(&mut self, now: Uptime) {
         self.batch_until = now + BATCH_DELAY;
     }
@@ -78,12 +80,13 @@ impl EffectQueue {
         self.full_sync_at.into_iter().chain(next_vip).min()
     }
 
-    /// The VIPs that wait for the end of the current batch.
+    /// Returns the VIPs that are waiting for the current batch to end.
     pub(super) fn batched_vips(&self) -> impl Iterator<Item = IpAddr> {
         self.vip_timers.expired(self.batch_until).copied()
     }
 
-    /// Removes and returns the VIPs to reconcile now. `scope` has the VIPs of changed Services.
+    /// Removes and returns the VIPs that must be reconciled now. The `scope` argument holds the VIPs of changed
+    /// Services.
     pub(super) fn take_due_scope(
         &mut self,
         now: Uptime,

@@ -1,7 +1,7 @@
-//! Whether this node takes part in elections, and the metadata that it sends to the members.
+//! Decides whether this node takes part in VIP elections, and builds the metadata that it gossips.
 //!
-//! An agent joins the gossip, sends its metadata, and then takes part. It stays out of the elections while its node
-//! cannot pass connections on to Pods.
+//! An agent first joins the gossip, then publishes its metadata, and only then takes part in elections. It stays out of
+//! them while its node can't deliver connections to Pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,19 +22,20 @@ use crate::liveness::members::{JoinRefusal, NodeMeta};
 use crate::liveness::timers::{JOIN_DELAY, MEMBER_WAIT_TIMEOUT, NEWCOMER_PERIOD};
 use crate::vips::kernel::KernelSnapshot;
 
-/// Time that the first agent waits for the allocator to adopt addresses of an earlier release.
+/// If no other agent is active, this is how long an agent waits for the allocator to adopt the VIPs that an earlier
+/// release assigned.
 const ADOPTION_TIMEOUT: Duration = Duration::from_mins(1);
-/// Time between checks for the adoption, once the agent takes part without it.
+/// If the agent has joined the elections while adoption is still pending, it rechecks at this interval.
 const ADOPTION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Reason why a node cannot pass connections on.
+/// Why a node can't deliver connections to Pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum NotReadyReason {
     /// kube-proxy has not written its rules since the node booted, or they were removed.
     Rules,
-    /// The replacement of kube-proxy has not started since the node booted.
+    /// The kube-proxy replacement hasn't reported that it is healthy since the node booted.
     Proxy,
-    /// The node's Pods have no network.
+    /// The node's Pod network isn't available.
     Network,
 }
 
@@ -46,7 +47,7 @@ impl NotReadyReason {
         }
     }
 
-    /// Describes the problem and its remedy.
+    /// Describes the problem and how to fix it.
     fn message(self, node: &str) -> String {
         match self {
             Self::Rules => format!(
@@ -70,39 +71,41 @@ impl NotReadyReason {
 
 #[derive(Debug, Default)]
 pub(super) struct ElectionParticipation {
-    /// The generation and the capabilities of this process. All its metadata has them.
+    /// This agent's generation and capability flags, which are included in all of its metadata.
     identity: NodeMeta,
-    /// Whether this node knows the members well enough to take part.
+    /// Whether this node has discovered the gossip members, and may therefore take part in elections.
     pub(super) has_joined: bool,
     is_ready: bool,
     /// Whether the failure detector replies to probes. `None` before the first step.
     is_answering: Option<bool>,
-    /// Why this node cannot pass connections on, and when that is reported.
+    /// Why this node can't deliver connections to Pods, and when to start reporting that as a problem.
     not_ready: Option<(NotReadyReason, Uptime)>,
-    /// Whether this node could pass connections on at any time since this process started, or before.
+    /// Whether this node has ever been able to deliver connections to Pods. VIPs left by the previous agent count as
+    /// proof.
     has_served: bool,
-    /// The last healthy response of this node's proxy. A replacement of kube-proxy needs no rules, also while it
-    /// restarts.
+    /// The last healthy response from this node's service proxy. It is remembered so that a restarting kube-proxy
+    /// replacement isn't mistaken for a kube-proxy without rules.
     healthy_answer: Option<ProxyProbeResult>,
     participating_since: Option<Uptime>,
-    /// The metadata last sent to the members.
+    /// The most recently published metadata.
     meta: NodeMeta,
 }
 
-/// This node as a member and candidate.
+/// This node's own metadata and election candidate, as computed in a full sync.
 #[derive(Debug)]
 pub(super) struct LocalMember {
-    /// The metadata for the members. They get it once this node holds its addresses.
+    /// The metadata to gossip. It is published only after this node has added its VIPs.
     pub(super) meta: NodeMeta,
     pub(super) candidate: CandidateNode,
-    /// The subnets of this node, also while it does not take part.
+    /// This node's subnets. Unlike `meta.subnets`, this is filled in even while the node can't serve connections.
     pub(super) subnets: BTreeSet<IpNet>,
-    /// Whether this node has just begun to take part, as others may have.
+    /// Whether this node has only just joined the elections, in which case other nodes may be starting too.
     pub(super) is_newcomer: bool,
 }
 
 impl LocalMember {
-    /// `is_detached` ranks this node behind the healthy ones in all its subnets.
+    /// Stores the health check results. If `is_detached` is set, this node ranks below healthy nodes in all of its
+    /// subnets.
     pub(super) fn set_health(&mut self, mut health: BTreeMap<IpNet, SubnetHealth>, is_detached: bool) {
         let subnets = self.meta.subnets.iter().chain(&self.meta.unnumbered_subnets);
         for subnet in subnets.filter(|_| is_detached) {
@@ -120,7 +123,8 @@ impl LocalMember {
     }
 }
 
-/// This node ranks itself only by the health that fits into its metadata, as the members do.
+/// Returns `meta` with as much of `health` as fits in the encoded metadata. This node must rank itself by the same data
+/// that its peers receive.
 fn with_health(meta: &NodeMeta, health: BTreeMap<IpNet, SubnetHealth>) -> NodeMeta {
     let meta = NodeMeta { health, ..meta.clone() };
     let health = NodeMeta::decode(&meta.encode(false).bytes).unwrap_or_default().health;
@@ -145,16 +149,16 @@ impl ElectionParticipation {
         }
     }
 
-    /// Updates readiness, and returns whether this node may take part in elections. Without knowing the members it
-    /// would claim all VIPs.
+    /// Updates readiness, and returns whether this node may take part in elections. It must discover the other members
+    /// first, or it would claim every VIP.
     ///
-    /// - Addresses that an earlier release or `PureLB` gave are announced once the allocator has adopted them. Until
-    ///   then the node is not ready, so that a rollout stops here, and does not take part, so that other nodes keep the
-    ///   addresses. If no other node takes part either, it starts after a minute, to announce at least all other
-    ///   addresses.
-    /// - If another agent runs and does not let this one join, as with another key, the node waits for as long as that
-    ///   lasts. An agent that accepts connections and does not reply may be short of CPU time, and still hold its
-    ///   VIPs.
+    /// - VIPs that an earlier release or PureLB assigned are announced only after the allocator has adopted them. Until
+    ///   then, the agent isn't ready, which pauses a rollout. It also stays out of the elections, so that other nodes
+    ///   keep those VIPs. If no other agent is active, it joins after a minute anyway, so that at least the remaining
+    ///   VIPs are announced.
+    /// - If a running agent refuses this node's join, for example because their keys differ, this node waits
+    ///   indefinitely. That includes an agent that accepts connections but doesn't reply, because it may be starved of
+    ///   CPU and still hold its VIPs.
     pub(super) fn try_join(&mut self, ctx: &Context, effects: &mut EffectQueue) -> bool {
         if self.is_ready {
             return true;
@@ -162,7 +166,8 @@ impl ElectionParticipation {
 
         let uptime = ctx.now.uptime;
         let members = ctx.peer_view.live_members.len();
-        // No reply reaches an agent that gossips from a VIP. It must go on, to remove that address.
+        // If this agent's gossip address is a VIP, it gets no replies. It must proceed anyway, so that it can remove
+        // that address.
         let is_host_vip = ctx.cluster.managed_services().has_vip(ctx.settings.host);
         let refusal = ctx.peer_view.join_refusal;
         let refusal = refusal.filter(|refusal| !(is_host_vip && *refusal == JoinRefusal::NoResponse));
@@ -217,16 +222,17 @@ impl ElectionParticipation {
         self.is_answering.is_none()
     }
 
-    /// Peers release VIPs to an agent that replies to their probes. So it replies only if it takes part, or if its node
-    /// still has the VIPs of the previous process.
+    /// Tells the failure detector to start answering probes if `is_answering` is set. Peers release VIPs to an agent
+    /// that answers them. An agent therefore only answers once it takes part in elections, or if its node still has the
+    /// previous agent's VIPs.
     pub(super) fn set_answering(&mut self, is_answering: bool, effects: &mut EffectQueue) {
         if self.is_answering.replace(is_answering) != Some(true) && is_answering {
             effects.push(Effect::AnswerProbes);
         }
     }
 
-    /// Builds this node's metadata and candidacy. Returns `None` while a node that has just started waits for others
-    /// that start with it.
+    /// Builds this node's metadata and election candidate. Returns `None` while the node has just started and is
+    /// waiting for other starting nodes.
     pub(super) fn build_meta(
         &mut self,
         ctx: &Context,
@@ -236,7 +242,7 @@ impl ElectionParticipation {
     ) -> Option<LocalMember> {
         let subnets = plan::local_subnets(kernel, config);
         let can_serve = self.check_can_serve(ctx, kernel, effects);
-        // Agents of every release exclude a node without subnets from elections.
+        // To stay out of the elections, publish no subnets. Agents from every release understand that.
         let offered = if can_serve { subnets.clone() } else { BTreeSet::new() };
         let mut unnumbered = plan::unnumbered_subnets(kernel);
         unnumbered.retain(|_, _| can_serve);
@@ -278,8 +284,8 @@ impl ElectionParticipation {
         })
     }
 
-    /// Announces once that this node starts, and returns whether it is still a newcomer. Returns `None` during
-    /// [`JOIN_DELAY`].
+    /// Tells the members, once, that this node is starting. Returns `None` during [`JOIN_DELAY`], and afterwards
+    /// whether the node is still a newcomer.
     fn announce_start(&mut self, ctx: &Context, meta: &NodeMeta, effects: &mut EffectQueue) -> Option<bool> {
         let now = ctx.now.uptime;
         let Some(since) = self.participating_since else {
@@ -301,8 +307,8 @@ impl ElectionParticipation {
         Some(now < since + NEWCOMER_PERIOD)
     }
 
-    /// Whether this node can pass connections on to Pods, as far as is known. If no other node can either, nothing is
-    /// missing: with eBPF in place of kube-proxy, no node has rules.
+    /// Whether this node appears able to deliver connections to Pods. A requirement only applies if another node meets
+    /// it. For example, with an eBPF kube-proxy replacement, no node has kube-proxy's rules.
     fn check_can_serve(&mut self, ctx: &Context, kernel: &KernelSnapshot, effects: &mut EffectQueue) -> bool {
         let healthy_answer = ctx.job_results.proxy_answer.filter(|answer| answer.is_healthy());
         self.healthy_answer = healthy_answer.or(self.healthy_answer);
@@ -318,7 +324,8 @@ impl ElectionParticipation {
             } else {
                 tracing::info!("this node can pass connections on to Pods again: it takes part in elections");
             }
-            // After a boot everything is ready within seconds.
+            // Report lost rules immediately. Delay other reports, because it is normal to wait a few seconds after a
+            // boot.
             let delay = if ctx.job_results.misses_proxy_rules {
                 Duration::ZERO
             } else {
@@ -336,7 +343,7 @@ impl ElectionParticipation {
         reason.is_none()
     }
 
-    /// Finds the first thing that this node lacks and another node has.
+    /// Returns the first requirement that this node fails although another node meets it.
     fn find_not_ready_reason(&self, ctx: &Context, has_served: bool) -> Option<NotReadyReason> {
         let results = &ctx.job_results;
         let lacks_rules =
@@ -344,7 +351,8 @@ impl ElectionParticipation {
         if lacks_rules && ctx.other_members().any(|peer| peer.meta.has_proxy_rules) {
             return Some(NotReadyReason::Rules);
         }
-        // While a CNI plugin restarts, Pods keep their network, and its eBPF programs go on serving.
+        // The remaining checks only apply until the node first serves. When a CNI plugin restarts, Pods keep their
+        // network and its eBPF programs keep running.
         if has_served {
             return None;
         }
@@ -359,8 +367,8 @@ impl ElectionParticipation {
         (lacks_proxy && ctx.other_members().any(|peer| peer.meta.is_proxy_healthy)).then_some(NotReadyReason::Proxy)
     }
 
-    /// The program that passes connections on. Cilium also runs beside kube-proxy, which then has rules or has
-    /// responded.
+    /// Detects which program implements Services on this node. Cilium can also run alongside kube-proxy, so it only
+    /// counts if kube-proxy isn't active.
     pub(super) fn service_proxy(&self, ctx: &Context, kernel: &KernelSnapshot) -> ServiceProxy {
         let is_replaced = match self.healthy_answer {
             Some(answer) => answer == ProxyProbeResult::Replacement,
@@ -373,26 +381,28 @@ impl ElectionParticipation {
         }
     }
 
-    /// Whether nothing is missing that connections need.
+    /// Whether this node can deliver connections to Pods.
     pub(super) const fn is_serving(&self) -> bool {
         self.not_ready.is_none()
     }
 
-    /// Reports that this node cannot pass connections on, unless it may still be starting.
+    /// If this node can't deliver connections to Pods, describes the problem. Returns `None` while the node may still
+    /// be starting up.
     pub(super) fn problem(&self, ctx: &Context) -> Option<(ProblemReason, String)> {
         let (reason, report_at) = self.not_ready?;
         (ctx.now.uptime >= report_at).then(|| (reason.problem_reason(), reason.message(ctx.node_name())))
     }
 
-    /// Changes the metadata of a node that takes part, and sends it to the members if it differs.
+    /// Applies `amend` to this node's metadata, and publishes the result if it changed. Does nothing until the node has
+    /// joined the elections.
     pub(super) fn amend_meta(&mut self, amend: impl FnOnce(NodeMeta) -> NodeMeta, effects: &mut EffectQueue) {
         if self.participating_since.is_some() && !self.meta.is_starting {
             self.publish_meta(amend(self.meta.clone()), effects);
         }
     }
 
-    /// Sends the checks that this node passes to the members. Returns false if its rank has changed too, which needs a
-    /// full sync.
+    /// Publishes new health check results, and returns true. If they would change this node's rank, it publishes
+    /// nothing and returns false, because a full sync is needed.
     pub(super) fn update_health(&mut self, health: BTreeMap<IpNet, SubnetHealth>, effects: &mut EffectQueue) -> bool {
         let meta = with_health(&self.meta, health);
         let is_same_rank = meta.ranks_like(&self.meta);
@@ -410,7 +420,7 @@ impl ElectionParticipation {
         }
     }
 
-    /// Leaves the elections: this node offers no subnets.
+    /// Withdraws this node from the elections by publishing metadata without subnets.
     pub(super) fn leave_elections(&mut self, effects: &mut EffectQueue) {
         self.participating_since = None;
         let meta = NodeMeta {
@@ -488,8 +498,8 @@ mod tests {
     #[test]
     fn waits_for_proxy_only_if_peers_have_one() {
         use ProxyProbeResult::{Healthy, NoResponse, Replacement, Unhealthy};
-        // Each node: whether it has kube-proxy's rules, the response of its health port, and whether it has Cilium's
-        // interface.
+        // Each node is a tuple of: whether it has kube-proxy's rules, its health port's response, and whether it has
+        // Cilium's interface.
         let evaluate = |(has_rules, answer, has_cilium), peer: NodeMeta| {
             let mut ctx = Context::for_test();
             ctx.settings.proxy_port = Some(kube_proxy::DEFAULT_HEALTH_PORT);
@@ -626,7 +636,7 @@ mod tests {
             let has_joined = participation.try_join(ctx, &mut EffectQueue::default());
             (has_joined, participation.is_ready)
         };
-        // Whether a new agent takes part, and whether it is ready.
+        // Starts a new agent, and returns whether it has joined the elections and whether it is ready.
         let start = |ctx: &mut Context, at: Uptime, names: &[&str]| {
             ctx.now = Now {
                 uptime: at,

@@ -1,7 +1,8 @@
 //! Delays the takeover of a VIP from another load balancer until this node can find the VIP's open connections.
 //!
-//! A node writes its DSR table only once there is a VIP, and its peers learn of that table by gossip. If the very first
-//! VIP were announced at once, its owner would query no peer, and would reset the connections that other nodes track.
+//! A node only writes its DSR table once a VIP exists, and its peers learn about that table through gossip. If the
+//! cluster's first VIP were announced immediately, its owner would have no peers to send flow queries to, and would
+//! reset the connections that other nodes serve.
 
 use std::time::Duration;
 
@@ -13,17 +14,19 @@ use super::context::Context;
 use super::effect_queue::EffectQueue;
 use crate::vips::kernel::KernelSnapshot;
 
-/// Gossip is much faster than this, but a peer whose kernel rejects the table never reports one.
+/// The longest time to wait for the peers' DSR tables. Gossip is much faster than this, but a peer whose kernel rejects
+/// the table will never report one.
 const MAX_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(super) struct ForeignHandover {
-    /// When the wait for the peers' tables ends. It is cleared once they all have one.
+    /// When to stop waiting for the peers' DSR tables. This is cleared once every peer has one.
     deadline: Option<Uptime>,
 }
 
 impl ForeignHandover {
-    /// Turns the VIPs that this node is about to take from another load balancer into pending ones, if it has to wait.
+    /// If some peers have no DSR table yet, marks the VIPs that this node is about to take from another load balancer
+    /// as pending.
     pub(super) fn delay_takeovers(
         &mut self,
         ctx: &Context,

@@ -1,4 +1,5 @@
-//! Forwarding between nodes: passes the facts of a step to the [`ForwardingPlanner`], and reports its state.
+//! Controls direct server return (DSR). This module feeds each step's inputs to the [`ForwardingPlanner`], and reports
+//! the DSR status.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,42 +36,43 @@ use crate::liveness::members::NodeMeta;
 use crate::report::metrics::TakeoverCause;
 use crate::vips::kernel::KernelSnapshot;
 
-/// If forwarding is turned off, the table of the previous process is removed after this time, when the peers have
-/// noticed.
+/// If DSR is disabled, the previous agent's table is removed this long after startup. By then, the peers have stopped
+/// forwarding packets to this node.
 const REMOVAL_DELAY: Duration = Duration::from_secs(5);
-/// How long a silent owner counts as dead without further evidence. Its other addresses are probed meanwhile.
+/// After a takeover, the silent previous owner is presumed dead for this long. Its other addresses are probed in the
+/// meantime.
 const PRESUMED_DEAD_PERIOD: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default)]
 pub(super) struct ForwardingController {
     forwarder: ForwardingPlanner,
     budget_monitor: BudgetMonitor,
-    /// The peers of the previous process, until the first full sync.
+    /// The peers from the previous agent's DSR table. The first full sync consumes them.
     pub(super) previous_peers: Vec<ForwardingPeer>,
-    /// The nodes that have a penalty in some subnet.
+    /// The nodes that are demoted in at least one subnet.
     demoted: BTreeMap<String, CandidateNode>,
     /// See [`BackendSelectionInput::draining`].
     draining: BTreeSet<NodeNameHash>,
-    /// The names of the links with peers.
+    /// Interface names by link index, for the links that lead to peers.
     link_names: BTreeMap<u32, String>,
-    /// Subnets of VIPs in which this node has no address, and so no peers.
+    /// The VIP subnets in which this node has no IP of its own, and therefore no DSR peers.
     unnumbered_subnets: BTreeSet<IpNet>,
-    /// Whether eBPF has replaced kube-proxy, whose rules have remained.
+    /// Whether an eBPF proxy has replaced kube-proxy, but kube-proxy's old rules are still in the kernel.
     is_proxy_replaced: bool,
     has_cilium: bool,
-    /// The state that was reported last.
+    /// The most recently reported DSR status.
     reported: Option<ForwardingStatus>,
-    /// Silent nodes whose VIPs this node has just taken over, and until when they count as dead. Otherwise the first
-    /// packets would be lost in queries to them.
+    /// The silent nodes whose VIPs this node has just taken over, each with the time until which it is presumed dead.
+    /// Without this, the first packets after a takeover would be lost in flow queries to the failed node.
     presumed_dead: BTreeMap<String, Uptime>,
 }
 
 impl ForwardingController {
-    /// Adds the state of forwarding to the metadata that this node gossips.
+    /// Adds the DSR state to the metadata that this node gossips.
     pub(super) fn complete_meta(&self, ctx: &Context, meta: NodeMeta) -> NodeMeta {
         let forwarder = &self.forwarder;
         let has_table = ctx.tables.has_table(OwnedTable::Flows);
-        // With eBPF in kube-proxy's place the kernel's table sees no packets.
+        // With an eBPF kube-proxy replacement, packets never reach the DSR table.
         let sees_packets = has_table && ctx.job_results.has_proxy_rules == Some(true) && !self.is_proxy_replaced;
         NodeMeta {
             has_forwarding_table: has_table,
@@ -81,7 +83,7 @@ impl ForwardingController {
         }
     }
 
-    /// The LBNode's counterpart of [`NodeMeta::has_forwarding_failed`].
+    /// The value of the LBNode status field that corresponds to [`NodeMeta::has_forwarding_failed`].
     pub(super) fn pod_affinity(&self) -> &'static str {
         if self.forwarder.has_recent_failure() {
             POD_AFFINITY_REQUIRED
@@ -94,7 +96,7 @@ impl ForwardingController {
         ctx.job_results.has_proxy_rules == Some(false) || self.is_proxy_replaced
     }
 
-    /// Updates this node and its peers.
+    /// Updates the planner with this node's links and subnets, and with the current members.
     pub(super) fn update_peers(
         &mut self,
         ctx: &Context,
@@ -130,7 +132,8 @@ impl ForwardingController {
         self.forwarder.peers.update(ctx.now.uptime, local, members);
     }
 
-    /// Keeps the peers of the previous process whose agents are away, since they still serve connections. Returns them.
+    /// Carries over the previous agent's peers that currently have no running agent, because their kernels still serve
+    /// connections. Returns their names.
     pub(super) fn adopt_previous_peers(&mut self, ctx: &Context) -> Vec<String> {
         let previous = std::mem::take(&mut self.previous_peers);
         self.forwarder.peers.adopt(ctx.now.uptime, &previous, ctx.peers.keys())
@@ -183,7 +186,8 @@ impl ForwardingController {
         }
     }
 
-    /// Updates the VIPs of a step, and their previous owners. Returns whether one of these now counts as dead.
+    /// Updates the planner with a step's VIPs and their previous owners. Returns whether a previous owner is newly
+    /// presumed dead.
     pub(super) fn apply_plan(&mut self, ctx: &Context, decision: &PlacementDecision) -> bool {
         let presumed_dead_before = self.presumed_dead.len();
         self.update_vips(ctx, &decision.scope, &decision.plan.placements);
@@ -204,7 +208,7 @@ impl ForwardingController {
         has_dead_owner
     }
 
-    /// Updates the nodes that serve these Services, whose Pods have moved. `placements` are those of all VIPs.
+    /// Updates the backend nodes of `services`, whose endpoints have changed. `placements` must cover all VIPs.
     pub(super) fn reconcile_services(
         &mut self,
         ctx: &Context,
@@ -238,12 +242,12 @@ impl ForwardingController {
         self.forwarder.update_vips(now, scope, placements, find_ports);
     }
 
-    /// Removes all VIPs: this node serves none.
+    /// Removes all VIPs from the planner, for when this node stops serving them.
     pub(super) fn clear(&mut self) {
         self.forwarder.clear();
     }
 
-    /// The next update of the kernel's table, if any.
+    /// Returns the next update for the DSR table, if one is needed.
     pub(super) fn next_update(&mut self, now: Uptime, is_enabled: bool, mode: WriteMode) -> Option<TableUpdate> {
         if !is_enabled {
             if now.since_start() < REMOVAL_DELAY {
@@ -254,7 +258,8 @@ impl ForwardingController {
         self.forwarder.next_update(now, mode)
     }
 
-    /// Schedules the removal of a disabled table, and that of absent peers.
+    /// Schedules the steps that remove the DSR table if DSR is disabled, and that remove peers that have been absent
+    /// for too long.
     pub(super) fn schedule_removals(&self, ctx: &Context, effects: &mut EffectQueue) {
         if !ctx.settings.forward_connections && ctx.now.uptime.since_start() < REMOVAL_DELAY {
             effects.requeue_all(Uptime::ZERO + REMOVAL_DELAY);
@@ -265,14 +270,15 @@ impl ForwardingController {
         }
     }
 
-    /// Begins a check of the table, and returns its probes. An eBPF proxy would pass them on to Pods, and a paused peer
-    /// would drop them.
+    /// Starts a check of the DSR table, and returns the probes to send. No probes are sent with an eBPF proxy, which
+    /// would deliver them to Pods, or while a peer may be paused and would drop them.
     pub(super) fn begin_check(&mut self, ctx: &Context) -> Vec<HopProbe> {
         let may_probe = !self.lacks_kube_proxy(ctx) && !ctx.pauses.is_waiting_for_peer();
         self.forwarder.begin_check(ctx.now.uptime, may_probe)
     }
 
-    /// Returns whether the node's firewall has dropped connections since the last check.
+    /// Records the result of a DSR table check. Returns whether the node's firewall has dropped connections since the
+    /// previous check.
     pub(super) fn finish_check(&mut self, ctx: &Context, check: &ForwardingCheckResult) -> bool {
         if ctx.pauses.is_waiting_for_peer() {
             self.forwarder.excuse_failures(ctx.now.uptime);
@@ -294,8 +300,8 @@ impl ForwardingController {
         counts.get(FlowCounter::BeforeFirewall) > counts.get(FlowCounter::AfterFirewall)
     }
 
-    /// Reports the state in the log and as a metric. If it has changed, other nodes may serve the ports, and the LBNode
-    /// is outdated.
+    /// Updates the DSR metrics, and logs the status if it has changed. A change also triggers a full sync, because it
+    /// can affect which nodes serve each port, and the LBNode must be updated.
     pub(super) fn report_status(&mut self, ctx: &Context, effects: &mut EffectQueue) {
         let status = self.status(ctx);
         ctx.metrics.forwarding.set(status.active.into());
@@ -316,7 +322,7 @@ impl ForwardingController {
         }
     }
 
-    /// The state for the LBNode.
+    /// Returns the DSR status to publish in the LBNode.
     pub(super) fn status(&self, ctx: &Context) -> ForwardingStatus {
         use ForwardingReason as Reason;
 
@@ -406,7 +412,8 @@ const CONNECTIONS_FAIL_MESSAGE: &str = "forwarded connections completed signific
     node served. Check that every node can reply to clients directly: its routes, rp_filter, and rules that mark or \
     filter outgoing packets. NetworkPolicies must allow the client source IPs";
 
-/// The exclusion label alone does not announce maintenance: control plane nodes have it all the time.
+/// Returns the nodes that are about to be deleted, or that are both cordoned and excluded from load balancers. The
+/// exclusion label alone doesn't indicate maintenance, because control plane nodes always have it.
 fn draining_nodes(ctx: &Context) -> BTreeSet<NodeNameHash> {
     let nodes = ctx.cluster.nodes();
     let draining =
@@ -414,10 +421,11 @@ fn draining_nodes(ctx: &Context) -> BTreeSet<NodeNameHash> {
     draining.map(|(name, _)| NodeNameHash::from_name(name)).collect()
 }
 
-/// Finds the ports of VIPs. The nodes that could announce an address are found once for all VIPs of a group and subnet.
+/// Finds each VIP's ports and their backend nodes. The set of eligible nodes is cached, so that it is computed only
+/// once per ServiceGroup and subnet.
 struct PortBackendFinder<'a> {
     ctx: &'a Context,
-    /// Whether this node forwards new connections in mode Auto.
+    /// Whether this node currently forwards new connections for Services in the `Auto` forwarding mode.
     is_auto_mode_active: bool,
     unnumbered_subnets: &'a BTreeSet<IpNet>,
     demoted: &'a BTreeMap<String, CandidateNode>,
@@ -433,12 +441,12 @@ struct EligibilityKey<'a> {
     family: Family,
     subnets: Vec<IpNet>,
     group: Option<&'a str>,
-    /// The VIP itself, if it has outlasted its group with a selector.
+    /// Set if the VIP's ServiceGroup is gone but its node selector still applies. Such a VIP gets its own cache entry.
     ungrouped_vip: Option<IpAddr>,
 }
 
 impl<'a> PortBackendFinder<'a> {
-    /// The ports of a VIP, each with the nodes that serve it.
+    /// Returns a VIP's ports, each with the nodes that serve it.
     fn served_ports(&mut self, peers: &PeerList, vip: IpAddr) -> Vec<PortWithBackends<'a>> {
         let cluster = &self.ctx.cluster;
         let is_auto_mode_active = self.is_auto_mode_active;
@@ -459,13 +467,14 @@ impl<'a> PortBackendFinder<'a> {
             let slices: Vec<&SliceEndpoints> = cluster.endpoints(key).collect();
             served.extend(port_backends::served_ports(service, &slices, &context));
 
-            // Any number of Services may share the VIP.
+            // There is no limit on how many Services share a VIP, so stop early.
             if served.len() >= MAX_PORTS_PER_VIP {
                 break;
             }
         }
 
-        // kube-proxy may know newer Pods. The slots stay, because a node without a Pod returns a connection.
+        // This agent's list of Pods is outdated, so let kube-proxy choose the local Pod. The backend nodes can stay as
+        // they are, because a node without a Pod sends the connection back.
         if self.ctx.interrupted_watches.is_behind_kube_proxy() {
             for port in &mut served {
                 port.local_pods.clear();
@@ -474,8 +483,9 @@ impl<'a> PortBackendFinder<'a> {
         served
     }
 
-    /// The healthiest nodes that the group selects, among this node and the peers that it can forward to: in the VIP's
-    /// subnet, or in any subnet of its family if it is routed.
+    /// Returns the nodes that may serve a VIP: the healthiest of the nodes that its ServiceGroup selects. Only this
+    /// node and its DSR peers in the VIP's subnet are considered. For a routed VIP, any subnet in the same IP family
+    /// qualifies.
     fn eligible_nodes(
         &mut self,
         peers: &PeerList,

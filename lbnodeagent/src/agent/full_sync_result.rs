@@ -1,4 +1,4 @@
-//! The results of the last full sync. Until the next one, single VIPs are placed by them.
+//! The results of the last full sync, which are reused to place individual VIPs until the next one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,22 +15,23 @@ use crate::vips::neighbor::AnnounceTarget;
 #[derive(Debug)]
 pub(super) struct FullSyncResult {
     pub(super) config: NodeConfig,
-    /// Links and addresses. It has VIPs only while they are placed.
+    /// The kernel's links and addresses. VIP addresses are included only while a step is placing them.
     pub(super) kernel: KernelSnapshot,
     pub(super) nodes: CandidateSnapshot,
-    /// Links on which this node takes no further VIPs.
+    /// The links on which this node must not take over any more VIPs.
     pub(super) blocked_links: BTreeSet<u32>,
-    /// Addresses that no Service may have.
+    /// The addresses that must not be announced as VIPs, such as node IPs.
     pub(super) reserved: BTreeMap<IpAddr, ReservedBy>,
 }
 
 impl FullSyncResult {
-    /// `None` if the link is gone, or cannot carry announcements.
+    /// Returns `None` if the link no longer exists, or can't be used for ARP or NDP announcements.
     pub(super) fn announce_target(&self, (link, ip): LinkAddress) -> Option<AnnounceTarget> {
         AnnounceTarget::new(self.kernel.link(link)?, ip)
     }
 
-    /// A probe for these addresses that every reply from another host counts against, also that of a node.
+    /// Builds the parameters for probing `addresses`. They list no node IPs, so a reply from another node counts like a
+    /// reply from any other host.
     pub(super) fn conflict_probe(&self, addresses: &[LinkAddress]) -> ConflictProbeParams {
         let targets = addresses.iter().filter_map(|address| self.announce_target(*address));
         let nodes = self.nodes.candidates.values();

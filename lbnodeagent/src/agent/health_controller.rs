@@ -1,4 +1,4 @@
-//! The health of this node: schedules the rounds of [`crate::liveness::health`], and reports their results.
+//! Schedules this node's health checks (see [`crate::liveness::health`]), and reports their results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,19 +19,20 @@ use crate::liveness::health::round::{HealthReadings, HealthRound, NeighborReques
 use crate::liveness::health::subnet_monitor::{REQUEST_INTERVAL, SubnetMonitor, SubnetSetup};
 use crate::vips::kernel::KernelSnapshot;
 
-/// The intervals grow with every so many members, so that a router gets at most 100 requests a second.
+/// The time between rounds is multiplied by the number of members divided by this value, rounded up. This limits a
+/// router to 100 requests per second from the whole cluster.
 const MEMBERS_PER_INTERVAL: usize = 50;
-/// One round in so many ignores which requests are urgent, so that beacons are sent in time.
+/// Every `FAIR_ROUND`th round ignores the urgency of requests, so that urgent requests can't starve the beacons.
 const FAIR_ROUND: u64 = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct HealthController {
     subnets: BTreeMap<IpNet, SubnetMonitor>,
-    /// The subnets on which VIPs depend. Only these are checked.
+    /// The subnets that VIPs depend on. Only these are checked.
     in_use: BTreeSet<IpNet>,
     hosts: BTreeMap<Family, HostMonitor>,
     routes: NodeRoutes,
-    /// The number of subnets in which other members pass the check of the firewall.
+    /// The number of passed firewall checks that the other members report, counting each subnet separately.
     open_firewalls: usize,
     rounds: u64,
     next_round_at: Uptime,
@@ -58,7 +59,7 @@ impl HealthController {
         self.update_usage(ctx);
     }
 
-    /// Forgets the results of subnets on which no VIP depends.
+    /// Updates which subnets are in use, and discards the results for those that no VIP depends on.
     fn update_usage(&mut self, ctx: &Context) {
         self.in_use = health_setup::subnets_in_use(ctx, &self.subnets);
         for (_, monitor) in self.subnets.iter_mut().filter(|(net, _)| !self.in_use.contains(net)) {
@@ -81,7 +82,7 @@ impl HealthController {
         }
     }
 
-    /// `is_needed` asks for rounds even without VIPs.
+    /// Returns when the next round is due. Rounds only run while there are VIPs, unless `is_needed` is set.
     pub(super) fn next_deadline(&self, is_needed: bool) -> Option<Uptime> {
         (is_needed || !self.in_use.is_empty()).then_some(self.next_round_at)
     }
@@ -90,7 +91,8 @@ impl HealthController {
         now >= self.next_round_at
     }
 
-    /// The round that is due, if one is needed. One more follows the last VIP, so that the reports are withdrawn.
+    /// Plans which kernel state to read in this round, or returns `None` if no round is needed. One more round runs
+    /// after the last VIP is removed, to clear any reported problems.
     pub(super) fn plan_round(&mut self, ctx: &Context, is_needed: bool) -> Option<HealthRound> {
         let had_vips = !self.in_use.is_empty();
         self.update_usage(ctx);
@@ -103,7 +105,7 @@ impl HealthController {
             round.reads_traffic |= monitor.reads_traffic();
         }
 
-        // A starting agent uses the table of the previous process.
+        // In the first round, assume that the previous agent's DSR table is still there.
         let has_table =
             ctx.settings.forward_connections && (self.rounds == 0 || ctx.tables.has_table(OwnedTable::Flows));
         for (family, host) in &mut self.hosts {
@@ -115,7 +117,8 @@ impl HealthController {
         Some(round)
     }
 
-    /// Evaluates a round. Returns the earliest time from which a gateway that replies again may have missed frames.
+    /// Evaluates the results of a round. If any gateway has recovered from missed requests, returns the earliest time
+    /// from which it may have missed packets.
     pub(super) fn record_round(
         &mut self,
         ctx: &Context,
@@ -128,7 +131,7 @@ impl HealthController {
             }
         }
 
-        // The firewalls of all nodes may have changed together.
+        // If a peer has stopped passing the firewall check, the same change may have hit this node, so probe now.
         let peer_health = ctx.other_members().flat_map(|member| member.meta.health.values());
         let passing = peer_health.filter(|health| health.passes(HealthCheck::Firewall));
         let open_firewalls = passing.count();
@@ -137,10 +140,11 @@ impl HealthController {
         }
 
         let mut missed_since = Vec::new();
-        // IPv4 subnets come first.
+        // IPv4 subnets sort first, so this flag is final by the time that IPv6 subnets read it.
         let mut has_lost_ipv4_route = false;
         for (subnet, monitor) in self.subnets.iter_mut().filter(|(net, _)| self.in_use.contains(net)) {
-            // A node that is cut off for a moment must not demote itself before its peers would take over.
+            // Skip the checks during the takeover delay. A node that is briefly cut off must not demote itself before
+            // its peers would take over.
             if ctx.pauses.is_waiting_for_peer() || ctx.pauses.is_waiting_for_carrier(monitor.setup.link) {
                 monitor.skip_round();
                 continue;
@@ -169,7 +173,8 @@ impl HealthController {
         missed_since.into_iter().min()
     }
 
-    /// The requests that the next round evaluates: at most one ARP request and one neighbour solicitation.
+    /// Plans the requests whose replies the next round evaluates. Apart from echo probes, there is at most one ARP
+    /// request and one neighbour solicitation.
     pub(super) fn plan_requests(&mut self, ctx: &Context) -> HealthRound {
         let mut round = HealthRound::default();
         let now = ctx.now.uptime;
@@ -204,9 +209,10 @@ impl HealthController {
         round
     }
 
-    /// The interval varies, so that a router that limits ARP does not drop the requests of one node only.
+    /// Returns the time until the next round. It includes jitter, so that a router that rate-limits ARP doesn't always
+    /// drop the same node's requests.
     fn round_interval(&self, ctx: &Context) -> Duration {
-        // The first replies are read before a starting agent takes part in elections.
+        // Run the second round early, so that a starting agent has its first results before it joins the elections.
         if self.checked().any(|(_, monitor)| monitor.rounds() == 1) {
             return REQUEST_INTERVAL / 4;
         }
@@ -220,7 +226,7 @@ impl HealthController {
         self.checked().map(|(net, monitor)| (*net, monitor.health())).collect()
     }
 
-    /// Whether the gateway of the nodes' network responds.
+    /// Whether the node network's gateway responds reliably.
     pub(super) fn reaches_gateway(&self) -> bool {
         self.checked()
             .any(|(_, monitor)| monitor.setup.is_node_network && monitor.is_gateway_steady())
@@ -230,7 +236,8 @@ impl HealthController {
         self.subnets.values().any(|monitor| monitor.setup.link == link)
     }
 
-    /// A gateway on one of these links that should reply. Without the ranking no requests show that, so any counts.
+    /// Returns a gateway on one of `links` that is expected to reply. If health ranking is disabled, gateways aren't
+    /// checked regularly, so any gateway qualifies.
     pub(super) fn gateway_to_ask(&self, ctx: &Context, links: &BTreeSet<u32>) -> Option<NeighborRequest> {
         let select = if ctx.settings.rank_by_health {
             SubnetMonitor::known_gateway
@@ -242,7 +249,7 @@ impl HealthController {
             .find(|gateway| links.contains(&gateway.link))
     }
 
-    /// The faults that concern clients, each with its remedy.
+    /// Describes the faults that affect clients, and how to fix them.
     pub(super) fn problem(&self, ctx: &Context) -> Option<String> {
         let mut faults = BTreeSet::new();
         for (subnet, monitor) in self.checked() {
@@ -267,7 +274,8 @@ impl HealthController {
     }
 }
 
-/// Whether other nodes have the VIPs that depend on a subnet. If this node has some, a probation would move them.
+/// Whether other nodes are already serving the VIPs that depend on `subnet`. This is false if this node holds any of
+/// them, because putting it on probation would move them away.
 fn is_served_elsewhere(ctx: &Context, kernel: &KernelSnapshot, config: &NodeConfig, subnet: IpNet) -> bool {
     let mut metas = ctx.other_members().map(|member| &member.meta);
     if !metas.any(|meta| meta.health.values().any(|health| health.passed != 0)) {

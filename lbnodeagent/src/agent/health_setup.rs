@@ -1,4 +1,5 @@
-//! The inputs of the health checks: the subnets that count, the hosts to probe, and the results of the other nodes.
+//! Gathers the inputs for the health checks: which subnets to check, which hosts to probe, and the other nodes'
+//! results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -19,16 +20,18 @@ use crate::liveness::health::subnet_monitor::{SubnetFacts, SubnetMonitor, Subnet
 use crate::vips::kernel::{KernelSnapshot, Link};
 use crate::vips::neighbor::claim_listener::BEACON_ADDRESS;
 
-/// Limit of the gateways, the peers, and the local and remote Pods that are probed.
+/// The maximum number of hosts of each kind to probe: gateways, peers, local Pods and remote Pods.
 pub(super) const MAX_PROBED_HOSTS: usize = 2;
-/// The Services that are searched for Pods.
+/// The maximum number of Services to search for Pods to probe.
 const MAX_SAMPLED_SERVICES: usize = 64;
-/// The longest IP packet of Ethernet without jumbo frames.
+/// The standard Ethernet MTU, without jumbo frames.
 const ETH_DATA_LEN: u32 = 1500;
-/// The checks that do not depend on a link. In the nodes' network, nodes of all subnets compare them.
+/// The checks that depend on the host rather than on a link. For the node network, a node in any subnet can be a
+/// witness for these.
 const HOST_CHECKS: u8 = HealthCheck::IpForward.bit() | HealthCheck::Firewall.bit();
 
-/// The subnets of this node, as it gossips them.
+/// Builds the health check configuration for each of this node's subnets. The keys match the subnets in its gossip
+/// metadata.
 pub(super) fn subnet_setups(
     ctx: &Context,
     kernel: &KernelSnapshot,
@@ -59,7 +62,8 @@ pub(super) fn subnet_setups(
     setups.collect()
 }
 
-/// The gateways of the subnet's ranges, or else those of the default routes over its link.
+/// Returns the gateways that ServiceGroups configure for `subnet`. If there are none, returns the gateways of the
+/// default routes on `link`.
 fn gateway_addresses(kernel: &KernelSnapshot, link: &Link, subnet: IpNet) -> BTreeSet<IpAddr> {
     let configured: BTreeSet<IpAddr> = kernel
         .group_ranges
@@ -79,7 +83,8 @@ fn gateway_addresses(kernel: &KernelSnapshot, link: &Link, subnet: IpNet) -> BTr
         .collect()
 }
 
-/// A request from an address that does not move. IPv4 needs none.
+/// Builds an ARP or NDP request for `ip`, whose source is a permanent node address rather than a VIP. If there is no
+/// such address, IPv4 uses 0.0.0.0, and IPv6 returns `None`.
 fn request(kernel: &KernelSnapshot, link: &Link, ip: IpAddr) -> Option<NeighborRequest> {
     let fixed: Vec<_> = kernel
         .addresses_on(link.index)
@@ -108,9 +113,11 @@ pub(super) fn has_vips(ctx: &Context, subnet: IpNet) -> bool {
     first.is_some_and(|vip| subnet.contains(&vip))
 }
 
-/// The subnets with VIPs, and the nodes' network in their families. VIPs outside all subnets may depend on any.
+/// Returns the subnets that VIPs depend on: each subnet with a VIP, and the node network in each IP family that has
+/// VIPs. If a VIP is outside all subnets, it may depend on any subnet in its family.
 pub(super) fn subnets_in_use(ctx: &Context, subnets: &BTreeMap<IpNet, SubnetMonitor>) -> BTreeSet<IpNet> {
-    // If there is a VIP outside the subnets, one is the first of its family, or the first behind a subnet.
+    // Avoid scanning all VIPs. If any VIP is outside the subnets, then so is the first VIP in its family, or the first
+    // VIP after the end of some subnet.
     let vips: Vec<IpAddr> = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()]
         .into_iter()
         .chain(subnets.keys().map(IpNet::broadcast))
@@ -125,13 +132,13 @@ pub(super) fn subnets_in_use(ctx: &Context, subnets: &BTreeMap<IpNet, SubnetMoni
     in_use.map(|(subnet, _)| *subnet).collect()
 }
 
-/// The facts about a subnet that come from the other nodes.
+/// Collects the facts about a subnet that come from gossip and the failure detector.
 pub(super) fn subnet_facts(ctx: &Context, subnet: IpNet, setup: &SubnetSetup) -> SubnetFacts {
     let is_same = |net: &IpNet| net.trunc() == subnet.trunc();
     let sends_probes = setup.gateways.iter().any(|gateway| gateway.own_ip.is_unspecified());
     let mut facts = SubnetFacts::default();
 
-    // Gossip needs a second to remove a dead member.
+    // Gossip takes about a second to remove a dead member, so also consult the failure detector.
     let silent: BTreeSet<IpAddr> = ctx
         .peer_view
         .peer_states
@@ -147,7 +154,7 @@ pub(super) fn subnet_facts(ctx: &Context, subnet: IpNet, setup: &SubnetSetup) ->
             facts.has_peer_traffic |= subnet.contains(&member.addr.ip()) && subnet.contains(&ctx.settings.host);
         }
 
-        // A silent member is a witness too: its gossip may come through other nodes.
+        // A member can be a witness even if it is silent, because other nodes may relay its gossip.
         for (net, health) in meta
             .health
             .iter()
@@ -156,7 +163,8 @@ pub(super) fn subnet_facts(ctx: &Context, subnet: IpNet, setup: &SubnetSetup) ->
             let comparable = if !is_same(net) {
                 HOST_CHECKS * u8::from(setup.is_node_network)
             } else if sends_probes && meta.subnets.contains(net) {
-                // A router may ignore only ARP probes.
+                // This node has no IP in the subnet and sends ARP probes, which a router may ignore even though it
+                // answers the peer's normal requests.
                 !HealthCheck::Gateway.bit()
             } else {
                 u8::MAX
@@ -172,7 +180,8 @@ pub(super) fn subnet_facts(ctx: &Context, subnet: IpNet, setup: &SubnetSetup) ->
     });
     facts.has_peer_traffic |= ctx.hears_peer_on(setup.link);
 
-    // Beacons are needed if a node cannot be probed, and a node gets no replies from a gateway.
+    // Beacons are needed if some node has no IP in the subnet and so can't be probed, and some node can't confirm its
+    // link through a gateway.
     let mut metas = ctx.peer_view.live_members.values().map(|member| &member.meta);
     let mut health = metas
         .clone()
@@ -182,14 +191,15 @@ pub(super) fn subnet_facts(ctx: &Context, subnet: IpNet, setup: &SubnetSetup) ->
         && metas.any(|meta| meta.unnumbered_subnets.iter().any(is_same))
         && health.any(|(_, health)| !health.passes(HealthCheck::Gateway));
 
-    // A router that boots may take an ARP probe for a conflict (RFC 5227), so there must be a sign that it runs.
+    // A booting router may mistake an ARP probe for an address conflict (RFC 5227). Only keep sending probes to a
+    // silent gateway if there is some sign that it is up.
     let is_resolved = |it: &NeighborRequest| !ctx.job_results.silent_gateways.contains(&(it.link, it.ip));
     facts.retries_gateway =
         !sends_probes || facts.gateway_witnesses > 0 || (setup.holds_vip && setup.gateways.iter().all(is_resolved));
     facts
 }
 
-/// A few peers whose agents reply in a subnet.
+/// Returns a few peers whose agents respond in `subnet`.
 pub(super) fn answering_peers(ctx: &Context, subnet: IpNet) -> Vec<EchoPeer> {
     let answering = ctx
         .peer_view
@@ -207,7 +217,7 @@ pub(super) fn answering_peers(ctx: &Context, subnet: IpNet) -> Vec<EchoPeer> {
     peers.collect()
 }
 
-/// A few Pods of Services on this node, and on other members.
+/// Returns the IPs of a few ready Service Pods on this node, and of a few on other members.
 pub(super) fn sample_pods(ctx: &Context, family: Family) -> (Vec<IpAddr>, Vec<IpAddr>) {
     let slices = ctx
         .cluster
@@ -237,11 +247,12 @@ pub(super) fn sample_pods(ctx: &Context, family: Family) -> (Vec<IpAddr>, Vec<Ip
     (local, remote)
 }
 
-/// The routes and gateways in the last snapshot of the kernel.
+/// The routing information from the last kernel snapshot that the gateway check needs.
 #[derive(Debug, Default)]
 pub(super) struct NodeRoutes {
     default_families: BTreeSet<Family>,
-    /// Next hops on these links, and at these addresses of this node, lead to Pods.
+    /// The VXLAN links. A route through one of them, or through one of `own_addresses`, leads to Pods rather than to a
+    /// router.
     tunnels: BTreeSet<u32>,
     own_addresses: BTreeSet<IpAddr>,
 }
@@ -264,7 +275,7 @@ impl NodeRoutes {
         self.default_families.contains(&family)
     }
 
-    /// Whether all routes of all tables lead only to Pods.
+    /// Whether every route in every routing table leads to Pods rather than to a router.
     pub(super) fn lacks_router(&self, ctx: &Context, host: &HostMonitor) -> bool {
         let Some(next_hops) = &host.next_hops else {
             return false;

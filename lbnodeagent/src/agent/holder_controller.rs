@@ -1,4 +1,5 @@
-//! `preempt: false`: connects the exchange of held VIPs to the agent's view of its peers, elections and announcements.
+//! Implements `preempt: false`, by connecting the exchange of held VIPs to the agent's peers, elections and
+//! announcements.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -23,7 +24,8 @@ use crate::vips::kernel::KernelSnapshot;
 use crate::vips::neighbor::{AnnounceSchedule, AnnounceTarget};
 use crate::vips::reannounce::AnnouncedVips;
 
-/// If a step is this late, the node was paused, and peers may have taken its VIPs.
+/// If a step runs more than this long after its deadline, the node was probably paused, and peers may have taken its
+/// VIPs.
 const MAX_STEP_LAG: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
@@ -33,11 +35,11 @@ pub(super) struct HolderController {
     subnets: BTreeSet<IpNet>,
     has_planned: bool,
     has_dead_link: bool,
-    /// Whether a peer that is unreachable now could reach its gateway before.
+    /// Whether any currently unreachable peer last reported that it could reach its gateway.
     has_lost_peer_with_gateway: bool,
     /// VIPs to announce again once the peers have confirmed that this node still owns them.
     deferred_announcements: BTreeSet<IpAddr>,
-    /// Announcements that were sent only once, and when to repeat them.
+    /// When to repeat the announcements that were cut down to a single packet, and their targets.
     pending_repeats: Option<(Uptime, Vec<AnnounceTarget>)>,
     deadline: Option<Uptime>,
 }
@@ -57,7 +59,7 @@ impl HolderController {
         self.deadline
     }
 
-    /// Handles timeouts and replies before the election of a step.
+    /// Processes timeouts and replies. Call this in each step, before any election.
     pub(super) fn begin_step(&mut self, ctx: &Context, health: &HealthController, effects: &mut EffectQueue) {
         let now = ctx.now.uptime;
         if self.deadline.is_some_and(|deadline| now > deadline + MAX_STEP_LAG) {
@@ -73,7 +75,8 @@ impl HolderController {
         }
     }
 
-    /// Peers repeat the notice for a while, even after this node has yielded all of its VIPs.
+    /// Handles a peer's notice that it took over this node's VIPs. Peers repeat the notice for a while, so it is
+    /// ignored once this node has no VIPs left.
     pub(super) fn handle_takeover_notice(&mut self, now: Uptime) {
         if !self.table().local.vips.is_empty() {
             self.confirm_ownership(now);
@@ -85,7 +88,7 @@ impl HolderController {
         self.exchange.catch_up(now, |status| status == ListStatus::Current);
     }
 
-    /// Tracks the peers while any group has `preempt: false`.
+    /// Updates the tracked peers. Peers are only tracked while some ServiceGroup has `preempt: false`.
     pub(super) fn update_peers(
         &mut self,
         ctx: &Context,
@@ -125,7 +128,8 @@ impl HolderController {
         self.update_cut_off(ctx, health);
     }
 
-    /// A peer stays tracked after the election has forgotten it, because this node may be the one that is away.
+    /// Returns how a peer can be reached, or `None` if it shouldn't be tracked. A peer stays tracked after it has
+    /// stopped being a candidate, because this node may be the one that is offline.
     fn peer_contact(&self, ctx: &Context, name: &str, candidate: Option<&CandidateNode>) -> Option<PeerContact> {
         let (address, is_reachable) = match candidate {
             Some(peer) if peer.always_preempts => return None,
@@ -140,7 +144,8 @@ impl HolderController {
         })
     }
 
-    /// When nodes lose each other, the gateway tells which side still has the clients.
+    /// Updates whether this node may be cut off. In a network partition, the side that can reach the gateway is assumed
+    /// to have the clients.
     fn update_cut_off(&mut self, ctx: &Context, health: &HealthController) {
         let is_enabled = !ctx.cluster.groups().all_preempt();
         let may_be_split = self.has_lost_peer_with_gateway || !self.exchange.has_reachable_peer();
@@ -158,8 +163,8 @@ impl HolderController {
             effects.push(Effect::SendHolderMessage(address, reply));
         }
 
-        // Both nodes have held these, so clients may have learned the peer's MAC address.
-        // Only the holder with precedence corrects that.
+        // If both nodes held a VIP, clients may have learned the peer's MAC address. Only the node that keeps the VIP
+        // reannounces it.
         let table = self.exchange.table();
         let contested = changed
             .iter()
@@ -188,7 +193,8 @@ impl HolderController {
             | Placement::Unannounced(
                 UnannouncedReason::TakeoverBlocked | UnannouncedReason::HolderUnknown | UnannouncedReason::Isolated,
             ) => VipOutcome::Prevented,
-            // The addresses of the previous process include routed VIPs.
+            // The first list is built from all of the previous agent's addresses, so it can include routed VIPs. Remove
+            // them.
             Placement::Routed(_) if !self.has_planned => VipOutcome::Released,
             _ if self.subnets.iter().any(|subnet| subnet.contains(vip)) => VipOutcome::Released,
             _ => VipOutcome::Prevented,
@@ -199,7 +205,8 @@ impl HolderController {
         self.has_planned = true;
     }
 
-    /// Holds announcements back while a peer may have taken their VIPs. They would draw that peer's clients here.
+    /// Removes announcements from `targets` while a peer may have taken their VIPs, and keeps them for later. Sending
+    /// them now would attract that peer's clients.
     pub(super) fn defer_announcements(&mut self, ctx: &Context, targets: &mut Vec<AnnounceTarget>) {
         let is_affected = |target: &AnnounceTarget| is_preemption_disabled(ctx, target.ip);
         if self.exchange.is_cut_off() && !self.exchange.is_catching_up() && targets.iter().any(is_affected) {
@@ -213,8 +220,9 @@ impl HolderController {
         }
     }
 
-    /// A node that may be cut off announces a takeover only once, and asks its peers before it repeats that. Its link
-    /// could return in the middle of a series.
+    /// If this node may be cut off, it sends only the first announcement of a takeover, and asks its peers before it
+    /// sends more. Otherwise its link could recover in the middle of the series, and it would attract the real owner's
+    /// clients.
     pub(super) fn defer_repeats(&mut self, ctx: &Context, target: AnnounceTarget, schedule: &mut AnnounceSchedule) {
         if schedule.count > 1 && self.exchange.is_cut_off() && is_preemption_disabled(ctx, target.ip) {
             schedule.count = 1;
@@ -225,7 +233,7 @@ impl HolderController {
         }
     }
 
-    /// The deferred announcements that may be sent now.
+    /// Removes and returns the deferred announcements that may now be sent.
     pub(super) fn take_confirmed_announcements(&mut self, announced: &AnnouncedVips) -> Vec<AnnounceTarget> {
         if self.exchange.is_catching_up() {
             return Vec::new();
@@ -242,7 +250,7 @@ impl HolderController {
         self.deadline = self.exchange.next_deadline().into_iter().chain(repeat_at).min();
     }
 
-    /// Reports no VIPs and tracks no peers from now on.
+    /// Clears this node's list of held VIPs, and stops tracking peers.
     pub(super) fn withdraw_all(&mut self, now: Uptime) {
         self.record_plan(&VipPlan::default(), &ReconcileScope::All);
         self.exchange.set_peers(now, BTreeMap::new());
@@ -257,7 +265,7 @@ fn reaches_gateway(health: &BTreeMap<IpNet, SubnetHealth>) -> bool {
     health.values().any(|health| health.passes(HealthCheck::Gateway))
 }
 
-/// Whether the election may count a peer as alive in any subnet.
+/// Whether an election could count this peer as alive in at least one subnet.
 fn is_agent_reachable(ctx: &Context, name: &str, peer: &CandidateNode) -> bool {
     let targets = ctx
         .peer_view

@@ -1,8 +1,9 @@
-//! Detects a program that has taken a VIP for the node's own address. Other nodes then lose their way to this one.
+//! Detects when a program has mistaken a VIP for the node IP, which makes this node unreachable for other nodes.
 //!
-//! Calico and the kubelet choose again while they run, and would take the next VIP. So the node withholds all VIPs of
-//! that kind and family. Nothing on the Node shows that their setting was corrected, so this lasts until the agent
-//! restarts. Flannel chooses only at its start, so the guard only reports it.
+//! Calico and the kubelet keep re-detecting the node IP, so they would just pick another VIP if only that one were
+//! removed. The node therefore stops holding all VIPs of the same kind (local or routed) and IP family. The Node object
+//! doesn't show when the program's configuration has been fixed, so this lasts until the agent restarts. Flannel only
+//! detects the node IP at startup, so its mistake is only reported.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -28,20 +29,22 @@ const LOCAL_VIPS: [(Family, VipKind); 2] = [(Family::V4, VipKind::Local), (Famil
 
 #[derive(Debug, Default)]
 pub(super) struct IdentityGuard {
-    /// The VIPs that stay off this node, each with the first cause.
+    /// The kinds of VIP that are kept off this node, each with the program and VIP that first caused it.
     withheld: BTreeMap<(Family, VipKind), TakenVip>,
-    /// A VIP that is taken now.
+    /// A VIP that a program is currently using as the node IP.
     taken: Option<TakenVip>,
 }
 
 impl IdentityGuard {
-    /// Hides the places in `kernel` from which a program has taken a VIP.
+    /// If a program has mistaken a VIP for the node IP, edits `kernel` so that no VIP of that kind can be placed on
+    /// this node.
     pub(super) fn withhold_vips(&mut self, ctx: &Context, kernel: &mut KernelSnapshot) {
         let previous_problem = self.problem();
         let mut taken_vips = find_taken_vips(ctx, kernel);
         self.taken = taken_vips.first().copied();
 
-        // Agents find each other by their InternalIPs. Of those that stay alone, only the first may have local VIPs.
+        // Agents find each other by their InternalIPs, so an agent whose InternalIP is a VIP may never find its peers.
+        // While it is alone, it may only hold local VIPs if its node name sorts first.
         let is_kubelet = |(program, _): &TakenVip| *program == IdentityProgram::Kubelet;
         let yields_local_vips = taken_vips.iter().any(is_kubelet)
             && ctx.other_members().next().is_none()
@@ -50,7 +53,8 @@ impl IdentityGuard {
         taken_vips.retain(|(program, _)| should_withhold(ctx, *program));
         for (program, ip) in taken_vips {
             let mut places = vec![(Family::of(ip), vip_kind(kernel, ip))];
-            // The gossip ends with this address, and an agent without members would take all local VIPs.
+            // Removing the gossip address cuts this agent off from its peers, and an agent without peers would take
+            // every local VIP.
             if ip == ctx.settings.host {
                 places.extend(LOCAL_VIPS);
             }
@@ -78,7 +82,7 @@ impl IdentityGuard {
         }
     }
 
-    /// Describes the first VIP that a program took, and the correction.
+    /// Describes the first VIP that a program mistook for the node IP, and how to fix the program's configuration.
     pub(super) fn problem(&self) -> Option<(ProblemReason, String)> {
         let (program, ip) = self.withheld.values().next().copied().or(self.taken)?;
         let (reason, effect) = match program {
@@ -108,15 +112,16 @@ impl IdentityGuard {
     }
 }
 
-/// The VIPs among the addresses that programs use for this node. A Service may also have one of the node's real
-/// addresses.
+/// Returns the VIPs that the kubelet or a CNI plugin is using as this node's IP. An address that really belongs to the
+/// node doesn't count, even if a Service has it too.
 fn find_taken_vips(ctx: &Context, kernel: &KernelSnapshot) -> Vec<TakenVip> {
     let Some(node) = ctx.cluster.node(ctx.node_name()) else {
         return Vec::new();
     };
     let is_vip = |ip: IpAddr| ctx.cluster.managed_services().has_vip(ip) && !kernel.foreign_addresses().contains(&ip);
 
-    // Some cloud providers list all addresses of a node, and its own is still among them.
+    // Some cloud providers list all of a node's addresses as InternalIPs. A VIP among them is harmless if the real node
+    // IP is listed too.
     let internal_ips = || node.internal_ips.iter().copied();
     let lacks_own = |ip: &IpAddr| internal_ips().all(|other| other.is_ipv4() != ip.is_ipv4() || is_vip(other));
     let kubelet_ips = internal_ips().filter(lacks_own).chain([ctx.settings.host]);
@@ -131,7 +136,7 @@ fn find_taken_vips(ctx: &Context, kernel: &KernelSnapshot) -> Vec<TakenVip> {
 fn should_withhold(ctx: &Context, program: IdentityProgram) -> bool {
     match program {
         IdentityProgram::Calico => true,
-        // The only node of a cluster is reachable at any VIP.
+        // In a single-node cluster, a VIP never moves, so it works as the node IP.
         IdentityProgram::Kubelet => !ctx.cluster.peer_addresses().is_empty(),
         IdentityProgram::Flannel => false,
     }

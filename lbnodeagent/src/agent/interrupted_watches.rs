@@ -1,7 +1,9 @@
-//! Whether the agent's view of Services and their Pods is current, and whether kube-proxy's is likely to be better.
+//! Tracks whether the agent's view of Services and Pods is current, and whether kube-proxy's view is likely to be
+//! newer.
 //!
-//! Usually it isn't, because an outage of the API server stops both. Leaving the choice of Pod to kube-proxy would then
-//! only send connections to drained nodes, and make them depend on two nodes.
+//! kube-proxy's view usually isn't newer, because an API server outage affects both programs. Letting kube-proxy choose
+//! the Pods would then have only drawbacks: it would send connections to drained nodes, and make each connection depend
+//! on two nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,29 +13,31 @@ use crds::lbnode::MAX_TEXT_BYTES;
 use daemon::{ApiError, WatchStatus};
 use decisions::Uptime;
 
-/// Leaves room for the rest of the problem's message.
+/// The maximum length of the quoted error, which leaves room for the rest of the problem message.
 const MAX_ERROR_LEN: usize = MAX_TEXT_BYTES / 2;
-/// Longer than a peer can take to notice that the API server is gone.
+/// If a peer's watches keep working for this long while this agent's don't, the fault is local. This is longer than a
+/// peer can take to notice an API server outage.
 const MAX_LAG_BEHIND_PEERS: Duration = Duration::from_mins(5);
 
 #[derive(Debug, Default)]
 pub(super) struct InterruptedWatches {
     by_resource: BTreeMap<String, Interruption>,
-    /// Since when a watch has been interrupted while a peer's were current.
+    /// When this agent's watches were first interrupted while a peer's were still working.
     behind_peers_since: Option<Uptime>,
-    /// Stays set until all watches have resumed: a later outage doesn't make up for missed changes.
+    /// Whether kube-proxy probably has a newer view. This stays set until all watches have resumed, because the missed
+    /// changes are still missing even if kube-proxy loses its watches later.
     is_behind_kube_proxy: bool,
 }
 
 #[derive(Debug)]
 struct Interruption {
     last_error: ApiError,
-    /// Since when every attempt has been denied.
+    /// If access is being denied, the time of the first denial in the current run.
     denied_since: Option<Uptime>,
 }
 
 impl InterruptedWatches {
-    /// Returns whether [`Self::problem`] has changed.
+    /// Records a change in a watch's status. Returns whether [`Self::problem`] has changed.
     pub(super) fn update(&mut self, now: Uptime, status: WatchStatus) -> bool {
         let before = self.problem();
         let previous = self.by_resource.remove(&status.resource);
@@ -58,7 +62,8 @@ impl InterruptedWatches {
         self.problem() != before
     }
 
-    /// Returns when to call this again if nothing changes.
+    /// Tracks how long this agent's watches have been down while a peer's are working. Returns when to call this again
+    /// if nothing changes.
     pub(super) fn compare_with_peers(&mut self, now: Uptime, has_current_peer: bool) -> Option<Uptime> {
         let is_behind = has_current_peer && !self.is_empty();
         self.behind_peers_since = is_behind.then(|| self.behind_peers_since.unwrap_or(now));
@@ -107,7 +112,7 @@ mod tests {
         ApiError::Unreachable(format!("client error (Connect): {cause}"))
     }
 
-    /// Returns whether kube-proxy chooses the Pods afterwards.
+    /// Reports a watch status, and returns whether kube-proxy now chooses the Pods.
     fn report(watches: &mut InterruptedWatches, second: u64, error: Option<ApiError>) -> bool {
         let resource = "services".into();
         watches.update(Uptime::from_secs(second), WatchStatus { resource, error });

@@ -1,7 +1,8 @@
-//! The local VIPs of an isolated node: it releases those for which another host replies, and announces the others.
+//! Manages the local VIPs of an isolated node. The node releases each VIP that another host answers for, and announces
+//! the rest.
 //!
-//! A node that reaches neither the API server nor another node may be the broken one, or the last one of a small
-//! cluster. Only the segment shows which: the node probes it for each VIP, again and again.
+//! A node that can reach neither the API server nor another node may be faulty, or it may be the last survivor of a
+//! small cluster. The only way to tell is to ask the local network, so the node probes for its VIPs periodically.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,30 +19,33 @@ use crate::vips::conflict_probe::ConflictProbeParams;
 use crate::vips::neighbor::AnnounceTarget;
 use crate::vips::neighbor::frame::Mac;
 
-/// Added to the interval for each VIP, which limits the probes to 100 frames a second on average.
+/// Added to the probe interval for each VIP, which limits the probes to an average of 100 frames per second.
 const PROBE_INTERVAL_PER_VIP: Duration = Duration::from_millis(30);
 
-/// Hosts that reply for the VIPs of an isolated node.
+/// Tracks which of an isolated node's VIPs other hosts answer for.
 #[derive(Debug, Default)]
 pub(super) struct IsolatedVipProber {
     /// Families in which this node is isolated.
     families: BTreeSet<Family>,
-    /// VIPs of these families that this node may announce.
+    /// The VIPs in the isolated families that this node may announce.
     pub(super) uncontested: BTreeSet<IpAddr>,
-    /// For each VIP, whether a host has replied to its last probe.
+    /// For each VIP, whether another host answered its latest probe.
     contested: BTreeMap<IpAddr, bool>,
-    /// Ethernet addresses of the other nodes. The candidates are forgotten after some minutes.
+    /// The MAC addresses of the other nodes. They are stored here because departed candidates are forgotten after a few
+    /// minutes.
     node_macs: BTreeSet<Mac>,
-    /// Whether other hosts' replies are ignored: with `detectConflicts: false` a router may reply for all addresses.
+    /// Whether only replies from other nodes count. This is set with `detectConflicts: false`, because a router may
+    /// then answer for every address.
     counts_nodes_only: bool,
-    /// The VIPs of the probe in progress.
+    /// The VIPs that are currently being probed.
     pending_targets: Option<Vec<AnnounceTarget>>,
     next_probe_at: Uptime,
     turn: usize,
 }
 
 impl IsolatedVipProber {
-    /// Updates the families in which this node is isolated. It keeps the VIPs of `plan` until a probe gets a reply.
+    /// Updates the IP families in which this node is isolated. The node keeps the VIPs that it has in `plan` until
+    /// another host answers for them.
     pub(super) fn set_isolated_families(
         &mut self,
         families: &BTreeSet<Family>,
@@ -76,7 +80,7 @@ impl IsolatedVipProber {
         self.next_probe_at = Uptime::ZERO;
     }
 
-    /// Yields a VIP to another node that has announced it. Returns false unless this node is isolated.
+    /// Gives up a VIP because another node has announced it. Returns whether this node held the VIP while isolated.
     pub(super) fn yield_vip(&mut self, ip: IpAddr) -> bool {
         if let Some(targets) = &mut self.pending_targets {
             targets.retain(|target| target.ip != ip);
@@ -98,7 +102,7 @@ impl IsolatedVipProber {
             return effects.requeue_all(self.next_probe_at);
         }
 
-        // While no host contests a VIP of this node, one VIP stands for all.
+        // While no VIP is contested, save traffic by probing only one VIP per round, in rotation.
         let ips: BTreeSet<IpAddr> = probe.targets.iter().map(|target| target.ip).collect();
         self.contested.retain(|ip, _| ips.contains(ip));
         if ips.is_subset(&self.uncontested) && !self.contested.values().any(|is_contested| *is_contested) {
@@ -111,7 +115,7 @@ impl IsolatedVipProber {
         effects.push(Effect::ProbeIsolatedVips(probe));
     }
 
-    /// `hosts` has the host that replies for each VIP.
+    /// Applies the result of a probe. `hosts` has the MAC address that answered for each VIP.
     pub(super) fn handle_probe_result(
         &mut self,
         now: Uptime,
@@ -130,7 +134,8 @@ impl IsolatedVipProber {
             let other_mac = hosts.get(&ip).filter(is_rival);
             let was_contested = self.contested.insert(ip, other_mac.is_some());
             match other_mac {
-                // The other host may be isolated too. Then the lower Ethernet address yields first, or both would.
+                // The other host may be isolated too. To keep both from releasing the VIP at once, the host with the
+                // lower MAC address releases it first, and the other waits for one more probe.
                 Some(mac) if *mac < target.mac && was_contested != Some(true) => {}
                 Some(_) => _ = self.uncontested.remove(&ip),
                 None if was_contested == Some(false) => _ = self.uncontested.insert(ip),
@@ -141,7 +146,7 @@ impl IsolatedVipProber {
             }
         }
 
-        // Neighbours may still send to a host that has yielded.
+        // Neighbours may still be sending traffic to the host that has released these VIPs.
         if !regained.is_empty() {
             effects.push(Effect::Reannounce(regained));
         }
@@ -162,7 +167,7 @@ mod tests {
     const HIGHER_MAC: Mac = [2, 0, 0, 0, 0, 9];
     const ROUTER_MAC: Mac = [4; 6];
 
-    /// Whether an isolated node keeps the VIP: at first, and after each probe with these replies.
+    /// Returns whether an isolated node holds the VIP initially, and after each of the probe results in `answers`.
     fn ownership_after(is_owner: bool, detects_conflicts: bool, answers: &[Option<Mac>]) -> Vec<bool> {
         let placed = InterfaceVip {
             address: VipAddress::local(2, VIP, 24),

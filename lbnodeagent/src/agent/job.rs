@@ -1,5 +1,5 @@
-//! Background jobs: work that takes too long for a step. The agent decides when a job is due, the host runs it, and its
-//! result is an input.
+//! Background jobs, for work that takes too long to do in a step. The agent decides when a job is due, the host runs
+//! it, and the result comes back as an input.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -22,25 +22,26 @@ use crate::report::bgp_monitor::DaemonSnapshot;
 
 #[derive(Debug)]
 pub enum Job {
-    /// Write the LBNode, after the previous write has ended. The text is the UID of its Node.
+    /// Write the LBNode status once the previous write has finished. The string is the UID of the owning Node.
     WriteLbNode(Option<Box<str>>, Arc<LBNodeStatus>),
     /// Probe a node that may be dead.
     ProbeSuspect(String, SuspectNode),
-    /// Write a table that no step has to wait for.
+    /// Write an nftables table in the background, because no step depends on it.
     WriteTable(TableChange),
-    /// Check that the tables still have these fingerprints. With probes, also run them, read the forwarding table's
-    /// counters and renew its lease.
+    /// Check that the nftables tables still have these fingerprints. If probes are given, also send them, read the DSR
+    /// table's counters, and renew its lease.
     CheckTables(Vec<(OwnedTable, TableFingerprint)>, Option<Vec<HopProbe>>),
-    /// Check that these gateways reply to ARP or neighbour solicitations. The number counts the runs.
+    /// Check that these gateways answer ARP or NDP requests. The number is how many times this job has run.
     CheckGateways(BTreeSet<LinkAddress>, usize),
     ProbeApiServer,
-    /// Probe this health port of kube-proxy.
+    /// Probe kube-proxy's health endpoint on this port.
     ProbeProxy(u16),
-    /// Keep the gateways of these subnets resolved, and read `arp_ignore` of their links. The number counts the runs.
+    /// Refresh the ARP entries of these subnets' gateways, and read the `arp_ignore` sysctl of their links. The number
+    /// is how many times this job has run.
     CheckArp(Vec<UnnumberedSubnet>, usize),
     /// Look for kube-proxy's rules in the kernel.
     ReadProxyRules,
-    /// Read the routes of these VIPs from the routing daemon.
+    /// Ask the routing daemon whether it advertises these VIPs.
     ReadRoutes(DaemonSocket, BTreeSet<IpAddr>),
 }
 
@@ -48,11 +49,11 @@ pub enum Job {
 pub enum JobResult {
     /// Whether the LBNode was written.
     LbNode(Result<(), ApiError>),
-    /// Whether a suspect has replied.
+    /// The name of a suspect node, its details, and whether it replied.
     Suspect(String, SuspectNode, bool),
     TableWritten(OwnedTable, WriteOutcome),
     TablesChecked {
-        /// The tables that no longer have their fingerprints.
+        /// The tables that no longer match their expected fingerprints.
         mismatches: Vec<(OwnedTable, TableFingerprint)>,
         forwarding: Option<ForwardingCheckResult>,
         /// As in [`Self::ProxyRules`].
@@ -63,7 +64,8 @@ pub enum JobResult {
     ApiServer(bool),
     Proxy(ProxyProbeResult),
     LinksIgnoringArp(BTreeSet<u32>),
-    /// Whether kube-proxy's rules are in the kernel, if that is known. An agent needs this before its first step.
+    /// Whether kube-proxy's rules are in the kernel, or `None` if that is unknown. The agent must receive this before
+    /// its first step.
     ProxyRules(Option<bool>),
     Routes(DaemonSnapshot),
 }

@@ -20,14 +20,14 @@ use crate::liveness::timers::ISOLATION_PROBE_INTERVAL;
 use crate::report::bgp_monitor::DaemonMonitor;
 use crate::report::lbnode_status::StatusWriteScheduler;
 
-/// Time between checks of ARP in unnumbered subnets. The kernel repeats its own requests as often.
+/// The time between ARP checks in unnumbered subnets. It matches the kernel's ARP retransmission interval.
 const ARP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between checks of the tables, the counters of forwarding and its hops.
+/// The time between checks of the nftables tables, the DSR counters and the DSR paths to peers.
 const TABLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between checks of gateways. The kernel needs three seconds to give up on a neighbour.
+/// The time between gateway checks. The kernel needs three seconds to mark a neighbour as failed.
 const GATEWAY_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 
-/// The state of the agent's parts that determines which jobs are needed.
+/// The agent state that determines which jobs are needed.
 pub(super) struct JobInputs<'a> {
     pub(super) status: Option<&'a Arc<LBNodeStatus>>,
     pub(super) suspects: &'a SuspectNodes,
@@ -46,7 +46,7 @@ pub(super) struct JobScheduler {
     api_server: JobTimer,
     tables: JobTimer,
     gateways: JobTimer,
-    /// The result of the last check.
+    /// The gateways that didn't respond in the latest check.
     unresolved_gateways: BTreeSet<LinkAddress>,
     proxy_probe: JobTimer,
     proxy_health: Option<ProxyHealthTracker>,
@@ -92,7 +92,7 @@ impl JobScheduler {
         jobs
     }
 
-    /// Whether a [`Job::CheckTables`] is due.
+    /// Whether a [`Job::CheckTables`] is due. If it is, the job is marked as running.
     pub(super) fn start_table_check(&mut self, now: Uptime, has_table: bool) -> bool {
         self.tables.try_start(now, has_table.then_some(now))
     }
@@ -112,7 +112,7 @@ impl JobScheduler {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Returns whether a full sync is necessary.
+    /// Records a job's result and schedules its next run. Returns whether a full sync is needed.
     pub(super) fn handle_result(&mut self, ctx: &mut Context, result: JobResult) -> bool {
         let now = ctx.now.uptime;
         let metrics = &ctx.metrics;
@@ -145,7 +145,7 @@ impl JobScheduler {
             }
             JobResult::UnresolvedGateways(unresolved) => {
                 self.gateways.finish(now + GATEWAY_CHECK_INTERVAL);
-                // One result may be from long ago, or from a request that is still running.
+                // Require two consecutive failures. A single one may be stale, or the request may still be in progress.
                 let silent = &unresolved & &self.unresolved_gateways;
                 self.unresolved_gateways = unresolved;
                 replace_if_changed(&mut results.silent_gateways, silent)
@@ -182,7 +182,7 @@ impl JobScheduler {
     }
 }
 
-/// A write of the LBNode, with this node's Node as its owner.
+/// Builds a job that writes the LBNode, with an owner reference to this node's Node object.
 pub(super) fn lbnode_write_job(ctx: &Context, status: Arc<LBNodeStatus>) -> Job {
     let node = ctx.cluster.node(ctx.node_name());
     Job::WriteLbNode(node.and_then(|node| node.uid.clone()), status)

@@ -1,4 +1,4 @@
-//! The other nodes: which are alive, which this node probes, and whether it reaches any.
+//! Tracks the other nodes: which are alive, which this node should probe, and whether this node is isolated from them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -24,48 +24,48 @@ use crate::liveness::probe_assignment;
 use crate::report::metrics::gauge_value;
 use crate::vips::kernel::KernelSnapshot;
 
-/// The penalty in heartbeats from a subnet that is still held down. Older agents read it as the worst rank.
+/// The penalty that heartbeats report for a subnet that is still held down. Older agents treat it as the worst rank.
 const HOLD_DOWN_PENALTY: u8 = u8::MAX;
 
-/// Evaluates the other nodes from gossip, the failure detector and the API server.
+/// Combines what gossip, the failure detector and the API server report about the other nodes.
 #[derive(Debug, Default)]
 pub(super) struct PeerTracker {
     node_addresses: AllowedNodeAddresses,
-    /// The failure detector's results, unfiltered.
+    /// The failure detector's raw results, before the takeover delay and gossip are taken into account.
     observed_states: PeerStates,
     departed: MemberHistory,
     link_damper: LinkDamper,
     /// Members that reply to gossip but not to the failure detector.
     pub(super) blocked_peers: BlockedPortDetector,
     isolation: IsolationTracker,
-    /// While no gossip arrives, the members may be outdated.
+    /// Detects when no gossip arrives, in which case the member list may be outdated.
     pub(super) gossip_rx: GossipSilenceDetector,
     /// The families in which other nodes probe this one.
     inbound_families: BTreeSet<Family>,
-    /// Set if no packets of other nodes arrive, although there are other Nodes.
+    /// Whether, in some IP family, no packets arrive from other nodes although the cluster has other Nodes.
     pub(super) is_isolated: bool,
-    /// The nodes from which this one would take over VIPs.
+    /// The owners of the VIPs for which this node is the standby.
     owner_targets: ProbeTargets,
     /// All targets of the failure detector.
     pub(super) assignment: ProbeAssignment,
-    /// Members that the failure detector alerts if a node does not reply.
+    /// The members that the failure detector alerts when a probed node stops responding.
     alert_recipients: Vec<IpAddr>,
-    /// This node's penalties from its health checks.
+    /// This node's health penalty in each subnet in which it is demoted.
     pub(super) own_penalties: BTreeMap<IpNet, u8>,
-    /// The penalties that this node's heartbeats carry.
+    /// The penalties that this node's heartbeats report: `own_penalties`, plus the subnets that are held down.
     heartbeat_penalties: BTreeMap<IpNet, u8>,
 }
 
-/// The nodes at the last full sync. Single VIPs are placed among them until the next one.
+/// The state of all nodes at the last full sync. Individual VIPs are placed using this snapshot until the next one.
 #[derive(Debug)]
 pub(super) struct CandidateSnapshot {
-    /// All nodes that may announce VIPs, this one included.
+    /// All nodes that may announce VIPs, including this one.
     pub(super) candidates: BTreeMap<String, CandidateNode>,
-    /// Families in which this node is isolated and yields its local VIPs to other hosts.
+    /// The IP families in which this node is isolated, and gives up any local VIP that another host answers for.
     pub(super) isolated_families: BTreeSet<Family>,
     /// Families in which nodes probe each other continuously.
     pub(super) probed_families: BTreeSet<Family>,
-    /// The nodes that this one probes regardless of VIPs.
+    /// The probe targets that come from the rings, and don't depend on VIP ownership.
     ring_assignment: ProbeAssignment,
 }
 
@@ -77,15 +77,15 @@ impl PeerTracker {
         }
     }
 
-    /// Records the families in which other nodes probe this one, and the gossip bytes received since the start. Returns
-    /// whether a full sync is necessary.
+    /// Records the IP families in which other nodes probe this one, and the total number of gossip bytes received.
+    /// Returns whether a full sync is needed.
     pub(super) fn record_inbound_traffic(&mut self, probed_families: BTreeSet<Family>, gossip_bytes: u64) -> bool {
         let is_changed = self.inbound_families != probed_families;
         self.inbound_families = probed_families;
         self.gossip_rx.record_bytes(gossip_bytes) || is_changed
     }
 
-    /// Hides links and subnets in `kernel` that came up only a moment ago.
+    /// Marks the links and subnets in `kernel` that have only just come up as unusable.
     pub(super) fn damp_links(&mut self, ctx: &Context, kernel: &mut KernelSnapshot, effects: &mut EffectQueue) {
         let peers = match ctx.peer_view.live_members.len() {
             _ if ctx.peers.is_empty() => PeerPresence::NoPeers,
@@ -109,8 +109,9 @@ impl PeerTracker {
             }
         }
 
-        // The gossip of a departed node is outdated. Its heartbeats have its rank. A restarting node keeps its rank
-        // until it gossips its health: without that, a penalty in one subnet would count in all.
+        // A departed node's gossip is outdated, so take its health from its heartbeats. A restarting node is an
+        // exception, and keeps its rank until it gossips its health. Otherwise a penalty in one subnet would apply to
+        // all of its subnets.
         for (target, _) in states.iter().filter(|(_, state)| **state == PeerState::Agent) {
             if let Some(node) = candidates.get_mut(&target.node)
                 && has_newer_heartbeat(ctx, target, node.state)
@@ -121,7 +122,7 @@ impl PeerTracker {
                 let health = SubnetHealth::from_penalty(penalty);
                 node.health.insert(*subnet, health);
 
-                // No heartbeats cross a link without node addresses, so the nodes' network stands in for it.
+                // Unnumbered subnets carry no heartbeats, so apply the node network's hold-down to them too.
                 if penalty == HOLD_DOWN_PENALTY && node.gossip_address == Some(target.address) {
                     node.health
                         .extend(node.unnumbered_subnets.iter().map(|subnet| (*subnet, health)));
@@ -131,7 +132,8 @@ impl PeerTracker {
         candidates
     }
 
-    /// All agents must rank alike, or a VIP would be on two nodes or on none.
+    /// Whether elections take health into account. All agents must agree on this, or a VIP could end up on two nodes or
+    /// on none.
     fn ranks_by_health(&self, ctx: &Context) -> bool {
         ctx.settings.rank_by_health && self.agent_without_ranking(ctx).is_none()
     }
@@ -140,8 +142,9 @@ impl PeerTracker {
         self.departed.agent_without_ranking(&ctx.peer_view.peer_states)
     }
 
-    /// Whether this node has lost the nodes' network, or is on the smaller side of its split, while peers reply on
-    /// other links. `gossip_link` is the link of that network, and whether a host replies there.
+    /// Whether this node is cut off from the node network, or is on the smaller side of a partition in it, while peers
+    /// still respond on other links. `gossip_link` is the node network's link index, and whether any host responds on
+    /// that link.
     pub(super) fn is_detached(ctx: &Context, gossip_link: Option<(u32, bool)>) -> bool {
         let Some((link, is_working)) = gossip_link else {
             return false;
@@ -153,7 +156,8 @@ impl PeerTracker {
             .map(|(target, _)| &target.node)
             .collect();
         if is_working {
-            // A node that reconnects briefly makes the gossip drop healthy peers. These still respond on this link.
+            // When a node reconnects, gossip can briefly drop healthy peers. Don't count the peers that still respond
+            // on the node network.
             let family = Family::of(ctx.settings.host);
             for (target, state) in states {
                 if *state == PeerState::Agent && target.link == link && Family::of(target.address) == family {
@@ -165,7 +169,8 @@ impl PeerTracker {
         answering.len() > if is_working { members.len() } else { 0 }
     }
 
-    /// Determines the candidates and whom to probe. `families` are those of VIPs and of gossip.
+    /// Determines the election candidates, and the peers to probe. `families` are the IP families that VIPs or gossip
+    /// use.
     pub(super) fn evaluate_nodes(
         &mut self,
         ctx: &Context,
@@ -204,7 +209,8 @@ impl PeerTracker {
             families: &families,
             candidates: &candidates,
             live_members: &ctx.peer_view.live_members,
-            // The ring closes at once, or the failure of the next node would be detected only after the takeover delay.
+            // Use the raw states, so that the ring skips a silent node immediately. Otherwise nobody would probe its
+            // successors until the takeover delay had expired.
             peer_states: &self.observed_states,
             kernel,
         });
@@ -223,8 +229,8 @@ impl PeerTracker {
         }
     }
 
-    /// The view of the peers on which all decisions of a step rest. It lacks failures that the takeover delay withholds,
-    /// and silences that the gossip disproves.
+    /// Builds the view of the peers that a step bases its decisions on. It omits the failures that the takeover delay
+    /// still hides, and the silent states that gossip shows to be wrong.
     pub(super) fn derive_view(&mut self, ctx: &mut Context, observed: PeerView, effects: &mut EffectQueue) -> PeerView {
         let mut view = ctx.withhold_peer_failures(&observed, effects);
         self.observed_states = observed.peer_states;
@@ -233,7 +239,7 @@ impl PeerTracker {
             let config = self.assignment.get(target);
             config.is_some_and(|config| config.mode == ProbeMode::Continuous)
         };
-        // Only a member that really gossips disproves a silence.
+        // Use the observed members. A member that is only kept because of the takeover delay may really be dead.
         let (members, states) = (&observed.live_members, &mut view.peer_states);
         let review = self
             .blocked_peers
@@ -253,8 +259,8 @@ impl PeerTracker {
         view
     }
 
-    /// When a link returns, heartbeats reach the peers before the gossip does. Without a penalty, the peers would release
-    /// VIPs that this node doesn't take until the link's hold-down ends.
+    /// Updates the penalties in this node's heartbeats. When a link recovers, heartbeats reach the peers before gossip
+    /// does. Without a penalty, the peers would release VIPs that this node won't take until the link's hold-down ends.
     fn update_heartbeat_penalties(
         &mut self,
         kernel: &KernelSnapshot,
@@ -266,7 +272,7 @@ impl PeerTracker {
             .flat_map(|link| kernel.usable_subnets(link.index))
             .collect();
         withheld.extend(kernel.damped_subnets.iter().map(|(_, subnet)| subnet));
-        // A spare NIC without a carrier doesn't affect the NIC that works.
+        // A spare NIC without a carrier must not penalise a working NIC in the same subnet.
         withheld.retain(|subnet| !offered.iter().any(|net| net.contains(subnet) || subnet.contains(net)));
 
         let mut penalties = self.own_penalties.clone();
@@ -298,7 +304,8 @@ impl PeerTracker {
         isolated_families
     }
 
-    /// Evidence of contact to other nodes by a family. Without VIPs of it (`is_used`) no node probes another one.
+    /// Collects the evidence that this node is in contact with the cluster in one IP family. `is_used` says whether
+    /// VIPs or gossip use the family. If they don't, nodes don't probe each other continuously in it.
     fn contact_evidence(&self, ctx: &Context, family: Family, is_used: bool) -> ContactEvidence {
         let is_gossip_family = Family::of(ctx.settings.host) == family;
         let in_family = |ip: IpAddr| Family::of(ip) == family;
@@ -306,7 +313,7 @@ impl PeerTracker {
             || self.assignment.keys().any(|target| in_family(target.address));
 
         let has_gossip = is_gossip_family && ctx.peer_view.live_members.len() > 1 && !self.gossip_rx.is_silent();
-        // Only replies from agents count. Any host can reply to ARP: that proves only that the cable works.
+        // Only count replies from agents. Any host can answer ARP, so an ARP reply only proves that the link works.
         let has_answers = ctx
             .peer_view
             .peer_states
@@ -341,7 +348,7 @@ impl PeerTracker {
         metrics.probe_targets.set(gauge_value(continuous.count()));
     }
 
-    /// Has the failure detector probe the nodes from which this one would take over VIPs.
+    /// Updates the failure detector's targets to include the owners of the VIPs for which this node is the standby.
     pub(super) fn update_probe_targets(
         &mut self,
         ctx: &Context,
@@ -366,7 +373,8 @@ impl PeerTracker {
         self.owner_targets = owner_targets;
         let mut assignment = probe_assignment::add_owner_targets(&nodes.ring_assignment, &self.owner_targets);
         for (target, config) in &mut assignment {
-            // Otherwise all owners would announce their VIPs again when the link returns, or when their pause ends.
+            // Send no takeover notice if this node hasn't taken over, because its link is blocked or the takeover delay
+            // is running. Otherwise every owner would needlessly reannounce its VIPs after the outage.
             config.is_successor &= !blocked_links.contains(&target.link) && !ctx.pauses.is_waiting_for_target(target);
         }
         if self.assignment != assignment {
@@ -376,8 +384,8 @@ impl PeerTracker {
     }
 }
 
-/// Whether a node's heartbeats say more about its health than its gossip. In a larger cluster, the first heartbeat of a
-/// node that has just departed may not have arrived yet.
+/// Whether a node's heartbeats have more recent health information than its gossip. In a larger cluster, this node may
+/// not yet have received a heartbeat from a node that has only just departed.
 fn has_newer_heartbeat(ctx: &Context, target: &ProbeTarget, state: MemberState) -> bool {
     match state {
         MemberState::Member => false,
@@ -386,7 +394,7 @@ fn has_newer_heartbeat(ctx: &Context, target: &ProbeTarget, state: MemberState) 
     }
 }
 
-/// Counts the distinct subnets of these addresses.
+/// Counts the distinct subnets that these addresses belong to.
 fn count_subnets<'a>(addresses: impl Iterator<Item = &'a IpNet>) -> i64 {
     gauge_value(addresses.map(IpNet::trunc).collect::<BTreeSet<_>>().len())
 }
@@ -396,7 +404,7 @@ mod tests {
     use super::*;
     use crate::liveness::members::{Member, NodeMeta};
 
-    /// A restarted agent is on probation in the nodes' network if all its VIPs are elsewhere.
+    /// A restarted agent is on probation in the node network if all of its VIPs are in other subnets.
     #[test]
     fn heartbeats_rank_a_departed_node_but_not_a_starting_one() {
         let meta = NodeMeta {

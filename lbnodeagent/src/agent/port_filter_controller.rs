@@ -1,5 +1,5 @@
-//! The ports that each VIP opens. [`PortFilterPlanner`] decides on the kernel's table; this part passes the Services
-//! on to it.
+//! Tracks which ports are open on each VIP. This module feeds the Services to [`PortFilterPlanner`], which computes the
+//! nftables table.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -24,25 +24,26 @@ pub(super) struct PortFilterController {
     filter: PortFilterPlanner,
     load_balancers: ExternalIpIndex,
     other_services: ExternalIpIndex,
-    /// Addresses of the node itself. They are never filtered, even if a Service has one.
+    /// The node's own addresses. These are never filtered, even if a Service uses one as its VIP.
     node_addresses: BTreeSet<IpAddr>,
-    /// Whether kube-proxy serves this node. It stays true while kube-proxy or its rules are missing.
+    /// Whether this node uses kube-proxy. Once set, this stays true even if kube-proxy or its rules disappear, unless a
+    /// replacement takes over.
     pub(super) has_kube_proxy: bool,
-    /// Whether all VIPs have been reconciled once. Until then the table of the previous process stays.
+    /// Whether all VIPs have been reconciled at least once. Until then, the previous agent's table is left in place.
     is_synced: bool,
     /// See [`PortFilterPlanner::problem`].
     pub(super) problem: Option<String>,
 }
 
 impl PortFilterController {
-    /// Reads the `externalIPs` of a load balancer.
+    /// Tracks the `externalIPs` of LoadBalancer Services.
     pub(super) fn apply_event(&mut self, ctx: &Context, watch_event: &WatchEvent, effects: &mut EffectQueue) {
         if let WatchEvent::Service(event) = watch_event {
             requeue_vips(ctx, self.load_balancers.apply_load_balancer_event(event), effects);
         }
     }
 
-    /// Reads the `externalIPs` of a Service of another type.
+    /// Tracks the `externalIPs` of all other types of Service.
     pub(super) fn apply_non_lb_event(
         &mut self,
         ctx: &Context,
@@ -56,11 +57,11 @@ impl PortFilterController {
         }
     }
 
-    /// Updates the ports of the VIPs in `scope`. Returns whether the table must be written before the node adds
-    /// addresses.
+    /// Updates the open ports of the VIPs in `scope`. Returns whether the table must be written before this node adds
+    /// any addresses.
     pub(super) fn reconcile(&mut self, ctx: &Context, kernel: &KernelSnapshot, scope: &ReconcileScope) -> bool {
         match scope {
-            // The end of the initial list triggers a full sync.
+            // Wait for the initial list of Services. A full sync runs when it is complete.
             _ if !self.other_services.is_synced() => {}
             ReconcileScope::All => self.reconcile_all(ctx, kernel),
             ReconcileScope::Vips(vips) => vips.iter().for_each(|vip| self.reconcile_vip(ctx, *vip)),
@@ -111,7 +112,7 @@ impl PortFilterController {
         self.filter.set_unproxied(vip, has_other_proxy || !self.has_kube_proxy);
     }
 
-    /// Removes all VIPs: this node has none.
+    /// Removes all VIPs from the filter, for when this node holds none.
     pub(super) fn clear(&mut self) {
         for vip in self.filter.vips().collect::<Vec<_>>() {
             self.filter.unfilter_vip(vip);
@@ -119,12 +120,12 @@ impl PortFilterController {
         self.is_synced = true;
     }
 
-    /// The next change of the kernel's table, if any.
+    /// Returns the next update for the nftables table, if one is needed.
     pub(super) fn next_change(&mut self, mode: WriteMode) -> Option<FilterChange> {
         self.is_synced.then(|| self.filter.next_change(mode))?
     }
 
-    /// Returns whether the [problem](Self::problem) has changed.
+    /// Refreshes the [problem](Self::problem), and returns whether it has changed.
     pub(super) fn update_problem(&mut self, ctx: &Context) -> bool {
         let problem = self.filter.problem(ctx.tables.error(OwnedTable::Ports));
         let has_changed = problem != self.problem;
@@ -136,7 +137,7 @@ impl PortFilterController {
     }
 }
 
-/// Schedules a reconcile of the VIPs among these addresses.
+/// Marks each of `addresses` that is a VIP to be reconciled.
 fn requeue_vips(ctx: &Context, addresses: Vec<IpAddr>, effects: &mut EffectQueue) {
     let services = ctx.cluster.managed_services();
     effects.mark_dirty(addresses.into_iter().filter(|ip| services.has_vip(*ip)));

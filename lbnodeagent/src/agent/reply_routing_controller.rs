@@ -1,4 +1,4 @@
-//! The routes for replies that this node needs, and their problems.
+//! Tracks the routes that this node needs for replies from VIPs (return routing), and reports problems with them.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -17,7 +17,7 @@ use crate::vips::reannounce::AnnouncedVips;
 
 #[derive(Debug, Default)]
 pub(super) struct ReplyRoutingController {
-    /// `None` before the first full sync. Until then the routes of the previous process stay.
+    /// `None` until the first full sync, so that the previous agent's routes stay in place.
     routing: Option<ReplyRouting>,
 }
 
@@ -29,7 +29,8 @@ impl ReplyRoutingController {
         }
     }
 
-    /// The kernel removes all IPv4 routes over a link with its last address.
+    /// Schedules a rewrite of the routes if a removed VIP may have been its link's last IPv4 address. The kernel
+    /// deletes all IPv4 routes on a link when that happens.
     pub(super) fn handle_address_changes(&self, ctx: &mut Context, applied: &[AddressChangeResult]) {
         let has_lost_ipv4 = |route: &ReplyRoute| {
             applied.iter().any(|outcome| match outcome.change {
@@ -42,7 +43,7 @@ impl ReplyRoutingController {
         }
     }
 
-    /// Whether the node needs routes or a filter.
+    /// Whether this node needs any reply routes or link filter rules.
     pub(super) fn has_routes(&self) -> bool {
         self.routing.iter().any(|routing| !routing.families().is_empty())
     }
@@ -55,19 +56,20 @@ impl ReplyRoutingController {
         self.routing.iter().flat_map(|routing| &routing.routes)
     }
 
-    /// The routes for VIPs that this node announces.
+    /// Returns the routes that are used by at least one VIP that this node announces.
     fn routes_in_use<'a>(&'a self, announced: &'a AnnouncedVips) -> impl Iterator<Item = &'a ReplyRoute> {
         self.routes().filter(|route| first_vip(route, announced).is_some())
     }
 
-    /// The gateways to check. A node without a VIP may have no address to ask them from.
+    /// Returns the gateways to check. A gateway is skipped if this node has no VIP that uses it, because the node may
+    /// then have no source IP for the request.
     pub(super) fn gateways_in_use(&self, announced: &AnnouncedVips) -> BTreeSet<LinkAddress> {
         self.routes_in_use(announced)
             .filter_map(|route| Some((route.link, route.gateway?)))
             .collect()
     }
 
-    /// The IPv4 subnets in which this node announces VIPs without an address of its own.
+    /// Returns the IPv4 subnets in which this node announces VIPs but has no IP of its own.
     pub(super) fn unnumbered_subnets(&self, announced: &AnnouncedVips) -> Vec<UnnumberedSubnet> {
         let subnets = self
             .routes()
@@ -124,7 +126,7 @@ impl ReplyRoutingController {
     }
 }
 
-/// The first VIP in the ranges of a route that this node announces.
+/// Returns the first announced VIP that falls within one of the route's address ranges.
 fn first_vip(route: &ReplyRoute, announced: &AnnouncedVips) -> Option<AnnounceTarget> {
     route
         .ranges

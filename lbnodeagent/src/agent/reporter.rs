@@ -1,4 +1,4 @@
-//! Reports of this node: events for the authors of Services and LBNodeAgents, and the status of its LBNode.
+//! Reports this node's state to users, through events on Services and LBNodeAgents, and through its LBNode status.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -27,22 +27,24 @@ use crate::report::metrics::{TakeoverCause, UNKNOWN_NODE_LABEL, gauge_value};
 use crate::vips::kernel::KernelSnapshot;
 use crate::vips::neighbor::frame;
 
-/// Least time between updates of the LBNode while only single VIPs change.
+/// The minimum time between LBNode updates, except after a full sync.
 const MIN_STATUS_INTERVAL: Duration = Duration::from_millis(300);
-/// Added for each VIP. Every update of an LBNode contains all VIPs, and the API server parses, stores and distributes
-/// all of it. With 10,000 VIPs on each of three nodes, that was most of its work while Services were created.
+/// Added to the update interval for each VIP. Every LBNode update contains all VIPs, and the API server has to parse,
+/// store and distribute it. With 10,000 VIPs on each of three nodes, these updates were most of the API server's load
+/// while Services were being created.
 const STATUS_INTERVAL_PER_VIP: Duration = Duration::from_micros(200);
 
-/// Emits each event once, and paces the updates of the LBNode.
+/// Deduplicates events, and rate-limits updates to the LBNode.
 #[derive(Debug, Default)]
 pub(super) struct NodeReporter {
-    /// Emitted warnings: those of an LBNodeAgent by its name, those of a Service by its name and address.
+    /// The warnings that have been emitted. They are keyed by name for an LBNodeAgent, and by name and VIP for a
+    /// Service.
     events: EventDedup,
-    /// Routed addresses that were reported as not advertised, with the name of the cause.
+    /// The routed VIPs that have been reported as not advertised, each with the key of the reported cause.
     unadvertised: BTreeMap<(ServiceKey, IpAddr), &'static str>,
-    /// Past moves of VIPs.
+    /// The history of VIP moves.
     pub(super) history: AnnouncementHistory,
-    /// The last status of the LBNode.
+    /// The most recently built LBNode status.
     pub(super) status: Option<Arc<LBNodeStatus>>,
     status_built_at: Option<Uptime>,
     status_deadline: Option<Uptime>,
@@ -51,7 +53,8 @@ pub(super) struct NodeReporter {
 impl NodeReporter {
     // ---- the LBNode -----------------------------------------------------------------------------
 
-    /// Records since when this node has its local VIPs and the API address, and counts the conflicts.
+    /// Records when this node started to hold each local VIP and the control-plane VIP, and updates the conflict
+    /// metric.
     pub(super) fn record_local_addresses(&mut self, ctx: &Context, vips: &VipPlanner, kernel: &KernelSnapshot) {
         let local =
             vips.plan.placements.iter().filter(|(ip, placement)| {
@@ -63,7 +66,8 @@ impl NodeReporter {
         ctx.metrics.address_conflicts.set(gauge_value(count_conflicts(vips)));
     }
 
-    /// Updates the status of the LBNode. Its pointer changes only if the status does.
+    /// Stores a new LBNode status. The `Arc` is only replaced if the status has changed, so callers can compare
+    /// pointers.
     pub(super) fn set_status(&mut self, now: Uptime, status: LBNodeStatus) {
         self.status_built_at = Some(now);
         self.status_deadline = None;
@@ -76,7 +80,7 @@ impl NodeReporter {
         self.status_deadline.get_or_insert(now);
     }
 
-    /// Whether to rebuild the status now. Changes are batched, since a rebuild visits all VIPs.
+    /// Whether the status should be rebuilt now. Changes are batched, because a rebuild has to visit every VIP.
     pub(super) fn is_status_due(&mut self, now: Uptime, vip_count: usize) -> bool {
         let interval = status_interval(vip_count);
         let earliest = self.status_built_at.map_or(Uptime::ZERO, |at| at + interval);
@@ -88,12 +92,14 @@ impl NodeReporter {
         self.status_deadline
     }
 
-    /// The status of a node whose agent stops. The API address stays, because another program holds it.
+    /// Returns the status to write when the agent stops. The control-plane VIP stays listed, because a separate process
+    /// manages it.
     pub(super) fn take_final_status(&mut self, keeps_routes: bool) -> Option<Arc<LBNodeStatus>> {
         let mut status = Arc::unwrap_or_clone(self.status.take()?);
         status.withdrawn = true;
         status.local = 0;
-        // `drain` must not succeed while routers still send traffic to the node.
+        // If the routes stay, keep their count. `kubectl purelb drain` must not succeed while routers still send
+        // traffic to this node.
         if !keeps_routes {
             status.routed = 0;
         }
@@ -107,7 +113,8 @@ impl NodeReporter {
 
     // ---- events ---------------------------------------------------------------------------------
 
-    /// Emits events about LBNodeAgents. `warnings` are those about invalid ones.
+    /// Emits events for LBNodeAgents that have become invalid or valid again. `warnings` lists the ones that are
+    /// currently invalid.
     pub(super) fn emit_config_events(
         &mut self,
         ctx: &Context,
@@ -120,7 +127,7 @@ impl NodeReporter {
                 .any(|(agent, notice)| notice.reason == reason && namespaced_name(agent) == name)
         };
 
-        // A problem that was solved leads to another event if it comes back.
+        // Forget resolved problems, so that they are reported again if they recur.
         let fixed = self.events.retain(|name, reason| {
             !event_messages::CONFIG_ERROR_REASONS.contains(&reason) || is_still_invalid(name, reason)
         });
@@ -135,7 +142,7 @@ impl NodeReporter {
         }
     }
 
-    /// Emits warnings about the VIPs of a decision, and events about their routes.
+    /// Emits warnings for the VIPs in `decision`, and events about whether their routes are advertised.
     pub(super) fn emit_vip_events(
         &mut self,
         ctx: &Context,
@@ -165,7 +172,7 @@ impl NodeReporter {
         self.emit_route_events(ctx, vips, decision, effects);
     }
 
-    /// Emits a warning about an object, unless it has this one already.
+    /// Emits a warning event for an object, unless the same warning has already been emitted for it.
     fn emit_warning_once(&mut self, about: &str, object: ObjectReference, notice: Notice, effects: &mut EffectQueue) {
         if self.events.check_and_record(about, object.uid.as_deref(), &notice) {
             tracing::warn!(
@@ -176,9 +183,9 @@ impl NodeReporter {
         }
     }
 
-    /// Forgets events of addresses that have no Service, and of problems that are solved.
+    /// Forgets the warnings whose problem has been resolved, or whose VIP no longer belongs to the Service.
     fn forget_resolved_warnings(&mut self, ctx: &Context, vips: &VipPlanner, decision: &PlacementDecision) {
-        // Nearly always empty.
+        // Fast path: there are usually no warnings.
         if self.events.is_empty() {
             return;
         }
@@ -213,8 +220,8 @@ impl NodeReporter {
         });
     }
 
-    /// Emits an event for each routed address that the routing daemon does not advertise, once per cause, and for each
-    /// that it advertises again.
+    /// Emits an event when the routing daemon doesn't advertise a routed VIP, once per cause. Emits another event when
+    /// the VIP is advertised again.
     fn emit_route_events(
         &mut self,
         ctx: &Context,
@@ -265,12 +272,13 @@ impl NodeReporter {
         }
     }
 
-    /// Called when this node has no routed addresses left.
+    /// Call this when this node no longer has any routed VIPs.
     pub(super) fn forget_unadvertised(&mut self) {
         self.unadvertised.clear();
     }
 
-    /// Counts and logs the VIPs that this node has taken over. `started_at` is the time of the decision.
+    /// Logs the VIPs that this node has taken over, and records them in the metrics and the history. `started_at` is
+    /// when the election began.
     pub(super) fn record_takeovers(&mut self, ctx: &Context, decision: &PlacementDecision, started_at: Uptime) {
         for (ip, takeover) in &decision.takeovers {
             let silence = takeover.owner_silent_for(ctx);
@@ -287,7 +295,7 @@ impl NodeReporter {
     }
 }
 
-/// The number of this node's VIPs that a foreign host has, whether or not the node announces them.
+/// Counts the VIPs that this node has won and that a foreign host is using, whether or not this node announces them.
 fn count_conflicts(vips: &VipPlanner) -> usize {
     let detector = &vips.conflicts.detector;
     let conflicts = vips.plan.placements.iter().filter(|(ip, placement)| match placement {
@@ -297,7 +305,7 @@ fn count_conflicts(vips: &VipPlanner) -> usize {
     conflicts.count()
 }
 
-/// The warning that this node emits for the Services of a VIP, if any.
+/// Returns the warning that this node should emit for the Services that use a VIP, if any.
 fn placement_warning(ctx: &Context, vips: &VipPlanner, ip: IpAddr, placement: &Placement) -> Option<Notice> {
     let node = ctx.node_name();
     let detector = &vips.conflicts.detector;
@@ -317,7 +325,7 @@ fn placement_warning(ctx: &Context, vips: &VipPlanner, ip: IpAddr, placement: &P
             Some(Notice::warning(Reason::AddressConflict, message))
         }
         (Placement::Unannounced(UnannouncedReason::InUse(user)), _) => {
-            // All nodes detect it, and one of them reports it.
+            // Every node detects this conflict, so elect one node to report it.
             let members = ctx.peer_view.live_members.keys().map(String::as_str);
             let is_reporter = election::elect_owner(members, ip).is_none_or(|first| first == node);
             is_reporter.then(|| event_messages::address_in_use(ip, *user))
@@ -330,7 +338,7 @@ fn placement_warning(ctx: &Context, vips: &VipPlanner, ip: IpAddr, placement: &P
     }
 }
 
-/// Emits the events for an address of a Service that this node has begun to announce.
+/// Emits the events for a Service's VIP that this node has just started to announce.
 pub(super) fn emit_announcing_events(
     ctx: &Context,
     key: &ServiceKey,
@@ -374,7 +382,7 @@ pub(super) fn emit_announcing_events(
     }
 }
 
-/// Key of the events about an address of a Service.
+/// Returns the deduplication key for events about one VIP of a Service.
 fn event_key(key: &ServiceKey, ip: IpAddr) -> String {
     format!("{key} {ip}")
 }

@@ -1,6 +1,8 @@
-//! Shutdown of an agent: it hands its VIPs over. Addresses that no other node takes over stay for the next agent, and
-//! all of them stay if a move would break connections. If only a rehash among racks would, the routed ones stay during
-//! a rollout.
+//! Shuts the agent down, which normally hands its VIPs over to other nodes.
+//!
+//! In three cases, VIPs stay on the node for the next agent. A VIP stays if no other node can take it over. All VIPs
+//! stay if moving them would break connections. During a rollout, the routed VIPs stay if an ECMP rehash across racks
+//! would break connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,15 +24,15 @@ use crate::liveness::timers::HANDOVER_DELAY;
 use crate::vips::kernel::{AddressChange, AddressLifetime, KernelAddress, KernelSnapshot, VipAddress};
 use crate::vips::neighbor::AnnounceTarget;
 
-/// Lifetime of the addresses that stay for the next agent. None may come, as when the DaemonSet stops selecting the
-/// node.
+/// The lifetime of the VIPs that are left for the next agent. They must expire, because that agent may never start, for
+/// example if the DaemonSet no longer selects this node.
 const RETAINED_ADDRESS_LIFETIME: AddressLifetime = AddressLifetime::Seconds(RETAINED_ADDRESS_SECONDS);
-/// Longest wait for the announcements of successors, beyond the delay for routers. The chart's grace period is 25 s
-/// longer than that delay, and the rest of the shutdown needs some of them.
+/// The longest time to wait for the new owners' announcements, in addition to the route withdrawal delay. The chart's
+/// termination grace period is that delay plus 25 s, and the rest of the shutdown needs a few of those seconds.
 const MAX_ANNOUNCEMENT_WAIT: Duration = Duration::from_secs(20);
 
 impl Agent {
-    /// Ends this agent's work. No step may follow.
+    /// Hands over or retains this node's VIPs before the agent exits. Don't call [`Agent::step`] afterwards.
     pub async fn shut_down(&mut self, host: &mut impl HostOperations, has_peers: bool) {
         if has_peers && self.should_keep_vips(plan::moves_break_connections) && host.expects_restart().await {
             self.keep_addresses(host).await;
@@ -39,7 +41,8 @@ impl Agent {
         }
     }
 
-    /// Whether connections are safer if this node keeps VIPs without an agent.
+    /// Whether the node should keep its VIPs while it has no agent. That is the case if `breaks_connections` returns
+    /// true, and the node isn't shutting down.
     fn should_keep_vips(&self, breaks_connections: fn(&PlanInput<'_>, &VipPlan) -> bool) -> bool {
         let node = self.ctx.cluster.node(self.ctx.node_name());
         let stays_up = node.is_some_and(|node| !node.is_shutting_down);
@@ -48,8 +51,8 @@ impl Agent {
         input.is_some_and(|input| breaks_connections(&input, &self.vips.plan))
     }
 
-    /// Whether the routed VIPs stay for the next agent. Outside a rollout, the node is probably about to reboot, and
-    /// with graceful restart its routers would keep the routes while it is down.
+    /// Whether to leave the routed VIPs for the next agent. Outside a rollout, the node is probably about to reboot,
+    /// and with BGP graceful restart, its routers would keep using its routes while it is down.
     async fn should_keep_routes(&self, host: &mut impl HostOperations) -> bool {
         if !self.should_keep_vips(plan::rehash_breaks_connections) {
             return false;
@@ -60,11 +63,11 @@ impl Agent {
         host.is_rolling_out().await.unwrap_or(!is_cordoned)
     }
 
-    /// Leaves all addresses on this node for the next agent. The LBNode goes on listing them, so that their Services
-    /// name this node as the owner.
+    /// Leaves all VIPs on this node for the next agent. The LBNode keeps listing them, so that their Services still
+    /// show this node as the owner.
     async fn keep_addresses(&mut self, host: &mut impl HostOperations) {
         self.participation.announce_replacement(&mut self.effects);
-        // The members must have read the metadata before this agent leaves the gossip.
+        // Give the members time to receive the metadata before this agent leaves the gossip.
         self.effects.push(Effect::Sleep(HANDOVER_DELAY));
         self.flush_effects(host).await;
 
@@ -78,7 +81,7 @@ impl Agent {
         write_final_change(host, TableChange::RevokeLease).await;
         self.release_port_filter(host, false).await;
 
-        // Writes are batched, so the LBNode may still list a VIP that this node has just lost.
+        // Status updates are batched, so rebuild the status in case it lists a VIP that this node has just lost.
         if let Some(last_sync) = self.last_sync.take() {
             self.update_status(&last_sync.kernel, Some(&last_sync.config));
         }
@@ -88,13 +91,13 @@ impl Agent {
         self.flush_effects(host).await;
     }
 
-    /// Notifies the other nodes, gives them time to take over, and withdraws this node's addresses.
+    /// Notifies the other nodes, gives them time to take over, and then removes this node's VIPs.
     async fn hand_over(&mut self, host: &mut impl HostOperations, has_peers: bool) {
-        // The node may be about to reboot without saying so. Its local VIPs must move even if its routes stay.
+        // The node may be about to reboot without notice, so its local VIPs must move even if its routed VIPs stay.
         let keeps_routes = has_peers && self.should_keep_routes(host).await;
 
         self.participation.announce_leaving(&mut self.effects);
-        // Only the successor announces from now on. Announcements of this node would undo the move.
+        // Stop announcing, because further announcements from this node would undo the handover.
         self.vips.announcements.stop_local(&mut self.effects);
         self.flush_effects(host).await;
 
@@ -110,11 +113,11 @@ impl Agent {
         self.flush_effects(host).await;
     }
 
-    /// Withdraws the addresses that the kernel holds.
+    /// Removes this node's VIPs from the kernel.
     ///
-    /// Routed addresses go first: the other nodes have them already. This node still forwards packets for withdrawn
-    /// addresses. The last pause gives routers and neighbours the time to send these elsewhere: the node itself may be
-    /// about to stop.
+    /// Routed VIPs are removed first, because the other nodes already have them. This node keeps forwarding packets for
+    /// the removed VIPs. A final pause lets routers and neighbours redirect that traffic, in case the node itself is
+    /// about to shut down.
     async fn hand_over_addresses(
         &mut self,
         host: &mut impl HostOperations,
@@ -151,7 +154,8 @@ impl Agent {
         }
     }
 
-    /// The time in which a single successor announces all these addresses once. `None` without a limit of the rate.
+    /// Returns how long a single new owner would need to announce all of `addresses` once at the configured rate.
+    /// Returns `None` if the rate is unlimited.
     fn paced_announcement_time(&self, kernel: &KernelSnapshot, addresses: &[KernelAddress]) -> Option<Duration> {
         let settings = &self.ctx.settings;
         let frame_spacing = Duration::from_secs(1).checked_div(settings.arp_burst_rate)?;
@@ -176,7 +180,8 @@ impl Agent {
         Some(time.min(limit))
     }
 
-    /// Removes addresses, except those that only the next agent of this node can announce. Returns how many stay.
+    /// Removes the addresses in `managed`. If a new agent is expected, those that no other node can take over are left
+    /// for it. Returns how many were left.
     async fn release_addresses(
         &mut self,
         host: &mut impl HostOperations,
@@ -184,7 +189,7 @@ impl Agent {
         managed: &[KernelAddress],
         has_peers: bool,
     ) -> usize {
-        // Other agents may have begun to stop during the pause.
+        // Refresh the view of the peers, because other agents may have started to shut down during the pause.
         self.flush_effects(host).await;
         self.ctx.peer_view = host.peer_view();
         let mut retained = self.addresses_without_successor(kernel, managed, has_peers);
@@ -205,14 +210,15 @@ impl Agent {
         retained.len()
     }
 
-    /// The addresses that no other node takes over.
+    /// Returns the addresses in `managed` that no other node can take over.
     fn addresses_without_successor(
         &mut self,
         kernel: &KernelSnapshot,
         managed: &[KernelAddress],
         has_peers: bool,
     ) -> Vec<KernelAddress> {
-        // An agent that stops before its first election has the addresses that the previous agent left.
+        // An agent that stops before it has listed the Services can't run an election. Its addresses were left by the
+        // previous agent, so assume that any peer can take them.
         if !self.ctx.cluster.is_synced() {
             return if has_peers { Vec::new() } else { managed.to_vec() };
         }
@@ -230,10 +236,11 @@ impl Agent {
         orphaned.copied().collect()
     }
 
-    /// Leaves the choice of Pods to kube-proxy. The bypass and the reply routes stay only if another agent follows:
-    /// connections that other nodes forward here use them.
+    /// Revokes the DSR lease, so that kube-proxy chooses the Pods from now on. The bypass and the reply routes are kept
+    /// if a new agent is expected, because connections that other nodes forward here still use them.
     async fn release_tables(&mut self, host: &mut impl HostOperations) {
-        // Connections are still forwarded during the last pause, because this node may be about to shut down.
+        // Finish the final pause first. This node must keep forwarding connections during it, because it may be about
+        // to shut down.
         self.flush_effects(host).await;
         write_final_change(host, TableChange::RevokeLease).await;
 
@@ -246,10 +253,11 @@ impl Agent {
         }
     }
 
-    /// Removes the port filter, because the next agent may be of a version that does not maintain it. If addresses stay
-    /// on this node, it is renewed instead, and lasts as long as they do.
+    /// Removes the port filter, because the next agent may be an older version that doesn't maintain it. If VIPs stay
+    /// on this node, the filter is renewed instead, so that it lasts as long as they do.
     async fn release_port_filter(&mut self, host: &mut impl HostOperations, is_uninstalled: bool) {
-        // The previous process may have left a filter that this one has not replaced yet.
+        // On an uninstall, always continue, because a previous agent may have left a filter that this agent hasn't
+        // replaced yet.
         if !is_uninstalled && !self.ctx.tables.has_table(OwnedTable::Ports) {
             return;
         }
@@ -270,7 +278,7 @@ async fn write_final_change(host: &mut impl HostOperations, change: TableChange)
     }
 }
 
-/// Limits the lifetime of addresses that stay for the next agent.
+/// Sets an expiry time on the addresses that are left for the next agent.
 async fn retain_addresses(host: &mut impl HostOperations, addresses: &[KernelAddress], cause: &str) {
     tracing::info!(
         addresses = addresses.len(),

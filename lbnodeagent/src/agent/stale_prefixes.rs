@@ -1,7 +1,9 @@
-//! IPv6 prefixes that no router advertises, although the node's addresses in them are preferred (RFC 8978).
+//! Detects stale IPv6 prefixes, which no router advertises any more although the node still has preferred addresses in
+//! them (RFC 8978).
 //!
-//! A router that restarts with a new prefix may not deprecate the old one, and the kernel then keeps it for hours or
-//! days. So a node with two prefixes on a link solicits the routers. A second router replies; a former prefix does not.
+//! A router that restarts with a new prefix may fail to deprecate the old one, which the kernel then keeps for hours or
+//! days. A node with two prefixes on one link therefore sends a router solicitation. If the prefixes come from two
+//! routers, both are advertised in response. A stale prefix isn't.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,20 +20,21 @@ use super::effect_queue::EffectQueue;
 use crate::vips::kernel::{KernelAddress, KernelSnapshot};
 use crate::vips::router_solicitation::LinkPrefix;
 
-/// Time between solicitations while the prefixes stay the same.
+/// The time between router solicitations while the set of prefixes is unchanged.
 const SOLICIT_INTERVAL: Duration = Duration::from_mins(1);
 
 #[derive(Debug, Default)]
 pub(super) struct StalePrefixDetector {
     stale: BTreeSet<LinkPrefix>,
-    /// The prefixes of the last solicitation.
+    /// The prefixes that the latest solicitation was sent to check.
     solicited: BTreeSet<LinkPrefix>,
     is_soliciting: bool,
     next_solicitation: Uptime,
 }
 
 impl StalePrefixDetector {
-    /// Checks the prefixes of the interfaces for local VIPs, if any pool follows them.
+    /// Checks the interfaces that carry local VIPs for stale prefixes. This only runs if some pool follows the node's
+    /// IPv6 prefix.
     pub(super) fn deprecate_stale(
         &mut self,
         ctx: &Context,
@@ -52,7 +55,8 @@ impl StalePrefixDetector {
         }
     }
 
-    /// Marks the node's addresses in stale prefixes as deprecated, and solicits the routers of `links` if that is due.
+    /// Marks the node's addresses in stale prefixes as deprecated. If a solicitation is due, also sends one on the
+    /// affected `links`.
     fn mark_and_solicit(
         &mut self,
         now: Uptime,
@@ -83,7 +87,8 @@ impl StalePrefixDetector {
         effects.push(Effect::SolicitRouters(self.solicited.clone()));
     }
 
-    /// Records the prefixes that routers have advertised. If no router replies on a link, nothing changes there.
+    /// Updates the stale prefixes from the routers' advertisements. If no router replied on a link, that link's
+    /// prefixes are left unchanged.
     pub(super) fn handle_advertisements(
         &mut self,
         now: Uptime,
@@ -108,7 +113,8 @@ impl StalePrefixDetector {
     }
 }
 
-/// The prefix of an address of the node that is preferred and expires, as those from routers do.
+/// Returns an address's prefix if the address looks autoconfigured: it is one of the node's own IPv6 addresses, has a
+/// finite lifetime, and isn't deprecated.
 fn preferred_prefix(address: &KernelAddress) -> Option<LinkPrefix> {
     let IpNet::V6(prefix) = address.subnet()? else {
         return None;
@@ -118,7 +124,8 @@ fn preferred_prefix(address: &KernelAddress) -> Option<LinkPrefix> {
     (is_autoconfigured && !address.is_deprecated).then_some((address.link, prefix))
 }
 
-/// Whether one prefix can replace the other: both are global, or both unique local, on one link.
+/// Whether one prefix could be a replacement for the other. They must be on the same link, and either both global or
+/// both unique local.
 fn can_replace(first: &LinkPrefix, second: &LinkPrefix) -> bool {
     let kind = |(link, prefix): &(u32, Ipv6Net)| (*link, is_global(*prefix));
     kind(first) == kind(second)
@@ -132,8 +139,8 @@ mod tests {
     const NEW_PREFIX: &str = "2001:db8:b::/64";
     const ULA_PREFIX: &str = "fd00::/64";
 
-    /// Runs a step of a node with addresses in these prefixes. Returns whether it solicits, and the deprecated
-    /// prefixes.
+    /// Runs one step on a node with addresses in `node_prefixes`. Returns whether it sent a solicitation, and which
+    /// prefixes are deprecated.
     fn run_step<'a>(
         prefixes: &mut StalePrefixDetector,
         now: Uptime,

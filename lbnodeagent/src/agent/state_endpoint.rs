@@ -1,4 +1,4 @@
-//! The agent's response at `/state`, collected from all its parts.
+//! Builds the response for the `/state` endpoint from all of the agent's components.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -19,11 +19,12 @@ use crate::liveness::detector::{PeerState, ProbeMode};
 use crate::liveness::members;
 use crate::vips::neighbor::frame;
 
-/// Limits the search for standbys to some milliseconds, since it blocks the agent.
+/// The maximum number of hashes to compute when finding standbys. This work blocks the agent, so it is limited to a few
+/// milliseconds.
 const MAX_STANDBY_HASHES: usize = 50_000;
 
 impl Agent {
-    /// The response at `/state`. The runtime adds the traffic, and the timings of the failure detector.
+    /// Builds the response for `/state`. The runtime adds the traffic counters and the failure detector's timings.
     pub fn state_response(&self, now: Now) -> AgentResponse {
         let mut details = AgentDetails::default();
         details.bfd_sessions = Some(
@@ -113,7 +114,7 @@ impl Agent {
         vips
     }
 
-    /// The nodes that would take over this node's VIPs: the winners of an election without it.
+    /// Finds the standby for each of this node's local VIPs, by running an election without this node.
     fn elect_standbys(&self, last_sync: &FullSyncResult) -> BTreeMap<IpAddr, String> {
         let mut candidates = last_sync.nodes.candidates.clone();
         candidates.remove(self.ctx.node_name());
@@ -164,7 +165,7 @@ impl Agent {
 }
 
 fn member_state(member: &members::Member) -> Member {
-    // The generation is the second at which the agent has started.
+    // The generation is the agent's start time, in seconds since the Unix epoch.
     let second = i64::try_from(member.meta.generation).ok().filter(|second| *second > 0);
     Member {
         node: member.name.clone(),

@@ -1,5 +1,5 @@
-//! Evidence before a takeover. If a peer falls silent, this node's own link may be the cause, so it asks other hosts
-//! there. If none replies, the link is *cut off*, and the node takes no VIPs on it.
+//! Checks this node's own link before a takeover. When a peer goes silent, the fault may be local, so this node probes
+//! other hosts on the link. If none of them replies, the link is marked as *cut off*, and takeovers on it are blocked.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,22 +19,23 @@ use crate::vips::kernel::KernelSnapshot;
 pub(super) struct TakeoverGuard {
     unresponsive: BTreeSet<ProbeTarget>,
     cut_off: BTreeMap<u32, CutOffLink>,
-    /// When a gateway was last asked, and whether a host has replied then.
+    /// When the last check that included a gateway ran, and whether any host replied to it.
     gateway_result: Option<(Uptime, bool)>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct CutOffLink {
     since: Uptime,
-    /// `None` until a frame arrives.
+    /// When takeovers are allowed again. `None` blocks them until a packet arrives on the link.
     blocked_until: Option<Uptime>,
-    /// Set when a host has replied.
+    /// When the link stops counting as cut off. This is set once a host has replied.
     ends_at: Option<Uptime>,
     has_had_round: bool,
 }
 
 impl TakeoverGuard {
-    /// Checks the links on which peers have just fallen silent, and releases those on which all reply again.
+    /// Checks each link on which a peer has just gone silent. Also clears the cut-off state of links on which all peers
+    /// respond again.
     pub(super) async fn check_links(
         &mut self,
         ctx: &Context,
@@ -52,7 +53,8 @@ impl TakeoverGuard {
             unresponsive.map(|(target, _)| target.clone()).collect(),
         );
 
-        // Peers release VIPs to a node that replies to them, so it must not wait once it has found them all again.
+        // Peers release VIPs to a node that answers their probes. Once all peers on a link respond again, this node
+        // must therefore unblock the link immediately.
         let has_silent_peer = |link: u32| self.unresponsive.iter().any(|target| target.link == link);
         self.cut_off
             .retain(|link, _| has_silent_peer(*link) || !ctx.hears_peer_on(*link));
@@ -68,13 +70,13 @@ impl TakeoverGuard {
             return;
         }
 
-        // A gateway is asked by ARP, so only for one check in a second.
+        // To limit ARP traffic, the gateway is probed at most once per second. Reuse the result in between.
         self.gateway_result.take_if(|(at, _)| now >= *at + DOUBLE_FAILURE_DELAY);
         if let Some((_, true)) = self.gateway_result {
             return self.cut_off.retain(|link, _| !links.contains(link));
         }
 
-        // One reply is enough for all links: the peers have failed on them together.
+        // One reply clears all of these links. The peers failed on all of them at once, so the cause is the same.
         let mut round = peer_requests(ctx, &links);
         let gateway = health
             .gateway_to_ask(ctx, &links)
@@ -124,7 +126,7 @@ impl TakeoverGuard {
     pub(super) fn record_round(&mut self, ctx: &Context, readings: &HealthReadings, effects: &mut EffectQueue) {
         let now = ctx.now.uptime;
         for (link, state) in &mut self.cut_off {
-            // The first round may still read replies from before the failure.
+            // Skip the first round, which may still contain replies from before the failure.
             if !std::mem::replace(&mut state.has_had_round, true) {
                 continue;
             }
@@ -164,14 +166,15 @@ impl TakeoverGuard {
         blocked.map(|(link, _)| *link).collect()
     }
 
-    /// The link of the nodes' network, and whether a host replies there. `None` without other Nodes.
+    /// Returns the node network's link index, and whether that link works. Returns `None` if there are no other Nodes.
     pub(super) fn gossip_link(&self, ctx: &Context, kernel: &KernelSnapshot) -> Option<(u32, bool)> {
         let link = ctx.gossip_link(kernel).filter(|_| !ctx.peers.is_empty())?;
         Some((link.index, link.is_usable() && !self.cut_off.contains_key(&link.index)))
     }
 }
 
-/// A probe for each of a few members on these links. Those that reply to the failure detector come first.
+/// Builds one echo probe each for a few members on `links`. Members that currently answer the failure detector are
+/// preferred.
 fn peer_requests(ctx: &Context, links: &BTreeSet<u32>) -> HealthRound {
     let is_running = |node: &str| {
         ctx.peer_view

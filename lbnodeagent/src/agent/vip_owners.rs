@@ -1,4 +1,4 @@
-//! Which node announces each VIP, and how VIPs move to this one.
+//! Tracks which node owns each VIP, and detects when this node takes one over.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,22 +16,23 @@ use crate::report::event_messages::ElectionReason;
 use crate::report::lbnode_status::AnnouncementHistory;
 use crate::report::metrics::TakeoverCause;
 
-/// If a node loses an address that it has had for longer than this, the new owner's announcement is the later one.
-/// Agents receive changes of objects at nearly the same time.
+/// If this node loses a VIP within this long of taking it, the right owner may never have noticed the move, so the loss
+/// counts as a handback. Agents see API changes at nearly the same time, so after a longer time, the new owner is sure
+/// to announce the VIP itself.
 const BRIEF_OWNERSHIP: SignedDuration = SignedDuration::from_secs(5);
 
-/// An address that this node takes over.
+/// Describes why this node is taking over a VIP, and from which node.
 #[derive(Debug)]
 pub(super) struct Takeover {
     pub(super) previous_owner: String,
-    /// The address at which that node is silent.
+    /// The probe target at which the previous owner is silent, if any.
     target: Option<ProbeTarget>,
     pub(super) cause: TakeoverCause,
     pub(super) election: ElectionReason,
 }
 
 impl Takeover {
-    /// `candidate` is the previous owner, if it still is one.
+    /// `candidate` is the previous owner's election candidate, or `None` if it is no longer a candidate.
     fn new(ctx: &Context, previous_owner: &str, candidate: Option<&CandidateNode>, address: LinkAddress) -> Self {
         let states = &ctx.peer_view.peer_states;
         let target = candidate.and_then(|candidate| candidate.silent_target(previous_owner, states, address));
@@ -51,7 +52,7 @@ impl Takeover {
         }
     }
 
-    /// How long the previous owner has been silent, if that is the cause.
+    /// If the takeover was caused by the previous owner going silent, returns how long it has been silent.
     pub(super) fn owner_silent_for(&self, ctx: &Context) -> Option<Duration> {
         let target = self.target.as_ref().filter(|_| self.cause == TakeoverCause::Silent)?;
         Some(
@@ -90,8 +91,8 @@ fn election_reason(ctx: &Context, previous_owner: &str, vip: IpAddr) -> Election
     }
 }
 
-/// Whether a node is silent, or has left the gossip and replies to no probe. A node that failed before this agent
-/// started has never replied to it, and so never counts as silent.
+/// Whether a node is silent, or has left the gossip and answers no probes. The second case covers a node that failed
+/// before this agent started. Since that node has never replied, the failure detector doesn't report it as silent.
 pub(super) fn is_unreachable(ctx: &Context, name: &str, candidate: &CandidateNode, address: LinkAddress) -> bool {
     let is_answering = ctx
         .peer_view
@@ -106,9 +107,9 @@ pub(super) fn is_unreachable(ctx: &Context, name: &str, candidate: &CandidateNod
 /// The owners of VIPs, as far as this node knows.
 #[derive(Debug, Default)]
 pub(super) struct VipOwnerTracker {
-    /// Includes the VIPs of this node.
+    /// The name of each VIP's owner, which can be this node.
     by_vip: BTreeMap<IpAddr, String>,
-    /// Previous owners from which this node took over VIPs because they seemed dead.
+    /// For each VIP that this node took over because its owner seemed dead, the name of that owner.
     presumed_dead: BTreeMap<IpAddr, String>,
     /// The nodes that were silent in the last full sync.
     silent_nodes: BTreeSet<String>,
@@ -141,8 +142,8 @@ impl VipOwnerTracker {
         };
 
         for (ip, placement) in &plan.placements {
-            // This node may have applied only the first of two changes. The right owner then never lost the address,
-            // and would not announce it again.
+            // If this node held the VIP only briefly, it may have acted on the first of two API changes. In that case,
+            // the right owner never lost the VIP, and won't reannounce it without a handback.
             let is_local = matches!(placement, Placement::Local(_) | Placement::PendingProbe(_));
             let is_lost = !is_local && owners_before.get(ip).is_some_and(|owner| owner == ctx.node_name());
             is_handback |= is_lost && was_here_briefly(*ip);
@@ -150,8 +151,7 @@ impl VipOwnerTracker {
             let (owner, link) = match placement {
                 Placement::Local(placed) => (ctx.node_name(), Some(placed.address.link)),
                 Placement::OtherNode(owner) => (owner.as_str(), None),
-                // During a conflict probe the previous owner stays recorded, so that the takeover is counted
-                // afterwards.
+                // Keep the previous owner during a conflict probe, so that the takeover is still detected afterwards.
                 Placement::PendingProbe(_) => {
                     if let Some(previous) = owners_before.get(ip) {
                         self.by_vip.insert(*ip, previous.clone());
@@ -161,7 +161,8 @@ impl VipOwnerTracker {
                 Placement::Routed(_) | Placement::Unannounced(_) | Placement::Conflict(..) => continue,
             };
             self.by_vip.insert(*ip, owner.to_owned());
-            // A silent node may have taken the VIP unnoticed, before this node's last announcement.
+            // If the new owner was silent, it may have taken the VIP before this node last announced it. A handback
+            // makes it announce the VIP again.
             is_handback |= is_lost && self.silent_nodes.contains(owner);
 
             if let Some(from) = presumed_dead.get(ip) {
@@ -171,7 +172,7 @@ impl VipOwnerTracker {
                 }
             }
 
-            // The Service records the owner from before this process started.
+            // If this agent hasn't seen an owner yet, fall back to the one recorded in the Service.
             let services = || ctx.cluster.managed_services().services_with_vip(*ip);
             let recorded_owner = services().find_map(|(_, service)| service.recorded_owner(*ip));
             let previous = owners_before.get(ip).map(String::as_str).or(recorded_owner);
@@ -201,16 +202,16 @@ impl VipOwnerTracker {
         if is_handback {
             self.handback_count = (self.handback_count + 1) % NodeMeta::HANDBACK_MODULUS;
             if *scope != ReconcileScope::All {
-                // Only a full sync sends metadata to the members.
+                // The new handback count is only published in a full sync.
                 effects.requeue_all(ctx.now.uptime);
             }
         }
         takeovers
     }
 
-    /// Records the owners of VIPs before this node joins the elections, since it takes over from them. The Service
-    /// records them too, but later. An agent that was killed owns the addresses on its node (`local_vips`), whichever
-    /// node the election names.
+    /// Records the current owners before this node joins the elections, so that it knows whose VIPs it takes over.
+    /// Services record their owners too, but with a delay. The VIPs in `local_vips` are skipped, because the previous
+    /// agent left them on this node, which therefore still owns them.
     pub(super) fn record_current_owners(&mut self, plan: VipPlan, local_vips: &BTreeSet<IpAddr>) {
         for (ip, placement) in plan.placements {
             if let Placement::OtherNode(owner) = placement

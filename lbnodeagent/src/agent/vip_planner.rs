@@ -1,4 +1,4 @@
-//! The VIPs of this node: which ones it announces, and the addresses that its kernel has to hold.
+//! Decides which VIPs this node announces, and which addresses to add to or remove from its kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -36,13 +36,14 @@ use crate::vips::kernel::{
 };
 use crate::vips::neighbor::frame::Mac;
 
-/// Limit of the backoff for changes that the kernel refuses.
+/// The maximum backoff for retrying an address change that the kernel has rejected.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Places VIPs, and tracks the kernel's results.
+/// Runs the VIP elections, and tracks the results of the address changes that follow from them.
 #[derive(Debug, Default)]
 pub(super) struct VipPlanner {
-    /// Before the first plan, marked addresses are those of the previous process.
+    /// Whether this agent has planned its VIPs at least once. Until then, all managed addresses come from the previous
+    /// agent.
     has_planned: bool,
     /// Caches the order of the candidates for each VIP.
     election: ElectionCache,
@@ -54,21 +55,23 @@ pub(super) struct VipPlanner {
     foreign_handover: ForeignHandover,
     announced: BTreeMap<IpAddr, AnnouncedVip>,
     refused: BTreeMap<IpAddr, RefusedAddressChange>,
-    /// Addresses that another node has won, and until when they stay here.
+    /// The VIPs that another node has won, each with the time until which it stays on this node.
     lingering: BTreeMap<LinkAddress, Uptime>,
     pub(super) isolated: IsolatedVipProber,
     pub(super) announcements: VipAnnouncements,
     pub(super) last_takeover_at: Option<Uptime>,
-    /// A node outside the gossip that has claimed a VIP of this one.
+    /// A node outside the gossip that has claimed one of this node's VIPs.
     rival: Option<String>,
-    /// The nodes that take part, on both sides of a split. While there is a rival, departed ones are not forgotten.
+    /// The nodes that take part in elections, on both sides of a network partition. While there is a `rival`, departed
+    /// nodes stay in this set.
     participants: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct AnnouncedVip {
     interface: SmolStr,
-    /// The Services that use it, with their UIDs: a Service that is recreated under the same name counts as new.
+    /// The Services that use the VIP. Their UIDs are included, so that a Service that is recreated with the same name
+    /// counts as new.
     services: Box<[(ServiceKey, Option<Arc<str>>)]>,
 }
 
@@ -95,34 +98,35 @@ struct RefusedAddressChange {
 #[derive(Debug)]
 pub(super) struct PlacementDecision {
     pub(super) scope: ReconcileScope,
-    /// Has only the VIPs in `scope`.
+    /// Contains only the VIPs in `scope`.
     pub(super) plan: VipPlan,
     /// VIPs that this node takes over.
     pub(super) takeovers: BTreeMap<IpAddr, Takeover>,
-    /// Services whose Pods get no packets from this node.
+    /// The Services whose Pods this node can't reach, although it announces their VIP.
     pub(super) unreachable_pods: BTreeMap<(IpAddr, ServiceKey), UnreachableReason>,
-    /// Addresses that existed when this process started. They cause no events.
+    /// The VIPs that were already on this node when the agent started. No events are emitted for them.
     adopted: BTreeSet<LinkAddress>,
-    /// Addresses that were lingering here. If this node has won one back, another node may have announced it meanwhile.
+    /// The VIPs that this node had lost but not yet removed. If it wins one back, it must reannounce it, because the
+    /// other node may have announced it in the meantime.
     lingered: BTreeSet<LinkAddress>,
 }
 
 impl VipPlanner {
-    /// Why the kernel refuses an address.
+    /// Returns the error with which the kernel rejected the latest change to this VIP, if any.
     pub(super) fn kernel_error(&self, ip: IpAddr) -> Option<&str> {
         self.refused.get(&ip).map(|refused| refused.error.as_str())
     }
 
-    /// The addresses that the kernel refuses, and why.
+    /// Returns all VIPs whose changes the kernel has rejected, with the errors.
     pub(super) fn kernel_errors(&self) -> BTreeMap<IpAddr, String> {
         let refused = self.refused.iter();
         refused.map(|(ip, refused)| (*ip, refused.error.clone())).collect()
     }
 
-    /// The family of gossip, and those of VIPs. Nodes probe each other continuously in these.
+    /// Returns the IP families that gossip or any VIP uses. Nodes probe each other continuously in these families.
     pub(super) fn families_in_use(&self, ctx: &Context) -> BTreeSet<Family> {
         let vips = &self.plan.placements;
-        // IPv4 addresses come before all others.
+        // IPv4 addresses sort before IPv6 addresses, so the first and last VIP cover all families.
         let first = vips.first_key_value();
         let last = vips.last_key_value();
         let vip_families = first.into_iter().chain(last).map(|(vip, _)| Family::of(*vip));
@@ -138,9 +142,9 @@ impl VipPlanner {
 
     // ---- before an election ---------------------------------------------------------------------
 
-    /// Adopts addresses that a killed `PureLB`, which marks nothing, left on this node: those that a Service has, and
-    /// on the dummy interface every address in a pool. The node's own addresses are never adopted, even if a pool
-    /// contains them.
+    /// Adopts the addresses that a killed PureLB agent left on this node. PureLB doesn't mark its addresses, so an
+    /// address is adopted if it is a Service's VIP, or if it is on the dummy interface and belongs to a pool. The
+    /// node's own addresses are never adopted, even if a pool contains them.
     pub(super) fn adopt_leftovers(&self, ctx: &Context, config: &NodeConfig, kernel: &mut KernelSnapshot) {
         if self.has_planned {
             return;
@@ -191,7 +195,7 @@ impl VipPlanner {
         self.owners.record_current_owners(plan, &local_vips);
     }
 
-    /// Runs `planner` for an election among `peers`, in which this node does not take part.
+    /// Runs `planner` on an election among `peers` only, without this node.
     pub(super) fn plan_among_peers<T>(
         &self,
         ctx: &Context,
@@ -219,11 +223,11 @@ impl VipPlanner {
         })
     }
 
-    /// Prepares the election among these nodes. Returns the addresses that no Service may have, since nodes and API
-    /// servers have them.
+    /// Prepares for elections among `nodes`. Returns the addresses that must not be announced because nodes or API
+    /// servers use them.
     ///
-    /// A kubelet without `--node-ip` may list an address of a Service, and nodes may reach the API server through a
-    /// Service. Such addresses stay announced: see `ApiCache::reserved_addresses`.
+    /// A kubelet without `--node-ip` may list a VIP as a node address, and nodes may reach the API server through a
+    /// Service. Those VIPs aren't reserved: see `ApiCache::reserved_addresses`.
     pub(super) fn prepare_election(
         &mut self,
         ctx: &Context,
@@ -251,8 +255,9 @@ impl VipPlanner {
         reserved
     }
 
-    /// Whether this node must yield VIPs for which other nodes reply on a link without node addresses, where no
-    /// heartbeats arrive. That is so if it has lost the nodes' network, or is on the smaller side of a split with a rival.
+    /// Whether another node may also hold this node's VIPs on an unnumbered link, where there are no heartbeats to show
+    /// that. If so, this node must give up the VIPs that other nodes answer for. This applies if it has lost the node
+    /// network, or if it is on the smaller side of a partition and a node on the other side has claimed a VIP.
     pub(super) fn may_share_unnumbered_vips(
         &mut self,
         ctx: &Context,
@@ -285,11 +290,13 @@ impl VipPlanner {
         self.participants.extend(active.map(|(name, _)| name.clone()));
     }
 
-    /// Whether the members are the smaller part of the participants. Of equal halves, that with the first name is larger.
+    /// Whether this node is on the smaller side of a partition. In a tie, the side with the first node by name counts
+    /// as larger.
     ///
     /// This differs from [`is_detached`](super::peer_tracker::PeerTracker::is_detached), which counts the peers that
-    /// respond on other links. There, equal halves still hear each other and elect one owner, so neither is demoted.
-    /// Here, no heartbeats cross the split: the other side is known only from memory, and one half has to yield.
+    /// respond on other links. In that case, two equal halves still hear each other and agree on one owner, so neither
+    /// needs to be demoted. Here, no heartbeats cross the partition. The other side is only known from memory, and one
+    /// half has to give up its VIPs.
     fn is_minority(&self, ctx: &Context) -> bool {
         let is_member = |name: &&String| ctx.peer_view.live_members.contains_key(*name);
         let members = self.participants.iter().filter(is_member).count();
@@ -319,7 +326,7 @@ impl VipPlanner {
         }
     }
 
-    /// Places the VIPs in `scope`. Also returns the changes for the kernel.
+    /// Elects the owners of the VIPs in `scope`. Returns the decision, and the address changes to apply to the kernel.
     pub(super) fn plan_vips(
         &mut self,
         ctx: &Context,
@@ -368,7 +375,7 @@ impl VipPlanner {
         self.has_planned = true;
 
         let mut changes = diff_addresses(&desired, &last_sync.kernel);
-        // Skip changes that are in backoff.
+        // Skip changes that the kernel rejected earlier, until their backoff has expired.
         changes.retain(|change| {
             let refused = self.refused.get(&change.key().1);
             refused.is_none_or(|refused| refused.change != *change || refused.retry_at <= now)
@@ -388,7 +395,7 @@ impl VipPlanner {
         (decision, changes)
     }
 
-    /// Keeps addresses that another node has won for [`HANDOVER_DELAY`], until that node has announced them.
+    /// Keeps each VIP that another node has won for [`HANDOVER_DELAY`], to give that node time to announce it.
     fn delay_lost_vip_removal(
         &mut self,
         now: Uptime,
@@ -422,8 +429,8 @@ impl VipPlanner {
 
     // ---- after the kernel's changes -------------------------------------------------------------
 
-    /// Handles the results of the kernel's changes, and announces VIPs to neighbours and routers. Returns the newly
-    /// announced addresses, once for each of their Services.
+    /// Records the results of the address changes, and announces the VIPs. Returns each newly announced VIP, once per
+    /// Service that uses it.
     pub(super) fn handle_kernel_results(
         &mut self,
         ctx: &Context,
@@ -448,7 +455,7 @@ impl VipPlanner {
             announcements.update_routed(scope, routed);
         }
 
-        // Other nodes may have announced them while no agent ran here.
+        // Other nodes may have announced the adopted VIPs while this node had no agent.
         effects.is_refresh_requested |= !decision.adopted.is_empty();
         if decision
             .adopted
@@ -460,8 +467,8 @@ impl VipPlanner {
         self.update_announced(ctx, decision, &added)
     }
 
-    /// Updates the announced VIPs in the scope of a decision, one by one: a copy of all would take megabytes. Returns
-    /// the newly announced addresses, once for each of their Services.
+    /// Updates `announced` for the VIPs in a decision's scope. The map is updated in place, because a copy could take
+    /// megabytes. Returns each newly announced VIP, once per Service that uses it.
     fn update_announced(
         &mut self,
         ctx: &Context,
@@ -502,7 +509,7 @@ impl VipPlanner {
         newly_announced
     }
 
-    /// Records how this node announces an address, if it does, and updates the metric.
+    /// Records that this node announces `ip`, or that it doesn't if `vip` is `None`, and updates the metric.
     fn set_announced(&mut self, ctx: &Context, ip: IpAddr, vip: Option<AnnouncedVip>) {
         let before = self.announced.get(&ip);
         let after = vip.as_ref();
@@ -524,9 +531,11 @@ impl VipPlanner {
         };
     }
 
-    /// Counts the kernel's changes, records those that it has refused, and returns the addresses that it has added. The
-    /// kernel was corrected if it had lost an address that this process announced, or held one that this process never
-    /// did.
+    /// Updates the metrics for the applied changes, and schedules retries for those that the kernel rejected. Returns
+    /// the addresses that were added.
+    ///
+    /// A change counts as a repair if it restores a VIP that this agent was already announcing, or removes an address
+    /// that this agent never announced.
     fn record_results(
         &mut self,
         ctx: &Context,
@@ -538,7 +547,7 @@ impl VipPlanner {
         let metrics = &ctx.metrics;
         let mut added = BTreeSet::new();
         let refused_before = self.refused.clone();
-        // Changes that were not tried this time stay refused.
+        // Keep the rejected changes that are out of scope or still in backoff.
         let is_tried = |refused: &RefusedAddressChange| applied.iter().any(|outcome| outcome.change == refused.change);
         self.refused
             .retain(|ip, refused| !scope.contains(*ip) || (refused.retry_at > now && !is_tried(refused)));
@@ -588,7 +597,8 @@ impl VipPlanner {
         added
     }
 
-    /// Must be called before the announced VIPs are updated.
+    /// Counts the elections that this node has just won or lost. This compares `plan` with `announced`, so call it
+    /// before `announced` is updated.
     fn count_wins_and_losses(&self, ctx: &Context, plan: &VipPlan) {
         for (ip, placement) in &plan.placements {
             match placement {
@@ -613,8 +623,8 @@ impl VipPlanner {
 
     // ---- between elections ----------------------------------------------------------------------
 
-    /// Handles the announcement of one of this node's VIPs by another host. A host that is no known node is probed. If
-    /// it is foreign, the address is defended and the Service gets an event: see
+    /// Handles another host's announcement of one of this node's VIPs. If the host isn't a known node, it is probed. If
+    /// it turns out to be a foreign host, this node defends the VIP and the Service gets an event: see
     /// [`ConflictTracker::handle_probe_result`].
     pub(super) fn handle_claim(
         &mut self,
@@ -656,14 +666,16 @@ impl VipPlanner {
             && node.state != MemberState::Member
             && local.is_some_and(|local| local.penalty(ip) == 0 && local.has_better_link(node, ip))
         {
-            // The demoted node is about to release the VIP, and can't report that until it has rejoined the gossip.
+            // The other node is demoted and about to release the VIP, but it can't report that until it has rejoined
+            // the gossip.
             self.conflicts.defend(ctx.now.uptime, *target, effects);
         } else if node.state == MemberState::Departed(DepartureAge::LongAgo) {
             self.announcements.reclaim_later(ctx.now.uptime);
         }
     }
 
-    /// Probes the addresses that Services will get next, if that is due. So no Service has to wait for a probe.
+    /// Probes the addresses that Services will be assigned next, if a probe is due. This saves new Services from
+    /// waiting for a conflict probe.
     pub(super) fn probe_upcoming_if_due(
         &mut self,
         ctx: &Context,
@@ -683,7 +695,7 @@ impl VipPlanner {
 
     // ---- the end --------------------------------------------------------------------------------
 
-    /// Forgets all VIPs, as no LBNodeAgent applies to this node.
+    /// Forgets all VIPs. Call this when no LBNodeAgent applies to this node.
     pub(super) fn withdraw_all(&mut self, ctx: &Context, effects: &mut EffectQueue) {
         while let Some(&ip) = self.announced.keys().next() {
             self.set_announced(ctx, ip, None);

@@ -1,7 +1,8 @@
 //! Remembers the hosts that have replied to conflict probes.
 //!
-//! Identifying a host takes two frames for each node address, which is too many to repeat with every probe. But frames
-//! get lost and hosts join the cluster, so known hosts are still asked for one node address after another, slowly.
+//! To find out whether a host is one of the nodes, the agent *questions* it: it sends the host a request for a node IP.
+//! Trying every node IP takes two frames each, which is too many to repeat with every probe. However, frames can be
+//! lost and hosts can join the cluster later, so known hosts are still questioned slowly, with one node IP at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,9 +13,9 @@ use decisions::Uptime;
 use crate::vips::conflict_probe::AnsweringHost;
 use crate::vips::neighbor::frame::Mac;
 
-/// Minimum time between two questions to one host.
+/// The minimum time between two questions to the same host.
 const HOST_QUESTION_INTERVAL: Duration = Duration::from_secs(5);
-/// Minimum time between two questions, for all hosts together.
+/// The minimum time between any two questions, across all hosts.
 const QUESTION_SPACING: Duration = Duration::from_secs(1);
 /// How long a host is remembered after the last probe of its addresses.
 const HOST_TTL: Duration = Duration::from_mins(1);
@@ -29,15 +30,15 @@ pub(super) struct KnownHosts {
 #[derive(Debug)]
 struct KnownHost {
     node_address: Option<IpAddr>,
-    /// Selects the node address for the next question.
+    /// The number of questions sent so far, which selects the node IP for the next one.
     questions: usize,
     asked_at: Uptime,
     probed_at: Uptime,
 }
 
 impl KnownHosts {
-    /// Returns the known hosts among those that are `expected` to reply to a probe, each with the address to ask it
-    /// for.
+    /// Returns the hosts in `expected` that are already known. At most one of them is paired with a node IP to question
+    /// it about.
     pub(super) fn plan_questions(
         &mut self,
         now: Uptime,
@@ -55,7 +56,8 @@ impl KnownHosts {
             questions.insert(*mac, None);
         }
 
-        // The host that has waited longest is next, even if it isn't part of this probe, so that none starves.
+        // To avoid starvation, only the host that has waited longest may be questioned. If it isn't part of this probe,
+        // no host is.
         let foreign = self.hosts.iter_mut().filter(|(_, host)| host.node_address.is_none());
         if let Some((mac, host)) = foreign.min_by_key(|(_, host)| host.asked_at)
             && let Some(question) = questions.get_mut(mac)
@@ -70,7 +72,8 @@ impl KnownHosts {
         questions
     }
 
-    /// Records the hosts that have replied to a probe, and adds the node addresses that earlier probes have found.
+    /// Records the hosts that replied to a probe. If an earlier probe identified a host as a node, its node IP is added
+    /// to the answer.
     pub(super) fn merge_answers(&mut self, now: Uptime, answers: &mut BTreeMap<IpAddr, AnsweringHost>) {
         for (ip, answer) in answers {
             let host = self.hosts.entry(answer.mac).or_insert(KnownHost {
@@ -81,7 +84,7 @@ impl KnownHosts {
             });
             host.node_address = answer.node_address.or(host.node_address);
 
-            // A VIP that is a node's own address must remain a conflict.
+            // If the VIP is itself a node IP, the reply must still count as a conflict.
             if !self.node_addresses.contains(ip) {
                 answer.node_address = host.node_address;
             }
