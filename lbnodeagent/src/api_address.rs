@@ -1,8 +1,9 @@
-//! `lbnodeagent api-address`: holds one address for the API servers, on one of the control-plane nodes.
+//! The `lbnodeagent api-address` subcommand, which keeps the control-plane VIP on one of the control plane nodes. That
+//! node is called the *holder*.
 //!
-//! The program runs before the cluster does, so it uses no API object and no gossip. The nodes find each other by
-//! beacons on the address's link. [`election`], [`takeover_check`] and [`wake_schedule`] decide without I/O, and
-//! `runtime` drives them.
+//! This program must work before the cluster does, so it uses neither API objects nor gossip. Instead, the nodes find
+//! each other by broadcasting *beacons* on the VIP's link. [`election`], [`takeover_check`] and [`wake_schedule`] make
+//! the decisions without any I/O, and `runtime` drives them.
 
 mod conflict_monitor;
 mod connections;
@@ -26,17 +27,17 @@ use std::time::Duration;
 
 use clap::Parser;
 
-/// Pause after a socket or the kernel has failed.
+/// The delay before retrying after a socket or kernel error.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Runs the subcommand until a signal stops it. The first argument is its name.
+/// Runs the subcommand until a signal stops it. The first element of `arguments` is the command's name.
 pub fn run(arguments: impl IntoIterator<Item = OsString>) -> anyhow::Result<()> {
     let mut flags = flags::ApiAddressFlags::parse_from(arguments);
     if flags.print_pod {
         return Ok(std::io::stdout().write_all(flags.pod_manifest()?.as_bytes())?);
     }
 
-    // The client warns at each connection that it does not verify the server.
+    // Otherwise kube would warn on every connection that the server's certificate isn't verified.
     flags.log.log_level.push_str(",kube_client::client::tls=off");
     flags.log.init_logging()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

@@ -1,7 +1,8 @@
-//! Detects other hosts that have the address: by probes before it is taken, and by their announcements afterwards.
+//! Detects other hosts that use the control-plane VIP. It probes before this node takes the VIP, and listens for their
+//! announcements afterwards.
 //!
-//! If a firewall or a wrong key stops the beacons, announcements are all that two holders receive of each other. As in
-//! RFC 5227 section 2.4, one defends the address with an announcement, and the other gives it up.
+//! If a firewall or a wrong key blocks the beacons, two holders only see each other's announcements. As in RFC 5227
+//! section 2.4, one of them then defends the VIP with an announcement, and the other gives it up.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -24,17 +25,19 @@ use crate::vips::kernel::VipAddress;
 use crate::vips::neighbor::claim_listener::ClaimListener;
 use crate::vips::neighbor::{Mac, NeighborAnnouncer, format_mac};
 
-/// How long a holder reports a foreign host after that has announced the address.
+/// How long a foreign host is reported as a conflict after it has announced the VIP.
 const CLAIM_RETENTION: Duration = Duration::from_mins(1);
-/// A holder that no node follows gives the address up after this time, unless the foreign host turns out to be a peer.
+/// If a foreign host claims the VIP and no peer has accepted this node as the holder, this node gives the VIP up after
+/// this delay. The delay allows for the host turning out to be a peer.
 const GIVE_UP_DELAY: Duration = Duration::from_secs(1);
-/// Least time between two defenses, so that two holders do not reply to each other endlessly.
+/// The minimum time between defensive announcements, so that two holders can't flood the link by answering each other.
 const DEFEND_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_CLAIMS_PER_STEP: usize = 1024;
-/// A repeated probe waits for a random part of this: nodes without beacons take each other's probes for claims.
+/// A repeated probe is delayed by a random time up to this value. Nodes that can't exchange beacons mistake each
+/// other's probes for claims, so they must not keep probing at the same moment.
 const MAX_PROBE_PAUSE_MILLIS: u64 = 2000;
 
-/// A foreign host, and the address that it has.
+/// The VIP that a foreign host is using, and that host's MAC address.
 type ForeignHost = (IpAddr, Mac);
 
 pub(super) struct ConflictMonitor {
@@ -42,7 +45,7 @@ pub(super) struct ConflictMonitor {
     announcer: Arc<NeighborAnnouncer>,
     listeners: Vec<ClaimListener>,
     probe: Option<LocalBoxFuture<'static, Option<ForeignHost>>>,
-    /// A foreign host, and when it was detected.
+    /// The conflicting host, and when it was detected.
     foreign_host: Option<(ForeignHost, Uptime)>,
     next_defense_at: Uptime,
 }
@@ -60,7 +63,8 @@ impl ConflictMonitor {
         })
     }
 
-    /// Resolves with the result of a probe, for [`Self::finish_probe`]. Cancel-safe.
+    /// Waits for the running probe's result, which should be passed to [`Self::finish_probe`]. This method is
+    /// cancel-safe.
     pub(super) async fn probe_result(&mut self) -> Option<ForeignHost> {
         match &mut self.probe {
             Some(probe) => probe.await,
@@ -76,8 +80,8 @@ impl ConflictMonitor {
         }
     }
 
-    /// Reads the announcements since the last step. `held` are the addresses that the kernel had meanwhile, and
-    /// `node_macs` those of this node and its peers. Returns whether to defend the address.
+    /// Processes the announcements received since the last step, and returns whether to defend the VIP. `held` are the
+    /// VIPs that this node had during that time, and `node_macs` are the MAC addresses of this node and its peers.
     pub(super) fn handle_claims(
         &mut self,
         now: Uptime,
@@ -96,7 +100,8 @@ impl ConflictMonitor {
             }
         }
 
-        // A host that was taken for foreign may turn out to be a peer.
+        // Forget the foreign host if its claim has expired, if this node follows another holder, or if the host turns
+        // out to be a peer.
         let status = election.status();
         self.foreign_host.take_if(|((_, mac), at)| {
             now >= *at + CLAIM_RETENTION || status.follows.is_some() || node_macs.contains(mac)
@@ -119,7 +124,7 @@ impl ConflictMonitor {
         should_defend
     }
 
-    /// Probes while the election needs it.
+    /// Starts or cancels the conflict probe, depending on whether the election is waiting for one.
     pub(super) fn update_probe(
         &mut self,
         now: Uptime,
@@ -133,7 +138,8 @@ impl ConflictMonitor {
             let targets = state.vips.iter().map(|vip| self.segment.announce_target(vip.ip));
             let params = ConflictProbeParams {
                 targets: targets.collect(),
-                // The peers probe at the same time. If one has the address, its beacons say so.
+                // Ignore the peers, which are probing at the same time. If one of them has the VIP, its beacons will
+                // say so.
                 local_macs: node_macs,
                 ..ConflictProbeParams::default()
             };

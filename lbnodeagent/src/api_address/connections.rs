@@ -1,4 +1,5 @@
-//! TCP connections to the address: lists and closes the local sockets (`sock_diag(7)`), and wakes remote clients.
+//! Manages TCP connections to the control-plane VIP. It lists and closes local sockets with `sock_diag(7)`, and *wakes*
+//! a former holder's clients so that they notice their connections are dead.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,7 +19,7 @@ use crate::dataplane::netfilter::table::address_bytes;
 use crate::dataplane::netfilter::uapi::{IPPROTO_TCP, NLMSG_HDRLEN};
 use crate::vips::kernel::{connect_netlink, send_and_receive, split_messages};
 
-/// Numbers of `linux/sock_diag.h`, `linux/inet_diag.h` and `net/tcp_states.h`.
+/// Constants from `linux/sock_diag.h`, `linux/inet_diag.h` and `net/tcp_states.h`.
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const SOCK_DESTROY: u16 = 21;
 const INET_DIAG_REQ_BYTECODE: u16 = 1;
@@ -26,11 +27,12 @@ const INET_DIAG_BC_S_COND: u8 = 7;
 const TCPF_ESTABLISHED: u32 = 1 << 1;
 const TCPF_LISTEN: u32 = 1 << 10;
 
-/// Stateful firewalls pass a SYN-ACK of a known connection whatever its sequence number, unlike a plain ACK.
+/// The TCP flags of a wakeup segment. Stateful firewalls accept a SYN-ACK on a known connection regardless of its
+/// sequence number, but would drop a plain ACK.
 const TCP_SYN_ACK: u8 = 0x12;
 const WAKE_WINDOW: u16 = 1024;
 
-/// A TCP socket of this node.
+/// A TCP socket on this node, as reported by `sock_diag`.
 #[derive(Clone, Copy, Debug)]
 struct LocalSocket {
     local_ip: IpAddr,
@@ -70,7 +72,8 @@ impl LocalSocket {
     }
 }
 
-/// Closes the selected connections to these addresses, and returns the clients of all connections.
+/// Closes the connections to `addresses` for which `should_close` returns true. Returns the remote clients of all
+/// connections, whether or not they were closed.
 pub(super) fn list_and_close(
     addresses: &[IpAddr],
     should_close: impl Fn(&ClientConnection) -> bool,
@@ -102,17 +105,19 @@ pub(super) fn list_and_close(
     select_clients(connections)
 }
 
-/// The addresses on which sockets of this node listen at a port, in the family of `address`.
+/// Returns the local addresses of the sockets that listen on `port` and can accept connections in the IP family of
+/// `address`.
 pub(super) fn list_listeners(address: IpAddr, port: u16) -> io::Result<Vec<IpAddr>> {
-    // The socket's id begins with its port.
+    // A socket ID starts with the local port, which the kernel uses as a filter.
     let request = [&port.to_be_bytes()[..], &[0; 46]].concat();
     let sockets = dump_sockets(address, TCPF_LISTEN, &request)?;
     Ok(sockets.iter().map(|socket| socket.local_ip).collect())
 }
 
-/// The established sockets with this local address.
+/// Returns the established sockets whose local address is `address`.
 fn list_sockets(address: IpAddr) -> io::Result<Vec<LocalSocket>> {
-    // One instruction of the kernel's filter: `struct inet_diag_bc_op`, then `struct inet_diag_hostcond` for any port.
+    // Build a kernel filter with a single instruction: a `struct inet_diag_bc_op`, followed by a
+    // `struct inet_diag_hostcond` that matches this address on any port.
     let (family, bits, length) = match address {
         IpAddr::V4(_) => (AF_INET, 32, 16),
         IpAddr::V6(_) => (AF_INET6, 128, 28),
@@ -127,7 +132,7 @@ fn list_sockets(address: IpAddr) -> io::Result<Vec<LocalSocket>> {
 }
 
 fn dump_sockets(address: IpAddr, states: u32, request: &[u8]) -> io::Result<Vec<LocalSocket>> {
-    // Servers accept IPv4 on IPv6 sockets, too.
+    // For IPv4, also list the IPv6 sockets, because dual-stack servers accept IPv4 connections on them.
     let mut sockets = Vec::new();
     for family in [AF_INET, AF_INET6].into_iter().skip(address.is_ipv6().into()) {
         let family = u8::try_from(family).map_err(io::Error::other)?;
@@ -138,7 +143,7 @@ fn dump_sockets(address: IpAddr, states: u32, request: &[u8]) -> io::Result<Vec<
     Ok(sockets)
 }
 
-/// Sends `struct inet_diag_req_v2`, of which `rest` is the socket's id and any attributes.
+/// Sends a `struct inet_diag_req_v2`. `rest` holds the socket ID and any attributes.
 fn send_request(
     kind: u16,
     flags: u16,
@@ -168,7 +173,8 @@ fn send_request(
     })
 }
 
-/// Selects at most [`MAX_CLIENTS`] connections, from all hosts in turn, so that one host cannot displace the others.
+/// Selects up to [`MAX_CLIENTS`] connections. It takes one from each client host in turn, so that a single host can't
+/// crowd out the others.
 fn select_clients(connections: impl IntoIterator<Item = ClientConnection>) -> Vec<ClientConnection> {
     let mut counts: BTreeMap<IpAddr, usize> = BTreeMap::new();
     let mut numbered = Vec::new();
@@ -183,8 +189,9 @@ fn select_clients(connections: impl IntoIterator<Item = ClientConnection>) -> Ve
     numbered.iter().map(|(_, connection)| *connection).collect()
 }
 
-/// Sends a SYN-ACK on each connection of the address's family, and returns how many were sent. A client replies with an
-/// ACK (RFC 5961 section 4), to which this node's kernel replies with a valid reset.
+/// Sends a SYN-ACK on each connection in the same IP family as `address`, and returns how many were sent. The client
+/// replies with a challenge ACK (RFC 5961 section 4), and this node's kernel answers that with a reset that has a valid
+/// sequence number.
 pub(super) fn wake_clients(address: IpAddr, connections: &[ClientConnection]) -> io::Result<u64> {
     let source = SocketAddr::new(address, 0);
     let domain = Domain::for_address(source);

@@ -1,11 +1,12 @@
-//! Election of the node that holds the address: a state machine on injected time. Nodes are named by their addresses.
+//! The state machine that elects the holder of the control-plane VIP. Nodes are identified by their own IP addresses.
+//! This module doesn't read a clock: callers pass in the time.
 //!
-//! - Without a holder, the standbys take the address in the order of their health and address, as in VRRP. Each waits
-//!   for those before it, so that a second dead node costs only a short delay.
-//! - A holder keeps the address until its API server fails and another one is ready. It then yields, and releases the
-//!   address when a successor has it.
-//! - A takeover without a handover is unconfirmed until its [check](super::takeover_check) has passed.
-//! - If two holders meet, the one with the lower `holder_rank` releases the address. There is no quorum.
+//! - If there is no holder, the standbys take the VIP in order of health and then IP address, as in VRRP. Each standby
+//!   waits briefly for those that rank above it, so a second failed node only adds a short delay.
+//! - A holder keeps the VIP until its own API server fails while another one is ready. It then *yields*, and removes
+//!   the VIP once a successor has taken it.
+//! - A takeover without a handover is unconfirmed until the [takeover check](super::takeover_check) passes.
+//! - If two holders discover each other, the one with the lower `holder_rank` releases the VIP. There is no quorum.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -17,46 +18,47 @@ use decisions::placement::peer_state::PeerState;
 use serde::{Deserialize, Serialize};
 
 pub const BEACON_INTERVAL: Duration = Duration::from_millis(250);
-/// The kernel removes the address after this time, unless it is refreshed. So a killed process leaves nothing behind.
+/// The kernel removes the VIP if it isn't refreshed within this time, so a killed process doesn't leave it behind.
 pub const ADDRESS_LIFETIME: Duration = Duration::from_secs(5);
-/// A node listens this long before it takes part.
+/// How long a starting node listens for beacons before it takes part in the election.
 const LISTEN_TIME: Duration = Duration::from_secs(1);
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
-/// A standby waits this long for each standby that ranks before it.
+/// A standby waits this long for each standby that ranks above it.
 const RANK_DELAY: Duration = Duration::from_millis(200);
-/// A holder that is not ready yields when another node has been ready for this long. If etcd is slow, all API servers
-/// fail and recover at about the same time.
+/// A holder whose API server is unready only yields after another node has been healthier for this long. If etcd is
+/// slow, all API servers fail and recover at about the same time, and the VIP shouldn't move.
 const UNREADY_GRACE: Duration = Duration::from_secs(3);
-/// For this long after a holder's last beacon, a takeover needs no check for foreign hosts.
+/// For this long after a holder's last beacon, a standby may take over without first probing for foreign hosts.
 const FAILOVER_WINDOW: Duration = Duration::from_secs(10);
-/// A holder without beacons counts for this long, if its kernel still replies for the address. It is longer than
-/// [`FAILOVER_WINDOW`], so that a node whose firewall drops beacons checks before it takes the address.
+/// If a holder stops sending beacons but its kernel still answers for the VIP, it counts as alive for this long. This
+/// is longer than [`FAILOVER_WINDOW`], so that a node whose firewall drops the beacons must probe before it takes the
+/// VIP.
 const ORPHAN_TIMEOUT: Duration = Duration::from_secs(12);
-/// How long a check that found no foreign host is valid.
+/// How long the result of a probe that found no foreign host stays valid.
 const CONFLICT_CHECK_VALIDITY: Duration = Duration::from_secs(3);
 
-/// State of a node's API server, the worst first.
+/// The health of a node's API server, ordered from worst to best.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ServerHealth {
-    /// The server shuts down, or its port or another required one is closed.
+    /// The server is shutting down, or its port or one of the `--check-port` ports is closed.
     Down,
-    /// The server responds slowly, or with an error.
+    /// The server responds slowly or with an error.
     #[default]
     Unready,
-    /// The server runs, but the client certificate does not get its readiness. Such a node still replaces a failed
-    /// one, because the certificates of all nodes may expire together.
+    /// The server is running, but it rejects the client certificate, so its readiness is unknown. This node can still
+    /// replace a failed holder, because all nodes' certificates may expire at the same time.
     #[serde(skip)]
     Unverified,
     Ready,
 }
 
 impl ServerHealth {
-    /// Whether the server serves clients, as far as its node knows.
+    /// Whether the server appears able to serve clients.
     pub const fn is_serving(self) -> bool {
         matches!(self, Self::Unverified | Self::Ready)
     }
 
-    /// Whether a holder with the health `other` should yield to a node with this one.
+    /// Whether a holder whose health is `other` should yield to a node whose health is `self`.
     fn outranks(self, other: Self) -> bool {
         self.is_serving() && self > other
     }
@@ -64,16 +66,16 @@ impl ServerHealth {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeRole {
-    /// Takes no part: it has just started, is stopping, or has no carrier.
+    /// The node isn't taking part in the election, because it has just started, is stopping, or has no carrier.
     #[default]
     Absent,
-    /// Another program on the node has the address.
+    /// Another program on the node has added the VIP.
     Blocked,
     Standby,
     Holder,
-    /// Holds the address until a node with a ready API server has it.
+    /// The node still holds the VIP, but will release it once a node with a healthier API server has taken it.
     Yielding,
-    /// Holds the address until any other node has it.
+    /// The node still holds the VIP, but will release it once any other node has taken it.
     Stopping,
 }
 
@@ -83,20 +85,22 @@ impl NodeRole {
     }
 }
 
-/// The part of a beacon that the election reads.
+/// The part of a beacon that the election uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "WireStatus", into = "WireStatus")]
 pub struct NodeStatus {
     pub role: NodeRole,
     pub health: ServerHealth,
-    /// Grows with each takeover. A holder has 0 until it is confirmed and another node follows it, so an isolated node
-    /// never outranks the holder of the other nodes. Other roles report the highest term that they know.
+    /// A counter that increases with each takeover. A holder reports 0 until its takeover is confirmed and another node
+    /// follows it, so an isolated node never outranks the rest of the cluster's holder. Other nodes report the highest
+    /// term that they have seen.
     pub term: u64,
-    /// The other node that this one regards as the holder.
+    /// The peer that this node considers to be the holder.
     pub follows: Option<IpAddr>,
 }
 
-/// [`NodeStatus`] in a beacon. Nodes that do not know [`ServerHealth::Unverified`] must read it as ready.
+/// The wire format of [`NodeStatus`]. [`ServerHealth::Unverified`] is sent as `Ready` plus a flag, because older
+/// versions don't know that variant.
 #[derive(Serialize, Deserialize)]
 struct WireStatus {
     role: NodeRole,
@@ -134,12 +138,12 @@ impl From<WireStatus> for NodeStatus {
     }
 }
 
-/// The state of this node in one step.
+/// This node's local state, as the input to one election step.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ElectionInput {
     pub health: ServerHealth,
     pub is_link_down: bool,
-    /// Another program on this node has the address.
+    /// Whether another program on this node has added the VIP.
     pub is_blocked: bool,
     pub is_stopping: bool,
 }
@@ -159,22 +163,24 @@ pub struct Election {
     highest_term: u64,
     last_step_at: Uptime,
     listen_until: Uptime,
-    /// Until then, the address may be taken without a check for foreign hosts.
+    /// Until this time, the VIP may be taken without probing for foreign hosts.
     checked_until: Uptime,
-    /// Since when this node may take the address, if no standby before it does.
+    /// When the VIP became available to this node. The node takes it unless a higher-ranked standby does so first.
     vacant_since: Option<Uptime>,
-    /// Since when another node's health outranks this holder's.
+    /// When a peer first became healthier than this holder.
     outranked_since: Option<Uptime>,
-    /// The other node that had the address last.
+    /// The peer that most recently held the VIP.
     last_holder: Option<IpAddr>,
-    /// The last holder's process is gone, and its kernel has refused a connection.
+    /// Whether the last holder is known to have failed, because its process is gone and its kernel refused a
+    /// connection.
     is_holder_closed: bool,
-    /// This holder knows that its takeover was not caused by its own isolation.
+    /// Whether this node knows that its takeover was caused by a real failure or handover, rather than by its own
+    /// isolation.
     is_confirmed: bool,
 }
 
 impl Election {
-    /// With `has_address`, this node continues to hold the address that its previous process left.
+    /// If `has_address` is set, this node starts as the holder, because the previous process left the VIP on it.
     pub fn new(now: Uptime, node: IpAddr, has_address: bool) -> Self {
         let mut status = NodeStatus::default();
         if has_address {
@@ -196,7 +202,7 @@ impl Election {
         }
     }
 
-    /// Gives up the address, and listens again before taking part.
+    /// Gives up the VIP, and returns to the initial listening phase.
     pub fn restart(&mut self, now: Uptime) {
         *self = Self::new(now, self.node, false);
     }
@@ -215,7 +221,7 @@ impl Election {
         self.peers.insert(sender, peer);
     }
 
-    /// Handles the failure detector's current result for a holder. The result overrides the beacon timeout.
+    /// Applies the failure detector's current result for a holder, which takes precedence over the beacon timeout.
     pub fn handle_holder_state(&mut self, now: Uptime, holder: IpAddr, state: PeerState) {
         if state == PeerState::Silent {
             self.peers.remove(&holder);
@@ -224,7 +230,7 @@ impl Election {
         }
     }
 
-    /// Handles a refused connection to a holder whose process is gone.
+    /// Records that a holder has failed: its process is gone, and it has refused a connection.
     pub fn handle_closed_holder(&mut self, holder: IpAddr) {
         self.peers.remove(&holder);
         self.is_holder_closed = true;
@@ -234,14 +240,14 @@ impl Election {
         self.is_confirmed = true;
     }
 
-    /// Handles a check that found no foreign host with the address.
+    /// Records that a probe found no foreign host using the VIP.
     pub fn handle_free_address(&mut self, now: Uptime) {
         self.checked_until = self.checked_until.max(now + CONFLICT_CHECK_VALIDITY);
     }
 
-    /// Decides this node's role. Pass all received beacons in first.
+    /// Decides this node's role. Pass all received beacons to [`Self::handle_beacon`] first.
     pub fn step(&mut self, now: Uptime, input: ElectionInput) -> NodeStatus {
-        // The address has expired during a pause this long.
+        // If the process was paused for this long, the VIP has expired in the kernel.
         let has_paused = now.saturating_duration_since(self.last_step_at) >= ADDRESS_LIFETIME;
         if input.is_link_down || has_paused {
             self.restart(now);
@@ -267,7 +273,7 @@ impl Election {
             self.status.term = self.highest_term;
         }
 
-        // A successor counts too, so that this node still yields when that has taken the address.
+        // Count healthier holders too, so that this node keeps yielding after its successor has taken the VIP.
         let is_outranked = self.peers().any(|(_, peer)| {
             matches!(peer.role, NodeRole::Standby | NodeRole::Holder) && peer.health.outranks(input.health)
         });
@@ -313,7 +319,8 @@ impl Election {
         }
     }
 
-    /// Whether this node is a standby, and the address needs a holder like it.
+    /// Whether this node is a standby that may take the VIP, because there is no holder, or the holder is stopping or
+    /// is yielding to it.
     fn is_vacant(&self) -> bool {
         if self.status.role != NodeRole::Standby {
             return false;
@@ -323,7 +330,8 @@ impl Election {
             return holder.role == NodeRole::Stopping || (holder.role == NodeRole::Yielding && is_healthier);
         }
 
-        // A holder that any peer still reaches is alive, so one node's false alarm moves nothing.
+        // If any peer still hears from a holder, that holder is alive. One node's false alarm therefore can't move the
+        // VIP.
         let is_lost = |holder: IpAddr| holder != self.node && !self.peers.contains_key(&holder);
         !self
             .peers()
@@ -346,24 +354,26 @@ impl Election {
         self.last_holder
     }
 
-    /// Whether only a check for foreign hosts keeps this node from competing for the address.
+    /// Whether this node could compete for the VIP, but has to probe for foreign hosts first.
     pub fn needs_conflict_check(&self, now: Uptime) -> bool {
         self.is_vacant() && now >= self.checked_until
     }
 
-    /// Whether this node has the address, but must neither announce it nor wake clients yet.
+    /// Whether this node holds the VIP but must not announce it or wake clients until the takeover check passes.
     pub const fn needs_takeover_check(&self) -> bool {
         self.status.role.has_address() && !self.is_confirmed
     }
 
-    /// The holder, if it sends no beacons although its kernel has the address: its process was killed, or hangs.
+    /// Returns the current holder if its beacons are overdue although it still counts as alive. That usually means that
+    /// its process was killed or is stuck.
     pub fn orphaned_holder(&self, now: Uptime) -> Option<IpAddr> {
         let holder = self.status.follows?;
         let beacon_at = self.peers.get(&holder)?.beacon_at;
         (now >= beacon_at + BEACON_INTERVAL * 3 / 2).then_some(holder)
     }
 
-    /// Whether the next step is due in milliseconds, rather than with the next beacon.
+    /// Whether this node is about to take the VIP, so the next step should run within milliseconds rather than at the
+    /// next beacon.
     pub const fn is_waiting_to_take(&self) -> bool {
         self.vacant_since.is_some()
     }
@@ -377,14 +387,15 @@ impl Election {
         self.peers().filter(|(_, peer)| peer.role == NodeRole::Standby)
     }
 
-    /// The best of the other nodes that have the address.
+    /// Returns the highest-ranked peer that holds the VIP.
     pub fn other_holder(&self) -> Option<(IpAddr, NodeStatus)> {
         let holders = self.peers().filter(|(_, peer)| peer.role.has_address());
         holders.max_by_key(holder_rank)
     }
 }
 
-/// All versions must rank alike, or two holders would both keep the address or both release it.
+/// Ranks competing holders. All versions must use the same ranking, or two holders could both keep the VIP or both
+/// release it.
 fn holder_rank((node, status): &(IpAddr, NodeStatus)) -> impl Ord + use<> {
     let is_serving = status.health.is_serving();
     (status.role == NodeRole::Holder, is_serving, status.term, Reverse(*node))

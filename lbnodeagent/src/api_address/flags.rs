@@ -1,4 +1,4 @@
-//! The command line, the key file, and the static Pod that repeats both.
+//! Parses the command line and the key file, and generates a static Pod manifest with the same settings.
 
 use std::fmt::Write;
 use std::io::Read;
@@ -58,7 +58,8 @@ pub(super) struct ApiAddressFlags {
     image: String,
 }
 
-/// One address, or an IPv4 and then an IPv6 address. The nodes communicate in the family of the first.
+/// Either one address, or an IPv4 address followed by an IPv6 address. The nodes communicate in the first address's IP
+/// family.
 #[derive(Clone, Debug)]
 pub(super) struct AddressList {
     pub(super) first: IpAddr,
@@ -99,7 +100,7 @@ fn parse_address(text: &str) -> Result<IpAddr, String> {
 }
 
 impl ApiAddressFlags {
-    /// The keys of `--key-file`; none without it.
+    /// Reads the keys from `--key-file`. Returns an empty list if that flag isn't set.
     pub(super) fn read_keys(&self) -> anyhow::Result<Vec<Vec<u8>>> {
         let Some(path) = &self.key_file else {
             return Ok(Vec::new());
@@ -120,7 +121,7 @@ impl ApiAddressFlags {
         arguments.extend(self.check_ports.iter().map(|port| format!("--check-port={port}")));
         arguments.extend(self.metrics_address.map(|ip| format!("--metrics-address={ip}")));
 
-        // Directories of certificates also contain the keys of the cluster's CA, so only the files are mounted.
+        // Mount individual files, because certificate directories also contain the cluster CA's private keys.
         let mut mounts = Vec::new();
         let mut volumes = Vec::new();
         let files = [
@@ -168,7 +169,7 @@ fn read_key_file(path: &Path) -> anyhow::Result<Vec<Vec<u8>>> {
     parse_keys(bytes)
 }
 
-/// A text has one key a line. Any other file is one key.
+/// A text file has one key per line. A binary file is used as a single key.
 fn parse_keys(bytes: Vec<u8>) -> anyhow::Result<Vec<Vec<u8>>> {
     ensure!(
         bytes.len() <= MAX_KEY_FILE_BYTES,
@@ -194,7 +195,8 @@ fn parse_keys(bytes: Vec<u8>) -> anyhow::Result<Vec<Vec<u8>>> {
     Ok(keys)
 }
 
-/// Decodes UTF-8, or UTF-16 as PowerShell writes it. That must be ASCII, since random bytes often are valid UTF-16.
+/// Decodes UTF-8, or UTF-16 with a byte order mark as PowerShell writes it. UTF-16 is only accepted if the text is
+/// ASCII, because random bytes are often valid UTF-16.
 fn decode_text(bytes: &[u8]) -> Option<String> {
     let (from_bytes, rest): (fn([u8; 2]) -> u16, _) = match bytes {
         [0xff, 0xfe, rest @ ..] => (u16::from_le_bytes, rest),
@@ -217,7 +219,7 @@ mod tests {
         ApiAddressFlags::try_parse_from(["api-address"].iter().chain(arguments))
     }
 
-    /// The Pod that `--print-pod` prints, and the flags of its container.
+    /// Returns the Pod that `--print-pod` prints, and the flags parsed from its container's arguments.
     fn print_pod(arguments: &[&str]) -> (Pod, ApiAddressFlags) {
         let manifest = parse_flags(arguments).unwrap().pod_manifest().unwrap();
         let pod: Pod = serde_saphyr::from_str(&manifest).unwrap();

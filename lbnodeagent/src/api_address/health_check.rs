@@ -1,4 +1,4 @@
-//! Checks `/readyz` of this node's API server, and the ports of `--check-port`.
+//! Checks the `/readyz` endpoint of this node's API server, and the ports given with `--check-port`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -14,10 +14,12 @@ use super::flags::{AddressList, ApiAddressFlags};
 use super::readiness_client::{CertificateFault, ReadinessClient, is_port_closed};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// A server is unready while a response takes longer. This is short, so that a pause of etcd shows on all nodes early.
+/// The server counts as unready if a response takes longer than this. The limit is short so that all nodes notice an
+/// etcd stall at about the same time.
 const SLOW_ANSWER: Duration = Duration::from_millis(500);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Every server responds with 403 until it has loaded its roles. One that does so for longer forbids the request.
+/// A starting API server responds with 403 until it has loaded its RBAC roles. If that lasts longer than this, the
+/// request really is forbidden.
 const MAX_STARTUP_TIME: Duration = Duration::from_mins(1);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,7 +27,7 @@ pub(super) struct HealthReport {
     pub(super) health: ServerHealth,
     /// The reason for `health`.
     pub(super) cause: String,
-    /// Closed ports and an unusable certificate. They are already logged.
+    /// Messages about closed ports and an unusable client certificate. They have already been logged.
     pub(super) problems: Vec<String>,
 }
 
@@ -38,7 +40,7 @@ struct HealthCheck {
     logged_health: Option<ServerHealth>,
 }
 
-/// Starts the checks.
+/// Starts checking in a background task, and returns a receiver for the results.
 pub(super) fn spawn(flags: &ApiAddressFlags) -> watch::Receiver<HealthReport> {
     let server = SocketAddr::new(loopback_for(flags.addresses.first), flags.port);
     let certificate_and_key = flags.client_cert.clone().zip(flags.client_key.clone());
@@ -62,7 +64,7 @@ impl HealthCheck {
             let report = self.check().await;
             self.publish(report);
 
-            // After a broken connection, a new one shows at once whether the server has died.
+            // If the connection has just broken, reconnect immediately to find out whether the server has died.
             if !was_connected || self.client.is_connected() {
                 sleep(CHECK_INTERVAL).await;
             }
@@ -91,7 +93,7 @@ impl HealthCheck {
     }
 
     fn select_server(&mut self) {
-        // Listing sockets takes time, and a server that responds on loopback needs no search.
+        // Listing sockets is slow, so skip the search while the server is reachable on loopback.
         let server = self.client.server();
         if server.ip().is_loopback() && self.report_tx.borrow().health != ServerHealth::Down {
             return;
@@ -101,7 +103,7 @@ impl HealthCheck {
         self.client.set_server(SocketAddr::new(ip, server.port()));
     }
 
-    /// Returns the server's health, and its cause.
+    /// Returns the server's health, and the reason for it.
     async fn check_server(&mut self) -> (ServerHealth, String) {
         let result = {
             let mut answer = std::pin::pin!(timeout(ANSWER_TIMEOUT, self.client.query()));
@@ -158,7 +160,7 @@ impl HealthCheck {
 }
 
 fn health_from_answer(status: StatusCode, body: &[u8], forbidden_for: Duration, has_certificate: bool) -> ServerHealth {
-    // k3s and RKE2 refuse anonymous requests. A server that does so at least runs.
+    // k3s and RKE2 reject anonymous requests. A rejection at least shows that the server is running.
     let refused = if has_certificate {
         ServerHealth::Unverified
     } else {
@@ -173,7 +175,8 @@ fn health_from_answer(status: StatusCode, body: &[u8], forbidden_for: Duration, 
     }
 }
 
-/// Where the API server is: on loopback, unless a proxy has its port on the API address and it has another address.
+/// Returns the IP at which to check the API server. That is loopback, unless a proxy listens on the VIP with the same
+/// port and the server is bound to another address.
 fn find_server(addresses: &AddressList, listeners: &[IpAddr]) -> IpAddr {
     let has_proxy = listeners.contains(&addresses.first);
     let is_other = |ip: &&IpAddr| !ip.is_unspecified() && !addresses.all.contains(ip);
@@ -181,20 +184,22 @@ fn find_server(addresses: &AddressList, listeners: &[IpAddr]) -> IpAddr {
     server.copied().unwrap_or(loopback_for(addresses.first))
 }
 
-/// Looks for a listening socket. A connection would fill the log of a TLS server, and cannot reach a socket that is
-/// bound to the address while another node holds that.
+/// Whether a local program accepts connections to `address` on `port`. This looks for a listening socket first. Test
+/// connections would flood a TLS server's log, and can't reach a socket that is bound to the VIP while another node
+/// holds it.
 async fn is_port_open(address: IpAddr, port: u16) -> bool {
     let listeners = list_listeners(address, port).unwrap_or_default();
     if !listeners.is_empty() {
         return listeners.iter().any(|ip| ip.is_unspecified() || *ip == address);
     }
 
-    // A `hostPort` has no socket, and a kernel without `tcp_diag` lists none.
+    // Fall back to connecting, because a `hostPort` has no socket, and a kernel without `tcp_diag` can't list any.
     let connection = TcpStream::connect((loopback_for(address), port));
     matches!(timeout(SLOW_ANSWER, connection).await, Ok(Ok(stream)) if !is_self_connected(&stream))
 }
 
-/// A connection to a closed port of the ephemeral range succeeds if the kernel selects that port as its source.
+/// Detects a TCP self-connection. Connecting to a closed local port in the ephemeral range succeeds if the kernel
+/// happens to pick the same port as the source.
 fn is_self_connected(stream: &TcpStream) -> bool {
     stream.local_addr().ok() == stream.peer_addr().ok()
 }

@@ -1,4 +1,4 @@
-//! Detects that the holder has failed, with the agent's failure detector.
+//! Detects when the holder has failed, using the same failure detector as the node agent.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -29,15 +29,15 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct HolderMonitor {
     segment: Segment,
-    /// The API address and port.
+    /// The control-plane VIP and the API server's port.
     server: SocketAddr,
     check_ports: Vec<u16>,
     detector: DetectorHandle,
     peer_states: watch::Receiver<PeerStates>,
     allowlist: PeerAllowlist,
     targets: ProbeAssignment,
-    /// A holder whose process is gone, and a check that ends when a required port is closed too. Without the
-    /// check, the other nodes would wait until the address expires.
+    /// A holder whose process is gone, and a future that completes when one of its required ports is closed too.
+    /// Without this check, the other nodes would have to wait for the VIP to expire.
     port_check: Option<(IpAddr, BoxFuture<'static, ()>)>,
     closed_holder: Option<IpAddr>,
 }
@@ -62,7 +62,7 @@ impl HolderMonitor {
         })
     }
 
-    /// Resolves when there is a new result. Cancel-safe.
+    /// Waits until there is a new result. This method is cancel-safe.
     pub(super) async fn changed(&mut self) {
         tokio::select! {
             Ok(()) = self.peer_states.changed() => {}
@@ -84,7 +84,8 @@ impl HolderMonitor {
         }
     }
 
-    /// Probes the current holder: its process, and whether its kernel has the address.
+    /// Points the failure detector at the current holder. It probes both the holder's process and whether its kernel
+    /// answers for the VIP.
     pub(super) fn update(&mut self, now: Uptime, election: &Election, peer_link: &PeerLink) {
         self.allowlist.set(election.peers().map(|(peer, _)| peer).collect());
 
@@ -114,7 +115,8 @@ impl HolderMonitor {
             self.targets = targets;
         }
 
-        // On a busy node beacons are late, too, but the detector's thread replies.
+        // Late beacons alone prove nothing, because the holder may just be busy. Its failure detector thread would
+        // still reply in that case.
         let states = &self.peer_states;
         let is_process_gone = states.borrow().values().any(|state| *state == PeerState::Node);
         let orphan = election.orphaned_holder(now).filter(|_| is_process_gone);
@@ -124,7 +126,7 @@ impl HolderMonitor {
     }
 
     fn wait_for_any_closed_port(&self, holder: IpAddr) -> BoxFuture<'static, ()> {
-        // A proxy may listen on the API address alone.
+        // Check the extra ports on the VIP itself, because a proxy may listen only there.
         let address = self.server.ip();
         let others = self.check_ports.iter().map(|port| SocketAddr::new(address, *port));
         let checks = others

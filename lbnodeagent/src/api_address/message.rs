@@ -1,7 +1,8 @@
-//! Messages between the nodes: the 16 bytes of the address, JSON, and a signature of both. Unknown fields are ignored.
+//! The messages that the nodes exchange. Each consists of the VIP (16 bytes), a JSON body, and a signature over both.
+//! Unknown JSON fields are ignored.
 //!
-//! The address comes first, so that the messages of another cluster on the link are dropped unread. Without a key file
-//! the key follows from the address alone, and the signature protects nothing.
+//! The VIP comes first, so that messages from another cluster on the same link can be dropped without parsing them.
+//! Without a key file, the key is derived from the VIP alone, so the signature provides no security.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -13,16 +14,17 @@ use crate::liveness::detector::packet::{PacketKeys, TAG_LEN};
 use crate::liveness::members::{GossipKeys, KeyLengthError};
 use crate::vips::neighbor::Mac;
 
-/// Limit in bytes. The longest list of [`MAX_CLIENTS_PER_MESSAGE`] fits, and so does an Ethernet frame.
+/// The maximum message size in bytes. It is large enough for [`MAX_CLIENTS_PER_MESSAGE`] clients, and small enough for
+/// one Ethernet frame.
 pub const MAX_MESSAGE_LEN: usize = 1400;
 pub const MAX_CLIENTS_PER_MESSAGE: usize = 20;
 
-/// A TCP connection to the address: the client, and the port that it connected to.
+/// A TCP connection to the VIP: the client's address, and the server port that it connected to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ClientConnection(pub SocketAddr, pub u16);
 
 impl ClientConnection {
-    /// Whether a client on another host can have this address.
+    /// Whether this could be a real connection from a remote client.
     fn is_plausible(&self) -> bool {
         let ip = self.0.ip();
         let is_special = ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() || ip != ip.to_canonical();
@@ -34,8 +36,8 @@ impl ClientConnection {
 pub struct Beacon {
     pub status: NodeStatus,
     pub mac: Mac,
-    /// The sessions whose beacons the sender receives, as in the Hello of OSPF. A beacon that names the receiver's
-    /// session cannot be a recording from before the receiver started.
+    /// The session IDs of the nodes whose beacons the sender has received, like the neighbour list in an OSPF Hello. If
+    /// a beacon lists the receiver's own session, it can't be a replay from before the receiver started.
     pub sessions: Vec<u64>,
 }
 
@@ -43,13 +45,14 @@ pub struct Beacon {
 pub enum MessageBody {
     /// Broadcast by every node.
     Beacon(Beacon),
-    /// A part of the list that a holder sends to each peer, also just after it has released the address.
+    /// Part of the holder's list of client connections. The holder sends it to each peer, and sends it to its successor
+    /// after releasing the VIP.
     Clients(Vec<ClientConnection>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerMessage {
-    /// The sender's own address in the subnet.
+    /// The sender's own IP in the VIP's subnet.
     pub sender: IpAddr,
     /// A random number that the sender chooses when it starts.
     pub session: u64,
@@ -67,17 +70,17 @@ pub enum DecodeError {
     Malformed,
 }
 
-/// Encodes and decodes the messages about one address.
+/// Encodes and decodes the messages for one control-plane VIP.
 #[derive(Clone, Debug)]
 pub struct MessageCodec {
     prefix: [u8; 16],
-    /// For the failure detector.
+    /// The derived keys, which the failure detector uses too.
     pub(super) keys: GossipKeys,
     packet_keys: PacketKeys,
 }
 
 impl MessageCodec {
-    /// The first secret signs, and all verify. There may be none.
+    /// The first secret is used for signing, and all secrets are accepted when verifying. `secrets` may be empty.
     pub fn new(address: IpAddr, secrets: &[Vec<u8>]) -> Result<Self, KeyLengthError> {
         let prefix = match address {
             IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
@@ -99,7 +102,7 @@ impl MessageCodec {
         self.sign(&serde_json::to_vec(message).unwrap_or_default())
     }
 
-    /// Makes a datagram of any text.
+    /// Builds a datagram by adding the VIP prefix and the signature to `json`, which isn't validated.
     pub fn sign(&self, json: &[u8]) -> Vec<u8> {
         let mut bytes = [&self.prefix, json].concat();
         bytes.extend(self.packet_keys.sign(&bytes));
@@ -227,7 +230,7 @@ mod tests {
         );
     }
 
-    /// Nodes of different versions meet during an upgrade.
+    /// Nodes with different versions must understand each other during an upgrade.
     #[test]
     fn wire_format_is_stable_and_allows_unknown_fields() {
         let json = br#"{"sender":"10.0.0.1","session":1,"sequence":2,"newer":[],"body":{"Beacon":{"status":

@@ -1,4 +1,4 @@
-//! The UDP socket between the nodes, and the rules by which a message counts.
+//! The UDP socket that the nodes communicate over, and the checks that an incoming message must pass.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,25 +22,26 @@ use crate::vips::neighbor::Mac;
 
 pub(super) const BEACON_PORT: u16 = 7937;
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
-/// No router passes a packet on with this TTL (RFC 5082).
+/// Messages are sent with this TTL, and only accepted with it. That proves that they haven't crossed a router (RFC
+/// 5082).
 const LINK_TTL: u32 = 255;
-/// `SKF_NET_OFF` of `linux/filter.h`: the start of the IP header.
+/// `SKF_NET_OFF` from `linux/filter.h`, which lets a socket filter read the IP header.
 const NETWORK_HEADER_OFFSET: u32 = 0u32.wrapping_sub(0x10_0000);
-/// In bytes. The kernel doubles it, which gives room for four full lists of clients.
+/// The socket buffer size in bytes. The kernel doubles it, which leaves room for four full client lists.
 const SOCKET_BUFFER_SIZE: usize = 1 << 20;
-/// Limit for one step, so that a flood does not stop the election.
+/// The maximum number of messages to read in one step, so that a flood can't stall the election.
 const MAX_READS_PER_STEP: usize = 512;
 
 const MAX_PEERS: usize = 16;
-/// Longer than the election counts a peer without beacons.
+/// How long a peer stays verified after its last beacon. This is longer than the election remembers a peer.
 const PEER_RETENTION: Duration = Duration::from_secs(15);
 pub(super) const MAX_SESSIONS: usize = 32;
 const SESSION_RETENTION: Duration = Duration::from_secs(2);
-/// A peer is reported after this many beacons in a row that do not name this node's session.
+/// A warning is logged if this many consecutive beacons from a peer don't list this node's session.
 const MAX_ONE_WAY_BEACONS: u32 = 20;
 const WARNING_INTERVAL: Duration = Duration::from_mins(1);
 
-/// A node that has proved that it receives this one's beacons.
+/// A peer that has proven that it receives this node's beacons.
 #[derive(Clone, Copy, Debug)]
 struct VerifiedPeer {
     session: u64,
@@ -56,7 +57,7 @@ pub(super) struct PeerLink {
     session: u64,
     sequence: u64,
     replay_window: ReplayWindow,
-    /// The sessions of recent beacons, verified or not, with the time of the last one.
+    /// The session IDs of all recent beacons, including unverified ones, each with the time of its latest beacon.
     sessions: BTreeMap<u64, Uptime>,
     peers: BTreeMap<IpAddr, VerifiedPeer>,
     last_beacon: Option<(Beacon, Uptime)>,
@@ -67,7 +68,7 @@ pub(super) struct PeerLink {
 impl PeerLink {
     pub(super) fn open(segment: &Segment, codec: MessageCodec, refused: Counter) -> anyhow::Result<Self> {
         let socket = open_link_socket(segment, BEACON_PORT)?;
-        // Without them, only very long lists lose some of their parts.
+        // Failures are ignored, because small buffers only cause very long client lists to lose some messages.
         let _ = setsockopt(&socket, sockopt::RcvBufForce, &SOCKET_BUFFER_SIZE);
         let _ = setsockopt(&socket, sockopt::SndBufForce, &SOCKET_BUFFER_SIZE);
 
@@ -90,7 +91,7 @@ impl PeerLink {
         let _ = self.socket.readable().await;
     }
 
-    /// Reads the waiting messages, and returns those of verified peers.
+    /// Reads the pending messages, and returns those from verified peers.
     pub(super) fn receive(&mut self, now: Uptime) -> Vec<PeerMessage> {
         self.sessions.retain(|_, at| now < *at + SESSION_RETENTION);
         self.peers.retain(|_, peer| now < peer.beacon_at + PEER_RETENTION);
@@ -116,7 +117,8 @@ impl PeerLink {
         messages
     }
 
-    /// Returns whether a signed message is new, and from a peer that has named this node's session.
+    /// Whether to accept a correctly signed message. It must not be a replay, and its sender must have listed this
+    /// node's session in a beacon.
     fn verify(&mut self, now: Uptime, message: &PeerMessage) -> bool {
         let sender = message.sender;
         let session = message.session;
@@ -159,7 +161,7 @@ impl PeerLink {
         self.peers.get(&peer).map(|peer| peer.mac)
     }
 
-    /// Broadcasts a beacon if it has changed or is due. Returns when the next one is due.
+    /// Broadcasts a beacon if its contents have changed or the interval has passed. Returns when the next one is due.
     pub(super) fn send_beacon(&mut self, now: Uptime, status: NodeStatus) -> Uptime {
         let beacon = Beacon {
             status,
@@ -182,7 +184,7 @@ impl PeerLink {
         now + BEACON_INTERVAL
     }
 
-    /// Sends at least one message to each peer.
+    /// Sends the client list to each of `peers`. An empty list is sent too, as a single message.
     pub(super) fn send_clients(&mut self, connections: &[ClientConnection], peers: &[IpAddr]) {
         let empty = connections.is_empty().then_some(connections);
         for part in connections.chunks(MAX_CLIENTS_PER_MESSAGE).chain(empty) {
@@ -190,7 +192,7 @@ impl PeerLink {
         }
     }
 
-    /// A message that cannot be sent counts as lost. All messages are repeated.
+    /// Send errors are treated like packet loss and ignored, because every message is repeated later.
     fn send(&mut self, body: MessageBody, receivers: &[IpAddr]) {
         self.sequence += 1;
         let sender = self.segment.own_address.addr();

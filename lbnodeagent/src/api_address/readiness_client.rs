@@ -1,4 +1,5 @@
-//! Requests `/readyz` of this node's API server, with the client certificate while the server accepts that.
+//! Queries the `/readyz` endpoint of this node's API server. It uses the client certificate for as long as the server
+//! accepts it.
 
 use std::error::Error;
 use std::io;
@@ -12,11 +13,11 @@ use kube::client::Body;
 use kube::{Client, Config};
 use tokio::time::Instant;
 
-/// Time until an unusable certificate is tried again. The API server logs an error for each try.
+/// How long to wait before retrying an unusable certificate. The API server logs an error for every attempt.
 const CERTIFICATE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_BODY_BYTES: usize = 1 << 16;
 
-/// Status and body.
+/// An HTTP status and response body.
 pub(super) type Answer = (StatusCode, Vec<u8>);
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -29,11 +30,12 @@ pub(super) enum CertificateFault {
     Forbidden,
 }
 
-/// The server's certificate is not verified: the server is on this node, and gets no secret.
+/// This client doesn't verify the server's certificate, because the server is on the same node and no secret is sent to
+/// it.
 pub(super) struct ReadinessClient {
     server: SocketAddr,
     certificate_and_key: Option<(PathBuf, PathBuf)>,
-    /// The client of the last response. It has the certificate unless there is a `fault`.
+    /// The client that received the last response, kept for reuse. It uses the certificate unless `fault` is set.
     kept: Option<Client>,
     pub(super) fault: Option<CertificateFault>,
     retry_at: Instant,
@@ -68,13 +70,13 @@ impl ReadinessClient {
         self.certificate_and_key.as_ref().map(|(path, _)| path.as_path())
     }
 
-    /// While the certificate is unusable the request is anonymous, to which most servers respond as well.
+    /// Requests `/readyz`. While the certificate is unusable, the request is anonymous, which most servers also allow.
     pub(super) async fn query(&mut self) -> anyhow::Result<Answer> {
         let has_certificate = self.certificate_and_key.is_some();
         let is_retry_due = self.fault.is_some() && Instant::now() >= self.retry_at;
         if let Some(client) = self.kept.take().filter(|_| !is_retry_due) {
             let answer = self.send(client).await?;
-            // The kept client may have a certificate that has expired, while the file has a new one.
+            // The cached client's certificate may have expired while the file already has a new one, so reload it.
             let is_refused = answer.0 == StatusCode::UNAUTHORIZED && has_certificate && self.fault.is_none();
             if !is_refused {
                 return Ok(answer);
@@ -88,7 +90,8 @@ impl ReadinessClient {
         }
     }
 
-    /// Reads the files, which may be renewed or not exist yet.
+    /// Rereads the certificate and key before the request, because the files may have been renewed or only just
+    /// created.
     async fn query_with_certificate(&mut self) -> anyhow::Result<Answer> {
         self.kept = None;
         self.retry_at = Instant::now() + CERTIFICATE_RETRY_INTERVAL;
@@ -107,7 +110,8 @@ impl ReadinessClient {
                 Ok(answer)
             }
             Err(error) if is_port_closed(&error) => Err(error),
-            // A proxy may refuse the certificate in the handshake. Then only the anonymous request gets a response.
+            // A proxy may reject the certificate during the TLS handshake. If an anonymous request succeeds, the
+            // certificate is at fault.
             _ => {
                 self.kept = None;
                 let answer = self.query_anonymously().await?;
@@ -133,7 +137,7 @@ impl ReadinessClient {
         daemon::connect(config)
     }
 
-    /// Keeps the client if it gets a response.
+    /// Sends the request, and keeps `client` for reuse if it gets a response.
     async fn send(&mut self, client: Client) -> anyhow::Result<Answer> {
         let request = Request::get("/readyz").body(Body::empty())?;
         let (head, body) = client.send(request).await?.into_parts();

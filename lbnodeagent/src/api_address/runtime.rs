@@ -1,4 +1,4 @@
-//! The main loop: passes messages, health and the kernel's state to the election, and applies its result.
+//! The main loop of `api-address`. It feeds messages, health and kernel state to the election, and applies the result.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -27,18 +27,20 @@ use super::wake_schedule::{CLIENT_LIST_INTERVAL, WakeSchedule};
 use crate::vips::kernel::{KernelClient, KernelError};
 use crate::vips::neighbor::{Mac, NeighborAnnouncer};
 
-/// Time between steps while a takeover is under way.
+/// The time between steps while a takeover is in progress.
 const BUSY_STEP_INTERVAL: Duration = Duration::from_millis(10);
-/// A process may pause for the address's lifetime minus this without losing the address.
+/// How often the VIP's lifetime is refreshed. The process can pause for the lifetime minus this interval without losing
+/// the VIP.
 const LIFETIME_REFRESH_INTERVAL: Duration = Duration::from_millis(1500);
-/// How often a former holder sends its last list to the new one.
+/// How many times a former holder sends its final client list to its successor.
 const FORMER_LIST_REPEATS: u8 = 2;
-/// Least time between two snapshots: on a node with many Pods and Services they are frequent and long.
+/// The minimum time between kernel snapshots. On a node with many Pods and Services, changes are frequent and snapshots
+/// are slow.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_millis(500);
-/// Longest wait for a successor after a signal.
+/// After a stop signal, the longest time to wait for a successor to take the VIP.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The parts that outlast a change of the node's interface or address.
+/// The state that is kept when the node's interface or IP changes.
 struct Process<'a> {
     flags: &'a ApiAddressFlags,
     codec: MessageCodec,
@@ -47,15 +49,15 @@ struct Process<'a> {
     health: watch::Receiver<HealthReport>,
     reporter: StatusReporter,
     wake_schedule: WakeSchedule,
-    /// The clients that this node had when it released the address, and how often to send them yet.
+    /// The clients that were connected when this node released the VIP, and how many more times to send that list.
     former_clients: (Vec<ClientConnection>, u8),
     started: Instant,
-    /// When a signal arrived.
+    /// When the stop signal arrived, if it has.
     stopping_since: watch::Receiver<Option<Instant>>,
 }
 
-/// Runs until a signal arrives. It waits for a subnet or a port that is missing, because a crashed static Pod is
-/// restarted only after minutes.
+/// Runs until a stop signal arrives. If the subnet is missing or a port is unavailable, it keeps retrying instead of
+/// exiting, because the kubelet can take minutes to restart a crashed static Pod.
 pub(super) async fn run(flags: &ApiAddressFlags) -> anyhow::Result<()> {
     let mut process = Process::start(flags).await?;
     while process.stopping_since.borrow().is_none() {
@@ -79,7 +81,7 @@ impl<'a> Process<'a> {
 
         let kernel = KernelClient::connect()?;
         let announcer = NeighborAnnouncer::open().context("run it as root, with the capability NET_RAW")?;
-        // No link has this index, so only the permission is checked.
+        // No link has this index, so the request only tests whether the process has permission.
         let removal = kernel.request_remove(u32::MAX >> 1, addresses.first, 0);
         removal.context("run it as root, with the capability NET_ADMIN")?;
 
@@ -129,7 +131,7 @@ impl<'a> Process<'a> {
     }
 }
 
-/// This node in the election on one segment.
+/// This node's participation in the election on one network segment.
 struct Participant<'p, 'a> {
     process: &'p mut Process<'a>,
     segment: Segment,
@@ -139,7 +141,7 @@ struct Participant<'p, 'a> {
     holder_monitor: HolderMonitor,
     conflict_monitor: ConflictMonitor,
     takeover_probe: Option<TakeoverProbe>,
-    /// When to refresh the lifetime; `None` while the kernel does not have the address.
+    /// When to refresh the VIP's lifetime. `None` while this node doesn't have the VIP.
     refresh_at: Option<Uptime>,
     kernel_error: Option<String>,
     list_at: Uptime,
@@ -150,7 +152,7 @@ impl<'p, 'a> Participant<'p, 'a> {
         let (segment, state) = process.find_segment().await?;
         let node = segment.own_address.addr();
         if node.is_ipv4() {
-            // If the address ever precedes the node's own, the kernel would otherwise remove both together.
+            // If the VIP ever becomes the subnet's primary address, removing it would otherwise remove the node IP too.
             process.kernel.promote_secondaries(segment.link)?;
         }
 
@@ -175,7 +177,7 @@ impl<'p, 'a> Participant<'p, 'a> {
         })
     }
 
-    /// Returns after a signal, or when the segment has changed.
+    /// Runs until a stop signal arrives or the segment changes.
     async fn run(mut self) {
         let started = self.process.started;
         let mut next_snapshot_at = Instant::now();
@@ -213,12 +215,13 @@ impl<'p, 'a> Participant<'p, 'a> {
         }
     }
 
-    /// Returns whether the segment is still the same. Otherwise the address is released.
+    /// Refreshes the kernel state, and returns whether the segment is unchanged. If it has changed, the VIP is
+    /// released.
     async fn read_kernel(&mut self, now: Uptime) -> bool {
         match self.process.find_segment().await {
             Ok((segment, state)) if segment == self.segment => {
                 if state.vips != self.state.vips {
-                    // An IPv6 subnet may appear late.
+                    // The VIPs have changed, for example because the IPv6 subnet appeared late, so announce them again.
                     self.process.wake_schedule.repeat_rounds();
                 }
                 self.state = state;
@@ -235,7 +238,7 @@ impl<'p, 'a> Participant<'p, 'a> {
         if self.state.is_primary {
             self.remove_addresses(|ip| ip.is_ipv4());
         }
-        // Another program may have removed the address.
+        // Refresh the VIP now, in case another program has removed it.
         self.refresh_at = self.refresh_at.map(|_| now);
         true
     }
@@ -264,7 +267,8 @@ impl<'p, 'a> Participant<'p, 'a> {
             .conflict_monitor
             .handle_claims(now, &mut self.election, held, &node_macs);
 
-        // The former holder releases the address on the beacon, so the neighbors must know the new one before.
+        // Add and announce the VIP before sending the beacon, because the former holder removes the VIP as soon as it
+        // receives that beacon.
         self.update_address(now);
         self.check_takeover(now, &peer_macs);
         self.announce_and_wake(now, should_defend).await;
@@ -276,7 +280,7 @@ impl<'p, 'a> Participant<'p, 'a> {
         self.holder_monitor.update(now, &self.election, &self.peer_link);
         self.report(now);
 
-        // Closing a packet socket takes milliseconds, so it comes after the announcement.
+        // Closing a packet socket takes milliseconds, so do it after the announcement.
         self.takeover_probe.take_if(|_| !self.election.needs_takeover_check());
         let is_checking = self.takeover_probe.iter().any(|probe| probe.check.is_busy(now));
         let is_busy = is_checking || self.election.is_waiting_to_take() || self.process.wake_schedule.is_busy();
@@ -296,7 +300,7 @@ impl<'p, 'a> Participant<'p, 'a> {
             }
         }
 
-        // The clients on a node that returns have missed the earlier rounds.
+        // A peer has returned, and the clients that run on it have missed the earlier wakeup rounds.
         if self.election.peers().count() > peer_count {
             self.process.wake_schedule.repeat_rounds();
         }
@@ -327,10 +331,10 @@ impl<'p, 'a> Participant<'p, 'a> {
         }
     }
 
-    /// Removes the address, and closes its sockets.
+    /// Removes the VIP from this node, and closes the connections to it.
     fn release_address(&mut self, now: Uptime) {
-        // A local IPv6 client also sends from the address, so no other node can wake it. Closing the server's end
-        // resets it.
+        // Close local connections first. A local IPv6 client also uses the VIP as its source address, so no other node
+        // can wake it. Closing the server's end of the connection resets it.
         let flags = self.process.flags;
         let addresses = &flags.addresses.all;
         list_and_close(addresses, |ClientConnection(client, port)| {
@@ -359,7 +363,7 @@ impl<'p, 'a> Participant<'p, 'a> {
 
         if self.takeover_probe.is_none() {
             let neighbors = if peer_macs.is_empty() {
-                // The last holder has failed, so no reply is expected from it.
+                // Skip the last holder, which has failed and can't be expected to reply.
                 let clients = self
                     .process
                     .wake_schedule

@@ -1,4 +1,4 @@
-//! Finds the interface of the addresses in a snapshot of the kernel.
+//! Finds the interface for the control-plane VIP in a snapshot of the kernel's state.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,7 @@ use super::election::ADDRESS_LIFETIME;
 use crate::vips::kernel::{AddressLifetime, IPVS_INTERFACE, KernelAddress, KernelSnapshot, Link, VipAddress};
 use crate::vips::neighbor::{AnnounceTarget, Mac};
 
-/// This node's attachment to the subnet of the first address. The election starts anew when it changes.
+/// This node's attachment to the first VIP's subnet. The election restarts if any of these values changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Segment {
     pub(super) link: u32,
@@ -18,27 +18,28 @@ pub(super) struct Segment {
     pub(super) own_address: IpNet,
 }
 
-/// The state of the addresses on a [`Segment`].
+/// The current state of the VIPs on a [`Segment`].
 #[derive(Clone, Debug)]
 pub(super) struct SegmentState {
     pub(super) has_carrier: bool,
-    /// The addresses whose subnet the interface has.
+    /// The configured VIPs that are in one of the interface's subnets.
     pub(super) vips: Vec<VipAddress>,
-    /// The kernel has an address with this program's mark.
+    /// Whether the interface already has an address that `api-address` added.
     pub(super) is_held: bool,
-    /// The IPv4 address precedes the node's own, so the node would send from it.
+    /// Whether the IPv4 VIP is the subnet's primary address, in which case the node would use it as its source IP.
     pub(super) is_primary: bool,
-    /// An address that another program has added, with its interface.
+    /// A VIP that another program has added to this node, with the name of its interface.
     pub(super) foreign: Option<(IpAddr, String)>,
 }
 
 impl Segment {
-    /// Selects the interface with the narrowest subnet that contains the first address.
+    /// Selects the interface with the most specific subnet that contains the first VIP.
     pub(super) fn find(mut snapshot: KernelSnapshot, addresses: &[IpAddr]) -> anyhow::Result<(Self, SegmentState)> {
         let (existing, mut own): (Vec<_>, Vec<_>) = std::mem::take(&mut snapshot.addresses)
             .into_iter()
             .partition(|address| addresses.contains(&address.ip));
-        // The kernel lists the newest IPv6 address first, which would make the node's address change.
+        // Sort the addresses for a stable choice. The kernel lists the newest IPv6 address first, so this node's
+        // identity would otherwise keep changing.
         own.sort_by_key(|address| (address.is_secondary, address.ip));
         snapshot.addresses = own;
 
@@ -71,7 +72,8 @@ impl Segment {
             vips: vips.collect(),
             is_held: !held.is_empty(),
             is_primary: held.iter().any(|address| address.ip.is_ipv4() && !address.is_secondary),
-            // Anybody who may create a Service can make kube-proxy add an address there.
+            // Ignore kube-proxy's IPVS interface, because anyone who can create a Service can get an address added
+            // there.
             foreign: foreign
                 .into_iter()
                 .filter_map(|address| Some((address.ip, snapshot.link(address.link)?.name.clone())))
@@ -97,7 +99,7 @@ impl Segment {
     }
 }
 
-/// The narrowest subnet of a link in which a host can have this address.
+/// Returns the most specific subnet on `link` in which `ip` is a valid host address.
 fn find_subnet(snapshot: &KernelSnapshot, link: u32, ip: IpAddr) -> Option<IpNet> {
     let is_reserved = |subnet: &IpNet| ip == subnet.network() || (ip.is_ipv4() && ip == subnet.broadcast());
     let containing = snapshot
@@ -138,7 +140,7 @@ mod tests {
 
     const LINKS: [&str; 8] = ["eth0", "eth1", "down0", "br0", "port0", "lo", "wg0", IPVS_INTERFACE];
 
-    /// Each entry is a link, an address with its prefix length, and any flags.
+    /// Each entry has a link name, an address with its prefix length, and optional flags.
     fn find(entries: &[&str], addresses: &str) -> anyhow::Result<(Segment, SegmentState)> {
         let index = |name: &str| (1..).zip(LINKS).find(|(_, link)| *link == name).unwrap().0;
         let links = LINKS.map(|name| Link {
@@ -177,7 +179,7 @@ mod tests {
 
     #[test]
     fn segment_has_narrowest_subnet_and_stable_own_address() {
-        // The last entry is the expected one.
+        // In each case, the last entry is the one that should be selected.
         for (address, entries) in [
             ("10.0.0.5", &["eth0 10.1.0.1/24", "eth1 10.0.0.1/24"][..]),
             ("10.0.0.5", &["eth0 10.0.0.1/16", "eth1 10.0.0.2/24"]),

@@ -1,4 +1,4 @@
-//! Metrics, `/readyz` and the log lines about holder and problems.
+//! Reports the current holder and any problems through metrics, `/readyz` and the log.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -13,14 +13,15 @@ use tokio::sync::watch;
 use super::election::{Election, ServerHealth};
 use super::health_check::HealthReport;
 
-/// A control plane starts within this time.
+/// How long all API servers must be unready before a warning is logged. A control plane normally starts within this
+/// time.
 const OUTAGE_WARNING_DELAY: Duration = Duration::from_mins(2);
 const OUTAGE_WARNING_INTERVAL: Duration = Duration::from_mins(10);
 
 /// Decides when to warn that no node has a ready API server.
 #[derive(Debug, Default)]
 struct OutageTimer {
-    /// The start of the outage, and the time of the next warning.
+    /// When the outage began, and when the next warning is due.
     outage: Option<(Uptime, Uptime)>,
 }
 
@@ -51,7 +52,7 @@ pub(super) struct StatusReporter {
     peers: Gauge,
     server_ready: Gauge,
     pub(super) readiness: watch::Sender<Result<String, String>>,
-    /// The holder, the problem, and the problems of the health check.
+    /// The last reported holder, problem and health check problems. They are kept so that only changes are logged.
     reported: (Option<IpAddr>, Option<String>, Vec<String>),
     outage_timer: OutageTimer,
 }
@@ -88,7 +89,8 @@ impl StatusReporter {
         registry
     }
 
-    /// Warns if no node has had a ready API server for minutes. The address then stays wherever it is.
+    /// Logs a warning if no node has had a ready API server for minutes. In that state, API server health can't move
+    /// the VIP.
     pub(super) fn warn_of_outage(&mut self, now: Uptime, election: &Election, health: &HealthReport) {
         let is_any_serving = health.health.is_serving() || election.peers().any(|(_, peer)| peer.health.is_serving());
         if let Some(outage) = self.outage_timer.poll(now, is_any_serving) {
@@ -101,7 +103,7 @@ impl StatusReporter {
         }
     }
 
-    /// `election` is `None` while the node cannot take part.
+    /// Updates the metrics and readiness, and logs any changes. `election` is `None` while this node can't take part.
     pub(super) fn report(&mut self, election: Option<&Election>, problem: Option<String>, health: &HealthReport) {
         let status = election.map(Election::status).unwrap_or_default();
         self.held.set(status.role.has_address().into());
@@ -140,7 +142,7 @@ impl StatusReporter {
 mod tests {
     use super::*;
 
-    /// The minutes of an hour in which a warning is due.
+    /// Returns the minutes in the first hour at which a warning is due.
     fn warning_minutes(is_serving_at: impl Fn(u64) -> bool) -> Vec<u64> {
         let mut timer = OutageTimer::default();
         let is_due = |minute: &u64| {

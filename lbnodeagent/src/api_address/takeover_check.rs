@@ -1,33 +1,36 @@
-//! When a new holder may announce the address.
+//! Decides when a new holder may announce the control-plane VIP.
 //!
-//! A standby that is cut off sees the same as one whose holder has died, and takes the address. If its link returned
-//! just before an announcement, the clients of the healthy holder would send to it and be reset. So a new holder first
-//! needs evidence that its link works, and then a probe for the address to which no host replies.
+//! A standby that is cut off can't tell that from a failed holder, so it takes the VIP. If its link then recovered just
+//! before an announcement, it would attract the healthy holder's clients and reset their connections. A new holder
+//! therefore first needs evidence that its link works, and then probes whether another host answers for the VIP.
 
 use std::time::Duration;
 
 use decisions::Uptime;
 
-/// Time for a reply to the probe. It delays each failover, and kernels on one link reply within a millisecond.
+/// How long to wait for a reply to the probe. This delays every failover, so it is short. A kernel on the same link
+/// replies within a millisecond.
 const ANSWER_WAIT: Duration = Duration::from_millis(10);
-/// A link counts as interrupted if the first evidence takes longer.
+/// If the first evidence of a working link takes longer than this, the link was probably down, and another holder may
+/// exist.
 const EVIDENCE_TIMEOUT: Duration = Duration::from_millis(100);
-/// Time for two beacons of another holder, which the election then ranks.
+/// If another holder may exist, wait long enough for two of its beacons, so that the election can choose between the
+/// two holders.
 const BEACON_WAIT: Duration = Duration::from_millis(600);
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Signs of a working link that the node has received since the last poll.
+/// What this node has learned about its link since the last poll.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LinkEvidence {
-    /// Another host is reachable, or the node knows none that must be.
+    /// Another host is reachable, or this node knows of no host that should be.
     pub is_connected: bool,
-    /// Another host has replied for the address.
+    /// Another host has answered for the VIP.
     pub is_contested: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CheckAction {
-    /// Probe for the address, and for the known hosts of the link.
+    /// Send probes for the VIP, and for the known hosts on the link.
     Probe,
     Wait,
     Confirm,
@@ -54,7 +57,8 @@ impl TakeoverCheck {
     pub fn poll(&mut self, now: Uptime, evidence: LinkEvidence) -> CheckAction {
         self.is_contested |= evidence.is_contested;
         if let Some(connected_at) = self.connected_at {
-            // A reply only delays: a host that sends no beacons must be made to defend the address, or to lose it.
+            // A reply only delays the takeover. If the other host sends no beacons, this node's announcement forces it
+            // to either defend the VIP or lose it.
             let expects_rival = self.is_contested || connected_at > self.started_at + EVIDENCE_TIMEOUT;
             let wait = if expects_rival { BEACON_WAIT } else { ANSWER_WAIT };
             return if now >= connected_at + wait {
@@ -72,7 +76,7 @@ impl TakeoverCheck {
         CheckAction::Probe
     }
 
-    /// Whether the next poll is due in milliseconds, rather than with the next beacon.
+    /// Whether the next poll should run within milliseconds rather than at the next beacon.
     pub fn is_busy(&self, now: Uptime) -> bool {
         self.connected_at.is_some() || now < self.started_at + EVIDENCE_TIMEOUT
     }

@@ -17,16 +17,17 @@ use crate::vips::neighbor::frame::{Mac, arp_probe, arp_request, dad_solicitation
 const MAX_NEIGHBORS: usize = 8;
 const MAX_ROUTE_LOOKUPS: usize = 64;
 const MAX_FRAMES_PER_POLL: usize = 1024;
-/// Addresses for documentation (RFC 5737, RFC 9637). Their route is the default route; nothing is sent to them.
+/// Documentation addresses (RFC 5737, RFC 9637), which are only used to look up the default route. Nothing is sent to
+/// them.
 const REMOTE_IPV4: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
 const REMOTE_IPV6: Ipv6Addr = Ipv6Addr::new(0x3fff, 0, 0, 0, 0, 0, 0, 1);
 
 pub(super) struct TakeoverProbe {
     pub(super) check: TakeoverCheck,
     segment: Segment,
-    /// The address in whose family the nodes communicate.
+    /// The VIP to probe for. Its IP family is the one that the nodes communicate in.
     address: IpAddr,
-    /// Hosts of the link whose replies show that it works.
+    /// Hosts on the link whose replies would prove that the link works.
     neighbors: BTreeSet<IpAddr>,
     listeners: Vec<ClaimListener>,
 }
@@ -49,7 +50,7 @@ impl TakeoverProbe {
         })
     }
 
-    /// Returns whether the check has confirmed the takeover.
+    /// Processes replies and sends any probes that are due. Returns whether the takeover is confirmed.
     pub(super) fn poll(&mut self, now: Uptime, peer_macs: &BTreeSet<Mac>, announcer: &NeighborAnnouncer) -> bool {
         let claims = self
             .listeners
@@ -63,21 +64,23 @@ impl TakeoverProbe {
         if action == CheckAction::Probe {
             let neighbors = self.neighbors.iter().filter(|_| !evidence.is_connected);
             for ip in neighbors.chain([&self.address]) {
-                // A frame that cannot be sent counts as having no reply.
+                // A send error is treated like an unanswered probe.
                 let _ = announcer.try_send(self.segment.link, &self.request_frame(*ip));
             }
         }
         action == CheckAction::Confirm
     }
 
-    /// A request for the MAC of `ip`. Neither it nor its reply changes what clients have cached for the address.
+    /// Builds an ARP or NDP request for `ip`. Neither the request nor its reply may change the clients' neighbour
+    /// entries for the VIP.
     fn request_frame(&self, ip: IpAddr) -> Vec<u8> {
         let mac = self.segment.mac;
         match (ip, self.segment.own_address.addr()) {
-            // Not all routers reply to a request without a sender.
+            // Use the node IP as the sender, because some routers ignore ARP probes from 0.0.0.0.
             (IpAddr::V4(ip), IpAddr::V4(own)) => arp_request(mac, own, ip, None).to_vec(),
             (IpAddr::V4(ip), IpAddr::V6(_)) => arp_probe(mac, ip, None).to_vec(),
-            // A reply to duplicate address detection goes to all hosts, which would announce the address.
+            // Don't use duplicate address detection for the VIP. The reply would be multicast to all hosts, and act as
+            // an announcement.
             (IpAddr::V6(target), IpAddr::V6(own)) if ip == self.address => {
                 unicast_solicitation(mac, own, target, [0xff; 6]).to_vec()
             }
@@ -86,8 +89,8 @@ impl TakeoverProbe {
     }
 }
 
-/// A peer's claim to the address does not count: its failure detector probes a new holder for the address, and its
-/// beacons show whether it has the address itself.
+/// Summarises the received claims. A peer's claim to the VIP doesn't count as a conflict, because its failure detector
+/// probes every new holder for the VIP. If the peer really holds the VIP, its beacons will say so.
 fn collect_evidence(
     claims: impl Iterator<Item = (IpAddr, Mac)>,
     address: IpAddr,
@@ -104,7 +107,7 @@ fn collect_evidence(
     evidence
 }
 
-/// The default gateway, and the next hops to these clients, as far as they are on the segment's link.
+/// Returns the default gateway and the next hops towards `clients`, limited to those on the segment's link.
 pub(super) fn find_neighbors(segment: &Segment, clients: impl Iterator<Item = IpAddr>) -> BTreeSet<IpAddr> {
     let remote = match segment.own_address.addr() {
         IpAddr::V4(_) => REMOTE_IPV4.into(),
@@ -121,7 +124,7 @@ pub(super) fn find_neighbors(segment: &Segment, clients: impl Iterator<Item = Ip
     neighbors
 }
 
-/// `None` if the kernel has no route to the destination through this link.
+/// Returns `None` if the kernel doesn't route `destination` through `link`.
 fn find_next_hop(link: u32, destination: IpAddr) -> Option<IpAddr> {
     let attributes = BatchSocket::open()
         .ok()?

@@ -1,8 +1,8 @@
-//! When the holder announces the address, and when it wakes the clients of former holders.
+//! Schedules the holder's announcements of the VIP, and the wakeups for the clients of former holders.
 //!
-//! A client that only receives, such as a watch, does not notice that its connection has ended. So each holder lists
-//! its connections for the other nodes, and its successor sends one segment to each of them. The client replies, and
-//! the successor's kernel resets the connection.
+//! A client that only receives data, such as a watch, doesn't notice that its connection is dead. Each holder therefore
+//! sends its list of connections to the other nodes, and its successor *wakes* each client by sending it a TCP segment.
+//! The client replies, and the successor's kernel resets the connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,61 +12,65 @@ use decisions::Uptime;
 
 use super::message::ClientConnection;
 
-/// Most connections that a holder lists, and that a node remembers.
+/// The maximum number of connections that a holder lists, and that a node remembers.
 pub const MAX_CLIENTS: usize = 4096;
-/// A connection is forgotten when lists of this age no longer contain it.
+/// A connection is forgotten after it has been missing from the holder's lists for this long.
 const LIST_RETENTION: Duration = Duration::from_secs(3);
-/// Time between two lists of a holder. A longer pause adds only this to their age: while no node holds the address, no
-/// client is woken.
+/// The time between a holder's client lists. A longer gap only ages the remembered connections by this much, because
+/// nobody wakes the clients while there is no holder.
 pub(super) const CLIENT_LIST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The wait after each round of announcements. The last round comes after the address of a killed process has expired.
-/// Linux replies to an unexpected segment at most twice a second.
+/// The wait after each round of announcements. The last round comes after a killed holder's VIP has expired. The waits
+/// exceed half a second because Linux sends at most two challenge ACKs per second on a connection.
 const ROUND_WAITS: [Duration; 4] = [
     Duration::from_millis(600),
     Duration::from_millis(1400),
     Duration::from_secs(2),
     Duration::from_secs(3),
 ];
-/// The first rounds also wake the clients.
+/// How many of the initial announcement rounds also wake the clients.
 const WAKING_ROUNDS: usize = 3;
-/// Time between later rounds: switches usually forget a MAC after five minutes. These rounds forget the clients.
+/// The time between later announcements, since switches usually forget a MAC address after five minutes. The first of
+/// these rounds also discards the client list.
 const REFRESH_INTERVAL: Duration = Duration::from_mins(2);
-/// Least time between two rounds, whatever lists arrive.
+/// The minimum time between rounds, however often new lists arrive.
 const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Spreads a full list over a third of a second, with a poll every 10 ms.
+/// With a poll every 10 ms, this limit spreads a full client list over about a third of a second.
 const MAX_SEGMENTS_PER_POLL: usize = 128;
-/// A token bucket limits the segments that forged lists can cause: about two full takeovers, then 200 a second.
+/// A token bucket limits how many segments forged lists can trigger. It allows a burst of about two full takeovers, and
+/// then 200 segments per second.
 const SEGMENT_COST: Duration = Duration::from_millis(5);
 const MAX_SEGMENT_CREDIT: Duration = Duration::from_mins(5);
 
-/// The work of one poll.
+/// What the caller should send after one poll.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct WakeWork {
-    /// Announce the address first, so that the clients' replies arrive here.
+    /// Whether to announce the VIP. Do this before waking clients, so that their replies reach this node.
     pub should_announce: bool,
     pub connections: Vec<ClientConnection>,
 }
 
 #[derive(Debug, Default)]
 pub struct WakeSchedule {
-    /// Connections of former holders, with the `list_clock` of their last listing.
+    /// The connections of former holders, each with the value of `list_clock` when it was last listed.
     listed: BTreeMap<ClientConnection, Uptime>,
-    /// Advances only while lists arrive.
+    /// A clock that only advances while client lists are arriving.
     list_clock: Uptime,
     last_list_at: Uptime,
     has_new_list: bool,
-    /// The number of rounds since the takeover or the last list, and the time of the last one. `None` on a standby.
+    /// The number of rounds since the takeover or the latest list, and the time of the last round. `None` while this
+    /// node isn't the holder.
     rounds: Option<(usize, Uptime)>,
-    /// The rest of the current round.
+    /// The connections that haven't been woken yet in the current round.
     queue: Vec<ClientConnection>,
-    /// When the token bucket is full again.
+    /// When the token bucket will be full again.
     refilled_at: Uptime,
 }
 
 impl WakeSchedule {
-    /// Records a part of a list. Even an empty one shows that clients may have learned another node's MAC.
+    /// Records part of a holder's client list. Even an empty list restarts the announcements, because clients may have
+    /// learned the sender's MAC address.
     pub fn record_list(&mut self, now: Uptime, connections: &[ClientConnection]) {
         self.list_clock += now
             .saturating_duration_since(self.last_list_at)
@@ -78,8 +82,8 @@ impl WakeSchedule {
         self.add_connections(connections);
     }
 
-    /// Records the connections that this node has closed with the address, since it may be the next holder too. Older
-    /// ones stay while there is room: the node may have lost the address before it woke them.
+    /// Records the connections that this node closed when it released the VIP, in case it becomes the next holder too.
+    /// Older entries are kept if there is room, because this node may have lost the VIP before it could wake them.
     pub fn record_release(&mut self, connections: &[ClientConnection]) {
         if self.listed.len() + connections.len() > MAX_CLIENTS {
             self.listed.clear();
@@ -87,7 +91,7 @@ impl WakeSchedule {
         self.add_connections(connections);
     }
 
-    /// Starts the rounds again, because more clients may be reachable than in the last ones.
+    /// Restarts the rounds, for when clients may have become reachable since the previous ones.
     pub const fn repeat_rounds(&mut self) {
         self.has_new_list = true;
     }
@@ -101,7 +105,8 @@ impl WakeSchedule {
         self.has_new_list = true;
     }
 
-    /// While another node has the address too (`has_rival`), its lists start no rounds.
+    /// Returns the announcements and wakeups that are due. While another node also holds the VIP (`has_rival`), its
+    /// lists don't restart the rounds.
     pub fn poll(&mut self, now: Uptime, has_address: bool, has_rival: bool) -> WakeWork {
         if !has_address {
             (self.rounds, self.queue) = (None, Vec::new());
@@ -122,7 +127,7 @@ impl WakeSchedule {
             if round > ROUND_WAITS.len() {
                 self.listed.clear();
             }
-            // A long round ends before the next one begins, so that every client gets its turn.
+            // Don't refill the queue until it is empty, so that every client gets woken even if a round runs long.
             if round < WAKING_ROUNDS && self.queue.is_empty() {
                 self.queue.extend(self.listed.keys());
             }
@@ -142,12 +147,12 @@ impl WakeSchedule {
         }
     }
 
-    /// The hosts that have the listed connections.
+    /// Returns the client IPs of the remembered connections.
     pub fn client_hosts(&self) -> BTreeSet<IpAddr> {
         self.listed.keys().map(|connection| connection.0.ip()).collect()
     }
 
-    /// Whether the next poll is due in milliseconds, rather than with the next beacon.
+    /// Whether the next poll should run within milliseconds rather than at the next beacon.
     pub const fn is_busy(&self) -> bool {
         self.rounds.is_some() && (self.has_new_list || !self.queue.is_empty())
     }
@@ -166,7 +171,7 @@ mod tests {
         numbers.map(|number| ClientConnection(client(number), 6443)).collect()
     }
 
-    /// Polls as the only holder, and returns the polls that had work, with their times in milliseconds.
+    /// Polls as the only holder. Returns the result of each poll that had work, with its time in milliseconds.
     fn run(schedule: &mut WakeSchedule, millis: std::ops::Range<u32>) -> Vec<(u32, WakeWork)> {
         let polls = millis
             .step_by(10)
