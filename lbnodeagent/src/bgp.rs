@@ -1,4 +1,5 @@
-//! BIRD and FRR: their configuration, the state of their sessions, and their control sockets.
+//! Configures the BIRD and FRR routing daemons, and reads the state of their BGP sessions through their control
+//! sockets.
 
 pub mod config;
 pub mod daemon_client;

@@ -1,8 +1,8 @@
-//! The BGP sessions of this node: from LBNodeAgents to the configuration of BIRD or FRR.
+//! Computes this node's BGP sessions from the LBNodeAgents, and turns them into a BIRD or FRR configuration.
 //!
-//! `lbnodeagent bgp` runs beside the routing daemon ([`sidecar`]). This module computes the sessions from the objects,
-//! the node's routes and the passwords. A user's text reaches a configuration only if it is a number, an address, or
-//! consists of harmless characters.
+//! This code runs in `lbnodeagent bgp`, a [`sidecar`] of the routing daemon. The sessions depend on the API objects,
+//! the node's routes and the passwords. To prevent injection, user input only reaches a configuration if it is a
+//! number, an address, or consists of safe characters.
 
 mod bird;
 mod frr;
@@ -36,30 +36,31 @@ use sha2::{Digest, Sha256};
 
 use crate::bgp::status::DaemonKind;
 
-/// Seconds without a message after which a session ends, unless configured.
+/// The default BGP hold time. A session is closed after this many seconds without a message.
 const DEFAULT_HOLD_TIME_SECS: u16 = 9;
-/// Milliseconds between two packets of BFD, and how many may be missing, unless configured.
+/// The default BFD interval in milliseconds, and the default detection multiplier.
 const DEFAULT_BFD_TIMERS: (u16, u8) = (300, 3);
 /// FRR rejects shorter intervals.
 const MIN_FRR_BFD_INTERVAL_MS: u16 = 10;
-/// Seconds that a router keeps the routes of a daemon that starts again.
+/// How many seconds a router keeps this node's routes while its routing daemon restarts.
 const GRACEFUL_RESTART_SECS: u16 = 30;
-/// The longest password that Linux takes for TCP MD5.
+/// The longest TCP MD5 password that Linux accepts.
 const MAX_PASSWORD_BYTES: usize = 80;
 
-/// A node, as far as its sessions depend on it.
+/// The properties of a node that its BGP sessions depend on.
 #[derive(Clone, Debug, Default)]
 struct BgpNode {
     name: String,
     labels: BTreeMap<String, String>,
     internal_ips: Vec<IpAddr>,
-    /// The addresses of its interfaces without VIPs, the preferred ones first, each with the interface's name.
+    /// The node's interface addresses, excluding VIPs, each with its interface name. Preferred source addresses come
+    /// first.
     host_addresses: Vec<(IpAddr, String)>,
     routes: GatewaysAndSubnets,
 }
 
 impl BgpNode {
-    /// All its addresses, the InternalIPs first.
+    /// Returns all of the node's addresses, starting with its InternalIPs.
     fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         let host_ips = self.host_addresses.iter().map(|(ip, _)| ip);
         self.internal_ips.iter().chain(host_ips).copied()
@@ -70,12 +71,12 @@ impl BgpNode {
         Some(interface)
     }
 
-    /// Its address in a session with `peer`. With `None`, the daemon uses the link's address, and also accepts
-    /// connections to the node's other addresses.
+    /// Chooses the node's source IP for a session with `peer`. With `None`, the daemon uses the outgoing link's
+    /// address, and also accepts connections to the node's other addresses.
     fn source_address(&self, peer: IpAddr, is_required: bool) -> Option<IpAddr> {
         let has_family = |own: &IpAddr| own.is_ipv4() == peer.is_ipv4();
         let source = match self.routes.subnet_of(peer) {
-            // Of several IPv6 addresses of a link, the daemons could choose a temporary one or a VIP.
+            // Always pin the IPv6 source, because the daemon could otherwise pick a temporary address or a VIP.
             Some(subnet) if is_required || peer.is_ipv6() => self.addresses().find(|own| subnet.contains(own)),
             Some(subnet) => self.internal_ips.iter().copied().find(|own| subnet.contains(own)),
             None => self.internal_ips.iter().copied().find(has_family),
@@ -83,7 +84,7 @@ impl BgpNode {
         source.or_else(|| self.addresses().find(has_family).filter(|_| is_required))
     }
 
-    /// Its IPv4 address, or a hash of its name.
+    /// The BGP router ID is the node's IPv4 InternalIP, or a hash of its name if it has none.
     fn router_id(&self) -> Ipv4Addr {
         let ipv4 = self.internal_ips.iter().find_map(|ip| match ip {
             IpAddr::V4(ip) => Some(*ip),
@@ -96,11 +97,11 @@ impl BgpNode {
     }
 }
 
-/// The inputs of sessions besides the node and its LBNodeAgent.
+/// The inputs for planning sessions, other than the node and the LBNodeAgents.
 #[derive(Clone, Copy)]
 struct SessionInputs<'a> {
     kind: DaemonKind,
-    /// Returns a password, or why it cannot be read.
+    /// Returns a password, or the reason why it can't be read.
     read_password: &'a dyn Fn(&SecretKey) -> Result<String, String>,
 }
 
@@ -109,43 +110,45 @@ struct SessionInputs<'a> {
 struct DaemonConfig {
     settings: DaemonSettings,
     policies: DaemonPolicies,
-    /// Prefixes of the interface that the daemon would lose or miss if it only read the interface.
+    /// The prefixes that must be listed in the configuration, because the daemon would miss or lose them if it only
+    /// watched the interface.
     explicit_prefixes: BTreeSet<IpNet>,
-    /// The peers whose connections to port 179 the daemon accepts.
+    /// The peers from which the daemon accepts connections on port 179.
     listen_for: BTreeSet<SessionPeer>,
 }
 
-/// Settings of the routing daemon of a node.
+/// The settings for one node's routing daemon.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct DaemonSettings {
     router_id: Ipv4Addr,
     /// The value of `bgp.as`.
     asn: Option<u32>,
-    /// The interface whose addresses are announced.
+    /// The interface whose addresses are advertised.
     interface: String,
-    /// Milliseconds between two packets, and how many may be missing.
+    /// The BFD interval in milliseconds, and the detection multiplier.
     bfd: (u16, u8),
-    /// Communities of all routes.
+    /// The BGP communities to attach to every route.
     communities: Vec<Community>,
     sessions: Vec<BgpSession>,
-    /// The node is in the list of neighbors, so other nodes connect to it.
+    /// Whether this node is itself in the list of neighbors, which means that other nodes will connect to it.
     #[serde(default)]
     is_mesh: bool,
 }
 
 impl DaemonSettings {
-    /// Whether the daemon must open the BFD ports. It then takes the packets of any BFD daemon on the host.
+    /// Whether the daemon has to open the BFD ports. If it does, it also receives the packets meant for any other BFD
+    /// daemon on the host.
     fn uses_bfd(&self) -> bool {
         self.sessions.iter().any(|session| session.bfd)
     }
 }
 
-/// The other end of a session.
+/// The remote end of a BGP session.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum SessionPeer {
-    /// An address. A link-local one needs its interface.
+    /// A peer's IP address. A link-local address also needs an interface name.
     Address(IpAddr, Option<String>),
-    /// The router at the other end of an interface.
+    /// Whichever router is at the other end of an interface (unnumbered BGP).
     Interface(String),
 }
 
@@ -175,15 +178,16 @@ impl fmt::Display for SessionPeer {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(clippy::struct_excessive_bools, reason = "independent options")]
 struct BgpSession {
-    /// The neighbor's names in the `routes` of groups. Several entries can describe the same session.
+    /// The names that a ServiceGroup's `routes` can use for this neighbor. There can be several, because multiple
+    /// `neighbors` entries can describe the same session.
     names: BTreeSet<String>,
     peer: SessionPeer,
     asn: RemoteAs,
     local_as: u32,
-    /// The node's own address in this session. `None`: that of the interface.
+    /// This node's source IP for the session. With `None`, the daemon uses the outgoing interface's address.
     source: Option<IpAddr>,
     families: BTreeSet<Family>,
-    /// The next hop for routes whose family differs from the peer's address.
+    /// The next hop for routes that aren't in the same IP family as the peer's address.
     other_next_hop: Option<IpAddr>,
     port: Option<u16>,
     multihop: Option<u8>,
@@ -191,15 +195,15 @@ struct BgpSession {
     password: Option<String>,
     hold_time: u16,
     graceful_restart: bool,
-    /// Only the neighbor opens connections.
+    /// Whether the daemon waits for the neighbor to connect, instead of connecting to it.
     #[serde(default)]
     is_passive: bool,
-    /// The neighbor is in a subnet of the node.
+    /// Whether the neighbor is in one of this node's subnets.
     is_on_link: bool,
 }
 
 impl BgpSession {
-    /// The neighbor is in the AS that the node has in this session.
+    /// Whether this is an iBGP session, in which both sides have the same AS number.
     fn is_internal(&self) -> bool {
         self.asn == RemoteAs::Number(self.local_as)
     }
@@ -209,24 +213,24 @@ impl BgpSession {
         self.multihop.is_some() || self.is_internal() && !self.is_on_link
     }
 
-    /// Whether the neighbor is behind a router, although the session is limited to one hop.
+    /// Whether the session can't work because the neighbor is behind a router but multihop isn't enabled.
     fn lacks_multihop(&self, node: &BgpNode) -> bool {
         let is_remote = matches!(self.peer, SessionPeer::Address(ip, None) if !node.routes.is_connected(ip));
         is_remote && !self.is_multihop()
     }
 
-    /// The next hop to configure for a family; `None` if the session's own address is right.
+    /// Returns the next hop to configure for `family`, or `None` if the session's source IP is the right one.
     fn next_hop(&self, family: Family) -> Option<IpAddr> {
         self.other_next_hop.filter(|ip| Family::of(*ip) == family)
     }
 
-    /// Whether at most the names differ.
+    /// Whether the two sessions are identical apart from their names.
     fn has_same_options(&self, other: &Self) -> bool {
         let names = self.names.clone();
         *self == Self { names, ..other.clone() }
     }
 
-    /// Seconds between two messages.
+    /// The BGP keepalive interval in seconds, which is a third of the hold time.
     const fn keepalive_secs(&self) -> u16 {
         match self.hold_time {
             0 => 0,
@@ -236,13 +240,13 @@ impl BgpSession {
     }
 }
 
-/// The sessions of a node, and the problems of its LBNodeAgent. Invalid neighbors are left out.
+/// A node's BGP sessions, and the problems found in its LBNodeAgent. Invalid neighbors are omitted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct SessionPlan {
     settings: DaemonSettings,
-    /// With any of these, the node keeps its last valid settings.
+    /// If there are any problems, the node keeps its last valid settings.
     problems: Vec<String>,
-    /// Each of these concerns one neighbor, and the other settings still apply.
+    /// Each warning affects only one neighbor, so the other settings are still applied.
     warnings: Vec<String>,
 }
 
@@ -289,8 +293,8 @@ fn plan_sessions(agents: &[&LBNodeAgent], node: &BgpNode, ctx: SessionInputs<'_>
     plan
 }
 
-/// The LBNodeAgent whose `bgp` applies to a node. One that selects the node wins over one for all nodes; then names
-/// decide.
+/// Selects the LBNodeAgent whose `spec.bgp` applies to a node. One with a matching `nodeSelector` takes precedence over
+/// one without a selector. Ties are broken by name.
 fn select_bgp_config<'a>(
     agents: &[&'a LBNodeAgent],
     labels: &BTreeMap<String, String>,
@@ -305,7 +309,7 @@ fn select_bgp_config<'a>(
     Some(chosen)
 }
 
-/// Adds `bgp` of the LBNodeAgent named `agent` to a plan.
+/// Adds the settings in `bgp` to `plan`. `agent` is the LBNodeAgent's name, for use in messages.
 fn apply_bgp_config(plan: &mut SessionPlan, agent: &str, bgp: &BgpConfig, node: &BgpNode, ctx: SessionInputs<'_>) {
     let settings = &mut plan.settings;
     let problems = &mut plan.problems;
@@ -358,7 +362,8 @@ fn apply_bgp_config(plan: &mut SessionPlan, agent: &str, bgp: &BgpConfig, node: 
         }
     }
 
-    // A list with the routers of all racks works, because each node reaches one of them.
+    // Only warn if no neighbor is directly reachable. Listing every rack's router is valid, because each node reaches
+    // one of them.
     if settings.sessions.iter().all(|session| session.lacks_multihop(node)) {
         plan.warnings.extend(multihop_hints);
     }
@@ -375,7 +380,8 @@ fn bfd_timers(bgp: &BgpConfig, kind: DaemonKind) -> Result<(u16, u8), String> {
     Ok((interval, timers.multiplier.unwrap_or(DEFAULT_BFD_TIMERS.1)))
 }
 
-/// The sessions of a node with a neighbor: none if the neighbor is for other nodes, or is the node itself.
+/// Returns a node's sessions with one neighbor. There are none if the neighbor's selector excludes the node, or if the
+/// neighbor is the node itself.
 fn neighbor_sessions(
     bgp: &BgpConfig,
     neighbor: &BgpNeighbor,
@@ -442,14 +448,15 @@ fn selects_node(neighbor: &BgpNeighbor, node: &BgpNode) -> Result<bool, String> 
     Ok(selector.matches(&node.labels))
 }
 
-/// The other ends of the sessions with a neighbor.
+/// Resolves a neighbor entry to its peers. The address `gateway` can resolve to one peer per IP family.
 fn resolve_peers(neighbor: &BgpNeighbor, node: &BgpNode) -> Result<Vec<SessionPeer>, String> {
     match (neighbor.address.as_deref(), neighbor.interface.as_deref()) {
         (Some("gateway"), None) if node.routes.gateways.is_empty() => {
             Err(format!("node {} has no default gateway", node.name))
         }
         (Some("gateway"), None) => {
-            // A gateway of an unlisted family is used only if the node has no other.
+            // If `families` is set, prefer gateways in those families. Use another family's gateway only if the node
+            // has none of them.
             let is_listed = |ip: IpAddr| {
                 neighbor
                     .families
@@ -490,19 +497,19 @@ fn gateway_peer(ip: IpAddr, interface: &str) -> Result<SessionPeer, String> {
     Ok(SessionPeer::Address(ip, needs_interface.then(|| interface.to_owned())))
 }
 
-/// Daemons need the interface together with such an address.
+/// A link-local address can only be configured together with an interface.
 const fn is_ipv6_link_local(ip: IpAddr) -> bool {
     matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
-/// A short name for a text: changed texts have other names.
+/// Returns a short hash of `text`, for naming a configuration object after its content.
 fn content_hash(text: &str) -> String {
     let digest = Sha256::digest(text);
     let start = digest.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
     format!("{start:016x}")
 }
 
-/// Whether a name of an interface can be in a configuration.
+/// Whether an interface name is safe to put in a daemon's configuration.
 fn is_valid_interface_name(name: &str) -> bool {
     let is_word = name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
@@ -510,7 +517,8 @@ fn is_valid_interface_name(name: &str) -> bool {
     name.len() <= 15 && is_word && name.parse::<IpAddr>().is_err()
 }
 
-/// BIRD's strings cannot contain a double quote, and FRR's commands cannot contain a blank.
+/// Checks that the daemon can use a password. BIRD's strings can't contain a double quote, and FRR's arguments can't
+/// contain a space.
 fn check_password(password: &str, kind: DaemonKind) -> Result<(), String> {
     if password.is_empty() || password.len() > MAX_PASSWORD_BYTES {
         return Err(format!("must have 1 to {MAX_PASSWORD_BYTES} bytes"));
@@ -567,7 +575,7 @@ mod tests {
         serde_json::from_value(object).unwrap()
     }
 
-    /// Plans the sessions of the test node. Each key of its Secret `bgp` is its own password.
+    /// Plans the test node's sessions. The password for each key of the Secret `bgp` is the key's own name.
     fn plan_for(kind: DaemonKind, agents: &[LBNodeAgent]) -> SessionPlan {
         plan_for_node(&node(), kind, agents)
     }
@@ -599,12 +607,12 @@ mod tests {
         config_without_groups(plan.settings)
     }
 
-    /// Commands for a bgpd that has just started.
+    /// Returns the commands for a bgpd that has just started.
     fn initial_bgpd_commands(config: &DaemonConfig) -> Vec<String> {
         frr::FrrConfig::new(config, None).unwrap().commands_since(None).bgpd
     }
 
-    /// A neighbor with these fields besides its address and AS number.
+    /// Builds a neighbor with an address, an AS number and `extra_fields`.
     fn neighbor_with(extra_fields: &Value) -> Value {
         let mut neighbor = json!({"address": "10.0.0.1", "as": 64512});
         neighbor
@@ -614,7 +622,7 @@ mod tests {
         neighbor
     }
 
-    /// Asserts that the configurations of both daemons have these lines for the only neighbor.
+    /// Asserts that, with `neighbor` as the only neighbor, the BIRD and FRR configurations contain the given lines.
     fn assert_rendered(neighbor: &Value, bird: &str, frr: &str) {
         let config = valid_config(&json!({"as": 64515, "neighbors": [neighbor]}));
         let text = bird::render_config(&config);
@@ -786,7 +794,7 @@ mod tests {
             ["10.0.0.12", "192.168.56.1"]
         );
 
-        // Each node uses one object with `bgp`, and prefers one that selects it.
+        // Each node uses only one LBNodeAgent's `bgp`, and prefers one whose selector matches it.
         let router = |ip: &str| json!({"as": 1, "neighbors": [{"address": ip, "as": 2}]});
         let agents = [
             agent("a", &json!({"local": {}, "bgp": router("10.0.0.1")})),
@@ -979,7 +987,7 @@ mod tests {
             ("fd77::1", "fd56::/64", "[Some(fd56::11)]", "multihop"),
             ("gateway", "10.0.0.10", "[Some(10.0.0.10), None]", ""),
             ("gateway", "fd56::11", "[Some(10.0.0.11), None]", "is ignored"),
-            // An InternalIP that is on no interface.
+            // This InternalIP isn't assigned to any interface.
             ("10.0.0.1", "10.0.0.11", "[]", "node n1 has no address that matches"),
             ("10.0.0.1", "fd56::11", "[]", "the same IP family"),
             ("10.0.0.1", "eth0; }", "[]", "is not an IP address"),
@@ -1013,7 +1021,7 @@ mod tests {
     #[test]
     fn ebgp_neighbor_behind_a_router_needs_multihop() {
         let mut node = node();
-        // A /32 address with a gateway on the link, a subnet, and the peer of a point-to-point link.
+        // The node has a /32 address with an on-link gateway, a normal subnet, and a point-to-point link.
         let routes = "eth0 00000000 01011FAC 3 0 0 0 00000000\neth1 0038A8C0 00000000 1 0 0 0 00FFFFFF\n\
                       wg0 0100090A 00000000 5 0 0 0 FFFFFFFF\n";
         node.routes = GatewaysAndSubnets::parse(routes, "");
@@ -1179,7 +1187,7 @@ mod tests {
         }
     }
 
-    /// Sessions go down only if their own options change.
+    /// A session must only be restarted if its own options change.
     #[test]
     fn frr_gets_only_changed_commands() {
         let config = |communities: Value, neighbors: Value| {
@@ -1288,7 +1296,7 @@ mod tests {
                 "if net ~ [ 10.200.0.0/24{{32,32}} ] then {{ {attributes} bgp_path.prepend(64515); \
                  bgp_path.prepend(64515); accept; }}"
             ),
-            // A router of the node's AS would take a path with its own AS for a loop.
+            // With a prepended path, an iBGP neighbor would see its own AS and reject the route as a loop.
             &format!("if net ~ [ fd00:200::/64{{64,64}} ] then {{ {attributes} accept; }}"),
             "if net ~ [ 10.200.0.0/24{32,32} ] then { accept; }",
             "if net ~ [ 10.200.0.0/24{32,32} ] then reject;",
@@ -1347,7 +1355,7 @@ mod tests {
     }
 
     proptest! {
-        /// No input adds a line or a statement.
+        /// User input must never be able to add a line or a statement to the configuration.
         #[test]
         fn user_text_cannot_inject_config(text in "[a-c0-2.:;{}\"\n !#-]{0,9}", field in 0..5_usize) {
             let shape = |text: &str| {

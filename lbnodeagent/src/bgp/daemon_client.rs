@@ -1,4 +1,4 @@
-//! Clients for the control sockets of BIRD and FRR, and the queries for their sessions.
+//! Clients for BIRD's and FRR's control sockets, and the queries that read the state of their BGP sessions.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,13 +12,14 @@ use tokio::time::{Instant, sleep};
 
 use super::status::{DaemonKind, DaemonSocket, FAMILY_NOT_NEGOTIATED, SessionQueryResult, SessionState, bird, frr};
 
-/// Enough for a hundred thousand routes. No routing daemon sends a longer reply.
+/// The maximum size of a reply, which is enough for about 100,000 routes.
 const MAX_REPLY_BYTES: u64 = 32 * 1024 * 1024;
-/// How long a socket may be closed to the agent. A starting FRR creates it, and only then a script changes its group.
+/// How long to keep retrying if access to the socket is denied. When FRR starts, it creates the socket first, and a
+/// script then changes its group.
 const PERMISSION_TIMEOUT: Duration = Duration::from_secs(3);
 const PERMISSION_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// BIRD's control socket.
+/// A client for BIRD's control socket.
 pub(super) struct BirdClient<S>(BufReader<S>);
 
 impl<S: AsyncRead + AsyncWrite + Unpin> BirdClient<S> {
@@ -51,7 +52,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BirdClient<S> {
     }
 }
 
-/// The socket for vtysh of one of FRR's daemons.
+/// A client for the vtysh socket of one FRR daemon.
 pub(super) struct FrrClient<S>(BufReader<S>);
 
 impl<S: AsyncRead + AsyncWrite + Unpin> FrrClient<S> {
@@ -74,7 +75,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FrrClient<S> {
             return Err(describe_io_error(io::ErrorKind::UnexpectedEof.into()));
         }
 
-        // Two more zeros and the result: 0 is success, 1 a warning.
+        // The reply ends with two more NUL bytes and a status byte, where 0 means success and 1 means a warning.
         let mut trailer = [0; 3];
         limited.read_exact(&mut trailer).await.map_err(describe_io_error)?;
         let reply = String::from_utf8(reply).map_err(|_| "its response is not text".to_owned())?;
@@ -82,7 +83,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FrrClient<S> {
     }
 }
 
-/// All BGP sessions for unicast of either family.
+/// Returns the state of all of the daemon's IPv4 and IPv6 unicast BGP sessions.
 pub(crate) async fn query_daemon(daemon: &DaemonSocket) -> SessionQueryResult {
     let socket = retry_while_denied(|| UnixStream::connect(&daemon.socket)).await;
     query_sessions(daemon.kind, socket.map_err(describe_io_error)?).await
@@ -99,10 +100,10 @@ async fn retry_while_denied<T, F: Future<Output = io::Result<T>>>(mut connect: i
     }
 }
 
-/// Queries a daemon for its sessions over this connection.
+/// Queries a daemon for its sessions over `socket`.
 ///
 /// # Errors
-/// With a message for users, if the daemon does not respond or rejects a command.
+/// Returns a message for users if the daemon doesn't respond or rejects a command.
 pub async fn query_sessions(kind: DaemonKind, socket: impl AsyncRead + AsyncWrite + Unpin) -> SessionQueryResult {
     match kind {
         DaemonKind::Bird => query_bird(BirdClient::new(socket).await?).await,
@@ -117,12 +118,12 @@ async fn query_bird<S: AsyncRead + AsyncWrite + Unpin>(mut bird: BirdClient<S>) 
 
     let mut sessions = Vec::new();
     for protocol in bird::parse_protocols(&bird.query(bird::SHOW_PROTOCOLS).await?) {
-        // Prefixes of both families, where it carries both.
+        // If the session carries both IP families, this holds the prefixes of both.
         let mut prefixes = Ok(BTreeSet::new());
         let mut down = Err(protocol.state_text);
         if protocol.channels.iter().any(|(_, is_up)| *is_up) {
             down = Err(FAMILY_NOT_NEGOTIATED.to_owned());
-            // The session may have gone down meanwhile.
+            // The query can fail if the session has just gone down, so store the error instead of returning it.
             let reply = bird.query(&bird::show_export_command(&protocol.name)).await;
             prefixes = reply.map(|reply| bird::parse_prefixes(&reply));
         }

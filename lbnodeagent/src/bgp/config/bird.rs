@@ -1,4 +1,4 @@
-//! The configuration of BIRD 2 and 3.
+//! Generates the configuration file for BIRD 2 and 3.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -12,9 +12,10 @@ use super::route_policy::{Community, ExportRule};
 use super::{BgpSession, DaemonConfig, GRACEFUL_RESTART_SECS, SessionPeer, content_hash};
 use crate::bgp::status::frr::family_keyword;
 
-/// BIRD opens no session without a listening socket. Sessions that only connect have it on this port.
+/// BIRD won't open a session without a listening socket. Sessions that only make outgoing connections listen on this
+/// port, which leaves port 179 free.
 const UNUSED_LISTEN_PORT: u16 = 7940;
-/// Longest time in which a restarted BIRD sends no routes, because one of its sessions is not back yet.
+/// After a restart, BIRD waits up to this many seconds for all of its sessions to come back before it sends any routes.
 const RECOVERY_WAIT_SECS: u16 = 10;
 
 pub(super) fn render_config(config: &DaemonConfig) -> String {
@@ -59,14 +60,14 @@ fn push_bfd_protocol(text: &mut String, (interval, multiplier): (u16, u8)) {
     );
 }
 
-/// Adds a static route for each prefix. Its next hop is in the prefix, so BIRD itself withdraws it together with the
-/// last address.
+/// Adds a static route for each prefix. The next hop is inside the prefix, so BIRD withdraws the route by itself when
+/// the prefix's last address is removed.
 fn push_static_protocols(text: &mut String, prefixes: &BTreeSet<IpNet>) {
     for family in [Family::V4, Family::V6] {
         let channel = family_keyword(family);
         let _ = write!(text, "\nprotocol static prefixes_{channel} {{\n  {channel};\n");
         for prefix in prefixes.iter().filter(|prefix| Family::of(prefix.addr()) == family) {
-            // The first address of a subnet is no valid next hop.
+            // A subnet's network address isn't a valid next hop.
             let next_hop = prefix.hosts().find(|host| *host != prefix.network());
             let _ = writeln!(text, "  route {prefix} via {};", next_hop.unwrap_or(prefix.network()));
         }
@@ -74,7 +75,7 @@ fn push_static_protocols(text: &mut String, prefixes: &BTreeSet<IpNet>) {
     }
 }
 
-/// Adds the filter for the routes of a family in a session, and returns its name.
+/// Adds the export filter for one IP family of a session to `filters`, and returns its name.
 fn add_export_filter(
     session: &BgpSession,
     family: Family,
@@ -125,8 +126,8 @@ fn add_community_statement(community: &Community) -> String {
     }
 }
 
-/// Routers find the node at the other end of an interface by its router advertisements. These offer neither a route nor
-/// an address.
+/// Enables router advertisements on the interfaces of unnumbered sessions, because that is how the router discovers
+/// this node. The advertisements offer neither a route nor a prefix.
 fn push_radv_protocol(text: &mut String, sessions: &[BgpSession]) {
     let mut interfaces = String::new();
     for session in sessions {
@@ -141,7 +142,8 @@ fn push_radv_protocol(text: &mut String, sessions: &[BgpSession]) {
     }
 }
 
-/// BIRD keeps a session open as long as its protocol's name and options stay the same.
+/// Renders the `protocol bgp` block for one session. BIRD keeps the session up across reloads as long as the block's
+/// name and options are unchanged.
 fn render_protocol(session: &BgpSession, config: &DaemonConfig, filters: &mut BTreeMap<String, String>) -> String {
     let mut local = session.source.map_or_else(String::new, |ip| format!("{ip} "));
     if !config.listen_for.contains(&session.peer) {
@@ -166,8 +168,9 @@ fn render_protocol(session: &BgpSession, config: &DaemonConfig, filters: &mut BT
         }
     }
 
-    // BIRD treats a neighbor in its own AS as multihop, and sends BFD to port 4784. FRR and most switches expect it on
-    // port 3784 from a neighbor in their subnet. BIRD rejects multihop for a session with an interface.
+    // By default, BIRD treats an iBGP neighbor as multihop, and sends BFD packets to port 4784. FRR and most switches
+    // expect port 3784 from a neighbor in their own subnet, so mark those sessions as `direct`. BIRD also rejects
+    // multihop for a session that is bound to an interface.
     if let Some(hops) = session.multihop {
         lines.push(format!("multihop {hops}"));
     } else if session.is_internal() && (session.peer.has_interface() || session.bfd && session.is_on_link) {
@@ -193,7 +196,7 @@ fn render_protocol(session: &BgpSession, config: &DaemonConfig, filters: &mut BT
         let address = session
             .next_hop(family)
             .map_or_else(String::new, |ip| format!("next hop address {ip}; "));
-        // Without `next hop self`, internal neighbors would get the next hops of the static routes.
+        // Without `next hop self`, iBGP neighbors would receive the static routes' next hops.
         let options = format!("{extended}{address}next hop self; import none; export filter {filter};");
         lines.push(format!("{} {{ {options} }}", family_keyword(family)));
     }
@@ -203,7 +206,7 @@ fn render_protocol(session: &BgpSession, config: &DaemonConfig, filters: &mut BT
     format!("\nprotocol bgp '{name}' {{\n  {body};\n}}\n")
 }
 
-/// The protocol's name, which does not depend on its place in the list.
+/// Names the protocol after its peer, so that reordering the neighbors doesn't restart any session.
 fn protocol_name(peer: &SessionPeer) -> String {
     match peer {
         SessionPeer::Address(ip, None) => ip.to_string(),

@@ -1,7 +1,8 @@
-//! The configuration of FRR, as commands for bgpd and bfdd.
+//! Generates FRR's configuration, as commands for its bgpd and bfdd daemons.
 //!
-//! FRR has no way to load a whole configuration into a running daemon. So the difference to the last one is sent: a
-//! session stays open unless its own options change. Route maps are named after their content and never change.
+//! FRR can't load a complete configuration into a running daemon, so only the differences from the previous
+//! configuration are sent. A session stays up unless its own options change. Route maps are named after a hash of their
+//! content, and are never modified.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -17,60 +18,62 @@ use super::{BgpSession, DaemonConfig, DaemonSettings, GRACEFUL_RESTART_SECS, Ses
 use crate::bgp::status::BgpState;
 use crate::bgp::status::frr::family_keyword;
 
-/// A configuration that bgpd and bfdd can have.
+/// A complete configuration for bgpd and bfdd.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FrrConfig {
-    /// The AS of `router bgp`.
+    /// The AS number in the `router bgp` command.
     asn: u32,
-    /// The AS numbers that the node has in its sessions.
+    /// The local AS numbers of all sessions.
     #[serde(default)]
     local_asns: BTreeSet<u32>,
-    /// Its options. If one changes, the router is configured from scratch.
+    /// The options under `router bgp`. If any of them changes, the whole router is reconfigured from scratch.
     options: Vec<String>,
-    /// Lines of bfdd.
+    /// The configuration commands for bfdd.
     bfd: Vec<String>,
-    /// Entries of route maps, by the map's name.
+    /// The lines of each route map, by name.
     maps: BTreeMap<String, Vec<String>>,
-    /// Prefix lists, by name: their commands.
+    /// The commands that define each prefix list, by name.
     lists: BTreeMap<String, Vec<String>>,
-    /// The map that selects the addresses to announce.
+    /// The name of the route map that selects which connected routes to advertise.
     source: String,
-    /// Prefixes to announce that `redistribute connected` can miss.
+    /// The prefixes that need a `network` statement, because `redistribute connected` can miss them.
     #[serde(default)]
     networks: BTreeSet<IpNet>,
     neighbors: BTreeMap<String, FrrNeighbor>,
 }
 
-/// A neighbor of bgpd.
+/// The configuration of one bgpd neighbor.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct FrrNeighbor {
-    /// Lines of `router bgp` after `neighbor NAME`. If one changes, the session is reopened.
+    /// The arguments of each `neighbor NAME` command under `router bgp`. If any of them changes, the session is
+    /// restarted.
     options: Vec<String>,
-    /// The address families that the session carries, with the route map for what is sent.
+    /// The session's address families, each with the name of its outbound route map.
     families: BTreeMap<String, String>,
 }
 
-/// Commands for one configuration session of each daemon.
+/// The commands to send to each of FRR's daemons.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct FrrCommands {
-    /// FRR 10 rejects these commands, and has their settings by default.
+    /// Errors from these commands are ignored. FRR 10 rejects them, but their settings are its defaults.
     pub(super) zebra: Vec<String>,
     pub(super) bgpd: Vec<String>,
     pub(super) bfdd: Vec<String>,
 }
 
-/// The route map that rejects every route from routers.
+/// The inbound route map, which rejects every route that a neighbor sends.
 const DENY_ALL_MAP: &str = "NOTHING";
 /// The option that enables BFD for a neighbor.
 const BFD_OPTION: &str = "bfd profile node";
-/// The detail of the state `Active` in which FRR's connect timer is off, because the neighbor restarts gracefully.
+/// The `bgpStateIs` value that FRR reports while it waits for a neighbor's graceful restart. Its connect timer is
+/// stopped during that time.
 const WAITS_FOR_RESTARTING_PEER: &str = "passiveNSF";
 
 impl FrrConfig {
-    /// The configuration that replaces the `running` one.
+    /// Builds the configuration that should replace `running`.
     ///
     /// # Errors
-    /// If FRR cannot have sessions like these side by side.
+    /// Fails if FRR doesn't support this combination of sessions.
     pub(super) fn new(desired: &DaemonConfig, running: Option<&Self>) -> Result<Self, String> {
         let settings = &desired.settings;
         let mut config = Self {
@@ -87,7 +90,7 @@ impl FrrConfig {
             format!("transmit-interval {interval}"),
             format!("receive-interval {interval}"),
             format!("detect-multiplier {multiplier}"),
-            // Packets from a neighbor several hops away have a lower TTL than 254, FRR's default.
+            // FRR's default minimum TTL is 254, which would drop packets from multihop neighbors.
             "minimum-ttl 1".to_owned(),
         ];
         if settings.uses_bfd() {
@@ -108,9 +111,9 @@ impl FrrConfig {
         config.source = config.add_route_map(vec![
             "permit 10".to_owned(),
             format!("match interface {}", settings.interface),
-            // The metric that marks an address on old kernels would become its MED.
+            // On old kernels, VIPs are marked with a route metric, which FRR would otherwise advertise as the MED.
             "set metric 0".to_owned(),
-            // BIRD sends this origin too, so routers use nodes with either daemon as equal next hops.
+            // Use the same origin as BIRD, so that routers treat BIRD nodes and FRR nodes as equal-cost next hops.
             "set origin igp".to_owned(),
         ]);
 
@@ -127,15 +130,15 @@ impl FrrConfig {
         Ok(config)
     }
 
-    /// Records that bfdd has stopped or is new, while bgpd has kept running.
+    /// Records that bfdd has lost its configuration, because it stopped or restarted while bgpd kept running.
     pub(super) fn forget_bfd_profile(&mut self) {
         self.bfd.clear();
     }
 
-    /// The AS numbers that `router bgp` can have, the preferred ones first. A change of that number reopens all
-    /// sessions.
+    /// Returns the AS numbers that `router bgp` could use, in order of preference. The current number comes first,
+    /// because changing it restarts all sessions.
     fn router_as_candidates(&self, settings: &DaemonSettings, running: Option<&Self>) -> Vec<u32> {
-        // If the node has another AS in all sessions, none of them can stay open.
+        // If every session's local AS has changed, all sessions restart anyway, so the current number isn't preferred.
         let running = running.filter(|running| !running.local_asns.is_disjoint(&self.local_asns));
         let configured = settings.asn.filter(|asn| self.local_asns.contains(asn));
         let preferred = running.map(|running| running.asn).into_iter().chain(configured);
@@ -149,7 +152,7 @@ impl FrrConfig {
         name
     }
 
-    /// Adds a prefix list and returns its name. `ip` is FRR's keyword for the family.
+    /// Adds a prefix list and returns its name. `ip` is FRR's keyword for the IP family: `ip` or `ipv6`.
     fn add_prefix_list(&mut self, ip: &str, prefixes: &[RoutedPrefixes]) -> String {
         let lines = prefixes.iter().map(|RoutedPrefixes { net, length }| {
             let exact = format!(" ge {length} le {length}");
@@ -163,7 +166,7 @@ impl FrrConfig {
         name
     }
 
-    /// Adds the route map for the routes of a family that a session exports, and returns its name.
+    /// Adds the outbound route map for one IP family of a session, and returns its name.
     fn add_export_map(&mut self, session: &BgpSession, family: Family, desired: &DaemonConfig) -> String {
         let global_communities = &desired.settings.communities;
         let filter = desired.policies.export_filter(&session.names, family);
@@ -195,7 +198,7 @@ impl FrrConfig {
             sequence += 10;
         }
 
-        // A route map denies whatever matches no entry.
+        // A route map denies any route that matches none of its entries, so add a catch-all entry if needed.
         if filter.accepts_others {
             entries.push(format!("permit {sequence}"));
             entries.extend(next_hop);
@@ -204,12 +207,13 @@ impl FrrConfig {
         self.add_route_map(entries)
     }
 
-    /// The commands that turn the previous configuration into this one. `previous` is `None` if the daemons have just
-    /// started.
+    /// Returns the commands that change the `previous` configuration into this one. `previous` is `None` if the daemons
+    /// have just started.
     pub(super) fn commands_since(&self, previous: Option<&Self>) -> FrrCommands {
         let mut commands = FrrCommands::default();
         if previous.is_none() {
-            // Some neighbors are behind the default route.
+            // Some neighbors are only reachable through the default route, which older FRR versions don't use for next
+            // hop tracking by default.
             commands.zebra = ["ip", "ipv6"].map(|ip| format!("{ip} nht resolve-via-default")).into();
         }
         if previous.map(|previous| &previous.bfd) != Some(&self.bfd) {
@@ -252,10 +256,11 @@ impl FrrConfig {
         commands
     }
 
-    /// Whether [`Self::commands_since`] adds a neighbor whose BFD [`Self::restart_commands`] must enable later.
+    /// Whether [`Self::commands_since`] adds a neighbor without its BFD option, which [`Self::restart_commands`] must
+    /// then enable later.
     ///
-    /// FRR recreates a BFD session once the first TCP connection shows its interface. If BFD is up by then, the router
-    /// takes that for a failure, and drops the routes that it kept for a graceful restart.
+    /// FRR recreates a BFD session once the first TCP connection reveals its interface. If BFD is already up by then,
+    /// the router sees a failure, and drops the routes that it was keeping for a graceful restart.
     pub(super) fn defers_bfd(&self, previous: Option<&Self>) -> bool {
         let running = previous.filter(|old| !self.restarts_router(old));
         let mut with_bfd = self.neighbors.iter().filter(|(_, neighbor)| neighbor.has_bfd());
@@ -266,13 +271,14 @@ impl FrrConfig {
         (old.asn, &old.options, &old.source) != (self.asn, &self.options, &self.source)
     }
 
-    /// The commands that open sessions which FRR does not open by itself, and that enable BFD. `states` is the reply
-    /// to `show bgp neighbors json`.
+    /// Returns the commands that enable deferred BFD, and that restart sessions that FRR won't open by itself. `states`
+    /// is the reply to `show bgp neighbors json`. There are two cases of stalled sessions:
     ///
-    /// - FRR 10.3 opens no session while BFD is down, and many routers start BFD only for an open session. If
-    ///   `may_pause_bfd`, such a session is restarted without BFD. The next call enables BFD again.
-    /// - FRR does not connect to a router that restarts gracefully, although it may not listen either. Only a shutdown
-    ///   of the neighbor ends that wait. It discards the router's routes, of which the node accepts none.
+    /// - FRR 10.3 doesn't open a session while BFD is down, but many routers only start BFD once the session is up. If
+    ///   `may_pause_bfd` is set, the session is restarted without BFD, and the next call enables BFD again.
+    /// - FRR doesn't connect to a router that is in a graceful restart, even if FRR isn't listening for it either. The
+    ///   only way to end that wait is to shut the neighbor down. That discards the router's routes, which is harmless
+    ///   because the node accepts none.
     pub(super) fn restart_commands(&self, states: &Value, may_pause_bfd: bool) -> Vec<String> {
         let mut commands = Vec::new();
         for (name, neighbor) in &self.neighbors {
@@ -304,7 +310,7 @@ impl FrrConfig {
         commands
     }
 
-    /// The commands that add and remove the `network` statements of a family.
+    /// Returns the commands that add and remove `network` statements for one IP family.
     fn network_commands(&self, running: &Self, family: Family) -> Vec<String> {
         let is_in_family = |net: &&IpNet| Family::of(net.addr()) == family;
         let added = self.networks.difference(&running.networks).filter(is_in_family);
@@ -315,13 +321,13 @@ impl FrrConfig {
             .collect()
     }
 
-    /// Whether a neighbor is configured with the same options and families, so that its session stays open.
+    /// Whether the neighbor `name` has the same options and families as `other`, so that its session can stay up.
     fn has_same_session(&self, name: &str, other: &FrrNeighbor) -> bool {
         let neighbor = self.neighbors.get(name);
         neighbor.is_some_and(|own| own.options == other.options && own.families.keys().eq(other.families.keys()))
     }
 
-    /// The commands below `router bgp`.
+    /// Appends the commands for the `router bgp` section.
     fn push_router_commands(&self, running: &Self, restarts_router: bool, bgpd: &mut Vec<String>) {
         bgpd.push(format!("router bgp {}", self.asn));
         if restarts_router {
@@ -341,7 +347,8 @@ impl FrrConfig {
             let options = neighbor.options.iter().filter(|option| *option != BFD_OPTION);
             for (index, option) in options.enumerate() {
                 bgpd.push(format!("neighbor {name} {option}"));
-                // A session that opens before all of this is configured may send nothing.
+                // Keep the neighbor shut down until it is fully configured. A session that comes up earlier may not
+                // send any routes.
                 if index == 0 {
                     bgpd.push(format!("neighbor {name} shutdown"));
                 }
@@ -369,7 +376,7 @@ impl FrrConfig {
                     lines.push(format!("neighbor {name} route-map {map} out"));
                 }
             }
-            // FRR applies each command at once, so a new prefix must follow its route maps.
+            // FRR applies each command immediately, so add new prefixes only after the route maps that apply to them.
             lines.extend(networks);
 
             if !lines.is_empty() {
@@ -395,11 +402,12 @@ impl FrrNeighbor {
     }
 }
 
-/// Lines of a route map that add communities.
+/// Returns the route map lines that add these communities.
 fn community_lines<'a>(to_add: impl Iterator<Item = &'a Community>) -> Vec<String> {
     let mut standard = String::new();
     let mut large = String::new();
-    // A group can repeat the global communities, and FRR limits a command to 4096 bytes.
+    // Remove duplicates, because a ServiceGroup can repeat the global communities and FRR limits a command to 4096
+    // bytes.
     let mut seen = BTreeSet::new();
     for community in to_add.filter(|community| seen.insert(**community)) {
         let _ = match community {
@@ -413,8 +421,8 @@ fn community_lines<'a>(to_add: impl Iterator<Item = &'a Community>) -> Vec<Strin
     standard.into_iter().chain(large).collect()
 }
 
-/// The AS of `router bgp`: that of the internal sessions, since FRR cannot have any in another AS. Without those it is
-/// the first suitable candidate, and without any session 0.
+/// Chooses the AS number for `router bgp`. If there are iBGP sessions, it must be their AS, because FRR supports iBGP
+/// only in the router's own AS. Otherwise it is the first suitable candidate, or 0 if there are no sessions.
 fn router_as(sessions: &[BgpSession], candidates: &[u32]) -> Result<u32, String> {
     let mut internal = sessions.iter().filter(|session| session.is_internal());
     if let Some(first) = internal.next() {
@@ -428,7 +436,7 @@ fn router_as(sessions: &[BgpSession], candidates: &[u32]) -> Result<u32, String>
         };
     }
 
-    // FRR 8 would treat a neighbor in this AS as internal.
+    // Avoid an AS that any neighbor is in, because FRR 8 would treat that neighbor as iBGP.
     let has_no_neighbor = |asn: &&u32| sessions.iter().all(|session| session.asn != RemoteAs::Number(**asn));
     let asn = candidates.iter().find(has_no_neighbor).or(candidates.first());
     Ok(asn.copied().unwrap_or_default())

@@ -1,4 +1,5 @@
-//! The addresses of this node that the configuration of a routing daemon depends on.
+//! Extracts the node addresses and VIP prefixes that the routing daemon's configuration depends on from a kernel
+//! snapshot.
 
 use std::collections::BTreeSet;
 use std::iter::successors;
@@ -11,8 +12,8 @@ use ipnet::IpNet;
 use super::is_ipv6_link_local;
 use crate::bgp::status::DaemonKind;
 
-/// The addresses that a session can start from. Those of the default interface come first, and permanent ones before
-/// expiring ones.
+/// Returns the addresses that can be a session's source IP. Addresses on the default route's interface come first, and
+/// permanent addresses come before expiring ones.
 pub(super) fn host_addresses(kernel: &KernelSnapshot) -> Vec<(IpAddr, String)> {
     let ipvs = kernel.link_by_name(IPVS_INTERFACE).map(|link| link.index);
     let mut addresses: Vec<&KernelAddress> = kernel.addresses.iter().collect();
@@ -54,7 +55,8 @@ const fn is_aggregated(address: &KernelAddress) -> bool {
     address.prefix_len < Family::of(address.ip).bits()
 }
 
-/// The interface's addresses that are advertised as part of a wider prefix, with their host bits.
+/// Returns the addresses on `interface` that are advertised as part of a wider prefix. The results keep their host
+/// bits.
 pub(super) fn aggregated_addresses(kernel: &KernelSnapshot, interface: &str) -> Vec<IpNet> {
     advertised_addresses(kernel, interface)
         .filter(|address| is_aggregated(address))
@@ -62,16 +64,18 @@ pub(super) fn aggregated_addresses(kernel: &KernelSnapshot, interface: &str) -> 
         .collect()
 }
 
-/// The subnets of the VIPs that have no host prefix. All interfaces count, because a local VIP can become a routed one.
+/// Returns the subnets of all VIPs whose prefix is shorter than /32 or /128. VIPs on every interface count, because a
+/// local VIP can later become a routed one.
 pub(super) fn vip_subnets(kernel: &KernelSnapshot) -> BTreeSet<IpNet> {
     let vips = kernel.managed_addresses().filter(|address| is_aggregated(address));
     vips.filter_map(KernelAddress::subnet).collect()
 }
 
-/// The prefixes of an interface that must be listed in the daemon's configuration. `seen_subnets` has all
-/// [`vip_subnets`] since the Pod started.
+/// Returns the prefixes on `interface` that must be listed explicitly in the daemon's configuration. `seen_subnets`
+/// holds all [`vip_subnets`] seen since the Pod started.
 ///
-/// FRR's list is kept short, because FRR withdraws a listed prefix only when the sidecar removes it.
+/// For FRR, the list is kept as short as possible, because FRR doesn't withdraw a listed prefix until the sidecar
+/// removes it.
 pub(super) fn explicit_prefixes(
     kernel: &KernelSnapshot,
     interface: &str,
@@ -81,12 +85,13 @@ pub(super) fn explicit_prefixes(
     let was_aggregated =
         |ip: IpAddr| successors(Some(ip.into()), IpNet::supernet).any(|net| seen_subnets.contains(&net));
     let needed = advertised_addresses(kernel, interface).filter(|address| match kind {
-        // BIRD withdraws a prefix when any of its addresses is removed, even if others stay.
+        // BIRD withdraws a connected prefix when any one of its addresses is removed, even if others remain.
         DaemonKind::Bird => is_aggregated(address),
-        // FRR 10 creates no connected route for such an address.
+        // FRR 10 doesn't create a connected route for an address with the `noprefixroute` flag.
         DaemonKind::Frr if address.has_no_prefix_route => true,
-        // zebra 10 keeps the local route of a removed address if its subnet has other addresses. When the address
-        // returns with a host prefix, that route hides the connected one from `redistribute connected`.
+        // In FRR 10, zebra keeps a removed address's local route if the subnet still has other addresses. If the
+        // address is later added back with a host prefix, that stale route hides the connected route from
+        // `redistribute connected`.
         DaemonKind::Frr => !is_aggregated(address) && was_aggregated(address.ip),
     });
     needed.filter_map(KernelAddress::subnet).collect()

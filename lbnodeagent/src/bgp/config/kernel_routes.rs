@@ -1,18 +1,18 @@
-//! The gateways and subnets of this node, from the kernel's routing tables in `/proc/net`.
+//! Reads this node's gateways and subnets from the kernel's routing tables in `/proc/net`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 
-/// The routes of a node that matter for its neighbors.
+/// The routing information that determines how a node reaches its BGP neighbors.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GatewaysAndSubnets {
-    /// The default gateway of each family, and the interface that leads to it.
+    /// The default gateway for each IP family, with the name of its interface.
     pub(super) gateways: Vec<(IpAddr, String)>,
-    /// The subnets that the node is in.
+    /// The subnets that the node is directly connected to.
     subnets: Vec<IpNet>,
-    /// Everything else that needs no router: the peers of point-to-point links, and subnets without a route in the main
-    /// table.
+    /// Other directly reachable destinations: the peers of point-to-point links, and subnets that have no route in the
+    /// main table.
     pub(super) other_connected: Vec<IpNet>,
 }
 
@@ -24,7 +24,7 @@ struct KernelRoute {
 }
 
 impl GatewaysAndSubnets {
-    /// Reads the tables. A family that the kernel does not have has none.
+    /// Reads the routing tables. If the kernel doesn't support an IP family, that family has no routes.
     pub(super) fn read() -> Self {
         let [ipv4, ipv6] = ["/proc/net/route", "/proc/net/ipv6_route"].map(std::fs::read_to_string);
         Self::parse(&ipv4.unwrap_or_default(), &ipv6.unwrap_or_default())
@@ -66,7 +66,7 @@ impl GatewaysAndSubnets {
             || self.gateways.iter().any(|(gateway, _)| *gateway == ip)
     }
 
-    /// The narrowest subnet of the node that contains this address.
+    /// Returns the most specific of the node's subnets that contains `ip`.
     pub(super) fn subnet_of(&self, ip: IpAddr) -> Option<IpNet> {
         self.subnets
             .iter()
@@ -76,8 +76,8 @@ impl GatewaysAndSubnets {
     }
 }
 
-/// A line of `/proc/net/route`: interface, destination, gateway, flags, …, metric, mask. Numbers have the lowest byte
-/// first.
+/// Parses a line of `/proc/net/route`. The columns are interface, destination, gateway, flags, …, metric and mask.
+/// Addresses are little-endian hexadecimal numbers.
 fn parse_ipv4_route(line: &str) -> Option<KernelRoute> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let address = |text: &str| Some(Ipv4Addr::from(u32::from_str_radix(text, 16).ok()?.swap_bytes()));
@@ -90,7 +90,8 @@ fn parse_ipv4_route(line: &str) -> Option<KernelRoute> {
     })
 }
 
-/// A line of `/proc/net/ipv6_route`: destination, its length, source, its length, gateway, metric, …, interface.
+/// Parses a line of `/proc/net/ipv6_route`. The columns are destination, prefix length, source, prefix length, gateway,
+/// metric, … and interface.
 fn parse_ipv6_route(line: &str) -> Option<KernelRoute> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let address = |text: &str| Some(IpAddr::V6(Ipv6Addr::from(u128::from_str_radix(text, 16).ok()?)));

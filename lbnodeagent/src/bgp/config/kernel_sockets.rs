@@ -1,4 +1,4 @@
-//! The node's TCP sockets, from `/proc/net/tcp` and `/proc/net/tcp6`.
+//! Lists the node's TCP sockets from `/proc/net/tcp` and `/proc/net/tcp6`.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -15,7 +15,8 @@ pub(super) struct TcpConnection {
     pub(super) remote: SocketAddr,
 }
 
-/// Whether a program listens on a port. The kernel lists listening sockets first.
+/// Whether any program is listening on `port`. The kernel lists listening sockets first, so the search stops at the
+/// first other socket.
 pub(super) fn has_listener(family: Family, port: u16) -> bool {
     let mut listeners = read_sockets(family).take_while(|(state, _)| *state == TCP_LISTEN);
     listeners.any(|(_, socket)| socket.local.port() == port)
@@ -29,7 +30,7 @@ pub(super) fn established_connections() -> Vec<TcpConnection> {
     established.map(|(_, connection)| connection).collect()
 }
 
-/// The sockets of a family, each with its state.
+/// Returns the TCP sockets in one IP family, each with its state.
 fn read_sockets(family: Family) -> impl Iterator<Item = (u8, TcpConnection)> {
     let name = if family == Family::V4 { "tcp" } else { "tcp6" };
     let file = File::open(format!("/proc/net/{name}")).into_iter();
@@ -45,7 +46,7 @@ fn parse_socket(line: &str) -> Option<(u8, TcpConnection)> {
     Some((state, TcpConnection { local, remote }))
 }
 
-/// The kernel prints an address as words of 32 bits in the host's byte order.
+/// Parses an address and port. The kernel prints the address as 32-bit hexadecimal words in host byte order.
 fn parse_endpoint(text: &str) -> Option<SocketAddr> {
     let (address, port) = text.split_once(':')?;
     let mut bytes = Vec::new();

@@ -1,9 +1,10 @@
-//! Selects the sessions for which the routing daemon listens on TCP port 179.
+//! Decides for which sessions the routing daemon listens on TCP port 179.
 //!
-//! The Pod network may need that port for its own BGP, and may start later. So the daemon only connects, unless its
-//! settings need the port, or a neighbor connects while the daemon's own connections fail. The latter is a guess: a
-//! wrong password looks the same. So it never restarts an FRR that has a session, and only a connection that the
-//! neighbor has really opened is remembered for the next Pod.
+//! The CNI plugin may need that port for its own BGP daemon, and may start later. The routing daemon therefore only
+//! makes outgoing connections, unless its settings require listening, or a neighbor is trying to connect while the
+//! outgoing connections fail. The second case is a heuristic, because a wrong password has the same symptoms. For that
+//! reason, it never restarts FRR while a session is up, and a neighbor is only remembered for the next Pod if it has
+//! really established an incoming connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -22,26 +23,30 @@ use crate::bgp::status::frr::family_keyword;
 use crate::bgp::status::{BgpState, DaemonKind, REPORT_DELAY, SessionState};
 
 const BGP_PORT: u16 = 179;
-/// Limits the work that a flood of SYNs causes.
+/// Limits the work that a SYN flood can cause.
 const MAX_SYNS_PER_READ: usize = 1024;
 
 pub(super) struct ListenPort {
     kind: DaemonKind,
-    /// The Pod's directory. It has a file for each family in which the daemon may listen, which FRR's script reads.
+    /// The Pod's shared directory. It contains one file for each IP family in which the daemon may listen, and FRR's
+    /// start script reads those files.
     directory: PathBuf,
-    /// Receive copies of the SYNs for port 179. Empty without `NET_RAW`: the daemon then listens for all sessions.
+    /// Raw sockets that receive a copy of each SYN to port 179. Without `NET_RAW` there are none, and the daemon
+    /// listens for all sessions.
     syn_sockets: Vec<UdpSocket>,
-    /// Neighbors that have tried to connect, with the time of the first SYN.
+    /// The neighbors that have tried to connect, each with the time of its first SYN.
     attempts: BTreeMap<IpAddr, Instant>,
-    /// Neighbors that connect while the daemon's own connections fail, and for which FRR would have to restart.
+    /// The neighbors that seem to need the port, but that FRR can't listen for without a restart.
     deferred: BTreeSet<IpAddr>,
-    /// Such neighbors that the daemon listens for. They stay as long as the Pod, because a change ends their sessions.
+    /// The neighbors that the daemon listens for because they try to connect while its own connections fail. They are
+    /// kept for the life of the Pod, because a change would restart their sessions.
     detected: PersistedValue<BTreeSet<IpAddr>>,
-    /// Neighbors that have opened their sessions with an earlier Pod of this node.
+    /// The neighbors that established incoming connections to an earlier Pod on this node.
     remembered: PersistedValue<BTreeSet<IpAddr>>,
-    /// Families in which another program had the port. It stays that program's while the program restarts.
+    /// The IP families in which another program has been seen using the port. The port is never claimed there, even
+    /// while that program restarts.
     taken: BTreeSet<Family>,
-    /// Sessions that need a port which is taken.
+    /// The peers whose sessions need the port, but can't have it because it is taken.
     blocked: Vec<SessionPeer>,
 }
 
@@ -61,7 +66,7 @@ impl ListenPort {
         }
     }
 
-    /// Returns the peers to listen for, and claims the port in their families.
+    /// Returns the peers to listen for, and claims the port in their IP families.
     pub(super) fn select_peers(&mut self, settings: &DaemonSettings) -> BTreeSet<SessionPeer> {
         let needed: Vec<SessionPeer> = settings
             .sessions
@@ -91,7 +96,7 @@ impl ListenPort {
         blocked.into_iter().chain(deferred)
     }
 
-    /// Reads the SYNs of neighbors. Returns whether [`Self::record_sessions`] is due.
+    /// Reads the SYNs that neighbors have sent. Returns whether the caller should now call [`Self::record_sessions`].
     pub(super) fn record_attempts(&mut self, settings: Option<&DaemonSettings>) -> bool {
         for socket in &self.syn_sockets {
             let senders = std::iter::from_fn(|| socket.recv_from(&mut [0]).ok());
@@ -104,7 +109,7 @@ impl ListenPort {
         !self.blocked.is_empty() || !self.deferred.is_empty() || self.attempts.values().any(is_overdue)
     }
 
-    /// Detects neighbors that tried to connect a while ago, and that the daemon still cannot connect to.
+    /// Detects the neighbors that tried to connect a while ago, and that the daemon still can't connect to.
     pub(super) fn record_sessions(&mut self, settings: &DaemonSettings, sessions: &[SessionState]) {
         let session_with = |ip: IpAddr| {
             let has_ip = |session: &&SessionState| session.neighbor.split('%').next() == Some(&ip.to_string());
@@ -118,7 +123,8 @@ impl ListenPort {
         candidates.append(&mut self.deferred);
         candidates.retain(|ip| connects_to(settings, *ip) && !is_up(*ip));
 
-        // FRR reads its listening addresses only when it starts. So it gets all families while it has no session to lose.
+        // FRR only reads its listen addresses at startup. If it has no session to lose, claim the port for all of its
+        // IP families now, so that it needs only one restart.
         if self.kind == DaemonKind::Frr && !candidates.is_empty() {
             if sessions.iter().any(is_established) {
                 let needs_restart = |ip: &IpAddr| !self.claim_file(Family::of(*ip)).exists();
@@ -130,7 +136,7 @@ impl ListenPort {
             }
         }
 
-        // A session that is up without the port does not need it.
+        // If a blocked session has come up anyway, it doesn't need the port.
         let connected: BTreeSet<IpAddr> = self
             .blocked
             .iter()
@@ -141,7 +147,8 @@ impl ListenPort {
         self.remembered.set(&self.remembered.value - &connected);
     }
 
-    /// Stores the neighbors that the next Pod listens for from its start. The daemon must still have its connections.
+    /// Saves the neighbors that the next Pod should listen for from the start. Call this while the daemon's connections
+    /// are still open.
     pub(super) fn remember_neighbors(&mut self, settings: &DaemonSettings) {
         if !self.detected.value.is_empty() || !self.remembered.value.is_empty() {
             let neighbors = self.neighbors_to_remember(settings, &established_connections());
@@ -149,7 +156,8 @@ impl ListenPort {
         }
     }
 
-    /// A neighbor without any connection stays as it was.
+    /// A detected neighbor is added if it has an incoming connection, and any neighbor is dropped if it has an outgoing
+    /// one. Without a connection, its status doesn't change.
     fn neighbors_to_remember(&self, settings: &DaemonSettings, connections: &[TcpConnection]) -> BTreeSet<IpAddr> {
         let neighbors = settings.sessions.iter().filter_map(|session| {
             let ip = session.peer.ip()?;
@@ -166,7 +174,8 @@ impl ListenPort {
         neighbors.collect()
     }
 
-    /// BIRD does not connect to a neighbor whose address it does not know.
+    /// Whether the daemon must listen for a session. That includes unnumbered sessions, because BIRD can't connect to a
+    /// neighbor whose address it doesn't know.
     fn needs_port(&self, session: &BgpSession) -> bool {
         let is_active = |ip| self.detected.value.contains(&ip) || self.remembered.value.contains(&ip);
         session.is_passive || self.syn_sockets.is_empty() || session.peer.ip().is_none_or(is_active)
@@ -176,7 +185,7 @@ impl ListenPort {
         self.directory.join(format!("listen-{}", family_keyword(family)))
     }
 
-    /// Returns whether the daemon may listen in the family of this peer.
+    /// Claims the port in the peer's IP family, unless another program has it. Returns whether the daemon may listen.
     fn claim_port(&mut self, peer: &SessionPeer) -> bool {
         let family = peer.ip().map_or(Family::V6, Family::of);
         let claim = self.claim_file(family);
@@ -196,7 +205,7 @@ impl ListenPort {
     }
 }
 
-/// Whether the daemon opens connections to this address.
+/// Whether the daemon makes outgoing connections to `ip`.
 fn connects_to(settings: &DaemonSettings, ip: IpAddr) -> bool {
     settings
         .sessions
@@ -204,7 +213,7 @@ fn connects_to(settings: &DaemonSettings, ip: IpAddr) -> bool {
         .any(|session| session.peer.ip() == Some(ip) && !session.is_passive)
 }
 
-/// The daemon has tried to connect at least once in this time.
+/// Whether enough time has passed that the daemon must have tried to connect at least once.
 fn is_overdue(since: &Instant) -> bool {
     since.elapsed() >= REPORT_DELAY
 }
@@ -213,24 +222,27 @@ fn is_established(session: &SessionState) -> bool {
     session.state == BgpState::Established
 }
 
-/// Whether the daemon's connections fail. With a wrong AS number they succeed, and the session fails afterwards.
+/// Whether the daemon's outgoing TCP connections fail. A wrong AS number doesn't count, because the connection succeeds
+/// and the session only fails afterwards.
 fn fails_to_connect(session: &SessionState) -> bool {
     matches!(session.state, BgpState::Active | BgpState::Connect) && !session.has_wrong_as
 }
 
-/// Opens a raw socket, which takes the calls of a UDP socket.
+/// Opens a raw socket that receives SYNs to port 179. It is returned as a `UdpSocket`, whose methods also work on raw
+/// sockets.
 fn open_syn_socket(family: Family) -> io::Result<UdpSocket> {
-    // Loads the offset of the TCP header. Only IPv4 passes its own header to the socket.
+    // The first instruction loads the offset of the TCP header. Raw IPv4 sockets include the IP header, but raw IPv6
+    // sockets don't.
     let (domain, load_offset) = match family {
         Family::V4 => (Domain::IPV4, 0xb1),
         Family::V6 => (Domain::IPV6, 0x01),
     };
     let filter = [
         SockFilter::new(load_offset, 0, 0, 0),
-        // The destination port.
+        // Match the destination port.
         SockFilter::new(0x48, 0, 0, 2),
         SockFilter::new(0x15, 0, 4, BGP_PORT.into()),
-        // SYN without ACK.
+        // Match packets with SYN set and ACK clear.
         SockFilter::new(0x50, 0, 0, 13),
         SockFilter::new(0x54, 0, 0, 0x12),
         SockFilter::new(0x15, 0, 1, 0x02),
@@ -266,7 +278,7 @@ mod tests {
             let directory = std::env::temp_dir().join(format!("listen-port-{}-{thread:?}", std::process::id()));
             std::fs::create_dir_all(&directory).unwrap();
             let mut port = ListenPort::new(kind, directory.clone(), directory.join("neighbors.json"));
-            // Stands in for the raw sockets, which need a capability.
+            // Use a UDP socket in place of the raw sockets, which would need `NET_RAW`.
             port.syn_sockets = vec![UdpSocket::bind("127.0.0.1:0").unwrap()];
 
             let neighbors: [Value; 3] = [FIRST, SECOND, FIRST_V6].map(|ip| json!({"address": ip, "as": 64512}));
@@ -279,7 +291,7 @@ mod tests {
             self.port.attempts.insert(ip.parse().unwrap(), since);
         }
 
-        /// Returns the peers that the daemon listens for afterwards.
+        /// Records the session states, and returns the peers that the daemon then listens for.
         fn record(&mut self, sessions: &[SessionState]) -> Vec<String> {
             self.port.record_sessions(&self.settings, sessions);
             let peers = self.port.select_peers(&self.settings);

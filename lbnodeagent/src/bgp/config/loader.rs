@@ -1,7 +1,7 @@
 //! Loads configurations into BIRD or FRR, and keeps the last valid one.
 //!
-//! The daemon's configuration and the last valid settings are in a directory of the Pod, which both containers share.
-//! The policies of former pools are in a directory of the node, so they outlive the Pod.
+//! The daemon's configuration and the last valid settings are stored in a Pod directory that both containers share. The
+//! route policies of former pools are stored in a directory on the node, so that they outlive the Pod.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -27,17 +27,20 @@ use crate::bgp::daemon_client::{BirdClient, FrrClient, connect_to_daemon, query_
 use crate::bgp::status::frr::SHOW_NEIGHBORS;
 use crate::bgp::status::{DaemonKind, DaemonSocket, problem_file};
 
-/// Time that BIRD has to load a configuration, and FRR to run one command: a dozen groups need hundreds.
+/// The timeout for BIRD to load a configuration, or for FRR to run one command. It applies per command because a dozen
+/// ServiceGroups need hundreds of FRR commands.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time that a session of FRR has to open without BFD.
+/// How often FRR is checked for stalled sessions. This is also how long a restarted session gets to come up before BFD
+/// is enabled again.
 const BFD_CHECK_INTERVAL: Duration = Duration::from_millis(1500);
-/// Time that a new neighbor has to connect without BFD. FRR first tries after one or two seconds.
+/// How long a new neighbor gets to connect before BFD is enabled. FRR makes its first attempt after one or two seconds.
 const BFD_START_DELAY: Duration = Duration::from_secs(3);
-/// Time between two restarts without BFD. BFD runs in between, for routers that open no session without it.
+/// The minimum time between session restarts without BFD. BFD is enabled in between, because some routers won't open a
+/// session without it.
 const BFD_RESTART_INTERVAL: Duration = Duration::from_secs(7);
-/// Number of commands rejected by FRR that a problem quotes.
+/// The maximum number of rejected FRR commands to quote in a problem message.
 const MAX_QUOTED_REJECTIONS: usize = 3;
-/// The file of [`SavedFrrState`] in the Pod's directory.
+/// The name of the file in the Pod's directory that stores [`SavedFrrState`].
 const FRR_STATE_FILE: &str = "frr.json";
 /// FRR's start script runs bfdd unless this file in the Pod's directory is empty.
 const BFD_REQUEST_FILE: &str = "bfd";
@@ -45,9 +48,9 @@ const BFD_REQUEST_FILE: &str = "bfd";
 /// The objects that the BGP configuration of a node depends on.
 #[derive(Debug)]
 pub struct BgpObjects<'a> {
-    /// The LBNodeAgents of the install namespace.
+    /// The LBNodeAgents in the installation namespace.
     pub agents: Vec<&'a LBNodeAgent>,
-    /// The ServiceGroups of the install namespace.
+    /// The ServiceGroups in the installation namespace.
     pub groups: Vec<&'a ServiceGroup>,
     pub node: &'a Node,
 }
@@ -57,39 +60,43 @@ pub struct ConfigLoader {
     daemon: DaemonSocket,
     directory: PathBuf,
     passwords: PathBuf,
-    /// The last settings without a problem that the daemon accepted.
+    /// The last settings that had no problems and that the daemon accepted.
     last_valid: PersistedValue<Option<DaemonSettings>>,
     policies: PersistedValue<RoutePolicyTable>,
-    /// The subnets that VIPs have had since the Pod started: see [`explicit_prefixes`].
+    /// All subnets that VIPs have been in since the Pod started: see [`explicit_prefixes`].
     seen_subnets: PersistedValue<BTreeSet<IpNet>>,
     listen_port: ListenPort,
     /// The configuration that was last sent to the daemon.
     loaded: Option<DaemonConfig>,
-    /// A configuration that the daemon rejected, with the error. It is not tried again.
+    /// A configuration that the daemon rejected, with the error. It isn't retried if there are valid settings to fall
+    /// back to.
     rejected: Option<(DaemonConfig, String)>,
     next_bfd_check: Instant,
     next_bfd_restart: Instant,
 }
 
-/// Configuration of FRR's daemons, kept for the next start of this program.
+/// The configuration that FRR's daemons currently have. It is saved so that a restarted sidecar can send only the
+/// differences.
 #[derive(Serialize, Deserialize)]
 struct SavedFrrState {
-    /// The sockets of bgpd and bfdd, which are new when the daemons are. bfdd's is zero while BFD is unused.
+    /// The identities of bgpd's and bfdd's sockets, which change when a daemon restarts. bfdd's is zero while BFD isn't
+    /// used.
     sockets: [(u64, i64); 2],
     config: frr::FrrConfig,
 }
 
-/// Result of an attempt to load a configuration that has not failed.
+/// The result of loading a configuration, if there was no error.
 enum ConfigLoadOutcome {
-    /// The daemon is not there yet.
+    /// The daemon isn't running yet.
     DaemonAbsent,
     Loaded,
 }
 
 impl ConfigLoader {
-    /// The loader writes into `directory`, and reads the Secrets that are mounted below `passwords`.
+    /// The loader writes its files to `directory`, and reads the Secrets that are mounted under `passwords`.
     pub fn new(daemon: DaemonSocket, directory: PathBuf, passwords: PathBuf) -> Self {
-        // The script must not take this program for an older one while the API server is unreachable.
+        // Create the file now, without waiting for the API server. Otherwise FRR's start script would assume an older
+        // sidecar, and run bfdd.
         if daemon.kind == DaemonKind::Frr && !directory.join(BFD_REQUEST_FILE).exists() {
             request_bfdd(&directory, false);
         }
@@ -131,7 +138,8 @@ impl ConfigLoader {
         let mut is_valid = plan.problems.is_empty();
         problems.extend(plan.problems);
 
-        // If there are no valid settings to keep, the valid neighbors get their sessions.
+        // If there are no earlier valid settings to keep, apply the new ones despite their problems, so that at least
+        // the valid neighbors get sessions.
         if (is_valid || self.last_valid.value.is_none())
             && let Err(error) = self.apply_settings(plan.settings, is_valid, kernel).await
         {
@@ -140,7 +148,7 @@ impl ConfigLoader {
         }
         if !is_valid && self.last_valid.value.is_some() {
             problems.push("the node keeps its last valid BGP configuration".to_owned());
-            // This also reverts a rejected change, of which FRR has applied the accepted commands.
+            // This also rolls back a rejected change, which FRR may have applied in part.
             self.load_last_valid(kernel).await;
         }
 
@@ -149,7 +157,8 @@ impl ConfigLoader {
         problems
     }
 
-    /// Call this for every snapshot, also before the daemon is configured: zebra reads the addresses from its start.
+    /// Call this for every kernel snapshot, even before the daemon is configured, because zebra tracks addresses from
+    /// the moment that it starts.
     pub(super) fn record_subnets(&mut self, kernel: &KernelSnapshot) {
         self.seen_subnets.set(&self.seen_subnets.value | &vip_subnets(kernel));
     }
@@ -159,7 +168,7 @@ impl ConfigLoader {
         self.loaded.is_some()
     }
 
-    /// Detects neighbors that the daemon must listen for. The next configuration has them.
+    /// Detects the neighbors that the daemon must listen for. They are included in the next configuration.
     pub(super) async fn detect_active_neighbors(&mut self) {
         let settings = self.loaded.as_ref().map(|loaded| &loaded.settings);
         if self.listen_port.record_attempts(settings)
@@ -170,14 +179,14 @@ impl ConfigLoader {
         }
     }
 
-    /// Stores the neighbors that the next Pod listens for. The daemon must still run.
+    /// Saves the neighbors that the next Pod should listen for. Call this while the daemon is still running.
     pub(super) fn remember_active_neighbors(&mut self) {
         if let Some(loaded) = &self.loaded {
             self.listen_port.remember_neighbors(&loaded.settings);
         }
     }
 
-    /// Loads the last valid settings with the present addresses. This needs no API server.
+    /// Loads the last valid settings, combined with the node's current addresses. This works without the API server.
     pub(super) async fn load_last_valid(&mut self, kernel: &KernelSnapshot) {
         if let Some(settings) = self.last_valid.value.clone() {
             let config = self.build_config(settings, kernel);
@@ -185,7 +194,7 @@ impl ConfigLoader {
         }
     }
 
-    /// Opens the sessions that FRR does not open by itself: see [`frr::FrrConfig::restart_commands`].
+    /// Restarts the sessions that FRR won't open by itself: see [`frr::FrrConfig::restart_commands`].
     pub(super) async fn restart_stalled_sessions(&mut self) {
         if self.daemon.kind != DaemonKind::Frr || !self.is_loaded() || Instant::now() < self.next_bfd_check {
             return;
@@ -215,7 +224,7 @@ impl ConfigLoader {
         self.next_bfd_check = Instant::now() + BFD_CHECK_INTERVAL;
     }
 
-    /// Loads settings, and stores them if they are valid and the daemon accepts them.
+    /// Loads `settings`, and saves them as the last valid settings if `is_valid` is set and the daemon accepts them.
     async fn apply_settings(
         &mut self,
         settings: DaemonSettings,
@@ -290,7 +299,8 @@ impl ConfigLoader {
         });
 
         let Ok(Some(result)) = configured.await else {
-            // A starting BIRD reads the file by itself, perhaps before it was replaced.
+            // BIRD isn't responding, but will read the file when it starts. It may already have read the old file, so
+            // report it as absent to try again later.
             return install().map(|()| ConfigLoadOutcome::DaemonAbsent);
         };
         tracing::info!(?result, "BIRD has another configuration");
@@ -321,7 +331,7 @@ impl ConfigLoader {
         let config = frr::FrrConfig::new(config, running)?;
         let mut rejected = match send_to_frr_daemons(&self.daemon.socket, &config.commands_since(running)).await {
             Ok(rejected) => rejected,
-            // A daemon that restarts has another socket.
+            // The daemon is probably restarting. Its new socket will trigger a full configuration.
             Err(error) => {
                 tracing::warn!(error, "FRR is not configured, will try again");
                 return Ok(ConfigLoadOutcome::DaemonAbsent);
@@ -331,7 +341,7 @@ impl ConfigLoader {
         if config.defers_bfd(running) {
             self.next_bfd_check = Instant::now() + BFD_START_DELAY;
         }
-        // bfdd may stop only after bgpd has removed its sessions.
+        // Update the request only now, because bfdd must not stop until bgpd has removed its BFD sessions.
         request_bfdd(&self.directory, uses_bfd);
 
         let written = write_json(&state_file, &SavedFrrState { sockets, config });
@@ -375,16 +385,17 @@ fn parse_node(object: &Node, mut routes: GatewaysAndSubnets, kernel: &KernelSnap
     }
 }
 
-/// Sends each daemon of FRR its commands. Returns those that bfdd and bgpd rejected.
+/// Sends the commands to each of FRR's daemons. Returns the commands that bfdd or bgpd rejected.
 async fn send_to_frr_daemons(bgpd_socket: &Path, commands: &frr::FrrCommands) -> Result<Vec<String>, String> {
     send_frr_commands(&bgpd_socket.with_file_name("zebra.vty"), &commands.zebra).await?;
-    // bgpd refers to the profile of bfdd.
+    // Configure bfdd first, because bgpd's commands refer to its profile.
     let mut rejected = send_frr_commands(&bgpd_socket.with_file_name("bfdd.vty"), &commands.bfdd).await?;
     rejected.extend(send_frr_commands(bgpd_socket, &commands.bgpd).await?);
     Ok(rejected)
 }
 
-/// Sends commands in one configuration session of a daemon of FRR. Returns the rejected ones, without passwords.
+/// Sends commands to one FRR daemon in a single configuration session. Returns the rejected commands, with any
+/// passwords removed.
 async fn send_frr_commands(socket: &Path, commands: &[String]) -> Result<Vec<String>, String> {
     if commands.is_empty() {
         return Ok(Vec::new());
@@ -404,14 +415,15 @@ async fn send_frr_commands(socket: &Path, commands: &[String]) -> Result<Vec<Str
     Ok(rejected)
 }
 
-/// Inode and creation time of a socket. A change of its owner leaves both as they are.
+/// Identifies a socket file by its inode and modification time. Both change when the socket is recreated, but not when
+/// its owner changes.
 fn socket_identity(socket: &Path) -> io::Result<(u64, i64)> {
     let metadata = std::fs::metadata(socket)?;
     Ok((metadata.ino(), metadata.mtime_nsec() ^ metadata.mtime()))
 }
 
-/// Reads a key of a Secret that is mounted below `directory`. Files often end with a newline, which is not part of the
-/// password.
+/// Reads a password from a Secret that is mounted under `directory`. Trailing newlines are removed, because files often
+/// end with one.
 fn read_password(directory: &Path, secret: &SecretKey) -> Result<String, String> {
     if [&secret.name, &secret.key]
         .into_iter()

@@ -1,7 +1,7 @@
-//! Which neighbors learn which routes: `routes` of the ServiceGroups, also for their former pools.
+//! Decides which neighbors receive which routes, based on the `routes` field of each ServiceGroup.
 //!
-//! Services keep their addresses if a pool is moved or its group is deleted. So the policy of a pool stays until
-//! another pool has its addresses.
+//! Services keep their VIPs if a pool is changed or its ServiceGroup is deleted. A former pool's policy therefore stays
+//! in effect until another pool covers its addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -14,29 +14,30 @@ use ipnet::IpNet;
 use kube::ResourceExt;
 use serde::{Deserialize, Serialize};
 
-/// Beyond this number, the oldest policies of former pools are dropped.
+/// The maximum number of policies to keep for former pools. The oldest are dropped first.
 const MAX_FORMER_POLICIES: usize = 1024;
 
 /// The policies of all pools that this node has seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RoutePolicyTable {
-    /// Present pools, then former ones. The first policy with a route's prefix applies.
+    /// The policies of current pools, followed by those of former pools. The first policy that contains a route's
+    /// prefix applies.
     pools: Vec<GroupRoutePolicy>,
-    /// Entries for addresses outside these pools. Set while a group with `routes` has Services in a pool that this node
-    /// has never seen.
+    /// The policy for addresses outside all known pools. It is set while a ServiceGroup with `routes` has Services in a
+    /// former pool that this node has never seen.
     fallback: Option<Vec<RoutePolicyEntry>>,
 }
 
-/// Prefixes of a ServiceGroup, and its `routes`.
+/// A ServiceGroup's prefixes, and the `routes` entries that apply to them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct GroupRoutePolicy {
     group: String,
     prefixes: BTreeSet<RoutedPrefixes>,
-    /// With `None`, all neighbors learn the prefixes, without attributes.
+    /// If this is `None`, the prefixes are advertised to all neighbors without extra attributes.
     entries: Option<Vec<RoutePolicyEntry>>,
 }
 
-/// An entry of `routes`.
+/// One entry in a ServiceGroup's `routes`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct RoutePolicyEntry {
     /// `None` selects all neighbors.
@@ -44,7 +45,7 @@ struct RoutePolicyEntry {
     attributes: RouteAttributes,
 }
 
-/// Attributes that are added to routes.
+/// The BGP attributes to set on advertised routes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RouteAttributes {
     pub(super) communities: Vec<Community>,
@@ -53,26 +54,27 @@ pub(super) struct RouteAttributes {
     pub(super) prepend: u8,
 }
 
-/// Rule for some routes in one session: their attributes, or `None` to send none of them.
+/// One rule in a session's export filter. Routes in `prefixes` are advertised with `attributes`, or are suppressed if
+/// that is `None`.
 pub(super) struct ExportRule {
     pub(super) prefixes: Vec<RoutedPrefixes>,
     pub(super) attributes: Option<RouteAttributes>,
 }
 
-/// The export filter of one session and family.
+/// The export filter for one IP family of one session.
 pub(super) struct ExportFilter {
-    /// The first rule with a route's prefix applies.
+    /// The first rule that contains a route's prefix applies.
     pub(super) rules: Vec<ExportRule>,
-    /// Whether routes that match no rule are sent.
+    /// Whether routes that match no rule are advertised.
     pub(super) accepts_others: bool,
 }
 
 /// The part of the policy table that a daemon's configuration needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct DaemonPolicies {
-    /// The first policy with a route's prefix applies.
+    /// The first policy that contains a route's prefix applies.
     groups: Vec<GroupRoutePolicy>,
-    /// Other routes that are known to need no policy. Empty if no group has `routes`.
+    /// Other prefixes that are known not to need a policy. This is empty if no ServiceGroup has `routes`.
     unrestricted: BTreeSet<RoutedPrefixes>,
 }
 
@@ -80,9 +82,10 @@ pub(super) struct DaemonPolicies {
 type EntriesByGroup = BTreeMap<String, Option<Vec<RoutePolicyEntry>>>;
 
 impl RoutePolicyTable {
-    /// Returns the table for the present groups, and their problems. With a problem, known prefixes keep their policy.
+    /// Returns the table updated for the current ServiceGroups, and any problems in them. If there is a problem, known
+    /// prefixes keep their previous policy.
     pub(super) fn with_groups<'a>(&self, objects: &[&'a ServiceGroup]) -> (Self, Vec<String>) {
-        // The allocator reports groups that do not parse. Their pools count as former ones.
+        // Skip invalid ServiceGroups, which the allocator reports. Their pools are treated as former pools.
         let parse = |object: &&'a ServiceGroup| Some((object.name_any(), *object, object.spec.parse().ok()?));
         let groups: Vec<(String, &ServiceGroup, Group)> = objects.iter().filter_map(parse).collect();
         let remote = || groups.iter().filter(|(_, object, _)| object.spec.remote.is_some());
@@ -115,14 +118,16 @@ impl RoutePolicyTable {
         let unseen = remote()
             .filter(|(name, object, _)| has_addresses_outside(object) && !has_former_pool(name))
             .filter_map(|(name, ..)| entries.get(name).cloned().flatten());
-        // If the groups with unseen pools differ, no neighbor learns their addresses.
+        // If several ServiceGroups have unseen pools and their `routes` differ, advertise those addresses to no
+        // neighbor.
         let fallback = unseen.reduce(|one, other| if one == other { one } else { Vec::new() });
 
         pools.append(&mut former);
         (Self { pools, fallback }, problems)
     }
 
-    /// The policies for a daemon whose interface has these addresses with a prefix wider than a host.
+    /// Returns the policies to load into the daemon. `aggregated` lists the interface's addresses whose prefix is
+    /// shorter than /32 or /128.
     pub(super) fn daemon_policies(&self, aggregated: &[IpNet]) -> DaemonPolicies {
         let groups = self.needed_policies();
         if groups.is_empty() {
@@ -132,7 +137,8 @@ impl RoutePolicyTable {
         DaemonPolicies { groups, unrestricted }
     }
 
-    /// Host routes, whose policies are always loaded in advance, and the aggregates of addresses without `routes`.
+    /// Returns the prefixes that are safe to advertise if no policy matches. These are all host routes, whose policies
+    /// are always loaded in advance, and the aggregates of addresses that no `routes` apply to.
     fn unrestricted_prefixes(&self, aggregated: &[IpNet]) -> BTreeSet<RoutedPrefixes> {
         let prefixes_of = |has_routes: bool| {
             let policies = self
@@ -143,14 +149,15 @@ impl RoutePolicyTable {
         };
         let mut unrestricted = all_host_routes();
 
-        // Listed in advance, so that the filters stay the same when Services come and go.
+        // List the pools' aggregates in advance, so that the filters don't change as Services come and go.
         for open in prefixes_of(false).filter(|open| open.length < open.net.max_prefix_len()) {
             if !prefixes_of(true).any(|other| other.net.contains(&open.net) || open.net.contains(&other.net)) {
                 unrestricted.insert(*open);
             }
         }
 
-        // Addresses from external IPAM, and aggregates that overlap a pool with `routes`.
+        // Add the remaining aggregates that are in use: addresses from external IPAM, and aggregates that overlap a
+        // pool with `routes`.
         for address in aggregated {
             let route = RoutedPrefixes {
                 length: address.prefix_len(),
@@ -163,14 +170,14 @@ impl RoutePolicyTable {
         unrestricted
     }
 
-    /// Whether an address is in a pool with `routes`.
+    /// Whether `ip` belongs to a pool whose ServiceGroup has `routes`.
     fn has_routes(&self, ip: IpAddr) -> bool {
         let has_ip = |routes: &RoutedPrefixes| routes.length == Family::of(ip).bits() && routes.net.contains(&ip);
         let policy = self.pools.iter().find(|policy| policy.prefixes.iter().any(has_ip));
         policy.is_some_and(|policy| policy.entries.is_some())
     }
 
-    /// The policies with `routes` and the exceptions from them, in their order.
+    /// Returns, in order, the policies that have `routes`, and those without `routes` that override a later policy.
     fn needed_policies(&self) -> Vec<GroupRoutePolicy> {
         let fallback = self.fallback.clone().map(|entries| GroupRoutePolicy {
             group: String::new(),
@@ -197,7 +204,7 @@ impl RoutePolicyTable {
 }
 
 impl GroupRoutePolicy {
-    /// `None` if the neighbor does not learn the prefixes.
+    /// Returns the route attributes for a neighbor, or `None` if the prefixes must not be advertised to it.
     fn attributes_for(&self, neighbor_names: &BTreeSet<String>) -> Option<RouteAttributes> {
         let Some(entries) = &self.entries else {
             return Some(RouteAttributes::default());
@@ -211,10 +218,10 @@ impl GroupRoutePolicy {
 }
 
 impl DaemonPolicies {
-    /// The filter for a neighbor with these names.
+    /// Builds the export filter for the neighbor that has these names.
     ///
-    /// After an edit of `aggregation`, the agent can add the new prefix before the daemon has its policy. So if `routes`
-    /// make any difference for this neighbor, its filter rejects unknown aggregates.
+    /// After `aggregation` is edited, the agent may add the new prefix before the daemon has loaded its policy. If any
+    /// `routes` entry affects this neighbor, the filter therefore rejects unknown aggregates.
     pub(super) fn export_filter(&self, neighbor_names: &BTreeSet<String>, family: Family) -> ExportFilter {
         let rule_for = |prefixes: &BTreeSet<RoutedPrefixes>, attributes| {
             let mut prefixes: Vec<RoutedPrefixes> = prefixes.iter().copied().collect();
@@ -243,9 +250,10 @@ fn all_host_routes() -> BTreeSet<RoutedPrefixes> {
     routes.into()
 }
 
-/// The policies of the groups' pools: first for their aggregated prefixes, then for their host routes.
+/// Returns the policies for the current pools: first those for aggregated prefixes, and then those for host routes.
 ///
-/// Agents announce an address without a pool as a host route. Its policy must be loaded before the pool is removed.
+/// Agents advertise a VIP as a host route once its pool is removed, so the host route's policy must already be loaded
+/// by then.
 fn present_policies(groups: &[(String, &ServiceGroup, Group)], entries: &EntriesByGroup) -> Vec<GroupRoutePolicy> {
     let mut aggregated = Vec::new();
     let mut hosts = Vec::new();
@@ -268,7 +276,7 @@ fn present_policies(groups: &[(String, &ServiceGroup, Group)], entries: &Entries
     aggregated
 }
 
-/// Parses `routes` of a group. Invalid communities are left out and added to `problems`.
+/// Parses a ServiceGroup's `routes`. Invalid communities are skipped, and reported in `problems`.
 fn parse_entries(object: &ServiceGroup, problems: &mut Vec<String>) -> Option<Vec<RoutePolicyEntry>> {
     let mut entries = Vec::new();
     for (index, route) in object.spec.routes.as_ref()?.iter().enumerate() {
@@ -309,7 +317,8 @@ fn has_addresses_outside(object: &ServiceGroup) -> bool {
         .any(|condition| condition.type_ == OUT_OF_RANGE_CONDITION && condition.status == "True")
 }
 
-/// Drops the prefixes that `covered` or an earlier policy contains, and adds the remaining ones to `covered`.
+/// Removes the prefixes that are already covered by `covered` or by an earlier policy, and adds the remaining ones to
+/// `covered`.
 fn drop_covered(
     policies: impl IntoIterator<Item = GroupRoutePolicy>,
     covered: &mut BTreeSet<RoutedPrefixes>,
@@ -322,12 +331,12 @@ fn drop_covered(
     remaining.collect()
 }
 
-/// Whether one element of a set contains all these routes.
+/// Whether a single element of `set` covers all of the given prefixes.
 fn is_covered(RoutedPrefixes { length, net }: RoutedPrefixes, set: &BTreeSet<RoutedPrefixes>) -> bool {
     std::iter::successors(Some(net), IpNet::supernet).any(|net| set.contains(&RoutedPrefixes { length, net }))
 }
 
-/// Well-known communities (RFC 1997, 3765, 7999 and 8326): their names, and their values behind 65535.
+/// The well-known communities (RFC 1997, 3765, 7999 and 8326). Each has a name, and the value N in `65535:N`.
 const WELL_KNOWN_COMMUNITIES: [(&str, u16); 6] = [
     ("no-export", 65281),
     ("no-advertise", 65282),
@@ -337,7 +346,7 @@ const WELL_KNOWN_COMMUNITIES: [(&str, u16); 6] = [
     ("blackhole", 666),
 ];
 
-/// A community: RFC 1997, or RFC 8092 for a large one.
+/// A standard BGP community (RFC 1997), or a large community (RFC 8092).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Community {
     Standard(u16, u16),
@@ -361,7 +370,8 @@ mod tests {
 
     use super::*;
 
-    /// A remote group in 10.200.0.0/24 whose addresses only these neighbors learn. With `null`, it has no `routes`.
+    /// Builds a remote ServiceGroup in 10.200.0.0/24 that is only advertised to `neighbors`. If that is `null`, the
+    /// group has no `routes`.
     fn group(name: &str, pool: &str, aggregation: &str, neighbors: &Value) -> ServiceGroup {
         let routes = (!neighbors.is_null()).then(|| json!([{"neighbors": neighbors}]));
         let pool = json!({"subnet": "10.200.0.0/24", "pool": pool, "aggregation": aggregation});
@@ -371,13 +381,13 @@ mod tests {
         serde_json::from_value(object).unwrap()
     }
 
-    /// The table of a node that has seen these sets of groups, one after the other.
+    /// Returns the table of a node that has seen each of these sets of ServiceGroups in turn.
     fn table_after(history: &[&[&ServiceGroup]]) -> RoutePolicyTable {
         let empty = RoutePolicyTable::default();
         history.iter().fold(empty, |table, groups| table.with_groups(groups).0)
     }
 
-    /// Which of the neighbors `tor` and `backup` learn a route.
+    /// Returns which of the neighbors `tor` and `backup` receive a route.
     fn recipients(table: &RoutePolicyTable, route: &str) -> String {
         recipients_of(&table.daemon_policies(&[]), route)
     }
@@ -485,7 +495,7 @@ mod tests {
         let table = table_after(&[&[&inner, &apart, &around]]);
         assert_eq!(recipients(&table, "10.200.0.16/28"), "tor backup");
 
-        // The last two are in no pool, as with Netbox.
+        // The last two addresses aren't in any pool, like addresses from NetBox.
         for address in ["10.200.0.33/24", "10.200.9.1/16", "10.9.0.1/24"] {
             let address: IpNet = address.parse().unwrap();
             let policies = table.daemon_policies(&[address]);

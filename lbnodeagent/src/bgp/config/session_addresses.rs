@@ -8,10 +8,11 @@ use ipnet::IpNet;
 
 use super::{BgpNode, BgpSession, SessionPeer, is_ipv6_link_local};
 
-/// Sets the session's source IP and next hop. A family for which the node has no next hop is dropped with a warning.
+/// Sets the session's source IP and next hop. If the node has no next hop for one of the session's IP families, that
+/// family is dropped with a warning.
 ///
 /// # Errors
-/// If the node cannot have this session. That does not affect its other sessions.
+/// Fails if the node can't establish this session at all. Its other sessions aren't affected.
 pub(super) fn assign_addresses(
     session: &mut BgpSession,
     neighbor: &BgpNeighbor,
@@ -27,7 +28,7 @@ pub(super) fn assign_addresses(
         session.is_on_link = node.routes.subnet_of(peer_ip).is_some();
         session.source = match requested {
             Some(net) => Some(find_source(net, peer_ip, node)?),
-            // Multihop BFD needs both addresses before the session is up.
+            // Multihop BFD needs an explicit source IP, because it must know both addresses before the session is up.
             None => node.source_address(peer_ip, session.bfd && session.is_multihop()),
         };
     } else if requested.is_some() {
@@ -53,7 +54,7 @@ pub(super) fn assign_addresses(
     Ok(())
 }
 
-/// Parses `sourceAddress`. With `address: gateway`, it applies only to the gateway of its own family.
+/// Parses `sourceAddress`. With `address: gateway`, it only applies to the gateway in the same IP family.
 fn requested_source(neighbor: &BgpNeighbor, peer: &SessionPeer) -> Result<Option<IpNet>, String> {
     let Some(text) = &neighbor.source_address else {
         return Ok(None);
@@ -85,7 +86,7 @@ fn check_reachable(peer: IpAddr, node: &BgpNode) -> Result<(), String> {
     Ok(())
 }
 
-/// The node's address in `net`, preferably one in the peer's subnet.
+/// Returns one of the node's addresses in `net`, preferring one in the peer's subnet.
 fn find_source(net: IpNet, peer: IpAddr, node: &BgpNode) -> Result<IpAddr, String> {
     let subnet = node.routes.subnet_of(peer);
     let candidates = node
@@ -100,8 +101,8 @@ fn find_source(net: IpNet, peer: IpAddr, node: &BgpNode) -> Result<IpAddr, Strin
     })
 }
 
-/// The node's address of `family` on the source IP's interface, or else on the interface to the peer. Left to
-/// themselves, the daemons could choose a VIP or a temporary address.
+/// Returns the node's address in `family`, preferring the source IP's interface and then the interface towards the
+/// peer. Without an explicit next hop, the daemon could pick a VIP or a temporary address.
 fn find_next_hop(session: &BgpSession, family: Family, node: &BgpNode) -> Option<IpAddr> {
     let source_interface = session.source.and_then(|source| node.interface_of(source));
     let candidates = || node.addresses().filter(|own| Family::of(*own) == family);
@@ -117,7 +118,7 @@ fn find_next_hop(session: &BgpSession, family: Family, node: &BgpNode) -> Option
     next_hop.or_else(|| candidates().next())
 }
 
-/// `None` if the peer is not directly connected.
+/// Returns the interface that leads to `peer`, or `None` if the peer isn't directly connected.
 fn interface_to<'a>(peer: &'a SessionPeer, node: &'a BgpNode) -> Option<&'a str> {
     match peer {
         SessionPeer::Address(_, Some(name)) | SessionPeer::Interface(name) => Some(name),

@@ -1,7 +1,7 @@
-//! `lbnodeagent bgp`: the program beside the routing daemon.
+//! The `lbnodeagent bgp` subcommand, which runs as a sidecar of the routing daemon and configures it.
 //!
-//! The program only reads from the API server and the kernel. Problems are written to a file that the node agent reads
-//! and reports.
+//! The sidecar only needs read access to the API server and the kernel. It writes its problems to a file, which the
+//! node agent reads and reports.
 
 use std::iter;
 use std::path::{Path, PathBuf};
@@ -52,13 +52,14 @@ struct SidecarFlags {
     daemon_set: Option<String>,
 }
 
-/// Time between two checks of the node's routes, the passwords and the daemon.
+/// How often the node's routes, the passwords and the daemon are checked.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Shortest pause between two listings of the node's addresses.
+/// The minimum pause between two dumps of the node's addresses.
 const MIN_REFRESH_PAUSE: Duration = Duration::from_millis(100);
-/// Ratio of the pause after a listing to its duration. It limits the processor time with many addresses.
+/// The pause after a dump is this many times as long as the dump took. That limits CPU usage on a node with many
+/// addresses.
 const REFRESH_PAUSE_FACTOR: u32 = 10;
-/// Time that the kubelet has to report a shutdown after it has signaled this Pod.
+/// How long to wait for the kubelet to report a node shutdown, after it has signaled this Pod.
 const SHUTDOWN_REPORT_WAIT: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
@@ -69,10 +70,10 @@ enum SidecarWatchEvent {
     Node(Event<Node>),
 }
 
-/// Runs until a signal.
+/// Runs until a stop signal arrives.
 ///
 /// # Errors
-/// If the flags are invalid or there is no API server.
+/// Fails if the flags are invalid, or no API server is configured.
 pub async fn run(arguments: impl Iterator<Item = std::ffi::OsString>) -> anyhow::Result<()> {
     let flags = SidecarFlags::parse_from(arguments);
     flags.common.log.init_logging()?;
@@ -83,7 +84,7 @@ pub async fn run(arguments: impl Iterator<Item = std::ffi::OsString>) -> anyhow:
         "BGP configuration starts"
     );
 
-    // The daemon's script waits for this file when the Pod stops.
+    // When the Pod stops, the daemon's start script waits for this file.
     let stop_file = flags.directory.join("stop");
     let _ = std::fs::remove_file(&stop_file);
 
@@ -105,7 +106,8 @@ pub async fn run(arguments: impl Iterator<Item = std::ffi::OsString>) -> anyhow:
     loop {
         loader.record_subnets(&kernel.snapshot);
 
-        // Routers without graceful restart have no routes until a new Pod has configured its daemon.
+        // Poll quickly until the daemon is configured, because routers without graceful restart have no routes to this
+        // node until then.
         if !loader.is_loaded() && started.elapsed() < REPORT_DELAY {
             ticks.reset_after(MIN_REFRESH_PAUSE);
         }
@@ -156,16 +158,16 @@ pub async fn run(arguments: impl Iterator<Item = std::ffi::OsString>) -> anyhow:
     }
 }
 
-/// Whether a newer Pod follows this one. Without responses from the API server, none is expected.
+/// Whether this Pod is stopping because a rollout is replacing it. Returns false if the API server doesn't respond.
 ///
-/// A node that shuts down stops its Pods too, also outdated ones. The kubelet reports the shutdown concurrently, so
-/// the Node is read twice. The deletion of the namespace stops outdated Pods as well.
+/// Outdated Pods also stop when their node shuts down or their namespace is deleted, and neither case counts. The
+/// kubelet may only report a shutdown after it has signaled the Pod, so the Node is read twice.
 async fn is_being_updated(client: Client, namespace: &str, daemon_set: Option<&str>, node_name: &str) -> bool {
     let Some(daemon_set) = daemon_set else { return false };
     let resource = ApiResource::erase::<DaemonSet>(&());
     let sets = Api::<DynamicObject>::namespaced_with(client.clone(), namespace, &resource);
     let nodes = Api::<SlimNode>::all(client.clone());
-    // The account may list Nodes, but not get them.
+    // The sidecar's ServiceAccount may list Nodes, but not get them.
     let local_node = ListParams::default().fields(&format!("metadata.name={node_name}"));
     let read_node_stays = || async {
         Ok::<_, kube::Error>(
@@ -192,7 +194,7 @@ async fn is_being_updated(client: Client, namespace: &str, daemon_set: Option<&s
         return false;
     }
 
-    // If this request fails, the first response stands.
+    // If the second request fails, trust the first response.
     sleep(SHUTDOWN_REPORT_WAIT).await;
     !matches!(timeout(POLL_INTERVAL / 2, read_node_stays()).await, Ok(Ok(false)))
 }
@@ -205,7 +207,7 @@ fn spawn_watches(client: Client, flags: &SidecarFlags) -> mpsc::UnboundedReceive
     daemon::spawn_watch(groups, WatchSelector::default(), &tx, SidecarWatchEvent::Group);
 
     let local_node = WatchSelector {
-        // Needed as long as the process runs.
+        // The selector is needed for the life of the process, so leaking it is harmless.
         fields: Some(format!("metadata.name={}", flags.node_name).leak()),
         labels: None,
     };
@@ -213,7 +215,7 @@ fn spawn_watches(client: Client, flags: &SidecarFlags) -> mpsc::UnboundedReceive
     rx
 }
 
-/// The node's links and addresses, listed again when they change.
+/// Keeps a snapshot of the node's links and addresses, and refreshes it when they change.
 struct KernelWatcher {
     client: KernelClient,
     snapshot: KernelSnapshot,
@@ -232,7 +234,7 @@ impl KernelWatcher {
         })
     }
 
-    /// Resolves when the snapshot needs a refresh. Cancel-safe.
+    /// Waits until the snapshot needs a refresh. This method is cancel-safe.
     async fn changed(&self) {
         sleep_until(self.next_refresh).await;
         if !self.has_failed {
@@ -282,7 +284,7 @@ mod tests {
 
     use super::*;
 
-    /// A client whose API server has a DaemonSet with this status, these Nodes, and a namespace with this metadata.
+    /// Returns a client for a fake API server with the given DaemonSet status, Nodes and namespace metadata.
     fn fake_client(status: &Value, nodes: &[Value], namespace: &Value) -> Client {
         let namespace = json!({"metadata": namespace}).to_string();
         let set = json!({"metadata": {"generation": 2}, "status": status}).to_string();

@@ -1,4 +1,4 @@
-//! Files that outlive the BGP sidecar's process.
+//! State files that survive a restart of the BGP sidecar.
 
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// A value with a copy in a file, for the next start of this program.
+/// A value that is saved to a file whenever it changes, and reloaded when the sidecar restarts.
 pub(super) struct PersistedValue<T> {
     path: PathBuf,
     pub(super) value: T,
