@@ -1,8 +1,8 @@
-//! Scheduling of work that runs in the background, between the steps of the agent.
+//! A timer for background jobs that run between the agent's steps.
 
 use decisions::Uptime;
 
-/// Starts a job when it is due, and never twice at a time. Time is a parameter.
+/// Decides when to start a job, and makes sure that only one instance runs at a time. Callers pass in the current time.
 #[derive(Debug, Default)]
 pub struct JobTimer {
     is_running: bool,
@@ -12,7 +12,8 @@ pub struct JobTimer {
 }
 
 impl JobTimer {
-    /// Returns whether to start the job now. It is wanted from `wanted_at` on, or not at all.
+    /// Returns whether the caller should start the job now. `wanted_at` is the earliest time at which the job is
+    /// needed, or `None` if it isn't needed.
     pub fn try_start(&mut self, now: Uptime, wanted_at: Option<Uptime>) -> bool {
         self.deadline = wanted_at.filter(|_| !self.is_running).map(|at| at.max(self.not_before));
         let is_due = self.deadline.take_if(|deadline| *deadline <= now).is_some();
@@ -21,7 +22,7 @@ impl JobTimer {
         is_due
     }
 
-    /// Records that the job has ended, and must not start again before this time.
+    /// Records that the job has finished, and that it must not start again before `not_before`.
     pub const fn finish(&mut self, not_before: Uptime) {
         (self.is_running, self.not_before) = (false, not_before);
     }

@@ -1,4 +1,4 @@
-//! The node agent's process: flags, wiring, shutdown.
+//! The node agent's entry point, which parses the flags, starts the runtime and waits for a stop signal.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -93,9 +93,9 @@ struct AgentFlags {
     reply_first_table: u32,
 }
 
-/// Time that remaining tasks get at exit. They have no work left by then.
+/// How long to wait for remaining tasks at exit. They have no important work left by then.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
-/// Enough for a node of any size: one thread gossips while the other parses a long list.
+/// Two threads are enough for any node size: one can keep gossiping while the other parses a large list of objects.
 const WORKER_THREADS: usize = 2;
 
 fn main() -> anyhow::Result<()> {

@@ -1,4 +1,4 @@
-//! Reports of this node: LBNode, events, metrics, and the state of the routing daemon.
+//! Reports this node's state through its LBNode, events and metrics, including the state of its routing daemon.
 
 pub mod bgp_monitor;
 pub mod event_dedup;

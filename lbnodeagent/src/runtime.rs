@@ -1,4 +1,5 @@
-//! The agent's runtime: feeds it inputs and executes its effects on Linux. It makes no decisions.
+//! The agent's runtime on Linux, which feeds inputs to the agent and executes its effects. It makes no decisions
+//! itself.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -56,15 +57,15 @@ use crate::vips::neighbor::{AnnounceSchedule, AnnounceTarget, NeighborAnnouncer}
 use crate::vips::reannounce::AnnouncedVips;
 use crate::vips::{conflict_probe, foreign_claims, router_solicitation};
 
-/// Time between checks whether probes and gossip of other nodes still arrive.
+/// How often the agent checks whether probes and gossip are still arriving from other nodes.
 const INBOUND_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Time that a stopping agent waits for its last status to be written.
+/// How long a stopping agent waits for its final status to be written.
 const FINAL_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs until `stop` resolves, then hands over this node's VIPs and leaves the gossip.
+/// Runs until `stop` resolves, and then hands over this node's VIPs and leaves the gossip.
 ///
 /// # Errors
-/// When gossip or netlink cannot start, or the input streams end.
+/// Fails if the gossip or netlink sockets can't be opened, or if an input stream ends unexpectedly.
 pub fn run(
     client: Client,
     settings: AgentSettings,
@@ -74,7 +75,7 @@ pub fn run(
     http_handles: (Readiness, StateRequestReceiver),
     stop: LocalBoxFuture<'static, ()>,
 ) -> LocalBoxFuture<'static, anyhow::Result<()>> {
-    // Boxed, so that the caller's crate does not compile the future again.
+    // The future is boxed so that the caller's crate doesn't have to compile it again.
     Box::pin(run_event_loop(
         client,
         settings,
@@ -155,8 +156,8 @@ async fn run_event_loop(
 
     let mut inbound_check = tokio::time::interval(INBOUND_CHECK_INTERVAL);
     inbound_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // `select!` picks among ready branches at random. A busy agent would take further steps, and be killed before it
-    // has handed its VIPs over.
+    // Check for the stop signal first, because `select!` picks a ready branch at random. Otherwise a busy agent could
+    // keep running steps, and be killed before it has handed over its VIPs.
     while stop.as_mut().now_or_never().is_none() {
         let deadline = agent.next_deadline().map(|at| host.started + at.since_start());
         let mut is_full_sync = true;
@@ -186,12 +187,12 @@ async fn run_event_loop(
                 continue;
             }
             () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => is_full_sync = false,
-            // Without memberlist, nodes would consider each other dead.
+            // Exit if gossip has stopped, because the nodes would otherwise consider each other dead.
             () = &mut join_loop => anyhow::bail!("gossip has ended"),
             () = &mut stop => break,
         }
 
-        // One step handles all inputs that are queued.
+        // Drain the queue, so that a single step handles all pending inputs.
         while let Ok(input) = inputs.try_recv() {
             agent.handle_input(host.now(), input);
         }
@@ -208,7 +209,7 @@ async fn run_event_loop(
 
 fn start_agent(host: &LinuxHost<'_>, settings: AgentSettings, metrics: AgentMetrics) -> Agent {
     let mut agent = Agent::new(settings, metrics, process_generation());
-    // Must be known before this node joins elections, or it could take addresses that it cannot serve.
+    // Check for kube-proxy's rules before joining the elections, or this node could take VIPs that it can't serve.
     let proxy_rules = JobResult::ProxyRules(kube_proxy::has_kernel_rules(host.settings.host));
     agent.handle_input(host.now(), AgentInput::JobDone(proxy_rules));
     agent.handle_input(host.now(), AgentInput::PreviousPeers(forwarding::nft::read_peers()));
@@ -225,7 +226,7 @@ async fn shut_down(agent: &mut Agent, host: &mut LinuxHost<'_>) {
     host.traffic.stop().await;
 }
 
-/// Responds to a request for `/state`, after adding the traffic and the timings of the failure detector.
+/// Adds the traffic counters and the failure detector's timings to a `/state` response, and sends it.
 async fn respond_with_state(
     request: StateRequest,
     mut response: AgentResponse,
@@ -248,15 +249,15 @@ async fn respond_with_state(
     request.reply(response);
 }
 
-/// Distinguishes this process from earlier ones on this node.
+/// Returns the current Unix time in seconds, which distinguishes this agent from earlier ones on the same node.
 fn process_generation() -> u64 {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
     since_epoch.map_or(1, |since_epoch| since_epoch.as_secs().max(1))
 }
 
-/// The interfaces on which the kernel replies to ARP for the addresses of all other interfaces. The greater
-/// `arp_ignore` applies: that of the interface or that of `all` (ip-sysctl).
-/// Empty unless kube-proxy is in IPVS mode: a node can have hundreds of interfaces, and every full sync calls this.
+/// Returns the interfaces on which the kernel answers ARP requests for the addresses of other interfaces. That requires
+/// `arp_ignore` to be 0 both on the interface and in `all`. The result is empty unless kube-proxy runs in IPVS mode,
+/// because every full sync calls this and a node can have hundreds of interfaces.
 fn arp_flux_interfaces() -> BTreeSet<String> {
     if if_nametoindex(IPVS_INTERFACE).is_err() {
         return BTreeSet::new();
@@ -280,7 +281,7 @@ fn arp_flux_interfaces() -> BTreeSet<String> {
     names.filter(|name| answers_any_address(name)).collect()
 }
 
-/// The node on which this process runs.
+/// The implementation of [`HostOperations`] for the Linux node that this process runs on.
 struct LinuxHost<'a> {
     started: Instant,
     settings: Arc<AgentSettings>,
@@ -300,7 +301,7 @@ struct LinuxHost<'a> {
     recorder: EventRecorder,
     readiness: Readiness,
     inputs: mpsc::UnboundedSender<AgentInput>,
-    /// The last write of the LBNode.
+    /// The task that is performing the latest LBNode write.
     status_write: Option<JoinHandle<()>>,
     port_filter_drops: DropCounter,
     traffic: TrafficThread,
@@ -427,8 +428,8 @@ impl HostOperations for LinuxHost<'_> {
 }
 
 impl LinuxHost<'_> {
-    /// The allocator reports unreadable fields of the kinds that it reads too, so only those of EndpointSlices cause
-    /// events here.
+    /// Starts all watches. Only unreadable fields in EndpointSlices cause events here, because the allocator already
+    /// reports them for the other kinds.
     fn spawn_api_watches(&self) {
         let inputs = &self.inputs;
         let namespace = self.settings.namespace.as_str();
@@ -436,7 +437,7 @@ impl LinuxHost<'_> {
         let all = WatchSelector::default();
         let to_status = AgentInput::WatchStatus;
 
-        // First, so that the port filter is ready before the agent adds addresses.
+        // Start this watch first, so that the port filter is ready before the agent adds any VIPs.
         let other_services = WatchSelector::OTHER_SERVICES;
         spawn_watch(Api::all(client()), other_services, inputs, AgentInput::OtherService);
         let to_input = |event| AgentInput::Watch(WatchEvent::Service(event));
@@ -485,19 +486,19 @@ impl LinuxHost<'_> {
         let vips_rx = self.announced_vips.subscribe();
         tokio::spawn(async move {
             for target in targets {
-                // The address may have moved while the link's queue was full.
+                // The VIP may move away while this task waits for its turn to send.
                 let is_owner = || is_announced(&vips_rx, &target);
                 let is_wanted = announcer.wait_for_turn(target.frames().len(), is_owner).await;
                 if is_wanted && let Err(error) = announcer.announce(&target).await {
                     tracing::debug!(vip = %target.ip, link = target.link, %error, "repeated announcement not sent");
                 }
-                // Gossip shares the threads with thousands of these.
+                // Yield regularly, because there can be thousands of targets and gossip runs on the same threads.
                 tokio::task::consume_budget().await;
             }
         });
     }
 
-    /// Detects hosts that claim addresses which this node announces.
+    /// Starts a task that reports when another host claims one of this node's VIPs.
     fn spawn_claim_listener(&self) {
         let announced = self.announced_vips.subscribe();
         let inputs = self.inputs.clone();
@@ -522,7 +523,7 @@ impl LinuxHost<'_> {
         });
     }
 
-    /// Runs work in a task of its own, and passes its result to the agent.
+    /// Runs `work` in a separate task, and passes its result to the agent as an input.
     fn spawn_input(&self, work: impl Future<Output = AgentInput> + Send + 'static) -> JoinHandle<()> {
         let inputs = self.inputs.clone();
         tokio::spawn(async move { _ = inputs.send(work.await) })
@@ -534,7 +535,7 @@ impl LinuxHost<'_> {
         let announcer = self.announcer.clone();
         let drops = self.port_filter_drops.clone();
         let is_write = matches!(job, Job::WriteLbNode(..));
-        // The final status of a stopping agent must not overtake the previous one.
+        // Wait for the previous write, so that it can't overwrite a stopping agent's final status.
         let previous_write = self.status_write.take_if(|_| is_write);
 
         let task = self.spawn_input(async move {
@@ -549,13 +550,13 @@ impl LinuxHost<'_> {
     }
 }
 
-/// A probe of the segment that fails counts as having no reply.
+/// Treats a probe that couldn't be sent as one that got no reply.
 fn unanswered_if_failed<T: Default>(result: io::Result<T>) -> T {
     let result = result.inspect_err(|error| tracing::warn!(%error, "cannot probe the segment"));
     result.unwrap_or_default()
 }
 
-/// Whether this node still has the VIP on that link, the link is up, and its MAC is the same.
+/// Whether this node is still announcing the VIP on the same link and with the same MAC address.
 fn is_announced(announced: &watch::Receiver<AnnouncedVips>, target: &AnnounceTarget) -> bool {
     announced.borrow().get(&target.ip) == Some(target)
 }
@@ -579,7 +580,7 @@ async fn run_job(
             let forwarding = OptionFuture::from(probes.map(|probes| check_forwarding(announcer, probes))).await;
             let read = spawn_blocking(move || {
                 drops.update_metric();
-                // A failed dump does not prove that the table is lost.
+                // Ignore tables that can't be read, because a failed dump doesn't prove that a table is gone.
                 tables.retain(|(table, expected)| read_fingerprint(*table).is_ok_and(|actual| actual != *expected));
                 (tables, kube_proxy::has_kernel_rules(host))
             });
@@ -616,7 +617,7 @@ async fn check_forwarding(announcer: &NeighborAnnouncer, probes: Vec<HopProbe>) 
         forwarding::lease::renew(announcer, *family);
     }
 
-    // The kernel searches all of kube-proxy's chains for the mark, which is slow in a large cluster.
+    // Finding the masquerade mark means reading all of kube-proxy's chains, which is slow in a large cluster.
     let families: Vec<_> = counters.keys().copied().collect();
     let read_mark = |family| Some((family, kube_proxy::masquerade_mark(family)?));
     let marks = spawn_blocking(move || families.into_iter().filter_map(read_mark).collect());
@@ -627,7 +628,7 @@ async fn check_forwarding(announcer: &NeighborAnnouncer, probes: Vec<HopProbe>) 
     }
 }
 
-/// Writes on a thread of its own, so that gossip goes on.
+/// Writes an nftables table on a blocking thread, so that gossip isn't held up.
 async fn write_table(change: TableChange, drops: DropCounter) -> WriteOutcome {
     let outcome = spawn_blocking(move || change.apply(&drops)).await;
     outcome.unwrap_or_else(|error| WriteOutcome::Refused(error.into()))

@@ -1,4 +1,4 @@
-//! VIPs on this node: addresses in the kernel, and announcements to the neighbours.
+//! Manages the VIPs on this node: adds them to the kernel, and announces them to the neighbours.
 
 pub mod conflict_probe;
 pub mod foreign_claims;

@@ -1,4 +1,4 @@
-//! Polls the routing daemon to find out why addresses are not advertised.
+//! Polls the routing daemon to find out whether it advertises the routed VIPs, and if not, why.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
@@ -21,12 +21,12 @@ use crate::bgp::status::{
 use crate::job_timer::JobTimer;
 use crate::report::metrics::AgentMetrics;
 
-/// Time between queries while there are addresses to advertise.
+/// The time between queries while this node has routed VIPs.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time between checks for a daemon while there are no addresses.
+/// While this node has no routed VIPs, the time between checks for whether a daemon is installed.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(30);
-/// Bytes that are read of a report about the configuration.
+/// The maximum number of bytes to read from the sidecar's problem file.
 const MAX_PROBLEM_BYTES: u64 = 1024;
 
 #[derive(Debug)]
@@ -36,13 +36,13 @@ pub struct DaemonSnapshot {
     configuration_problem: Option<String>,
     sessions: SessionQueryResult,
     vips: BTreeSet<IpAddr>,
-    /// The VIPs, each with the cause if it is not advertised. `None` without a response: most such nodes have no
-    /// daemon.
+    /// Each VIP, with the cause if it isn't advertised. This is `None` if the daemon didn't respond, which usually
+    /// means that the node doesn't run one.
     causes: Option<BTreeMap<IpAddr, Option<UnadvertisedCause>>>,
 }
 
 impl DaemonSnapshot {
-    /// Queries the daemon about these VIPs. Without any, only its files are read.
+    /// Asks the daemon about `vips`. If there are none, only the daemon's files are read.
     pub async fn read(daemon: &DaemonSocket, vips: BTreeSet<IpAddr>) -> Self {
         let sessions = if vips.is_empty() {
             Ok(Vec::new())
@@ -63,20 +63,20 @@ impl DaemonSnapshot {
     }
 }
 
-/// Decides when the routing daemon is read, and what its readings mean.
+/// Schedules queries to the routing daemon, and turns their results into status and metrics.
 #[derive(Debug, Default)]
 pub struct DaemonMonitor {
     timer: JobTimer,
     next_poll: Uptime,
     debouncer: UnadvertisedDebouncer,
     has_answered: bool,
-    /// The prefixes sent to each neighbor, as the metrics have them.
+    /// The number of prefixes sent to each neighbor, as last recorded in the metrics.
     prefix_counts: SentPrefixCounts,
     bfd: BfdTracker,
 }
 
 impl DaemonMonitor {
-    /// Whether to read the daemon now.
+    /// Whether the caller should query the daemon now.
     pub fn start_if_due(&mut self, now: Uptime, has_vips: bool) -> bool {
         if has_vips {
             self.next_poll = self.next_poll.min(now + POLL_INTERVAL);
@@ -84,7 +84,8 @@ impl DaemonMonitor {
         self.timer.try_start(now, Some(self.next_poll))
     }
 
-    /// Returns the daemon's status, and why VIPs are not advertised if that has changed.
+    /// Records the result of a query. Returns the daemon's status, and the reasons why VIPs aren't advertised if those
+    /// have changed.
     pub fn record_snapshot(
         &mut self,
         now: Uptime,
@@ -128,14 +129,14 @@ impl DaemonMonitor {
     }
 }
 
-/// Whether a daemon should run on this node, which a non-empty directory of its socket shows. Nodes that receive no
-/// traffic from routers have none.
+/// Whether this node is supposed to run a routing daemon, judging by whether the socket's directory contains any files.
+/// Nodes that don't peer with a router have no daemon.
 fn is_daemon_expected(socket: &Path) -> bool {
     let directory = socket.parent().map(std::fs::read_dir);
     directory.is_some_and(|entries| entries.is_ok_and(|mut entries| entries.next().is_some()))
 }
 
-/// The report of `lbnodeagent bgp`, if it runs beside the daemon and has one.
+/// Reads the problem that the `lbnodeagent bgp` sidecar has reported, if any.
 fn read_configuration_problem(socket: &Path) -> Option<String> {
     let mut text = Vec::new();
     let file = std::fs::File::open(problem_file(socket)).ok()?;

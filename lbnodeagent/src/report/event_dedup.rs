@@ -1,11 +1,11 @@
-//! Suppresses repeated events of an object, until their cause ends and comes back.
+//! Suppresses duplicate events for an object, until their cause has gone away and come back.
 
 use std::collections::HashMap;
 
 use crds::event::{Notice, Reason};
 
-/// The last event for each subject and reason, with the UID of its object. An object that is created again under the
-/// same name has no events.
+/// The last event for each subject and reason, with its object's UID. If an object is recreated with the same name, its
+/// UID changes, so its events are emitted again.
 #[derive(Debug, Default)]
 pub struct EventDedup(HashMap<(String, Reason), (Option<String>, Notice)>);
 
@@ -17,13 +17,12 @@ impl EventDedup {
         self.0.insert(key, event.clone()) != Some(event)
     }
 
-    /// Forgets events whose cause is over, and returns their subjects.
+    /// Forgets the events whose cause has gone away, and returns their subjects.
     pub fn retain(&mut self, is_active: impl Fn(&str, Reason) -> bool) -> Vec<String> {
         let expired = self.0.extract_if(|(subject, reason), _| !is_active(subject, *reason));
         expired.map(|((subject, _), _)| subject).collect()
     }
 
-    /// Whether there are no events, as nearly always.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

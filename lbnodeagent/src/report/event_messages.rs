@@ -1,4 +1,4 @@
-//! Events about announcements and LBNodeAgents. PureLB's wording is kept where it has any.
+//! Builds the events about VIP announcements and LBNodeAgents. Events that PureLB also emits use PureLB's wording.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -15,9 +15,9 @@ use crate::report::metrics::TakeoverCause;
 pub enum ElectionReason {
     Rank,
     PodsMoved,
-    /// The previous owner has no Pod.
+    /// This node has one of the Service's Pods, and the previous owner doesn't.
     HasPod,
-    /// The previous owner has no Pod, and DSR has failed.
+    /// Like `HasPod`, but DSR has recently failed, so the VIP must be on a node with a Pod.
     NeedsPod,
 }
 
@@ -32,13 +32,13 @@ impl ElectionReason {
     }
 }
 
-/// How an address moved here from another node.
+/// Why a VIP moved to this node from another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TakeoverDetails {
     pub cause: TakeoverCause,
-    /// Applies to [`TakeoverCause::Elected`].
+    /// Only used if the cause is [`TakeoverCause::Elected`].
     pub election: ElectionReason,
-    /// How long the other node had been silent, if that is known.
+    /// How long the previous owner had been silent, if known.
     pub silence: Option<Duration>,
 }
 
@@ -54,8 +54,8 @@ impl fmt::Display for TakeoverDetails {
     }
 }
 
-/// This node announces a local address. `previous_owner` is the other node that announced it last, if any, and how the
-/// address moved, if that is known.
+/// Builds the events for a local VIP that this node has started to announce. If another node announced it before,
+/// `previous_owner` has that node's name and, if known, why the VIP moved.
 pub fn announcing_local(
     node: &str,
     ip: IpAddr,
@@ -72,7 +72,7 @@ pub fn announcing_local(
     notices
 }
 
-/// This node has a routed address on its dummy interface.
+/// Builds the event for a routed VIP that this node has added to its dummy interface.
 pub fn announcing_routed(node: &str, ip: IpAddr, interface: &str) -> Notice {
     let message = format!("Announcing {ip} from node {node} interface {interface}");
     Notice::normal(Reason::AnnouncingNonLocal, message)
@@ -83,7 +83,7 @@ pub fn announcement_failed(node: &str, ip: IpAddr, interface: &str, error: &str)
     Notice::warning(Reason::AnnouncementFailed, message)
 }
 
-/// A host outside the cluster claims an address that this node announces. `mac` is its Ethernet address.
+/// Builds the warning for a foreign host that claims a VIP that this node announces. `mac` is that host's MAC address.
 pub fn address_conflict(node: &str, ip: IpAddr, interface: &str, mac: &str) -> Notice {
     let message = format!(
         "{ip} is announced by node {node}, but host {mac} claims it too (interface {interface}): part of the traffic \
@@ -92,7 +92,8 @@ pub fn address_conflict(node: &str, ip: IpAddr, interface: &str, mac: &str) -> N
     Notice::warning(Reason::AddressConflict, message)
 }
 
-/// A node has an address, which its stopped agent may have left there.
+/// Builds the warning for a VIP that is held by a node without a running agent. The stopped agent may have left it
+/// there.
 pub fn address_on_agentless_node(ip: IpAddr, mac: &str) -> Notice {
     let message = format!(
         "{ip} is not announced: the node with the MAC address {mac} has it, and no agent runs there. Start the agent \
@@ -101,7 +102,8 @@ pub fn address_on_agentless_node(ip: IpAddr, mac: &str) -> Notice {
     Notice::warning(Reason::AddressConflict, message)
 }
 
-/// An address of a Service is in use in the cluster, so no node announces it.
+/// Builds the warning for a VIP that no node announces, because the cluster already uses that address for something
+/// else.
 pub fn address_in_use(ip: IpAddr, user: ReservedBy) -> Notice {
     let user = match user {
         ReservedBy::Node => "it is a node IP",
@@ -116,7 +118,7 @@ pub fn address_in_use(ip: IpAddr, user: ReservedBy) -> Notice {
     Notice::warning(Reason::AddressInUse, message)
 }
 
-/// Packets that this node receives reach no Pod of a Service.
+/// Builds the warning for a VIP that this node announces although it can't reach any of the Service's Pods.
 pub fn pods_unreachable(node: &str, ip: IpAddr, cause: UnreachableReason) -> Notice {
     let cause = cause.description();
     let message = format!(
@@ -125,7 +127,7 @@ pub fn pods_unreachable(node: &str, ip: IpAddr, cause: UnreachableReason) -> Not
     Notice::warning(Reason::PodsOutOfReach, message)
 }
 
-/// The reasons of events about invalid LBNodeAgents.
+/// The event reasons that report an invalid LBNodeAgent.
 pub(crate) const CONFIG_ERROR_REASONS: [Reason; 3] =
     [Reason::ConfigIgnored, Reason::InvalidNodeSelector, Reason::ConfigError];
 

@@ -1,4 +1,4 @@
-//! Metrics of the node agent. Metrics that PureLB also has use its names.
+//! The node agent's Prometheus metrics. Those that also exist in PureLB have the same names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -25,7 +25,8 @@ use crate::liveness::detector::DetectorCounters;
 use crate::liveness::members::GossipMetrics;
 use crate::vips::neighbor::AnnouncementCounters;
 
-/// A gauge of 1 for each announced address of a Service. A [`Family`] would take twice the memory.
+/// A gauge that is 1 for each Service and VIP that this node announces. It is implemented by hand because a [`Family`]
+/// would use twice as much memory.
 #[derive(Clone, Debug, Default)]
 struct AnnouncedMetric(Arc<Mutex<AnnouncedSeries>>);
 
@@ -64,7 +65,7 @@ impl EncodeMetric for AnnouncedMetric {
 /// The name and value of a metric's only label.
 type Label<V = &'static str> = [(&'static str, V); 1];
 
-/// Why this node has taken an address over from another node.
+/// Why this node took over a VIP from another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, EnumIter, IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
 pub enum TakeoverCause {
@@ -72,68 +73,70 @@ pub enum TakeoverCause {
     Silent,
     /// Gossip declared the owner dead.
     Departed,
-    /// The owner handed the address over: it is stopping, or is configured to carry no VIPs.
+    /// The owner handed the VIP over, because it is stopping or has been excluded from holding VIPs.
     HandedOver,
-    /// This node ranks higher and is back, or the endpoints have moved.
+    /// This node won the election against a live owner, for example because it has recovered or the Service's Pods have
+    /// moved.
     Elected,
 }
 
-/// Which LBNodeAgent applies to this node.
+/// The result of selecting this node's LBNodeAgent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, EnumIter, IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
 pub enum ConfigSelectionState {
     /// No LBNodeAgent configures announcements, so this node uses the defaults.
     Default,
-    /// One applies.
+    /// A valid LBNodeAgent applies to this node.
     Configured,
     /// LBNodeAgents exist, but none selects this node.
     Deselected,
-    /// The one that applies is invalid, or none applies because of invalid selectors.
+    /// The LBNodeAgent that applies is invalid, or none applies because their selectors are invalid.
     Invalid,
 }
 
-/// Replaces a name that is not that of an existing Node: text in a Service must not create series.
+/// The label value for a node name that doesn't match any Node. The name comes from a Service, and user input must not
+/// be able to create new time series.
 pub const UNKNOWN_NODE_LABEL: &str = "<unknown>";
 
-/// The node agent's metrics. Cheap to clone.
+/// The node agent's metrics. Clones share their values.
 #[derive(Clone, Debug, Default)]
 pub struct AgentMetrics {
-    /// Metrics that both processes have.
+    /// The metrics that the agent and the allocator have in common.
     pub client: ApiClientMetrics,
-    /// Announcements sent to neighbors.
+    /// Counts the ARP and NDP announcements sent.
     pub announcements: AnnouncementCounters,
-    /// Packets of the failure detector.
+    /// Counts the failure detector's packets.
     pub detector: DetectorCounters,
-    /// Packets of the gossip.
+    /// Counts gossip traffic and errors.
     pub gossip: GossipMetrics,
     pub additions: Counter,
     pub withdrawals: Counter,
     pub renewals: Counter,
     pub renewal_errors: Counter,
-    /// VIPs that this node began to announce by election.
+    /// Counts the VIPs that this node has won in an election.
     pub wins: Counter,
     pub losses: Counter,
-    /// The losses that followed a change of the Pods.
+    /// Counts the VIPs that this node has lost because their Pods moved.
     pub pod_moves: Counter,
-    /// 1 while this node is a member of the gossip, or the only node.
+    /// 1 while this node is in contact with other nodes, or is the only node.
     pub is_member: Gauge,
-    /// Members, this node included.
+    /// The number of gossip members, including this node.
     pub members: Gauge,
-    /// Subnets that any candidate has.
+    /// The number of distinct subnets across all candidates.
     pub subnets: Gauge,
-    /// Subnets that this node has.
+    /// The number of subnets on this node.
     pub local_subnets: Gauge,
-    /// Other nodes that this one considers dead.
+    /// The number of peers that this node considers dead.
     pub dead_nodes: Gauge,
-    /// Whether this node forwards packets to the nodes that serve them.
+    /// 1 while DSR is active on this node.
     pub forwarding: Gauge,
-    /// Whether the kernel has recently had no room to remember a forwarded flow.
+    /// 1 if the kernel's DSR flow table has recently been full.
     pub flow_table_full: Gauge,
     /// Packets that the port filter has dropped.
     pub port_filter_drops: Counter,
-    /// Addresses of nodes that are probed continuously.
+    /// The number of peer addresses that this node probes continuously.
     pub probe_targets: Gauge,
-    /// VIPs of this node that a foreign host has too.
+    /// The number of this node's VIPs that a foreign host also uses.
     pub address_conflicts: Gauge,
     /// 1 while this node has no valid LBNodeAgent.
     pub configuration_problem: Gauge,
@@ -190,7 +193,8 @@ impl AgentMetrics {
         registry
     }
 
-    /// Prometheus's `increase()` misses the event that creates a series.
+    /// Creates the series with a value of 0 up front, because Prometheus's `increase()` misses the increment that
+    /// creates a series.
     fn create_known_series(&self) {
         for cause in TakeoverCause::iter() {
             let labels = [("cause", cause.into())];
@@ -268,19 +272,19 @@ impl AgentMetrics {
         }
     }
 
-    /// Counts an address that another node announced according to its Service.
+    /// Counts a VIP that this node has started to announce while its Service still named another node as the owner.
     pub(crate) fn record_steal(&self, from: &str, to: &str) {
         let labels = [("from", from.to_owned()), ("to", to.to_owned())];
         self.steals.get_or_create(&labels).inc();
     }
 
-    /// Removes the series that name a deleted node.
+    /// Removes the series that refer to a deleted node.
     pub(crate) fn remove_node_series(&self, node: &str, local_node: &str) {
         let labels = [("from", node.to_owned()), ("to", local_node.to_owned())];
         self.steals.remove(&labels);
     }
 
-    /// Removes the series of a Service that has no managed address.
+    /// Removes the series of a Service that no longer has a managed VIP.
     pub fn remove_service_series(&self, service: &ServiceKey) {
         self.winner_changes.remove(&[("service", service.to_string())]);
     }
@@ -297,22 +301,23 @@ impl AgentMetrics {
         histogram.observe(time.as_secs_f64());
     }
 
-    /// Adds to a counter of the table that forwards packets.
+    /// Adds to one of the DSR table's packet counters.
     pub(crate) fn record_flow_segments(&self, kind: &'static str, count: u64) {
         self.flow_segments.get_or_create(&[("kind", kind)]).inc_by(count);
     }
 
-    /// Counts an address that the kernel had lost (`restored`), or should not have had (`leftover`).
+    /// Counts a VIP that was missing from the kernel (`restored`), or that was there but shouldn't have been
+    /// (`leftover`).
     pub fn count_kernel_repair(&self, kind: &'static str) {
         self.corrections.get_or_create(&[("kind", kind)]).inc();
     }
 
-    /// Counts a reconcile of `all` or of `some` addresses.
+    /// Counts a reconcile. `kind` is `all` for a full sync, or `some` if only some VIPs were placed.
     pub fn record_reconcile(&self, kind: &'static str) {
         self.reconciles.get_or_create(&[("kind", kind)]).inc();
     }
 
-    /// How many routed addresses each cause keeps from being advertised.
+    /// Sets the number of unadvertised routed VIPs for each cause.
     pub fn set_unadvertised(&self, counts: &BTreeMap<&'static str, usize>) {
         for (&cause, count) in counts {
             let gauge = self.unadvertised.get_or_create(&[("cause", cause)]);
@@ -326,8 +331,8 @@ impl AgentMetrics {
         }
     }
 
-    /// Sets the number of prefixes sent to each neighbor, which is `None` without an established session. Removes the
-    /// series that only `previous` has.
+    /// Sets each neighbor's session state and number of sent prefixes. A count of `None` means that the session isn't
+    /// established. Series that only exist in `previous` are removed.
     pub fn set_bgp_sessions(&self, current: &SentPrefixCounts, previous: &SentPrefixCounts) {
         for (neighbor, prefixes) in current.clone() {
             let label = [("neighbor", neighbor)];

@@ -1,8 +1,8 @@
-//! Probes whether another host on the segment uses an address, before it is announced for the first time.
+//! Checks whether another host on the network segment is using an address.
 //!
-//! The probes are those of RFC 5227 for IPv4, and the duplicate address detection of RFC 4862 for IPv6. The agent sends
-//! them itself, since the kernel probes only for IPv6, and only after it has the address. Many addresses are probed at
-//! once. The agent's `conflicts` decides when to probe, and handles the result.
+//! It sends ARP probes for IPv4 (RFC 5227), and duplicate address detection for IPv6 (RFC 4862). The agent sends these
+//! itself, because the kernel only probes IPv6 addresses, and only after they have been added. Many addresses can be
+//! probed at once. The agent's `ConflictTracker` decides when to probe, and handles the results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,51 +15,54 @@ use crate::vips::neighbor::claim_listener::ClaimListener;
 use crate::vips::neighbor::frame::{Mac, arp_probe, dad_solicitation};
 use crate::vips::neighbor::{AnnounceTarget, NeighborAnnouncer};
 
-/// The wait after each probe of an address: a second in all. RFC 5227 waits up to seven, for rooms of computers that
-/// are switched on at once. Here one node probes, and hosts reply in milliseconds.
+/// The wait after each probe, which adds up to one second. RFC 5227 waits up to seven seconds, to cope with many
+/// computers booting at once. Here only one node is probing, and hosts reply within milliseconds.
 const PROBE_WAITS: [Duration; 3] = [
     Duration::from_millis(250),
     Duration::from_millis(250),
     Duration::from_millis(500),
 ];
-/// The wait after each probe that tests whether a replying host is a node.
+/// The wait after each probe that checks whether a responding host is one of the nodes.
 const NODE_CHECK_WAITS: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(200)];
-/// With the pause after each burst, at most 6,400 frames are sent in a second.
+/// Frames are sent in bursts of this size. With the pause after each burst, that is at most 6,400 frames per second.
 const MAX_BURST_FRAMES: usize = 64;
 const BURST_PAUSE: Duration = Duration::from_millis(10);
-/// Time between reads during a probe. The socket's buffer holds what arrives in between.
+/// How often replies are read during a probe. The socket buffer holds them in between.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_FRAMES_PER_POLL: usize = 4096;
 
-/// Addresses to probe.
+/// The addresses to probe, and the information needed to interpret the replies.
 #[derive(Clone, Debug, Default)]
 pub struct ConflictProbeParams {
-    /// The addresses, each with the link on whose segment it is to be and that link's Ethernet address.
+    /// The addresses to probe, each with the link to probe it on and that link's MAC address.
     pub targets: Vec<AnnounceTarget>,
-    /// Unsolicited claims to some of the targets. If there are any, only these hosts are identified.
+    /// Hosts that have already claimed some of the targets. If this isn't empty, the targets aren't probed, and only
+    /// these hosts are identified.
     pub claims: BTreeMap<IpAddr, Mac>,
-    /// Replies from these Ethernet addresses are not foreign.
+    /// Replies from these MAC addresses are ignored.
     pub local_macs: BTreeSet<Mac>,
-    /// The replies from these nodes count only if no other host replies. They are not asked for `node_addresses`.
+    /// The MAC addresses of other nodes. Their replies only count if no other host replies, and they aren't probed for
+    /// `node_addresses`.
     pub peer_macs: BTreeSet<Mac>,
-    /// Addresses of the other nodes. A host that has one of them is that node.
+    /// The IPs of the other nodes. A host that answers for one of them is identified as that node.
     pub node_addresses: BTreeSet<IpAddr>,
-    /// Hosts that an earlier probe has identified. Each is asked only for the given one of `node_addresses`, if any.
+    /// The hosts that an earlier probe has already checked. Each is only probed for the given node IP, if any, rather
+    /// than for all of `node_addresses`.
     pub known_hosts: BTreeMap<Mac, Option<IpAddr>>,
 }
 
-/// A host that replies for a probed address.
+/// A host that answered for a probed address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AnsweringHost {
     pub mac: Mac,
-    /// One of [`ConflictProbeParams::node_addresses`] that it has too, if it was asked and is a node.
+    /// The entry in [`ConflictProbeParams::node_addresses`] that this host also answered for, if any.
     pub node_address: Option<IpAddr>,
 }
 
-/// Returns the addresses that hosts other than the nodes use, with the Ethernet addresses of those hosts.
+/// Returns the probed addresses that are used by hosts other than the nodes, with those hosts' MAC addresses.
 ///
 /// # Errors
-/// As [`find_hosts`].
+/// Fails in the same cases as [`find_hosts`].
 pub async fn find_foreign_hosts(
     announcer: &NeighborAnnouncer,
     probe: &ConflictProbeParams,
@@ -71,10 +74,11 @@ pub async fn find_foreign_hosts(
     Ok(foreign.map(|(ip, host)| (ip, host.mac)).collect())
 }
 
-/// Returns the addresses that other hosts use, with those hosts.
+/// Returns the probed addresses that are in use, each with the host that answered. A probe that can't be sent, for
+/// example because the link is down, counts as unanswered.
 ///
 /// # Errors
-/// Without `NET_RAW`. A probe that could not be sent, as while a link is down, counts as having no reply.
+/// Fails without the `NET_RAW` capability.
 pub async fn find_hosts(
     announcer: &NeighborAnnouncer,
     probe: &ConflictProbeParams,
@@ -86,7 +90,7 @@ pub async fn find_hosts(
         probe.claims.clone()
     };
 
-    // Probe each unknown host for the addresses of the nodes, to identify it.
+    // To find out whether an unknown host is one of the nodes, probe it for the node IPs.
     let mut hosts: BTreeMap<(u32, Mac), &AnnounceTarget> = BTreeMap::new();
     for target in &probe.targets {
         let host = claims.get(&target.ip).filter(|mac| !probe.peer_macs.contains(*mac));
@@ -113,15 +117,15 @@ pub async fn find_hosts(
             .iter()
             .copied()
             .find(|node| collector.received.contains(&(*node, mac)));
-        // A VIP that is a node's own address is as much of a conflict as a foreign host.
+        // If the VIP is itself a node IP, that is a real conflict, so report the node like a foreign host.
         let node_address = node_address.filter(|_| !probe.node_addresses.contains(&ip));
         (ip, AnsweringHost { mac, node_address })
     });
     Ok(hosts.collect())
 }
 
-/// Probes the targets, and returns a host for each that gets a reply. A target gets no further probe once a host other
-/// than a peer has replied.
+/// Probes the targets, and returns one responding host for each target that is in use. A target isn't probed again once
+/// a host other than a peer has answered.
 async fn probe_targets(
     announcer: &NeighborAnnouncer,
     probe: &ConflictProbeParams,
@@ -141,7 +145,8 @@ async fn probe_targets(
     answers.collect()
 }
 
-/// Sends one probe for each target, to all hosts or to the given one, and waits.
+/// Sends one probe per target, and then waits for `wait`. A probe is unicast if a MAC address is given, and goes to all
+/// hosts otherwise.
 async fn send_round(announcer: &NeighborAnnouncer, targets: &[(AnnounceTarget, Option<Mac>)], wait: Duration) {
     for burst in targets.chunks(MAX_BURST_FRAMES) {
         for (target, to) in burst {
@@ -176,7 +181,7 @@ impl ClaimCollector {
         let target_ips = targets.clone().map(|target| target.ip);
         let relevant_ips: BTreeSet<IpAddr> = target_ips.chain(probe.node_addresses.iter().copied()).collect();
 
-        // A node may be known only by an address of the other family.
+        // Listen in the node IPs' families too, because a node may only be known by an address in the other IP family.
         let families: BTreeSet<bool> = relevant_ips.iter().map(IpAddr::is_ipv4).collect();
         let listeners = families.into_iter().map(ClaimListener::open);
         Ok(Self {

@@ -1,6 +1,7 @@
-//! Detects that another host claims an address while this node announces it.
+//! Detects when another host claims a VIP that this node announces.
 //!
-//! Most claims are those of nodes for their own VIPs, and are dropped here. The agent's `conflicts` handles the rest.
+//! Most claims on a link come from other nodes announcing their own VIPs, and are dropped here. The agent's
+//! `ConflictTracker` handles the rest.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -16,14 +17,15 @@ use crate::vips::neighbor::claim_listener::{ClaimListener, wait_for_any};
 use crate::vips::neighbor::frame::Mac;
 use crate::vips::reannounce::AnnouncedVips;
 
-/// The kernel drops frames that do not fit its buffer, so these two limit the cost of a flood.
+/// These two limits cap the CPU cost of a flood. The kernel drops any frames that don't fit in the socket buffer.
 const MIN_READ_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_FRAMES_PER_POLL: usize = 512;
 
-/// Reports claims of other hosts to announced addresses, at once unless they are frequent. Returns only with an error.
+/// Calls `report` whenever another host claims an announced VIP. Claims are reported immediately unless they are
+/// frequent. This function only returns if there is an error.
 ///
 /// # Errors
-/// Without `NET_RAW`.
+/// Fails without the `NET_RAW` capability.
 pub async fn watch_claims(
     announced: watch::Receiver<AnnouncedVips>,
     report: impl Fn(LinkAddress, Mac),
@@ -43,7 +45,7 @@ pub async fn watch_claims(
     }
 }
 
-/// The claims to announced addresses among the received frames.
+/// Reads the pending frames, and returns the claims to VIPs that this node announces.
 fn read_claims(listener: &ClaimListener, announced: &watch::Receiver<AnnouncedVips>) -> BTreeMap<LinkAddress, Mac> {
     let announced = announced.borrow();
     let mut claims = BTreeMap::new();

@@ -1,13 +1,16 @@
-//! An agent whose host address is a VIP, because the kubelet had taken one when it started the agent.
+//! Handles an agent whose own host address is a VIP, which happens if the kubelet had mistaken a VIP for the node IP
+//! when it started the agent.
 //!
-//! The gossip announces that address, so members lose the agent when the VIP leaves the node. The agent would still
-//! reply to their probes, and keep its share of the elections. So it stops, and the kubelet gives it another address.
+//! The agent gossips from that address, so the members lose contact with it when the VIP leaves the node. It would
+//! still answer their probes, and keep its share of the VIPs. The agent therefore exits, and the kubelet restarts it
+//! with another address.
 
 use std::net::IpAddr;
 
 use super::kernel::{KernelClient, KernelError};
 
-/// Resolves when `host` has left this node, if it is a VIP now. Otherwise it never resolves, unless it fails.
+/// If `host` is currently a VIP on this node, waits until it is removed. Otherwise this only returns if there is an
+/// error.
 pub async fn wait_for_removal(host: IpAddr) -> Result<(), KernelError> {
     let kernel = KernelClient::connect()?;
     if !has_vip(&kernel, host).await? {

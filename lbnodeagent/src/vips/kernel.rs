@@ -1,11 +1,11 @@
-//! Links and addresses in the kernel, over netlink.
+//! Reads and changes the kernel's links and addresses over netlink.
 //!
-//! This module decides nothing about Services. The planner compares the desired addresses with a snapshot, and passes
-//! the changes to [`KernelClient::apply`].
+//! This module makes no decisions about Services. The planner compares the desired addresses with a snapshot, and
+//! passes the differences to [`KernelClient::apply`].
 //!
-//! Managed addresses are marked in the kernel itself, see [`AddressMark`]. So an agent that was killed finds its
-//! addresses again, and never changes foreign ones. Between two snapshots, notifications report the changes of other
-//! programs, and `address_cache` has those of this agent.
+//! The agent marks its addresses in the kernel itself (see [`AddressMark`]). A restarted agent can therefore find them
+//! again, and never touches other programs' addresses. Between snapshots, netlink notifications report changes by other
+//! programs, and `address_cache` tracks the agent's own changes.
 
 mod address_cache;
 mod address_changes;

@@ -1,8 +1,8 @@
-//! Announces VIPs to the neighbours on a link: gratuitous ARP and unsolicited neighbour advertisements.
+//! Announces VIPs to the neighbours on a link, with gratuitous ARP and unsolicited neighbour advertisements.
 //!
-//! This module owns the socket for the frames. The agent decides which VIPs to announce, and when. The kernel replies
-//! to ordinary ARP and neighbour discovery by itself. Announcements are for neighbours that have cached the previous
-//! owner.
+//! This module owns the socket that sends the frames, and the agent decides which VIPs to announce and when. The kernel
+//! answers ordinary ARP and NDP requests by itself. Announcements are only needed to update neighbours that have cached
+//! the previous owner's MAC address.
 
 pub use self::announcer::{AnnounceError, AnnouncementCounters, NeighborAnnouncer};
 pub use decisions::placement::neighbor::*;

@@ -1,10 +1,10 @@
-//! Repeated announcements: every two minutes while a VIP is held, and at once when another node has announced it
-//! meanwhile.
+//! Schedules repeated announcements. VIPs are *refreshed* every two minutes, and *reclaimed* immediately if another
+//! node has announced them.
 //!
-//! A switch forgets a MAC after some minutes of silence. A gateway keeps its ARP entry for longer, and its packets are
-//! then flooded or lost. So an owner that only receives has to send periodically. An owner that was considered dead
-//! learns from its standby that the neighbours send elsewhere, which its own kernel does not show. This module has only
-//! the schedule.
+//! A switch forgets a MAC address after a few minutes of silence. A gateway keeps its ARP entry for longer, so its
+//! packets are then flooded or lost. An owner that only receives traffic must therefore send something periodically.
+//! Also, an owner that was wrongly considered dead can't see that its neighbours now send elsewhere, and only learns
+//! that from its standby. This module only decides when to send.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,13 +15,14 @@ use decisions::placement::neighbor::{RoutinePace, RoutineSender};
 
 use crate::vips::neighbor::AnnounceTarget;
 
-/// The local VIPs this node holds and announces.
+/// The local VIPs that this node holds and announces.
 pub type AnnouncedVips = BTreeMap<IpAddr, AnnounceTarget>;
 
-/// Time from the end of a refresh to the next one: switches usually forget after five minutes (IEEE 802.1Q section
-/// 8.8.3).
+/// The time from the end of one refresh to the start of the next. Switches usually forget a MAC address after five
+/// minutes (IEEE 802.1Q section 8.8.3).
 const REFRESH_INTERVAL: Duration = Duration::from_mins(2);
-/// The wait after each round that reclaims VIPs. A further request waits for the last one.
+/// The wait after each round of a reclaim. If another reclaim is requested in the meantime, it starts after the last
+/// wait.
 const RECLAIM_WAITS: [Duration; 3] = [
     Duration::from_millis(250),
     Duration::from_millis(750),
@@ -32,22 +33,23 @@ const RECLAIM_WAITS: [Duration; 3] = [
 #[derive(Debug, Default)]
 pub struct ReannounceSchedule {
     deadline: Option<Uptime>,
-    /// The number of rounds that were sent, while VIPs are reclaimed.
+    /// During a reclaim, the number of rounds sent so far.
     reclaim_rounds: Option<usize>,
     is_reclaim_requested: bool,
-    /// The VIPs that the refresh under way has yet to announce, the next one last.
+    /// The VIPs that the current refresh hasn't announced yet, in reverse order.
     pending: Vec<IpAddr>,
 }
 
 impl ReannounceSchedule {
-    /// Begins a refresh now, unless announcements are under way.
+    /// Starts a refresh now, unless a refresh or reclaim is already in progress.
     pub fn refresh(&mut self, now: Uptime) {
         if self.reclaim_rounds.is_none() && self.pending.is_empty() {
             self.deadline = Some(now);
         }
     }
 
-    /// Returns the VIPs to announce now. `reclaim` requests rounds of all of them. A refresh takes one after the other.
+    /// Returns the VIPs to announce now. If `reclaim` is set, it starts several rounds that each announce all VIPs. A
+    /// refresh announces only one VIP at a time.
     pub fn poll(
         &mut self,
         now: Uptime,
@@ -94,7 +96,7 @@ impl ReannounceSchedule {
         next.and_then(|ip| announced.get(&ip)).into_iter().copied().collect()
     }
 
-    /// Whether rounds that reclaim the VIPs are under way.
+    /// Whether a reclaim is in progress.
     pub const fn is_reclaiming(&self) -> bool {
         self.reclaim_rounds.is_some()
     }
@@ -135,7 +137,8 @@ mod tests {
         schedule.poll(now, announced, reclaim, &mut RoutinePace::default())
     }
 
-    /// The next polls that are due: the millisecond, and the number of VIPs.
+    /// Runs the next `N` polls at their deadlines. Returns each poll's time in milliseconds, and the number of VIPs
+    /// that it announced.
     fn next_polls<const N: usize>(schedule: &mut ReannounceSchedule, announced: &AnnouncedVips) -> [(u128, usize); N] {
         [(); N].map(|()| {
             let now = schedule.next_deadline().unwrap();

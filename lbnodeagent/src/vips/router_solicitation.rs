@@ -1,4 +1,5 @@
-//! Solicits the IPv6 routers of links, and reads the prefixes that they advertise (RFC 4861 section 6.3.7).
+//! Sends IPv6 router solicitations, and reads the prefixes that the routers advertise in response (RFC 4861 section
+//! 6.3.7).
 
 use std::collections::BTreeSet;
 use std::io;
@@ -10,23 +11,23 @@ use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout_at};
 
-/// A prefix, and the index of its link.
+/// A link index, and a prefix on that link.
 pub type LinkPrefix = (u32, Ipv6Net);
 
-/// Constants of RFC 4861 section 10.
+/// Constants from RFC 4861 section 10.
 const MAX_RTR_SOLICITATIONS: usize = 3;
 const RTR_SOLICITATION_INTERVAL: Duration = Duration::from_secs(4);
-/// Most prefixes that are read. Any host of a link can send advertisements.
+/// The maximum number of prefixes to collect. A limit is needed because any host on the link can send advertisements.
 const MAX_PREFIXES: usize = 256;
 
 const ALL_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 2);
-/// Type 133 without options. The kernel fills in the checksum.
+/// An ICMP message of type 133 with no options. The kernel fills in the checksum.
 const ROUTER_SOLICITATION: [u8; 8] = [133, 0, 0, 0, 0, 0, 0, 0];
 const ND_ROUTER_ADVERT: u8 = 134;
 const ADVERTISEMENT_HEADER_LEN: usize = 16;
 const ND_OPT_PREFIX_INFORMATION: u8 = 3;
 
-/// Classic BPF: load the type, compare it, and accept only advertisements.
+/// A classic BPF filter that loads the ICMP type, and accepts only router advertisements.
 const ADVERTISEMENT_FILTER: [SockFilter; 4] = [
     SockFilter::new(0x30, 0, 0, 0),
     SockFilter::new(0x15, 0, 1, ND_ROUTER_ADVERT as u32),
@@ -34,10 +35,11 @@ const ADVERTISEMENT_FILTER: [SockFilter; 4] = [
     SockFilter::new(0x06, 0, 0, 0),
 ];
 
-/// The preferred prefixes that routers advertise. Returns when all `expected` ones were advertised, or after 12 s.
+/// Returns the prefixes that routers advertise as preferred. It returns as soon as all `expected` prefixes have been
+/// seen, or after 12 s.
 ///
 /// # Errors
-/// Without `NET_RAW` or IPv6.
+/// Fails without the `NET_RAW` capability, or if IPv6 is unavailable.
 pub async fn solicit_prefixes(expected: &BTreeSet<LinkPrefix>) -> io::Result<BTreeSet<LinkPrefix>> {
     let socket = open_icmpv6_socket()?;
     let links: BTreeSet<u32> = expected.iter().map(|(link, _)| *link).collect();
@@ -56,7 +58,8 @@ pub async fn solicit_prefixes(expected: &BTreeSet<LinkPrefix>) -> io::Result<BTr
         while Instant::now() < deadline
             && let Ok(received) = timeout_at(deadline, socket.recv_from(&mut buffer)).await
         {
-            // Only link-local senders have a scope, and no router forwards their packets.
+            // The scope ID identifies the link. It is only set for link-local senders, whose packets can't have crossed
+            // a router.
             let (length, SocketAddr::V6(sender)) = received? else {
                 continue;
             };
@@ -74,17 +77,17 @@ pub async fn solicit_prefixes(expected: &BTreeSet<LinkPrefix>) -> io::Result<BTr
     Ok(advertised)
 }
 
-/// Opens a raw socket. Tokio has no type for one, and it takes the calls of a UDP socket.
+/// Opens a raw socket. Tokio has no raw socket type, so it is wrapped in a `UdpSocket`, whose methods work on it too.
 fn open_icmpv6_socket() -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::IPV6, Type::RAW.nonblocking(), Some(Protocol::ICMPV6))?;
     socket.attach_filter(&ADVERTISEMENT_FILTER)?;
-    // Routers drop solicitations with another hop limit.
+    // Routers drop solicitations whose hop limit isn't 255.
     socket.set_multicast_hops_v6(255)?;
     socket.set_multicast_loop_v6(false)?;
     UdpSocket::from_std(socket.into())
 }
 
-/// The prefixes of an advertisement whose preferred lifetime is not 0 (RFC 4861 section 4.6.2).
+/// Returns the prefixes in a router advertisement that have a nonzero preferred lifetime (RFC 4861 section 4.6.2).
 fn preferred_prefixes(advertisement: &[u8]) -> Vec<Ipv6Net> {
     let mut prefixes = Vec::new();
     let mut options = advertisement.get(ADVERTISEMENT_HEADER_LEN..).unwrap_or_default();

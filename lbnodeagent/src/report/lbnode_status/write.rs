@@ -1,4 +1,5 @@
-//! Writes the LBNode: one PATCH at a time, with all changes since the last one.
+//! Writes the LBNode's status. Only one PATCH is in flight at a time, and it includes all changes since the previous
+//! one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,26 +17,26 @@ use serde_json::json;
 
 use crate::job_timer::JobTimer;
 
-/// How long a change waits for further changes.
+/// How long a write is delayed after a change, so that further changes can be batched with it.
 const BATCH_DELAY: Duration = Duration::from_millis(150);
 const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum time between two writes.
 const RENEW_INTERVAL: Duration = Duration::from_secs(RENEW_SECONDS);
 
-/// Decides when the status is written: after a change, after a failure, and now and then as a sign of life.
+/// Decides when to write the status: after a change, after a failed write, and periodically as a heartbeat.
 #[derive(Debug, Default)]
 pub struct StatusWriteScheduler {
     timer: JobTimer,
     backoff: Backoff,
-    /// The status of the last write, unless that failed, and its start.
+    /// The status in the last write, or `None` if that write failed.
     written: Option<Arc<LBNodeStatus>>,
     started_at: Uptime,
-    /// Since when the status differs from the written one.
+    /// When the status first differed from the written one.
     changed_at: Option<Uptime>,
 }
 
 impl StatusWriteScheduler {
-    /// Whether to write this status now.
+    /// Whether the caller should write `status` now.
     pub fn start_if_due(&mut self, now: Uptime, status: &Arc<LBNodeStatus>) -> bool {
         let written = self.written.as_ref();
         let deadline = if written.is_some_and(|written| Arc::ptr_eq(written, status) || written == status) {
@@ -60,7 +61,7 @@ impl StatusWriteScheduler {
             return self.timer.finish(self.started_at + MIN_WRITE_INTERVAL);
         };
 
-        // The API server may have applied the write nevertheless.
+        // A failed write may still have been applied, so the stored status is now unknown.
         self.written = None;
         let pause = self.backoff.record_failure(&error);
         self.timer.finish(now + pause.delay);
@@ -74,8 +75,9 @@ impl StatusWriteScheduler {
     }
 }
 
-/// Applies the status, and creates the object first if it is missing. Fields that the CRD lacks are left out.
-/// `node_uid` names the Node with which the LBNode is deleted.
+/// Writes the status with server-side apply, creating the LBNode first if it doesn't exist. Fields that the installed
+/// CRD doesn't define are omitted. `node_uid` identifies the owning Node, so that the LBNode is deleted together with
+/// it.
 pub async fn write_status(
     client: &Client,
     namespace: &str,
@@ -123,7 +125,7 @@ async fn create_lbnode(client: &Client, requests: &Request, node: &str, node_uid
     };
     let request = requests.create(&params, serde_json::to_vec(&object).unwrap_or_default());
     match send_request::<IgnoredAny>(client, request).await {
-        // The previous agent process has just created it.
+        // The LBNode already exists, probably because the previous agent has just created it.
         Err(error) if error.code() == Some(409) => Ok(()),
         result => result.map(|_| ()),
     }
@@ -138,7 +140,7 @@ mod tests {
     use kube::client::Body;
     use serde_json::Value;
 
-    /// An API server that has an LBNode or not, and records the requests.
+    /// A mock API server that may or may not have the LBNode, and that records all requests.
     #[derive(Default)]
     struct MockApiServer {
         has_object: bool,
@@ -206,7 +208,7 @@ mod tests {
         assert_eq!(requests[1].2["metadata"]["ownerReferences"][0]["uid"], "1");
         assert!(requests[2].2["status"]["renewed"].is_string());
 
-        // An administrator deletes it.
+        // An administrator deletes the LBNode.
         server.lock().unwrap().has_object = false;
         write().await.unwrap();
         assert_eq!(server.lock().unwrap().requests.len(), 6);
@@ -230,8 +232,8 @@ mod tests {
         assert_eq!(patch, json!({"status": {"forwarding": {"active": false}}}));
     }
 
-    /// The writes until the millisecond `end`, each with its time and number of local VIPs. `error_at` returns the
-    /// server's error at a time.
+    /// Simulates `end` milliseconds, and returns the time and number of local VIPs of each write. `error_at` returns
+    /// the HTTP error status at a given time, if any.
     fn simulate_writes(end: u32, local: impl Fn(u32) -> u32, error_at: impl Fn(u32) -> Option<u16>) -> Vec<(u32, u32)> {
         let (mut writer, mut attempts) = (StatusWriteScheduler::default(), Vec::new());
         for millis in (0..end).step_by(10) {

@@ -1,4 +1,5 @@
-//! A cache of the managed addresses in the kernel, so that the agent's own changes cause no sync.
+//! A cache of the addresses that the agent manages. It lets the agent recognise the notifications for its own changes,
+//! so that they don't trigger a full sync.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,9 +13,10 @@ pub(super) struct AddressCache(Mutex<CachedAddresses>);
 
 #[derive(Debug, Default)]
 struct CachedAddresses {
-    /// By address and link.
+    /// Keyed by IP address and link index.
     addresses: BTreeMap<(IpAddr, u32), VipAddress>,
-    /// The API addresses of the last dump, with their links. Their lifetime is refreshed all the time.
+    /// The control-plane VIPs in the last dump, with their link indexes. Their lifetimes are refreshed constantly, and
+    /// those notifications must be ignored.
     api_addresses: BTreeSet<(IpAddr, u32)>,
     /// The number of notifications that matched the cache.
     ignored_notifications: u64,
@@ -25,16 +27,18 @@ impl AddressCache {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records an address before it is added. Returns the previous entry, for [`AddressCache::restore`] if that fails.
+    /// Adds an address to the cache before it is added to the kernel. Returns the previous entry, to pass to
+    /// [`AddressCache::restore`] if the request fails.
     pub(super) fn add(&self, vip: &VipAddress) -> Option<VipAddress> {
         self.lock().addresses.insert((vip.ip, vip.link), *vip)
     }
 
-    /// Drops an address before it is removed. Returns its entry, for [`AddressCache::restore`] if that fails.
+    /// Removes an address from the cache before it is removed from the kernel. Returns its entry, to pass to
+    /// [`AddressCache::restore`] if the request fails.
     pub(super) fn remove(&self, link: u32, ip: IpAddr, prefix_len: u8) -> Option<VipAddress> {
         match self.lock().addresses.entry((ip, link)) {
             Entry::Occupied(entry) if entry.get().prefix_len == prefix_len => Some(entry.remove()),
-            // The same one with another prefix stays.
+            // Keep an entry for the same IP with a different prefix length.
             _ => None,
         }
     }
@@ -47,7 +51,7 @@ impl AddressCache {
         }
     }
 
-    /// Replaces the cache with a dump of the kernel.
+    /// Replaces the cache's contents with the results of a kernel dump.
     pub(super) fn replace_all(&self, addresses: &[KernelAddress]) {
         let managed = addresses
             .iter()
@@ -60,7 +64,7 @@ impl AddressCache {
         state.api_addresses = api_addresses.map(|address| (address.ip, address.link)).collect();
     }
 
-    /// The entries of an address on all links.
+    /// Returns the cached entries for `ip` on all links.
     pub(super) fn get(&self, ip: IpAddr) -> Vec<KernelAddress> {
         let state = self.lock();
         state

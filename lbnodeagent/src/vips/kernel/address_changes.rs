@@ -1,4 +1,4 @@
-//! Applies changes of addresses, idempotently and in batches.
+//! Applies address changes to the kernel. The changes are idempotent, and are sent in batches.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -19,22 +19,22 @@ use rtnetlink::packet_route::address::{
 use super::netlink_client::{AddressMark, KernelClient, KernelError, ignore_errnos};
 use super::parse::INFINITY_LIFE_TIME;
 
-/// Flags of a request for an address that is not there yet.
+/// The netlink flags for adding an address that must not exist yet.
 const CREATE_FLAGS: u16 = NLM_F_CREATE | NLM_F_EXCL;
-/// Flags of a request that updates an address in place if it is there.
+/// The netlink flags for adding an address, or updating it in place if it exists.
 const REPLACE_FLAGS: u16 = NLM_F_CREATE | NLM_F_REPLACE;
 
-/// Errors that mean that the address to remove does not exist.
+/// The errors that mean that an address to be removed is already gone.
 const NOT_FOUND_ERRNOS: [Errno; 4] = [Errno::EADDRNOTAVAIL, Errno::ENODEV, Errno::ENOENT, Errno::ENXIO];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AddAddressOutcome {
     New,
-    /// The address was there already and stays; a finite lifetime begins anew.
+    /// The address already existed, and was kept. If it has a finite lifetime, that was renewed.
     Present,
-    /// A managed address existed with another prefix or other flags, and was replaced.
+    /// A managed address already existed with a different prefix length or flags, and was replaced.
     Replaced,
-    /// Another program added it. It stays as it is, and this agent will not remove it.
+    /// Another program had already added the address. It is left unchanged, and the agent will never remove it.
     Foreign,
 }
 
@@ -42,13 +42,13 @@ pub enum AddAddressOutcome {
 #[derive(Debug)]
 pub struct AddressChangeResult {
     pub change: AddressChange,
-    /// `None` for replacements and removals.
+    /// The outcome is `None` for every change except an addition.
     pub result: Result<Option<AddAddressOutcome>, KernelError>,
 }
 
 impl KernelClient {
-    /// Applies changes in batches: all additions, then replacements, then removals. A failed change does not hold up
-    /// the others. Within each kind, results are in the given order.
+    /// Applies the changes in batches: first all additions, then replacements, and then removals. A failed change
+    /// doesn't block the others. Within each group, the results are in the same order as the changes.
     pub async fn apply(&self, changes: &[AddressChange]) -> Vec<AddressChangeResult> {
         let mut applied = self.apply_additions(changes).await;
 
@@ -85,7 +85,7 @@ impl KernelClient {
         applied
     }
 
-    /// Adds the control-plane VIP with its own mark, or refreshes its lifetime.
+    /// Adds the control-plane VIP, or refreshes its lifetime. It is marked differently from Service VIPs.
     pub(crate) fn add_api_address(&self, vip: &VipAddress) -> Result<(), KernelError> {
         let mark = self.mark.attribute(API_ADDRESS_PROTOCOL, API_ADDRESS_METRIC);
         let request = NewAddress(vip_message(vip, mark));
@@ -93,11 +93,11 @@ impl KernelClient {
         self.request(operation, REPLACE_FLAGS, request).map(drop)
     }
 
-    /// Puts VIPs on their links and marks them. An address that is already there is no error, see
+    /// Adds VIPs to their links, and marks them as managed. It isn't an error if an address already exists: see
     /// [`AddAddressOutcome`].
     ///
-    /// IPv4 gets a broadcast address as `ip address add … brd +` gives it (none from /31 on). IPv6 skips duplicate
-    /// address detection: on a take-over the previous owner may still reply, and the VIP must not wait for it.
+    /// An IPv4 VIP gets a broadcast address, as with `ip address add … brd +`, unless it is a /31 or /32. An IPv6 VIP
+    /// skips duplicate address detection, because the previous owner may still answer during a takeover.
     async fn apply_additions(&self, changes: &[AddressChange]) -> Vec<AddressChangeResult> {
         let vips = changes.iter().filter_map(|change| match change {
             AddressChange::Add(vip) => Some(*vip),
@@ -106,7 +106,7 @@ impl KernelClient {
         let vips: Vec<VipAddress> = vips.collect();
         let results = self.request_additions(&vips, false);
 
-        // One dump covers all addresses that exist already.
+        // If some addresses already exist, use a single dump to find out who added them.
         let mut actual = None;
         if results.iter().any(is_existing_error) {
             match self.list_addresses().await {
@@ -125,8 +125,8 @@ impl KernelClient {
         applied.collect()
     }
 
-    /// Replaces a managed address. IPv4 allows the same address with two masks, so the new one is added first. IPv6
-    /// does not, but changes everything except the prefix in place.
+    /// Replaces a managed address. IPv4 allows the same address with two prefix lengths, so the new one is added before
+    /// the old one is removed. IPv6 doesn't allow that, but can update everything except the prefix length in place.
     fn replace_address(&self, old_prefix_len: u8, new: &VipAddress) -> Result<(), KernelError> {
         let same_prefix = old_prefix_len == new.prefix_len;
         if new.ip.is_ipv6() && same_prefix {
@@ -140,7 +140,7 @@ impl KernelClient {
         }
     }
 
-    /// Handles `EEXIST`: updates the address if it is a managed one.
+    /// Handles `EEXIST` by updating the existing address, unless another program added it.
     fn reconcile_existing(&self, vip: &VipAddress, actual: &[KernelAddress]) -> Result<AddAddressOutcome, KernelError> {
         let is_same = |address: &&KernelAddress| (address.link, address.ip) == (vip.link, vip.ip);
         match actual
@@ -148,7 +148,7 @@ impl KernelClient {
             .filter(is_same)
             .find(|address| vip.ip.is_ipv6() || address.prefix_len == vip.prefix_len)
         {
-            // Gone again in the meantime.
+            // The address has been removed since the request failed.
             None => self.request_add(vip, false).map(|()| AddAddressOutcome::New),
             Some(address) if !address.is_managed => Ok(AddAddressOutcome::Foreign),
             Some(address) if vip.valid == AddressLifetime::Forever && !vip.has_same_flags(address) => {
@@ -159,13 +159,14 @@ impl KernelClient {
                 self.cache.add(vip);
                 Ok(AddAddressOutcome::Present)
             }
-            // Refreshes the lifetimes.
+            // Update the address in place, which refreshes its lifetimes.
             Some(_) => self.request_add(vip, true).map(|()| AddAddressOutcome::Present),
         }
     }
 
-    /// Prevents that other addresses are removed with a managed one. When the primary IPv4 address of a subnet is
-    /// removed, the kernel removes all others too, including the node's own, unless the link has `promote_secondaries`.
+    /// Makes sure that removing a VIP doesn't remove other addresses too. Unless the link has `promote_secondaries`
+    /// set, removing a subnet's primary IPv4 address also removes all of its secondary addresses, which can include the
+    /// node IP.
     async fn protect_secondaries(&self, changes: &[AddressChange]) -> Result<(), KernelError> {
         // A /32 has no secondaries.
         let removed = changes.iter().filter(|change| match change {
@@ -193,9 +194,9 @@ impl KernelClient {
         Ok(())
     }
 
-    /// If kube-proxy is in IPVS mode, adds removed addresses to its interface. kube-proxy does so itself at its next
-    /// full sync, within half a minute. Until then the kernel would forward the packets of connections that are open
-    /// here. kube-proxy removes addresses that no Service has.
+    /// If kube-proxy runs in IPVS mode, adds the VIPs that are about to be removed to its interface. kube-proxy would
+    /// do that itself in its next full sync, up to 30 s later. Until then, the kernel would route the packets of open
+    /// connections away instead of handling them locally. kube-proxy cleans up any addresses that no Service uses.
     fn move_to_ipvs_interface(&self, removals: &[(u32, IpAddr, u8)]) -> Result<(), KernelError> {
         if removals.is_empty() {
             return Ok(());
@@ -219,9 +220,10 @@ impl KernelClient {
         self.request_additions(&[*vip], in_place).pop().unwrap_or(Ok(()))
     }
 
-    /// Adds addresses, or updates them `in_place`. Returns the results in their order.
+    /// Adds addresses, or updates existing ones if `in_place` is set. Returns one result per address, in the same
+    /// order.
     fn request_additions(&self, vips: &[VipAddress], in_place: bool) -> Vec<Result<(), KernelError>> {
-        // The cache comes first, since the kernel sends its notifications before it responds.
+        // Update the cache first, because the kernel sends its notifications before it responds to the request.
         let cached: Vec<_> = vips.iter().map(|vip| self.cache.add(vip)).collect();
 
         let flags = if in_place { REPLACE_FLAGS } else { CREATE_FLAGS };
@@ -243,8 +245,8 @@ impl KernelClient {
         self.request_removals(&[(link, ip, prefix_len)]).pop().unwrap_or(Ok(()))
     }
 
-    /// Removes addresses, given by link, address and prefix length. A missing one is no error. Returns the results in
-    /// their order.
+    /// Removes addresses, each given as a link index, IP and prefix length. It isn't an error if an address is already
+    /// gone. Returns one result per address, in the same order.
     fn request_removals(&self, removals: &[(u32, IpAddr, u8)]) -> Vec<Result<(), KernelError>> {
         let uncache = |&(link, ip, prefix_len)| self.cache.remove(link, ip, prefix_len);
         let cached: Vec<_> = removals.iter().map(uncache).collect();
@@ -282,7 +284,8 @@ fn is_existing_error(result: &Result<(), KernelError>) -> bool {
     matches!(result, Err(error) if error.has_errno(&[Errno::EEXIST]))
 }
 
-/// Index, address, prefix and, for IPv4 wider than /31, the broadcast address.
+/// Builds an address message with the link index, IP and prefix length. For IPv4 prefixes shorter than /31, it includes
+/// the broadcast address.
 fn base_message(link: u32, ip: IpAddr, prefix_len: u8) -> AddressMessage {
     let mut message = match ip {
         IpAddr::V4(ip) => AddressMessageBuilder::<Ipv4Addr>::new().address(ip, prefix_len).build(),
@@ -302,7 +305,7 @@ fn vip_message(vip: &VipAddress, mark: AddressAttribute) -> AddressMessage {
     flags.set(AddressFlags::Nodad, vip.ip.is_ipv6());
     flags.set(AddressFlags::Noprefixroute, vip.no_prefix_route);
     if !flags.is_empty() {
-        // Flags that fit the header's byte are read from there by kernels that do not know the attribute.
+        // Also put the low eight flag bits in the header, for kernels that don't support the flags attribute.
         let low = flags.bits().to_le_bytes()[0];
         message.header.flags = AddressHeaderFlags::from_bits_retain(low);
         message.attributes.push(AddressAttribute::Flags(flags));

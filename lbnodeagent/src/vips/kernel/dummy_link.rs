@@ -1,4 +1,5 @@
-//! The interface for routed VIPs, `kube-lb0`: a dummy link, or a veth pair if the kernel has no dummy links.
+//! Manages `kube-lb0`, the interface for routed VIPs. It is a dummy link, or a veth pair if the kernel doesn't support
+//! dummy links.
 
 use std::sync::atomic::Ordering;
 
@@ -13,22 +14,23 @@ use rtnetlink::{LinkDummy, LinkUnspec, LinkVeth};
 use super::netlink_client::{KernelClient, KernelError, ignore_errnos};
 use super::parse;
 
-/// Longest interface name in bytes (`IFNAMSIZ` less the final NUL, `linux/if.h`).
+/// The maximum length of an interface name in bytes: `IFNAMSIZ` from `linux/if.h`, minus the terminating NUL.
 const MAX_INTERFACE_NAME_LEN: usize = 15;
 
-/// IPv4 settings of a link, inside `IFLA_AF_SPEC` (`linux/if_link.h`).
+/// The attribute inside `IFLA_AF_SPEC` that holds a link's IPv4 settings (`linux/if_link.h`).
 const IFLA_INET_CONF: u16 = 1;
 
 /// From `linux/ip.h`.
 const IPV4_DEVCONF_PROMOTE_SECONDARIES: u16 = 20;
 
-/// Actual kind of the interface for routed VIPs.
+/// The type of link that is actually used for routed VIPs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DummyKind {
     Dummy,
-    /// A veth pair with ARP off, for kernels without dummy links. Its other end is named as [`veth_peer_name`] says.
+    /// A veth pair with ARP disabled, for kernels without dummy links. [`veth_peer_name`] returns the name of its other
+    /// end.
     VethPair,
-    /// Something else that was there before: its kind, empty for hardware.
+    /// An existing link of another type. The string is its kind, which is empty for a physical NIC.
     Other(String),
 }
 
@@ -47,11 +49,12 @@ impl DummyKind {
 pub struct DummyLink {
     pub index: u32,
     pub kind: DummyKind,
-    /// Whether this call created it.
+    /// Whether the link was just created.
     pub is_new: bool,
 }
 
-/// Name of the other end of the veth pair that stands in for a dummy link. Never the same name.
+/// Returns the name for the other end of a veth pair that replaces a dummy link. The result always differs from `name`,
+/// even after truncation.
 pub fn veth_peer_name(name: &str) -> String {
     let suffix = if name.ends_with("-peer") { "-twin" } else { "-peer" };
     let (stem, _) = name.split_at(name.floor_char_boundary(MAX_INTERFACE_NAME_LEN - suffix.len()));
@@ -59,12 +62,12 @@ pub fn veth_peer_name(name: &str) -> String {
 }
 
 impl KernelClient {
-    /// Makes sure that a link of this name exists and is up. One that exists is used whatever its kind; otherwise a
-    /// dummy link is made, and where the kernel has none a veth pair with ARP off on both ends.
+    /// Makes sure that a link called `name` exists and is up. An existing link is used regardless of its type.
+    /// Otherwise a dummy link is created, or a veth pair with ARP disabled if the kernel doesn't support dummy links.
     ///
-    /// Also lets the kernel keep the other addresses of a subnet when the first one goes (`promote_secondaries`): with
-    /// an aggregation wider than /32 the first VIP is the primary address of all others. Set over netlink, which unlike
-    /// `/proc/sys` a container with `NET_ADMIN` alone may write.
+    /// This also enables `promote_secondaries`, so that removing a subnet's first address doesn't remove the others.
+    /// That matters if the aggregation is wider than /32, because the first VIP is then the primary address. The
+    /// setting is written over netlink, because a container with only `NET_ADMIN` can't write to `/proc/sys`.
     pub fn ensure_dummy(&self, name: &str) -> Result<DummyLink, KernelError> {
         let (link, is_new) = match self.find_link(name)? {
             Some(link) => (link, false),
@@ -94,8 +97,8 @@ impl KernelClient {
         })
     }
 
-    /// Removes the link of this name, whatever its kind, and with it every address on it and the other end of a veth
-    /// pair. One that does not exist is no error.
+    /// Removes the link called `name`, regardless of its type. This also removes its addresses, and the other end of a
+    /// veth pair. It isn't an error if the link doesn't exist.
     pub fn remove_dummy(&self, name: &str) -> Result<(), KernelError> {
         let request = DelLink(LinkUnspec::new_with_name(name).build());
         let result = self.request(format_args!("remove {name}"), 0, request);
@@ -115,7 +118,7 @@ impl KernelClient {
         let dummy = NewLink(LinkDummy::new(name).build());
         let mut result = self.request(format_args!("create dummy link {name}"), flags, dummy);
         if matches!(&result, Err(error) if error.has_errno(&[Errno::EOPNOTSUPP])) {
-            // The peer of a pair that was renamed would be in the way.
+            // If an earlier veth pair was renamed, its peer still has the name that the new peer needs.
             let orphan = self.find_link(&veth_peer_name(name))?;
             if orphan.is_some_and(|link| DummyKind::from_link(&link) == DummyKind::VethPair) {
                 self.remove_dummy(&veth_peer_name(name))?;
@@ -133,10 +136,10 @@ impl KernelClient {
         self.enable_ipv4_setting(index, IPV4_DEVCONF_PROMOTE_SECONDARIES, "promote secondary addresses")
     }
 
-    /// Sets a setting of a link to 1. `operation` describes that in an error.
+    /// Sets one of a link's IPv4 settings to 1. `operation` describes the change for error messages.
     pub(super) fn enable_ipv4_setting(&self, index: u32, setting: u16, operation: &str) -> Result<(), KernelError> {
-        // The kernel dumps these settings as an array but wants them one attribute each, which the library does not
-        // write.
+        // Encode the request by hand. The kernel dumps these settings as an array, but expects one attribute per
+        // setting in a request, and the netlink library can't write that format.
         let setting = encode_attribute(setting, &1_u32.to_ne_bytes());
         let family = u8::from(AddressFamily::Inet).into();
         let inet = DefaultNla::new(family, encode_attribute(IFLA_INET_CONF, &setting));
@@ -146,8 +149,8 @@ impl KernelClient {
     }
 }
 
-/// A netlink attribute (`struct nlattr`, `linux/netlink.h`): length, type, value. For values of whole 32-bit words,
-/// which need no padding.
+/// Encodes a netlink attribute (`struct nlattr` in `linux/netlink.h`) as its length, type and value. No padding is
+/// added, so the value's length must be a multiple of four.
 fn encode_attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     const HEADER_LEN: usize = 4;
     let length = u16::try_from(HEADER_LEN + value.len()).unwrap_or(u16::MAX);

@@ -1,4 +1,4 @@
-//! The netlink connection: snapshots, errors, and the mark of managed addresses.
+//! The netlink client: kernel snapshots, error handling, and how managed addresses are marked.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -25,14 +25,14 @@ use super::parse;
 
 #[derive(Debug, thiserror::Error)]
 pub enum KernelError {
-    /// No netlink socket could be opened.
     #[error("cannot open a netlink socket")]
     Socket(#[source] io::Error),
     #[error("the kernel refuses to {operation}: {reason}")]
     Refused {
         /// The request, such as "add 10.0.0.5/24 on link 2".
         operation: String,
-        /// Part of the message, so that users read one sentence.
+        /// The kernel's error. It is included in the message rather than exposed as a source, so that users see a
+        /// single sentence.
         reason: io::Error,
     },
 }
@@ -57,26 +57,27 @@ impl KernelError {
     }
 }
 
-/// How a managed address is marked in the kernel. The mark outlasts the process and needs no file.
+/// How the agent marks its addresses in the kernel. The mark survives a restart of the agent, without needing a state
+/// file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AddressMark {
-    /// By [`super::ADDRESS_PROTOCOL`].
+    /// The address's protocol is set to [`super::ADDRESS_PROTOCOL`].
     Protocol,
-    /// By [`super::ADDRESS_METRIC`], where the kernel is too old for that.
+    /// The address's metric is set to [`super::ADDRESS_METRIC`]. This is for kernels that are too old to support the
+    /// protocol.
     Metric,
 }
 
 impl AddressMark {
-    /// The mark that the running kernel keeps. Both are always recognised.
+    /// Chooses the mark that the running kernel supports. Both kinds are always recognised when reading addresses.
     pub(crate) fn for_running_kernel() -> Self {
         let release = nix::sys::utsname::uname().ok();
         let release = release.as_ref().and_then(|name| name.release().to_str());
         release.map_or(Self::Protocol, Self::for_release)
     }
 
-    /// `IFA_PROTO` came with Linux 5.18, and from 6.4 on the kernel changes it for an IPv4 address that is there
-    /// already. Earlier ones ignore the attribute silently, so that an address which another load balancer left would
-    /// never be marked.
+    /// `IFA_PROTO` was added in Linux 5.18, but only 6.4 and later can change it on an existing IPv4 address. Older
+    /// kernels silently ignore the change, so an address adopted from another load balancer would never get marked.
     fn for_release(release: &str) -> Self {
         let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(str::parse::<u32>);
         match (numbers.next(), numbers.next()) {
@@ -86,14 +87,15 @@ impl AddressMark {
     }
 }
 
-/// A connection to the kernel of the network namespace it was made in. Dropping it ends its task.
+/// A netlink connection, bound to the network namespace that it was created in. Dropping it stops its notification
+/// task.
 #[derive(Debug)]
 pub struct KernelClient {
     pub(super) requests: BatchSocket,
     changed: Arc<Notify>,
     pub(super) cache: Arc<AddressCache>,
     pub(super) mark: AddressMark,
-    /// The link of the last [`KernelClient::ensure_dummy`], or 0.
+    /// The link index from the last call to [`KernelClient::ensure_dummy`], or 0 if there was none.
     pub(super) dummy_index: AtomicU32,
     pub(super) has_restricted_arp: AtomicBool,
     listener: JoinHandle<()>,
@@ -106,13 +108,13 @@ impl Drop for KernelClient {
 }
 
 impl KernelClient {
-    /// Connects to the kernel and subscribes to its changes. Must be called inside a tokio runtime, on a thread that is
-    /// in the network namespace wanted: sockets stay where they were opened.
+    /// Connects to the kernel, and subscribes to its change notifications. Call this inside a Tokio runtime, from a
+    /// thread in the desired network namespace. The sockets stay in the namespace that they were opened in.
     pub fn connect() -> Result<Self, KernelError> {
         Self::connect_with_mark(AddressMark::for_running_kernel())
     }
 
-    /// Lets tests use the mark for old kernels on new ones.
+    /// Connects with a specific mark, so that tests can use the old kernels' mark on a new kernel.
     pub fn connect_with_mark(mark: AddressMark) -> Result<Self, KernelError> {
         let changed = Arc::new(Notify::new());
         let cache = Arc::new(AddressCache::default());
@@ -131,17 +133,17 @@ impl KernelClient {
         })
     }
 
-    /// Resolves when a link, an address or a default route has changed since it last resolved. Changes by this agent do
-    /// not count, and several changes count as one. A notification that the kernel had to drop (`ENOBUFS`) counts as a
-    /// change.
+    /// Waits until a link, address or default route has changed since the previous call returned. The agent's own
+    /// address changes are ignored, and several changes are merged into one. A lost notification (`ENOBUFS`) counts as
+    /// a change.
     ///
-    /// Cancel-safe; meant for one waiter.
+    /// This method is cancel-safe, and only one task should wait on it.
     pub async fn changed(&self) {
         self.changed.notified().await;
     }
 
-    /// Links, addresses and default routes as they are now: four dumps, one after the other. Something that changes in
-    /// between wakes [`KernelClient::changed`].
+    /// Reads the current links, addresses and default routes. This takes four separate dumps, so it isn't atomic, but
+    /// any change in between wakes [`KernelClient::changed`].
     pub async fn snapshot(&self) -> Result<KernelSnapshot, KernelError> {
         let ignored_before = self.cache.ignored_notifications();
         let mut request = LinkMessage::default();
@@ -157,7 +159,8 @@ impl KernelClient {
         let addresses = self.list_addresses().await?;
         self.cache.replace_all(&addresses);
         if self.cache.ignored_notifications() != ignored_before {
-            // Notifications that were ignored during the dump may be newer than it.
+            // The notifications that were ignored during the dump may be newer than its results, so request another
+            // snapshot.
             self.changed.notify_one();
         }
 
@@ -188,7 +191,7 @@ impl KernelClient {
         misrouted.map(|(link, subnet, _)| (link, subnet)).collect()
     }
 
-    /// Returns those of these addresses that this agent added, on any link, as far as is known without a dump.
+    /// Returns the managed addresses for `ips` on all links. This uses the cache, and doesn't query the kernel.
     pub fn cached_addresses(&self, ips: impl IntoIterator<Item = IpAddr>) -> Vec<KernelAddress> {
         ips.into_iter().flat_map(|ip| self.cache.get(ip)).collect()
     }
@@ -214,11 +217,11 @@ impl KernelClient {
             _ => Vec::new(),
         };
         let routes = self.dump_all("list routes", &request, parse_route).await;
-        // A kernel without the family, or without a route of it yet.
+        // These errors mean that the kernel doesn't support this IP family, or has no routes for it yet.
         ignore_errnos(routes, &[Errno::EAFNOSUPPORT, Errno::EOPNOTSUPP, Errno::ENOENT])
     }
 
-    /// Sends one request. `operation` describes it in an error.
+    /// Sends one request. `operation` describes it for error messages.
     pub(super) fn request(
         &self,
         operation: impl fmt::Display,
@@ -229,14 +232,15 @@ impl KernelClient {
         response.map_err(|reason| KernelError::refused(operation, reason))
     }
 
-    /// Parses each message when it arrives: those of ten thousand addresses or routes would take megabytes.
+    /// Runs a dump, parsing each message as it arrives. Keeping the raw messages for 10,000 addresses or routes would
+    /// take megabytes.
     async fn dump_all<I: IntoIterator>(
         &self,
         operation: &str,
         request: &RouteNetlinkMessage,
         parse: impl Fn(RouteNetlinkMessage) -> I,
     ) -> Result<Vec<I::Item>, KernelError> {
-        // A dump blocks the thread, so other tasks get their turn first.
+        // A dump blocks the thread, so let other tasks run first.
         tokio::task::yield_now().await;
 
         retry_interrupted_dump(|| {
@@ -249,10 +253,11 @@ impl KernelClient {
     }
 }
 
-/// Later changes wake [`KernelClient::changed`] anyway.
+/// After this many interrupted dumps, the last result is used. That is safe because the concurrent changes also wake
+/// [`KernelClient::changed`].
 const MAX_DUMP_ATTEMPTS: u32 = 5;
 
-/// Repeats a dump during which something changed. The kernel flags such a dump, since entries may be missing.
+/// Repeats a dump if the kernel flags it as interrupted by a concurrent change, because entries may then be missing.
 fn retry_interrupted_dump<T>(list: impl Fn() -> Result<(T, bool), KernelError>) -> Result<T, KernelError> {
     let mut attempts = 1;
     loop {
@@ -264,7 +269,7 @@ fn retry_interrupted_dump<T>(list: impl Fn() -> Result<(T, bool), KernelError>) 
     }
 }
 
-/// Treats these errors as an empty success.
+/// Turns any of `errnos` into a successful result with the default value.
 pub(super) fn ignore_errnos<T: Default>(result: Result<T, KernelError>, errnos: &[Errno]) -> Result<T, KernelError> {
     match result {
         Err(error) if error.has_errno(errnos) => Ok(T::default()),

@@ -1,4 +1,5 @@
-//! Subscription to the kernel's notifications. It signals only that something changed unexpectedly.
+//! Subscribes to the kernel's netlink notifications. It only signals that something changed unexpectedly, and not what
+//! changed.
 
 use std::io;
 use std::sync::Arc;
@@ -16,21 +17,21 @@ use tokio::sync::Notify;
 use super::address_cache::AddressCache;
 use super::parse;
 
-/// Message types of `linux/rtnetlink.h`.
+/// Message types from `linux/rtnetlink.h`.
 const RTM_NEWROUTE: u16 = 24;
 const RTM_DELROUTE: u16 = 25;
 const RTM_NEWADDR: u16 = 20;
 const RTM_DELADDR: u16 = 21;
-/// Requested size in bytes, for bursts of notifications. `net.core.rmem_max` caps it.
+/// The requested receive buffer size in bytes, for bursts of notifications. The kernel caps it at `net.core.rmem_max`.
 const RECEIVE_BUFFER_SIZE: i32 = 4 * 1024 * 1024;
-/// Wait before a broken socket is opened again.
+/// The delay before a failed socket is reopened.
 const REOPEN_DELAY: Duration = Duration::from_secs(1);
 
-/// A socket subscribed to links, addresses and routes.
+/// A netlink socket that is subscribed to link, address and route changes.
 pub(super) struct NotificationSocket(TokioSocket);
 
 impl NotificationSocket {
-    /// Opens the socket; from here on no change is missed.
+    /// Opens the socket. Notifications are queued from this point on.
     pub(super) fn open() -> io::Result<Self> {
         let groups = [
             MulticastGroup::Link,
@@ -48,7 +49,7 @@ impl NotificationSocket {
         Ok(Self(socket))
     }
 
-    /// Notifies of every change, forever.
+    /// Runs forever, and signals `changed` after every relevant change.
     pub(super) async fn run(mut self, changed: Arc<Notify>, cache: Arc<AddressCache>) {
         loop {
             match self.0.recv_from_full().await {
@@ -57,7 +58,7 @@ impl NotificationSocket {
                         changed.notify_one();
                     }
                 }
-                // The buffer has overflowed. The next snapshot shows what changed.
+                // The buffer overflowed and notifications were lost, so request a new snapshot.
                 Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => {
                     tracing::debug!("kernel notifications dropped, resync");
                     changed.notify_one();
@@ -82,8 +83,9 @@ impl NotificationSocket {
     }
 }
 
-/// Whether a datagram reports a change that a snapshot would show and that this agent did not make. Of routes only
-/// default ones count: a node with a routing daemon has thousands of others. Messages that cannot be parsed count too.
+/// Whether a datagram reports a change that would affect a snapshot, and that the agent didn't make itself. Only
+/// default routes count, because a node with a routing daemon has thousands of other routes. A message that can't be
+/// parsed counts as a change.
 fn needs_resync(datagram: &[u8], cache: &AddressCache) -> bool {
     let mut is_relevant = false;
     let mut rest = datagram;
@@ -108,7 +110,7 @@ fn needs_resync(datagram: &[u8], cache: &AddressCache) -> bool {
     is_relevant
 }
 
-/// Parses the first message.
+/// Parses the first netlink message in `message` as an address.
 fn parse_address(message: &[u8]) -> Option<KernelAddress> {
     let message = NetlinkMessage::<RouteNetlinkMessage>::deserialize(message).ok()?;
     match message.payload {

@@ -11,10 +11,10 @@ use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMe
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteType};
 
-/// The lifetime, in seconds, of a permanent address (`net/addrconf.h`).
+/// The lifetime value that marks an address as permanent (`net/addrconf.h`).
 pub(super) const INFINITY_LIFE_TIME: u32 = u32::MAX;
 
-/// The link a `RTM_NEWLINK` message describes.
+/// Parses an `RTM_NEWLINK` message.
 pub(super) fn link(message: &LinkMessage) -> Link {
     let flags = message.header.flags;
     let mut link = Link {
@@ -45,7 +45,7 @@ pub(super) fn link(message: &LinkMessage) -> Link {
     link
 }
 
-/// The address a `RTM_NEWADDR` message describes; `None` for multicast and anycast ones.
+/// Parses an `RTM_NEWADDR` message. Returns `None` for multicast and anycast addresses.
 pub(super) fn address(message: &AddressMessage) -> Option<KernelAddress> {
     let mut local = None;
     let mut address = None;
@@ -84,15 +84,16 @@ pub(super) fn address(message: &AddressMessage) -> Option<KernelAddress> {
     })
 }
 
-/// The default routes a `RTM_NEWROUTE` message describes: none, one, or one per next hop.
+/// Parses an `RTM_NEWROUTE` message. Returns one entry per next hop if it is a default route in the main table, and
+/// nothing otherwise.
 pub(super) fn default_routes(message: &RouteMessage) -> Vec<DefaultRoute> {
-    // The header has the number of every table below 256.
+    // Checking the header is enough, because it holds any table ID below 256, including the main table's.
     let is_default =
         message.header.destination_prefix_length == 0 && message.header.table == RouteHeader::RT_TABLE_MAIN;
     if is_default { routes(message) } else { Vec::new() }
 }
 
-/// The next hops of a unicast route to any destination.
+/// Returns one entry per next hop of a unicast route, regardless of the route's destination.
 pub(crate) fn routes(message: &RouteMessage) -> Vec<DefaultRoute> {
     let header = &message.header;
     let family = match header.address_family {

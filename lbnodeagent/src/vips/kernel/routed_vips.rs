@@ -1,4 +1,5 @@
-//! Undoes two side effects of IPv4 addresses on the dummy interface: their use in ARP requests, and broadcast routes.
+//! Undoes two side effects of adding IPv4 VIPs to the dummy interface: the kernel uses them as the sender in ARP
+//! requests, and it creates broadcast routes for their prefixes.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -18,7 +19,7 @@ const IPV4_DEVCONF_ARP_ANNOUNCE: u16 = 18;
 const RT_TABLE_LOCAL: u32 = 255;
 
 impl KernelClient {
-    /// Corrects the kernel for the routed VIPs and the links of a snapshot.
+    /// Undoes the side effects for all routed VIPs in a snapshot.
     pub fn correct_routed_vips(&self, kernel: &KernelSnapshot) {
         let vips = kernel.managed_addresses();
         if self.remove_broadcast_routes(vips.map(|vip| (vip.link, vip.ip, vip.prefix_len))) {
@@ -26,7 +27,8 @@ impl KernelClient {
         }
     }
 
-    /// Corrects the kernel after changes. It also creates broadcast routes when it promotes an address after a removal.
+    /// Undoes the side effects after address changes. Removals count too, because the kernel also creates broadcast
+    /// routes when it promotes a secondary address.
     pub(super) async fn correct_changed_vips(&self, changes: &[AddressChange]) {
         let vips = changes.iter().map(|change| match *change {
             AddressChange::Add(vip) | AddressChange::Refresh(vip) | AddressChange::Replace { new: vip, .. } => {
@@ -43,8 +45,9 @@ impl KernelClient {
         }
     }
 
-    /// Lets the node connect to the last address of each routed prefix, and before Linux 5.14 to the first. Returns
-    /// whether any of these addresses, given by link and prefix, is a routed IPv4 address.
+    /// Removes the broadcast routes of each routed prefix. They would prevent this node from connecting to the prefix's
+    /// last address, and before Linux 5.14 also to its first. Returns whether any of `vips`, given as link index, IP
+    /// and prefix length, is a routed IPv4 VIP.
     fn remove_broadcast_routes(&self, vips: impl Iterator<Item = (u32, IpAddr, u8)>) -> bool {
         let dummy = self.dummy_index.load(Ordering::Relaxed);
         let prefixes = vips.filter_map(|(link, ip, prefix_len)| match ip {
@@ -62,13 +65,14 @@ impl KernelClient {
                 let route = route.kind(RouteType::Broadcast).protocol(RouteProtocol::Kernel);
                 DelRoute(route.scope(RouteScope::Link).build())
             });
-        // Most of them are gone already.
+        // Ignore errors, because most of these routes have already been removed.
         drop(self.requests.send_batched(0, requests));
         !prefixes.is_empty()
     }
 
-    /// Sets `arp_announce` to 1 on the links with an IPv4 address of the node, unless it is higher. With 0, the reply
-    /// to a client causes an ARP request from the routed address. Strict hosts ignore it, and switches report a conflict.
+    /// Raises `arp_announce` from 0 to 1 on each link that has one of the node's own IPv4 addresses. With 0, replying
+    /// to a client can trigger an ARP request whose sender is the routed VIP. Strict hosts ignore such a request, and
+    /// switches report it as a conflict.
     fn restrict_arp_senders(&self, kernel: &KernelSnapshot) {
         self.has_restricted_arp.store(true, Ordering::Relaxed);
         let ipv4 = kernel.addresses.iter().filter(|address| address.ip.is_ipv4());

@@ -15,25 +15,26 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use tokio::time::{Instant, sleep_until};
 
-/// Retries for a full buffer or transmit queue: 50 ms in all.
+/// How often a send is attempted while the socket buffer or transmit queue is full. The retries take about 50 ms in
+/// total.
 const MAX_SEND_ATTEMPTS: u32 = 25;
 const SEND_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// Why an announcement was not sent.
 #[derive(Debug, thiserror::Error)]
 pub enum AnnounceError {
-    /// No packet socket: `NET_RAW` is missing.
+    /// The packet socket couldn't be opened, usually because `NET_RAW` is missing.
     #[error("cannot open a packet socket")]
     Socket(#[source] io::Error),
-    /// No link of that index in this namespace.
+    /// This network namespace has no link with that index.
     #[error("no link with index {0}")]
     NoLink(u32),
-    /// The kernel refused a frame: the link is down, or its queue stays full.
+    /// The kernel rejected a frame, because the link is down or its queue stayed full.
     #[error("cannot send on link {link}")]
     Send { link: u32, source: io::Error },
 }
 
-/// Frames sent, and those that could not be. Cheap to clone.
+/// Counts the announcements that were sent, and those that failed. Clones share the counters.
 #[derive(Clone, Debug, Default)]
 pub struct AnnouncementCounters {
     garps: Counter,
@@ -63,23 +64,23 @@ impl AnnouncementCounters {
     }
 }
 
-/// Sends announcements, from any number of tasks at a time, through one packet socket.
+/// Sends announcements through a single packet socket, which any number of tasks can share.
 ///
-/// The socket never blocks: where a buffer or queue of the kernel is full, only the sending task waits.
+/// The socket is non-blocking. If a kernel buffer or queue is full, only the sending task waits.
 #[derive(Debug)]
 pub struct NeighborAnnouncer {
     socket: OwnedFd,
-    /// The addresses of links, as the kernel listed them. The address of a packet socket cannot be built from an index
-    /// without unsafe code.
+    /// Each link's socket address as reported by the kernel, cached by link index. Building a packet socket address
+    /// from just an index would need unsafe code.
     addresses: Mutex<HashMap<u32, LinkAddr>>,
     counters: AnnouncementCounters,
-    /// The least time between frames that wait for their turn, and when the next may be sent.
+    /// If a rate limit is set, the minimum time between rate-limited frames, and when the next one may be sent.
     pace: Option<(Duration, tokio::sync::Mutex<Instant>)>,
 }
 
 impl NeighborAnnouncer {
-    /// Opens the packet socket (`packet(7)`), which needs `NET_RAW`, in the network namespace of the calling thread.
-    /// Protocol 0 makes it a socket that only sends.
+    /// Opens the packet socket (`packet(7)`) in the calling thread's network namespace. This needs `NET_RAW`. The
+    /// socket uses protocol 0, so it never receives any frames.
     pub fn open() -> Result<Self, AnnounceError> {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let socket = socket(AddressFamily::Packet, SockType::Raw, flags, None)
@@ -92,7 +93,7 @@ impl NeighborAnnouncer {
         })
     }
 
-    /// Counts the announcements, and limits the frames a second that wait for their turn. A rate of 0 sets no limit.
+    /// Sets the announcement counters, and the rate limit in frames per second. A rate of 0 means unlimited.
     #[must_use]
     pub fn with_counters_and_rate(mut self, counters: AnnouncementCounters, rate: u32) -> Self {
         self.counters = counters;
@@ -101,7 +102,7 @@ impl NeighborAnnouncer {
         self
     }
 
-    /// Waits until so many frames may be sent. Returns whether they are still wanted then.
+    /// Waits until the rate limit allows sending `frames` frames. Returns the result of `is_wanted` after the wait.
     pub async fn wait_for_turn(&self, frames: usize, is_wanted: impl Fn() -> bool) -> bool {
         let Some((spacing, next_at)) = &self.pace else {
             return is_wanted();
@@ -126,10 +127,10 @@ impl NeighborAnnouncer {
         Ok(())
     }
 
-    /// Sends the rounds of an announcement until `is_owner` returns false. Returns how many were sent. A failed round
-    /// is logged and skipped, since the link may be back for the next.
+    /// Sends each round of announcements in `schedule`, stopping early if `is_owner` returns false. Returns how many
+    /// rounds were sent. A failed round is logged and skipped, because the link may recover before the next one.
     ///
-    /// Meant to run as a task of its own; dropping it ends it.
+    /// Run this in a separate task. Dropping the future cancels the remaining rounds.
     pub async fn announce_repeatedly(
         &self,
         target: AnnounceTarget,
@@ -160,7 +161,7 @@ impl NeighborAnnouncer {
         sent
     }
 
-    /// Sends one frame, given with its Ethernet header.
+    /// Sends one frame, which must include its Ethernet header. It retries briefly if the queue is full.
     pub async fn send(&self, link: u32, frame: &[u8]) -> Result<(), AnnounceError> {
         let mut attempts = 0;
         loop {
@@ -175,7 +176,7 @@ impl NeighborAnnouncer {
         }
     }
 
-    /// Sends one frame now, or not at all.
+    /// Sends one frame immediately, without retrying if the queue is full.
     pub fn try_send(&self, link: u32, frame: &[u8]) -> Result<(), AnnounceError> {
         let address = self.link_address(link)?;
         loop {
@@ -191,7 +192,7 @@ impl NeighborAnnouncer {
         }
     }
 
-    /// Sends one frame now, with a packet mark.
+    /// Like `try_send`, but sets a packet mark (`SO_MARK`) on the frame.
     pub(crate) fn send_marked(&self, link: u32, frame: &[u8], mark: u32) -> Result<(), AnnounceError> {
         let set_mark =
             |mark| setsockopt(&self.socket, sockopt::Mark, &mark).map_err(|errno| AnnounceError::Socket(errno.into()));
