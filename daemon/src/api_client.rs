@@ -1,10 +1,12 @@
-//! Clients of the API server that notice when the other end of a connection has vanished.
+//! Creates API server clients that detect dead connections.
 //!
-//! A server that loses power closes no connection, and a watch only receives, so it would wait for five minutes. Two
-//! mechanisms prevent that:
+//! A server that loses power doesn't close its connections. A watch only receives data, so it wouldn't notice for five
+//! minutes. Two mechanisms prevent that:
 //!
-//! - TCP keepalive closes a connection whose peer does not acknowledge ([`KEEPALIVE_IDLE_TIME`], [`TCP_USER_TIMEOUT`]).
-//! - Responses and watches have timeouts ([`ClientTimeouts`]), because a proxy acknowledges packets for a dead server.
+//! - TCP keepalive closes a connection if the peer stops acknowledging packets ([`KEEPALIVE_IDLE_TIME`],
+//!   [`TCP_USER_TIMEOUT`]).
+//! - Responses and watches also have timeouts ([`ClientTimeouts`]), because a proxy keeps acknowledging packets even if
+//!   the server behind it is dead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,23 +34,23 @@ use crate::paging::AdaptivePager;
 
 const KEEPALIVE_IDLE_TIME: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// Time without an acknowledgement after which a connection is closed. On an idle connection, two probes are lost by
-/// then.
+/// A connection is closed if nothing is acknowledged for this long. On an idle connection, that means two lost
+/// keepalive probes.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Timeouts for servers that acknowledge packets but send nothing.
+/// The timeouts for a server that acknowledges packets but never responds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClientTimeouts {
-    /// Longest wait for the head of a response, or for a whole page of a listing.
+    /// The longest wait for a response's headers, or for a complete page of a list request.
     pub(crate) response: Duration,
-    /// Idle time after which a watch restarts with a listing. A watch is also silent if etcd was restored from a
-    /// snapshot that is older than the watch's resourceVersion.
+    /// If a watch is idle for this long, it is restarted with a new list request. This also recovers from an etcd
+    /// restore, after which a watch with a newer resourceVersion stays silent.
     pub(crate) watch_idle: Duration,
 }
 
 impl ClientTimeouts {
-    /// The API server ends requests after a minute, and sends a bookmark every minute. `watch_idle` allows for one late
-    /// bookmark.
+    /// The API server times out requests after a minute, and sends a watch bookmark every minute. `watch_idle` allows
+    /// for one late bookmark.
     pub(crate) const DEFAULT: Self = Self {
         response: Duration::from_mins(1),
         watch_idle: Duration::from_secs(150),
@@ -60,28 +62,29 @@ impl ClientTimeouts {
     }
 }
 
-/// A watch that ends sooner without an event has failed.
+/// If a watch ends sooner than this without delivering an event, it counts as failed.
 const MIN_WATCH_DURATION: Duration = Duration::from_secs(1);
-/// Distinguishes the end of an idle watch from an expiry that the API server reports.
+/// The message that distinguishes an idle timeout from a real `410 Expired` error from the API server.
 pub(crate) const IDLE_WATCH_MESSAGE: &str = "the watch was silent for too long";
 
-/// Creates a client with keepalive and timeouts, whose responses are valid text.
+/// Creates a client with TCP keepalive and timeouts. The client also repairs invalid text in responses.
 ///
 /// # Errors
-/// When the configuration has certificates or credentials that cannot be read, or an unsupported proxy.
+/// Fails if the configured certificates or credentials can't be read, or if the proxy isn't supported.
 pub fn connect(config: Config) -> anyhow::Result<Client> {
     connect_with_timeouts(config, ClientTimeouts::DEFAULT).map(with_text_repair)
 }
 
 fn connect_with_timeouts(config: Config, timeouts: ClientTimeouts) -> anyhow::Result<Client> {
-    // This runs the credential plugin. The TLS settings would run it again, and ignore its failure.
+    // Do this first, because it runs the credential plugin and reports its errors. Building the TLS settings runs the
+    // plugin too, but ignores a failure.
     let auth_layer = config.auth_layer()?;
 
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
     tcp.set_keepalive(Some(KEEPALIVE_IDLE_TIME));
     tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
-    // The plugin also runs on macOS and Windows, which lack this socket option.
+    // The kubectl plugin also runs on macOS and Windows, which don't have this socket option.
     #[cfg(target_os = "linux")]
     tcp.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
     tcp.set_connect_timeout(Some(TCP_USER_TIMEOUT));
@@ -108,7 +111,7 @@ fn connect_with_timeouts(config: Config, timeouts: ClientTimeouts) -> anyhow::Re
     Ok(Client::new(service, config.default_namespace))
 }
 
-/// Chooses the name that the server's certificate must have.
+/// Chooses the name to verify the server's certificate against.
 fn server_name_resolver(config: &Config) -> anyhow::Result<Arc<dyn ResolveServerName + Send + Sync>> {
     let Some(name) = &config.tls_server_name else {
         return Ok(Arc::new(DefaultServerNameResolver::default()));
@@ -118,8 +121,9 @@ fn server_name_resolver(config: &Config) -> anyhow::Result<Arc<dyn ResolveServer
     Ok(Arc::new(FixedServerNameResolver::new(parsed)))
 }
 
-/// Adds adaptive paging ([`AdaptivePager`]), a timeout for each page, and an idle timeout for watches. A rejected
-/// listing or watch fails with a [`crate::ApiError`], which carries `Retry-After`.
+/// Wraps a client for use with watches. It adds adaptive paging ([`AdaptivePager`]), a timeout for each page, and an
+/// idle timeout for watches. A rejected list or watch request fails with a [`crate::ApiError`], which includes any
+/// `Retry-After` delay.
 pub(crate) fn wrap_for_watches(client: Client, timeouts: ClientTimeouts) -> Client {
     let namespace = client.default_namespace().to_owned();
     let pager = AdaptivePager::default();
@@ -151,7 +155,7 @@ pub(crate) fn wrap_for_watches(client: Client, timeouts: ClientTimeouts) -> Clie
     Client::new(service, namespace)
 }
 
-/// Forwards the frames of a watch, and ends it after `idle_timeout` without data.
+/// Passes a watch's response body through, but ends it if no data arrives for `idle_timeout`.
 fn with_idle_timeout(body: Body, idle_timeout: Duration) -> UnsyncBoxBody<Bytes, BoxError> {
     let started_at = Instant::now();
     let frames = stream::try_unfold(Some((body, false)), move |state| async move {
@@ -174,7 +178,8 @@ fn with_idle_timeout(body: Body, idle_timeout: Duration) -> UnsyncBoxBody<Bytes,
     StreamBody::new(frames).boxed_unsync()
 }
 
-/// Imitates the API server's event that makes a watcher list again. The first line break ends an unfinished event.
+/// Builds a fake `410 Expired` event, which makes the watcher relist. The leading newline terminates any partially
+/// received event.
 fn idle_watch_event() -> Bytes {
     let status = json!({"kind": "Status", "status": "Failure", "reason": "Expired", "code": 410,
         "message": IDLE_WATCH_MESSAGE});
@@ -185,7 +190,7 @@ pub(crate) fn is_watch_request(request: &Request<Body>) -> bool {
     request.uri().query().is_some_and(|query| query.contains("watch=true"))
 }
 
-/// Each event of a watch is one line.
+/// Whether a frame completes a watch event. Each event is a single line.
 fn ends_event(frame: &Frame<Bytes>) -> bool {
     frame.data_ref().is_some_and(|data| data.contains(&b'\n'))
 }
@@ -197,7 +202,8 @@ mod tests {
 
     use super::*;
 
-    /// `/proc/net/tcp` shows the running timer of each connection. 02 is keepalive, in hundredths of a second.
+    /// `/proc/net/tcp` shows each connection's active timer. Type 02 is the keepalive timer, and its remaining time is
+    /// in hundredths of a second.
     #[tokio::test]
     async fn idle_connection_has_keepalive_timer() {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -17,7 +17,8 @@ use tower::{BoxError, ServiceExt};
 
 const SOCKS_PORT: u16 = 1080;
 
-/// The route to the API server. A proxy comes with its URL for messages, which has no password.
+/// How to reach the API server. Each proxy variant includes the proxy's URL, without credentials, for use in error
+/// messages.
 #[derive(Clone)]
 pub(crate) enum ApiRoute {
     Direct(HttpConnector),
@@ -26,7 +27,7 @@ pub(crate) enum ApiRoute {
 }
 
 impl ApiRoute {
-    /// Like kubectl, verifies an HTTPS proxy with the API server's TLS settings.
+    /// An HTTPS proxy is verified with the API server's TLS settings, as kubectl does.
     pub(crate) fn new(proxy_url: Option<&Uri>, tcp: HttpConnector, tls: Arc<ClientConfig>) -> Result<Self> {
         let Some(url) = proxy_url else {
             return Ok(Self::Direct(tcp));
@@ -59,9 +60,9 @@ impl ApiRoute {
         }
     }
 
-    /// Returns a stream to `server`, on which the caller starts TLS.
+    /// Opens a stream to `server`. The caller then starts TLS on it.
     pub(crate) async fn open_stream(self, server: Uri) -> Result<MaybeHttpsStream<TokioIo<TcpStream>>, BoxError> {
-        // Both proxy connectors assume port 443, whatever the scheme.
+        // Make the port explicit, because both proxy connectors default to 443 regardless of the scheme.
         let port = server.port_u16().unwrap_or_else(|| default_port(&server));
         let target: Uri = format!("{}:{port}", server.host().unwrap_or_default()).parse()?;
 
@@ -81,7 +82,7 @@ fn default_port(url: &Uri) -> u16 {
     if url.scheme_str() == Some("https") { 443 } else { 80 }
 }
 
-/// The proxy's URL with a port, and without credentials.
+/// Returns the proxy's URL with an explicit port, and without credentials.
 fn proxy_address(url: &Uri, default_port: u16) -> Result<Uri> {
     let scheme = url.scheme_str().unwrap_or_default();
     let host = url.host().unwrap_or_default();
@@ -89,7 +90,7 @@ fn proxy_address(url: &Uri, default_port: u16) -> Result<Uri> {
     Ok(format!("{scheme}://{host}:{port}").parse()?)
 }
 
-/// The user name and password in a URL.
+/// Extracts the percent-decoded user name and password from a URL.
 fn read_credentials(url: &Uri) -> Option<(String, String)> {
     let (credentials, _) = url.authority()?.as_str().rsplit_once('@')?;
     let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));

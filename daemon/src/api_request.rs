@@ -1,4 +1,4 @@
-//! One request to the API server, and why it failed.
+//! Sends single requests to the API server, and classifies their errors.
 
 use std::time::Duration;
 
@@ -14,29 +14,30 @@ use tower::BoxError;
 
 use crate::error_chain::describe_causes;
 
-/// Longer than the 34 seconds after which the API server ends a write itself. The server drops a write if its client
-/// disconnects, so with a shorter timeout a slow write would never succeed. The kernel closes dead connections sooner.
+/// This is longer than the API server's own write timeout of 34 seconds. The server cancels a write if the client
+/// disconnects, so with a shorter timeout, a slow write could never succeed. Dead connections are detected sooner, by
+/// TCP timeouts.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Why a write, a listing or a watch failed.
+/// Why a write, list or watch request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApiError {
-    /// The API server was not reached, or did not respond.
+    /// The API server couldn't be reached, or didn't respond.
     #[error("the API server does not answer: {0}")]
     Unreachable(String),
     #[error("the API server refuses with {code}: {message}")]
     Rejected {
-        /// The HTTP status (RFC 9110).
+        /// The HTTP status code (RFC 9110).
         code: u16,
         /// The server's message.
         message: String,
-        /// Delay that the server demands before the next request.
+        /// How long the server asked the client to wait before retrying.
         retry_after: Option<Duration>,
     },
 }
 
 impl ApiError {
-    /// HTTP status of a rejection.
+    /// Returns the HTTP status code, or `None` if the server didn't respond.
     pub const fn code(&self) -> Option<u16> {
         match self {
             Self::Unreachable(_) => None,
@@ -48,10 +49,11 @@ impl ApiError {
         matches!(self.code(), Some(404))
     }
 
-    /// Whether the client's credentials, permissions or CA bundle are at fault, so that other clients may still work.
+    /// Whether the error is caused by this client's credentials, permissions or CA bundle, which means that other
+    /// clients may be unaffected.
     pub fn is_access_denied(&self) -> bool {
         match self {
-            // rustls's texts for a certificate that the client or the server refuses.
+            // Match the messages that rustls uses when either side rejects a certificate.
             Self::Unreachable(cause) => {
                 let alert = cause
                     .split_once("received fatal alert: ")
@@ -62,10 +64,11 @@ impl ApiError {
         }
     }
 
-    /// Whether writes of other objects would fail too: the server is unreachable or overloaded.
+    /// Whether the server is unreachable or overloaded, so that writes to other objects would fail too.
     ///
-    /// 500 and 504 alone do not show that. A broken or slow webhook causes them for its own objects, and so does an
-    /// object that is too large for etcd. A webhook that denies a request can choose any status.
+    /// A 500 or 504 status only counts if it includes `Retry-After`. A broken or slow webhook causes these statuses for
+    /// just the objects that it handles, and so does an object that is too large for etcd. A denial by a webhook never
+    /// counts, because the webhook can choose any status.
     pub fn is_outage(&self) -> bool {
         match self {
             Self::Unreachable(_) => true,
@@ -79,13 +82,13 @@ impl ApiError {
         }
     }
 
-    /// Whether no API server is running. A proxy in front of it, or k3s while it starts, responds with 502 or 503
-    /// instead.
+    /// Whether the API server seems to be down. That includes 502 and 503 responses, which come from a proxy in front
+    /// of it, or from k3s while it starts.
     pub(crate) fn is_server_down(&self) -> bool {
         matches!(self.code(), None | Some(502 | 503)) && self.is_outage()
     }
 
-    /// Delay that the server demands before the next request.
+    /// How long the server asked the client to wait before retrying.
     pub const fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Unreachable(_) => None,
@@ -98,7 +101,7 @@ pub(crate) async fn read_rejection(response: Response<Body>) -> Result<ApiError,
     let (head, body) = response.into_parts();
     let body = body.collect().await?.to_bytes();
 
-    // The body may come from a proxy, and be no `Status`.
+    // The body may not be a `Status` object, for example if it comes from a proxy.
     let status = serde_json::from_slice::<Status>(&body).ok();
     let details = status.as_ref().and_then(|status| status.details.as_ref());
     let body_seconds = details.map_or(0, |details| details.retry_after_seconds.into());
@@ -114,11 +117,11 @@ pub(crate) async fn read_rejection(response: Response<Body>) -> Result<ApiError,
     })
 }
 
-/// Sends a request once and parses the response. The client must not retry by itself: see
+/// Sends a request once, and parses the response. The client must not retry by itself: see
 /// [`crate::CommonFlags::connect_without_retries`].
 ///
 /// # Errors
-/// When the API server rejects the request, or does not respond within 40 seconds.
+/// Fails if the API server rejects the request, or doesn't respond within 40 seconds.
 pub async fn send_request<T: DeserializeOwned>(
     client: &Client,
     request: Result<::http::Request<Vec<u8>>, kube::core::request::Error>,
@@ -140,7 +143,8 @@ pub async fn send_request<T: DeserializeOwned>(
     Err(ApiError::Unreachable(cause))
 }
 
-/// Removes the field that an error names, and returns it. Server-side apply rejects a request with an unknown field.
+/// If `error` says that a status field isn't declared in the CRD, removes that field from `patch` and returns it.
+/// Server-side apply rejects the whole request if any field is unknown.
 pub fn remove_undeclared_field(patch: &mut Value, error: &ApiError) -> Option<Value> {
     let ApiError::Rejected { message, .. } = error else {
         return None;

@@ -1,4 +1,5 @@
-//! TLS settings for the API server, including the X.509 v1 client certificates that `MicroK8s` issues.
+//! Builds the TLS settings for connecting to the API server, with support for the X.509 v1 client certificates that
+//! `MicroK8s` issues.
 
 use std::sync::Arc;
 
@@ -25,8 +26,8 @@ pub(crate) fn build_tls_config(config: &Config) -> Result<ClientConfig> {
     }
 }
 
-/// rustls parses a client certificate only to compare it with the key, and its parser rejects v1. This skips the
-/// comparison. The server still verifies both.
+/// Builds TLS settings with an X.509 v1 client certificate. rustls can't parse v1 certificates, but it only parses a
+/// client certificate to check that it matches the key. This function skips that check. The server still verifies both.
 fn build_with_v1_certificate(config: &Config) -> Result<ClientConfig> {
     let user = &config.auth_info;
     let key_data = user.client_key_data.as_ref().map(ExposeSecret::expose_secret);

@@ -1,12 +1,12 @@
 //! Backoff and concurrency limits for all requests to the API server.
 //!
-//! The delay doubles from [`MIN_BACKOFF`] on. Jitter takes up to half of it, so that a thousand agents that failed
-//! together do not retry together. It grows to [`MAX_BACKOFF`] for an overloaded server, and to
-//! [`MAX_UNREACHABLE_BACKOFF`] for an unreachable one, which attempts do not burden. `Retry-After` (RFC 9110) is
-//! honored.
+//! The delay starts at [`MIN_BACKOFF`], and doubles with each failure. Jitter shortens it by up to half, so that a
+//! thousand agents that failed together don't retry together. For an overloaded server, the delay grows to
+//! [`MAX_BACKOFF`]. For an unreachable one, it only grows to [`MAX_UNREACHABLE_BACKOFF`], because retries put no load
+//! on it. `Retry-After` (RFC 9110) is honored.
 //!
-//! Each HTTP status has its own failure count, because a starting server may respond with 403, 429 and 410 in turn.
-//! Only a rejection that repeats causes a long delay.
+//! Each HTTP status has its own failure count, because a starting server may respond with 403, 429 and 410 in turn. The
+//! delay only gets long if the same status keeps recurring.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -16,41 +16,43 @@ use decisions::Uptime;
 
 use crate::api_request::ApiError;
 
-/// Enough to hide the API server's latency, and few enough not to overload it. Each write needs a connection with 256
-/// KiB of buffers.
+/// This is enough to hide the API server's latency without overloading it. Each write needs its own connection, with
+/// 256 KiB of buffers.
 pub(crate) const MAX_CONCURRENT_WRITES: usize = 16;
 
 pub(crate) const MIN_BACKOFF: Duration = Duration::from_millis(500);
-/// `Retry-After` can exceed it.
+/// The maximum delay, unless `Retry-After` asks for a longer one.
 pub(crate) const MAX_BACKOFF: Duration = Duration::from_mins(1);
-/// Leaves time to list again within 10 s of the server's return.
+/// The maximum delay while the server is unreachable. It allows clients to relist within 10 s of the server's return.
 pub(crate) const MAX_UNREACHABLE_BACKOFF: Duration = Duration::from_secs(5);
 const MAX_RETRY_AFTER: Duration = Duration::from_mins(10);
-/// A host that is down causes several errors in turn, such as timeouts and `No route to host`.
+/// How many distinct errors are remembered to avoid logging them again. A host that is down can alternate between
+/// several, such as timeouts and `No route to host`.
 const MAX_LOGGED_CAUSES: usize = 16;
 
 /// Exponential backoff with jitter.
 #[derive(Clone, Debug)]
 pub struct Backoff {
     failures: u32,
-    /// Failures by HTTP status, since the last success or since the server was last down.
+    /// The number of failures for each HTTP status. The counts are reset by a success, or when the server is down.
     rejections: BTreeMap<u16, u32>,
-    /// The causes since the last success: each failure's HTTP status, or its text if it has none.
+    /// The distinct errors since the last success, each identified by its HTTP status, or by its message if it has no
+    /// status.
     logged_causes: BTreeSet<String>,
     rng_state: u64,
 }
 
-/// Delay before the next attempt.
+/// How long to wait before the next attempt, and whether to log the failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetryDelay {
     pub delay: Duration,
-    /// The cause is new since the last success, and should be logged.
+    /// Whether this error hasn't occurred since the last success, and should therefore be logged.
     pub is_new_cause: bool,
 }
 
 impl Default for Backoff {
     fn default() -> Self {
-        // The standard library's hashers start from random keys.
+        // Get a random seed from the standard library, whose hashers start with random keys.
         Self::new(RandomState::new().build_hasher().finish())
     }
 }
@@ -101,14 +103,14 @@ impl Backoff {
         RetryDelay { delay, is_new_cause }
     }
 
-    /// Resets the backoff. Returns the number of failures before.
+    /// Resets the backoff, and returns the number of consecutive failures before this success.
     pub fn record_success(&mut self) -> u32 {
         self.logged_causes.clear();
         self.rejections.clear();
         std::mem::take(&mut self.failures)
     }
 
-    /// A number from 0 to 1 (`SplitMix64`).
+    /// Returns a pseudo-random number between 0 and 1, using the `SplitMix64` algorithm.
     fn next_random(&mut self) -> f64 {
         self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.rng_state;
@@ -119,18 +121,19 @@ impl Backoff {
     }
 }
 
-/// Whether an object may be written.
+/// Whether an object may be written now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteReadiness {
     Ready,
-    /// After this backoff.
+    /// The object may be written after this backoff delay.
     After(Duration),
-    /// When a write in flight has finished, of this object or of another.
+    /// The object has to wait for a write in flight to finish. That write may be for another object.
     Busy,
 }
 
-/// Limits writes to `MAX_CONCURRENT_WRITES` at once, and to one for each object. In an outage all objects share one
-/// backoff, and one write at a time is tried. A rejected object has its own backoff.
+/// Limits writes to `MAX_CONCURRENT_WRITES` at a time, and to one at a time per object. During an outage, all objects
+/// share one backoff, and only one write is attempted at a time. An object whose write is rejected gets its own
+/// backoff.
 #[derive(Clone, Debug)]
 pub struct WriteLimiter<K> {
     in_flight: BTreeSet<K>,
@@ -151,7 +154,7 @@ impl<K> Default for WriteLimiter<K> {
 }
 
 impl<K: Ord + Clone> WriteLimiter<K> {
-    /// When an object may be written. `now` is the uptime.
+    /// Returns whether the object may be written at `now`, and if not, what it has to wait for.
     pub fn readiness(&self, key: &K, now: Uptime) -> WriteReadiness {
         let max_in_flight = if self.backoff.is_failing() {
             1
@@ -190,7 +193,7 @@ impl<K: Ord + Clone> WriteLimiter<K> {
         };
 
         if !error.is_outage() {
-            // The API server responds.
+            // The API server is working, so reset the shared backoff and delay only this object.
             self.backoff.record_success();
             let (backoff, until) = self.rejected.entry(key.clone()).or_default();
             let retry = backoff.record_failure(error);
@@ -208,7 +211,7 @@ impl<K: Ord + Clone> WriteLimiter<K> {
         retry.is_new_cause
     }
 
-    /// Drops the backoff of a deleted object.
+    /// Discards the backoff state of a deleted object.
     pub fn forget(&mut self, key: &K) {
         self.rejected.remove(key);
     }
@@ -356,8 +359,8 @@ mod tests {
         slot
     }
 
-    /// Simulates ten minutes in which a thousand objects try to write every 10 ms. Returns the numbers of attempts and
-    /// of log lines.
+    /// Simulates ten minutes in which a thousand objects try to write every 10 ms. Returns the number of attempts and
+    /// the number of log lines.
     fn simulate_writes(respond: impl Fn(u32) -> Option<ApiError>) -> (u32, u32) {
         let mut limiter = WriteLimiter::default();
         let (mut attempts, mut log_lines) = (0, 0);

@@ -1,15 +1,17 @@
-//! The text of an error for logs and users, including its causes.
+//! Formats an error and its chain of causes for logs and users.
 
 use std::error::Error;
 
 use kube::client::AuthError;
 use kube::core::Status;
 
-/// An error with its causes. Many errors of libraries quote their cause themselves, and it is then left out.
+/// Joins an error and its causes into one message. A cause is skipped if the previous message already ends with it, as
+/// many libraries' messages do.
 pub fn describe_causes(error: &(dyn Error + 'static)) -> String {
     let mut parts: Vec<String> = Vec::new();
     for cause in std::iter::successors(Some(error), |&cause| cause.source()) {
-        // kube's own text for the first two has debug output, which can include a credential plugin's environment.
+        // Format the first two cases here, because kube's own messages include debug output, which can expose a
+        // credential plugin's environment.
         let part = match cause.downcast_ref() {
             Some(kube::Error::Api(status)) => {
                 parts.push(describe_status(status));
@@ -33,7 +35,8 @@ pub fn describe_causes(error: &(dyn Error + 'static)) -> String {
     parts.join(": ")
 }
 
-/// A gateway in front of the API server may respond with an empty body or a whole web page.
+/// Returns the server's message, or just the status code if a gateway in front of it sent an empty body or an HTML
+/// page.
 fn describe_status(status: &Status) -> String {
     if status.message.is_empty() || status.message.starts_with('<') {
         return format!("the server answered with HTTP status {}", status.code);
@@ -41,7 +44,7 @@ fn describe_status(status: &Status) -> String {
     status.message.clone()
 }
 
-/// rustls prints its rarer certificate errors as `Other(OtherError(NAME))`.
+/// Cleans up rustls's less common certificate errors, which it prints as `Other(OtherError(NAME))`.
 fn unwrap_tls_error(text: String) -> String {
     match text.split_once("Other(OtherError(") {
         Some((prefix, name)) => format!("{prefix}{}", name.trim_end_matches(')')),

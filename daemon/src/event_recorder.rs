@@ -17,12 +17,14 @@ use tokio::time::Instant;
 use crate::api_request::{ApiError, send_request};
 use crate::backoff::{Backoff, MAX_CONCURRENT_WRITES};
 
-/// The queue fills while the API server is unreachable, and then drops the oldest events. One takes about 700 bytes.
+/// The queue fills up while the API server is unreachable, and then drops its oldest events. Each event takes about 700
+/// bytes.
 const MAX_QUEUED_EVENTS: usize = 5_000;
-/// Attempts for an event that causes an internal error. They outlast the election of a leader in etcd.
+/// How many times an event is tried if the server responds with an internal error. The retries last long enough to
+/// cover an etcd leader election.
 const MAX_ATTEMPTS: usize = 4;
 
-/// Writes events. Cheap to clone.
+/// Queues Kubernetes events for writing. Clones share one queue.
 #[derive(Clone)]
 pub struct EventRecorder {
     controller: &'static str,
@@ -30,7 +32,7 @@ pub struct EventRecorder {
     queue: Arc<EventQueue>,
 }
 
-/// An event as JSON, which takes a third of the memory of an [`Event`].
+/// An event serialized as JSON, which takes a third as much memory as an [`Event`].
 #[derive(Debug)]
 struct EncodedEvent {
     namespace: Option<String>,
@@ -68,7 +70,8 @@ impl EventQueue {
         self.not_empty.notify_one();
     }
 
-    /// Returns a failed event to the front, since it is the oldest.
+    /// Puts a failed event back at the front of the queue. If the queue is full, the event is dropped, because it is
+    /// the oldest.
     fn requeue(&self, event: EncodedEvent) {
         let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         if events.len() >= MAX_QUEUED_EVENTS {
@@ -93,8 +96,8 @@ impl EventQueue {
 }
 
 impl EventRecorder {
-    /// `controller` is what `kubectl describe` shows under From, and `instance` the name of the Pod or node. `dropped`
-    /// counts events that were never written.
+    /// `controller` is the name that `kubectl describe` shows in the From column, and `instance` is the name of the Pod
+    /// or node. `dropped` counts the events that were never written.
     pub fn new(client: Client, controller: &'static str, instance: &str, dropped: Counter) -> Self {
         let queue = Arc::new(EventQueue {
             dropped,
@@ -108,8 +111,8 @@ impl EventRecorder {
         }
     }
 
-    /// Queues an event. It is retried during an outage. A rejected event is only logged, since the objects themselves
-    /// carry everything that matters.
+    /// Queues an event, which is retried during an outage. A rejected event is only logged, because all essential
+    /// information is also in the objects' status.
     pub fn emit_event<K: Resource<DynamicType = ()>>(&self, object: &K, notice: &Notice) {
         self.emit_event_for_ref(object.object_ref(&()), notice);
     }
@@ -162,8 +165,8 @@ async fn run_event_writer(client: Client, queue: Arc<EventQueue>) {
     }
 }
 
-/// Writes one event. After an internal error it tries again by itself, so that events of other namespaces do not wait
-/// behind it.
+/// Writes one event. Internal server errors are retried within this task, so that they don't hold up events for other
+/// namespaces.
 async fn write_event(client: Client, event: EncodedEvent) -> (EncodedEvent, Result<(), ApiError>) {
     let path = Event::url_path(&(), event.namespace.as_deref());
     let mut backoff = Backoff::default();

@@ -1,12 +1,12 @@
-//! Metrics and health over HTTP, each on a listener of its own: `/metrics` for Prometheus, `/healthz` and `/readyz` for
-//! the kubelet.
+//! Serves metrics and health checks over HTTP. Prometheus and the kubelet use separate listeners.
 //!
-//! - `/metrics`: with [`ListenFlags::metrics_auth`] over TLS, and only for users that the API server authorizes.
-//! - `/state`, with the same access: the program's state as JSON ([`crate::state_request`]). `kubectl purelb` reads it
-//!   through the API server, which connects from a control-plane node, a tunnel's Pod or a host outside the cluster. So
-//!   the port is not limited to certain addresses.
-//! - `/healthz`: 200 while the process responds.
-//! - `/readyz`: 200 or 503, by [`Readiness::set`]. The body names what is missing.
+//! - `/metrics` serves the metrics. With [`ListenFlags::metrics_auth`], it uses TLS and only serves users that the API
+//!   server authorizes.
+//! - `/state` serves the program's state as JSON ([`crate::state_request`]), with the same access rules as `/metrics`.
+//!   `kubectl purelb` reads it through the API server, whose connections can come from a control plane node, a tunnel
+//!   Pod or a host outside the cluster. The port therefore isn't restricted by source address.
+//! - `/healthz` returns 200 as long as the process responds.
+//! - `/readyz` returns 200 or 503, depending on [`Readiness::set`]. The body says what the program is waiting for.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -34,14 +34,14 @@ use crate::state_request::{StateRequestReceiver, StateRequester};
 use crate::tls::self_signed_acceptor;
 
 const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-/// Delay while a port is in use.
+/// The delay between attempts to bind a port that is in use.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// How long a port may be in use. When a process is killed, the kernel frees its port only after the last thread has
-/// ended, and its successor may start sooner.
+/// How long to keep trying to bind a port that is in use. The kernel only frees a killed process's port after its last
+/// thread has exited, and the replacement process may start before that.
 const BIND_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often an agent checks whether its node still has the address of `/metrics`.
+/// How often an agent checks whether its node still has the IP that `/metrics` is served on.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Addresses for documentation (RFC 5737, RFC 3849), which only a default route leads to.
+/// Documentation addresses (RFC 5737, RFC 3849), which are used to find the default route's source IP.
 const DEFAULT_ROUTE_PROBES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
@@ -70,12 +70,12 @@ pub struct ListenFlags {
     pub health_address: Option<IpAddr>,
 }
 
-/// The result of `/readyz`. Cheap to clone.
+/// The readiness state that `/readyz` reports. Clones share the state.
 #[derive(Clone, Debug)]
 pub struct Readiness(Arc<watch::Sender<Result<(), &'static str>>>);
 
 impl Readiness {
-    /// Marks the process ready, or names what it waits for.
+    /// Marks the process as ready, or as not ready with a description of what it is waiting for.
     pub fn set(&self, state: Result<(), &'static str>) {
         self.0.send_modify(|current| *current = state);
     }
@@ -85,7 +85,7 @@ impl Readiness {
     }
 }
 
-/// Counters of both processes. Cheap to clone.
+/// The API client metrics that both the allocator and the agent export. Clones share their values.
 #[derive(Clone, Debug, Default)]
 pub struct ApiClientMetrics {
     /// Watch events received.
@@ -94,7 +94,7 @@ pub struct ApiClientMetrics {
     pub update_errors: Counter,
     /// Events that were never written.
     pub events_dropped: Counter,
-    /// 1 once the configuration was read.
+    /// 1 once the program has loaded its configuration.
     pub config_loaded: Gauge,
 }
 
@@ -118,12 +118,12 @@ impl ApiClientMetrics {
     }
 }
 
-/// Starts the HTTP servers, which run until the process ends. `node_ip` is for a process in the host's network; with
-/// `None` they listen on all addresses. `client` authorizes readers of metrics. The main loop must respond to the
-/// returned state requests.
+/// Starts the HTTP servers, which run until the process exits. A process on the host network passes its `node_ip`, and
+/// with `None` the servers listen on all addresses by default. `client` is used to authorize requests for metrics. The
+/// caller's main loop must answer the returned state requests.
 ///
 /// # Errors
-/// When a port is taken or an address is not this host's, naming both.
+/// Fails if a port is in use, or a listen address doesn't belong to this host. The error includes the address and port.
 pub async fn serve_http(
     listen: &ListenFlags,
     node_ip: Option<IpAddr>,
@@ -161,11 +161,11 @@ pub async fn serve_http(
     Ok((readiness, state_requests))
 }
 
-/// Serves `/metrics`, `/healthz` and `/readyz` on one port, for a program that has no API client. `/readyz` shows the
-/// text of `status`, with 503 for an error.
+/// Serves `/metrics`, `/healthz` and `/readyz` on a single port, for a program that has no API client. `/readyz`
+/// returns the text in `status`, with status code 503 if it is an error.
 ///
 /// # Errors
-/// When the port is taken or the address is not this host's.
+/// Fails if the port is in use, or the address doesn't belong to this host.
 pub async fn serve_status(
     address: Option<IpAddr>,
     port: u16,
@@ -197,7 +197,7 @@ async fn bind_listener(address: Option<IpAddr>, port: u16) -> anyhow::Result<Tcp
 
     match address {
         Some(address) => bind_with_retry(address).await,
-        // Without IPv6 in the kernel, IPv4 alone.
+        // Try a dual-stack socket first, and fall back to IPv4 if the kernel doesn't support IPv6.
         None => match bind_with_retry(Ipv6Addr::UNSPECIFIED.into()).await {
             Ok(listener) => Ok(listener),
             Err(_) => bind_with_retry(Ipv4Addr::UNSPECIFIED.into()).await,
@@ -235,7 +235,8 @@ impl HttpHandler for HttpService {
 struct MetricsService {
     registry: Registry,
     authorizer: Option<MetricsAuthorizer>,
-    /// Also served here, because an agent's health port is on 127.0.0.1, which other hosts cannot reach.
+    /// `/readyz` is served on the metrics port too, because an agent's health port listens on 127.0.0.1, which other
+    /// hosts can't reach.
     readiness: Readiness,
     state_requester: StateRequester,
 }
@@ -274,8 +275,8 @@ fn metrics_response(registry: &Registry) -> HttpResponse {
     }
 }
 
-/// Serves until the process ends. With `follows_node_ip` the listener moves if the node gets another address, as by
-/// DHCP.
+/// Serves requests until the process exits. If `follows_node_ip` is set, the listener is rebound when the node IP
+/// changes, for example through DHCP.
 async fn run_server(mut listener: TcpListener, follows_node_ip: bool, tls: Option<TlsAcceptor>, service: HttpService) {
     let service = Arc::new(service);
     loop {
@@ -295,7 +296,7 @@ async fn wait_for_new_address(listener: &TcpListener) -> TcpListener {
     }
 }
 
-/// Returns a listener on the node's current address, if the address of `listener` is gone.
+/// If `listener`'s address has been removed from the node, returns a new listener on the node's current address.
 async fn rebind_if_address_changed(listener: &TcpListener) -> Option<TcpListener> {
     let old = listener.local_addr().ok()?;
     if UdpSocket::bind((old.ip(), 0)).await.is_ok() {
@@ -307,7 +308,7 @@ async fn rebind_if_address_changed(listener: &TcpListener) -> Option<TcpListener
             IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
             IpAddr::V6(_) => IpAddr::from(Ipv6Addr::UNSPECIFIED),
         };
-        // This sends nothing, and chooses the address that packets would come from.
+        // Connecting a UDP socket sends no packets, but makes the kernel choose a source address.
         let Ok(socket) = UdpSocket::bind((unspecified, 0)).await else {
             continue;
         };
@@ -336,8 +337,8 @@ mod tests {
         Client::try_from(kube::Config::new("http://127.0.0.1:1".parse().unwrap())).unwrap()
     }
 
-    /// The kernel gives a bound socket's port to no other process. As long as that socket doesn't listen,
-    /// `SO_REUSEADDR` lets the server bind the port too.
+    /// Reserves a port by keeping a socket bound to it, so that no other process gets it. As long as that socket isn't
+    /// listening, `SO_REUSEADDR` still lets the server bind the same port.
     fn reserve_port() -> u16 {
         static RESERVATIONS: Mutex<Vec<TcpSocket>> = Mutex::new(Vec::new());
         let socket = TcpSocket::new_v4().unwrap();
@@ -480,7 +481,7 @@ mod tests {
                 let start = Instant::now();
                 let mut stream = connect(port).await.unwrap();
                 let head = format!("GET /healthz HTTP/1.1\r\nHost: x\r\nA: {}", "a".repeat(length));
-                // The server may refuse before all of it is sent.
+                // The server may close the connection before the whole request has been sent.
                 let _ = stream.write_all(head.as_bytes()).await;
 
                 let mut response = Vec::new();

@@ -1,4 +1,4 @@
-//! A GET request that shows whether a server responds.
+//! A minimal HTTP GET client for checking whether a server responds.
 
 use std::io;
 use std::net::SocketAddr;
@@ -10,10 +10,10 @@ use tokio::time::timeout;
 
 const MAX_STATUS_LINE_BYTES: u64 = 128;
 
-/// Returns the status code of the response (RFC 9112 section 4), or `None` if the response is not HTTP.
+/// Returns the response's status code (RFC 9112 section 4), or `None` if the response isn't HTTP.
 ///
 /// # Errors
-/// If no response begins within the time limit.
+/// Fails if the connection fails, or no response arrives within `time_limit`.
 pub async fn fetch_status_code(server: SocketAddr, path: &str, time_limit: Duration) -> io::Result<Option<u16>> {
     let line = timeout(time_limit, fetch_status_line(server, path)).await??;
     if line.is_empty() {

@@ -1,7 +1,8 @@
-//! An HTTP server for clients that are not trusted.
+//! An HTTP server that is safe to expose to untrusted clients.
 //!
-//! A connection serves one request, with limits on the size of its header and on its time. If too many are open, a new
-//! connection evicts the oldest one of the peer that has the most. A flood then evicts its own connections.
+//! Each connection serves a single request, with limits on its header size and duration. If too many connections are
+//! open, a new one evicts the oldest connection of the peer that has the most. A client that floods the server
+//! therefore only evicts its own connections.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -24,21 +25,21 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-/// Includes the request line.
+/// The maximum size of a request's headers, including the request line.
 pub(crate) const MAX_HEADER_BYTES: usize = 16 * 1024;
 pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay after `accept` fails, as without file descriptors.
+/// The delay after `accept` fails, for example because the process has run out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Connections that wait for `accept`. If the queue is full, the kernel drops the SYNs of all peers, and a kubelet's
-/// probe times out before its retransmission.
+/// The maximum number of connections waiting for `accept`. If this queue overflows, the kernel drops SYNs from all
+/// peers, and a kubelet probe would time out before its SYN is retransmitted.
 const LISTEN_BACKLOG: u32 = 1024;
-/// Limits the kernel's memory for each waiting connection.
+/// Limits the kernel memory that each queued connection can use.
 const RECEIVE_BUFFER_BYTES: u32 = 16 * 1024;
 
 pub type HttpResponse = Response<UnsyncBoxBody<Bytes, Infallible>>;
 
-/// Responds to requests. A response of unknown length is exempt from the server's limits, so the handler must limit
-/// their number.
+/// Responds to HTTP requests. A streaming response, whose length is unknown, is exempt from the connection limit and
+/// timeout. The handler must limit the number of those itself.
 pub trait HttpHandler: Send + Sync + 'static {
     const MAX_CONNECTIONS: usize;
     const CONNECTION_TIMEOUT: Duration;
@@ -46,7 +47,7 @@ pub trait HttpHandler: Send + Sync + 'static {
     fn respond(&self, request: Request<Incoming>) -> impl Future<Output = HttpResponse> + Send;
 }
 
-/// Opens a listener with a longer queue than the 128 connections of [`TcpListener::bind`].
+/// Opens a listener with a larger backlog than the 128 connections that [`TcpListener::bind`] uses.
 pub(crate) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
@@ -79,7 +80,8 @@ pub async fn serve<H: HttpHandler>(listener: &TcpListener, tls: Option<&TlsAccep
     }
 }
 
-/// The index of the oldest connection of the peer that has the most. `open` is sorted by age, the oldest first.
+/// Returns the index of the oldest connection from the peer that has the most connections. `open` must be sorted oldest
+/// first.
 fn pick_connection_to_evict<T>(open: &[(IpAddr, T)]) -> usize {
     let mut counts: HashMap<IpAddr, usize> = HashMap::new();
     for (peer, _) in open {
@@ -114,7 +116,7 @@ async fn serve_connection<H: HttpHandler>(
     }
 }
 
-/// Disconnects and malformed requests are not logged.
+/// Serves one request. Disconnects and malformed requests aren't logged.
 async fn serve_request(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     handler: &impl HttpHandler,

@@ -1,18 +1,20 @@
-//! Turns a kubeconfig into client settings, and accepts the spellings that kubectl accepts and kube doesn't.
+//! Converts a kubeconfig to client settings. It also handles some kubeconfig variations that kubectl accepts but kube
+//! doesn't.
 
 use anyhow::{Context, Result};
 use kube::Config;
 use kube::config::{AuthInfo, Cluster, Kubeconfig};
 use secrecy::ExposeSecret;
 
-/// Stands in for `proxy-url` while kube loads a cluster. Otherwise kube takes `HTTPS_PROXY`, without applying
+/// A temporary `proxy-url` that is set while kube loads a cluster. Without one, kube would use `HTTPS_PROXY` but ignore
 /// `NO_PROXY`.
 const PLACEHOLDER_PROXY: &str = "http://unused.invalid";
 
-/// The settings of a context, by default the current one. Their only source for a proxy is the cluster's `proxy-url`.
+/// Returns the client settings for `context`, or for the current context if that is `None`. A proxy is only used if the
+/// cluster has a `proxy-url`.
 ///
 /// # Errors
-/// If the kubeconfig lacks the context or its cluster, or these are invalid.
+/// Fails if the context or its cluster is missing or invalid.
 pub fn config_for_context(mut file: Kubeconfig, context: Option<&str>) -> Result<Config> {
     let name = context.map(ToOwned::to_owned).or(file.current_context.take());
     let name = name.filter(|name| !name.is_empty());
@@ -87,7 +89,8 @@ fn normalize_user(user: &mut AuthInfo) {
         secret.take_if(|secret| secret.expose_secret().is_empty());
     }
 
-    // kube would send the file's final newline. It keeps reading other files itself, because tokens are rotated.
+    // kube would send the token file's trailing newline, so pass the trimmed token instead. Files without extra
+    // whitespace are left to kube, which rereads them when the token is rotated.
     let token = user
         .token_file
         .as_ref()
@@ -97,7 +100,8 @@ fn normalize_user(user: &mut AuthInfo) {
     }
 }
 
-/// kube resolves an empty path to the kubeconfig's directory, with a final slash.
+/// Whether a path was empty in the kubeconfig. kube resolves an empty path to the kubeconfig's directory, with a
+/// trailing slash.
 fn is_empty_path(path: &str) -> bool {
     path.is_empty() || path.ends_with('/')
 }

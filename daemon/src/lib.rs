@@ -1,5 +1,5 @@
-//! Parts of a process that the allocator and the node agent share: flags, logs, metrics, the API client, watches,
-//! events, signals.
+//! The infrastructure that the allocator and the node agent share: flags, logging, metrics, the API client, watches,
+//! events and signal handling.
 
 mod api_client;
 mod api_proxy;
@@ -86,17 +86,19 @@ impl LogFlags {
     /// Starts logging to standard error.
     ///
     /// # Errors
-    /// When the log level is invalid.
+    /// Fails if the log level is invalid.
     pub fn init_logging(&self) -> anyhow::Result<()> {
         self.init_logging_with(Identity::new())
     }
 
-    /// Starts logging to standard error, with another layer that receives everything.
+    /// Starts logging to standard error. `observer` is an extra layer that receives all events, regardless of the log
+    /// level.
     ///
     /// # Errors
-    /// When the log level is invalid.
+    /// Fails if the log level is invalid.
     pub fn init_logging_with(&self, observer: impl Layer<Registry> + Send + Sync) -> anyhow::Result<()> {
-        // The client logs every failed connection. The watches log an interruption once instead.
+        // Silence kube's log message for each failed connection, because the watches already log each interruption
+        // once.
         let directives = format!("{},kube_client::client::builder=off", self.log_level);
         let filter = EnvFilter::try_new(directives)
             .with_context(|| format!("invalid PURELB_LOG_LEVEL \"{}\": use info or debug", self.log_level))?;
@@ -118,12 +120,12 @@ impl LogFlags {
 }
 
 impl CommonFlags {
-    /// Returns a client for [`spawn_watch`] and [`send_request`], and the server's IP address unless it is given by
-    /// name. kube's default client retries many times, from five milliseconds on, when the API server is overloaded.
-    /// This one leaves retries to a [`Backoff`].
+    /// Returns a client for use with [`spawn_watch`] and [`send_request`]. Also returns the API server's IP, unless its
+    /// URL has a hostname. If the API server is overloaded, kube's default client retries many times, starting after
+    /// only 5 ms. This client leaves retries to a [`Backoff`] instead.
     ///
     /// # Errors
-    /// When the kubeconfig cannot be read, or there is none outside a Pod.
+    /// Fails if the kubeconfig can't be read, or if there is none and the program isn't running in a Pod.
     pub async fn connect_without_retries(&self) -> anyhow::Result<(Client, Option<IpAddr>)> {
         let mut config = self.kube_config().await?;
         config.default_retry = false;
@@ -133,11 +135,11 @@ impl CommonFlags {
         Ok((client, server_ip))
     }
 
-    /// The address of the API server and the credentials for it, to [`connect`] with. Proxy variables are ignored,
+    /// Returns the API server's URL and credentials, to pass to [`connect`]. Proxy environment variables are ignored,
     /// because some clusters inject them into every Pod.
     ///
     /// # Errors
-    /// When the kubeconfig cannot be read, or there is none outside a Pod.
+    /// Fails if the kubeconfig can't be read, or if there is none and the program isn't running in a Pod.
     pub async fn kube_config(&self) -> anyhow::Result<Config> {
         if let Some(path) = &self.kubeconfig {
             return load_kubeconfig(path).with_context(|| format!("kubeconfig {}", path.display()));
@@ -155,10 +157,10 @@ fn load_kubeconfig(path: &Path) -> anyhow::Result<Config> {
     config_for_context(Kubeconfig::read_from(path)?, None)
 }
 
-/// Waits for a signal to stop: SIGTERM, SIGINT or SIGQUIT.
+/// Waits for SIGTERM, SIGINT or SIGQUIT, and returns the signal's name.
 ///
 /// # Errors
-/// When no handler can be installed for them.
+/// Fails if the signal handlers can't be installed.
 #[cfg(unix)]
 pub async fn shutdown_signal() -> std::io::Result<&'static str> {
     use tokio::signal::unix::{SignalKind, signal};

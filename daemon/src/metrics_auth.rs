@@ -1,4 +1,4 @@
-//! Access to the metrics: the API server checks the bearer token, and whether its user may get `/metrics`.
+//! Authorizes requests for metrics. The API server checks the bearer token, and whether its user may get `/metrics`.
 
 use std::collections::HashMap;
 use std::fmt::Debug;
@@ -15,13 +15,13 @@ use serde::{Serialize, de::DeserializeOwned};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
-/// The same as in other controllers.
+/// How long an authorized token is cached. Other Kubernetes controllers use the same value.
 const TOKEN_CACHE_TTL: Duration = Duration::from_mins(1);
 const MAX_CACHED_TOKENS: usize = 32;
-/// Keeps clients that guess tokens from overloading the API server.
+/// The delay after a denied request, which keeps clients that guess tokens from overloading the API server.
 const DENIAL_DELAY: Duration = Duration::from_millis(100);
 
-/// The status and body of the response to a request that is not served.
+/// The HTTP status and response body for a denied request.
 pub(crate) struct AccessDenial(pub(crate) StatusCode, pub(crate) &'static str);
 
 const UNAUTHENTICATED: AccessDenial = AccessDenial(
@@ -34,7 +34,7 @@ const FORBIDDEN: AccessDenial = AccessDenial(
 );
 const UNAVAILABLE: AccessDenial = AccessDenial(StatusCode::SERVICE_UNAVAILABLE, "the API server does not answer\n");
 
-/// Has the API server review one token at a time.
+/// Asks the API server to review tokens, one at a time, and caches the authorized ones.
 pub(crate) struct MetricsAuthorizer {
     client: Client,
     review_lock: Semaphore,
@@ -58,7 +58,7 @@ impl MetricsAuthorizer {
         }
 
         let _permit = self.review_lock.acquire().await.map_err(|_| UNAVAILABLE)?;
-        // The previous holder of the lock may have reviewed the same token.
+        // Another request may have reviewed the same token while this one waited for the lock.
         if self.is_cached(token) {
             return Ok(());
         }
@@ -130,7 +130,7 @@ fn metrics_access_review(user: UserInfo) -> SubjectAccessReviewSpec {
     }
 }
 
-/// The token of `Authorization: Bearer …` (RFC 6750 section 2.1).
+/// Extracts the token from an `Authorization: Bearer …` header (RFC 6750 section 2.1).
 fn bearer_token(headers: &HeaderMap) -> Option<&str> {
     let (scheme, token) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     let token = token.trim();

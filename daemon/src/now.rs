@@ -1,15 +1,15 @@
-//! The current time as a value, for code that reads no clock.
+//! The current time as a value, which is passed to code that must not read a clock itself.
 
 use decisions::Uptime;
 use k8s_openapi::jiff::Timestamp;
 use tokio::time::Instant;
 
-/// One moment on the monotonic clock and on the wall clock.
+/// A single moment, as measured by both the monotonic clock and the wall clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Now {
-    /// Monotonic time since the start. All deadlines use it.
+    /// The monotonic time since the program started. All deadlines are based on it.
     pub uptime: Uptime,
-    /// For timestamps that people read.
+    /// The wall clock time, for timestamps that users see.
     pub wall_clock: Timestamp,
 }
 

@@ -1,4 +1,4 @@
-//! Adapts the page limit of listings to the size of the objects.
+//! Adapts the page size of list requests to the size of the objects.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,17 +9,17 @@ use kube::Client;
 use kube::client::Body;
 use tower::BoxError;
 
-/// An object may have 1.5 MiB, and a page is in memory twice while it is read. With this limit a page stays below 50
-/// MiB, whatever users write.
+/// An object can be up to 1.5 MiB, and two copies of a page are in memory while it is read. With this limit, a page
+/// uses less than 50 MiB even if every object has the maximum size.
 pub(super) const MIN_PAGE_LIMIT: usize = 16;
 
-/// A page of this many Services takes about 2 MiB while it is parsed, which the heap of each worker thread keeps.
+/// Parsing a page of this many Services takes about 2 MiB, which each worker thread's heap keeps afterwards.
 const MAX_PAGE_LIMIT: usize = 200;
 
-/// Reading stops at this size, unless the page has the minimum limit.
+/// A page that is larger than this is abandoned, unless it was requested with the minimum limit.
 const MAX_PAGE_BYTES: usize = 2 << 20;
 
-/// The current page limit, shared by all listings of a client.
+/// The current page limit, which all of a client's list requests share.
 #[derive(Clone)]
 pub(super) struct AdaptivePager(Arc<AtomicUsize>);
 
@@ -30,13 +30,13 @@ impl Default for AdaptivePager {
 }
 
 impl AdaptivePager {
-    /// Whether this is a listing with the limit [`MIN_PAGE_LIMIT`]. Only these are adapted.
+    /// Whether `uri` is a list request with the limit [`MIN_PAGE_LIMIT`]. Only those requests are adapted.
     pub(super) fn is_paged_listing(uri: &Uri) -> bool {
         with_page_limit(uri, MAX_PAGE_LIMIT).is_some()
     }
 
-    /// Reads a page, with a limit that follows from the size of earlier pages. A page larger than 2 MiB is discarded,
-    /// and requested again with the minimum limit.
+    /// Fetches one page, with a limit that is based on the size of earlier pages. A page larger than 2 MiB is
+    /// discarded, and requested again with the minimum limit.
     pub(super) async fn fetch_page(&self, client: &Client, request: Request<Body>) -> Result<Response<Body>, BoxError> {
         let shared_limit = &self.0;
         loop {
@@ -66,14 +66,16 @@ impl AdaptivePager {
     }
 }
 
-/// The limit after a page of this size. It aims at half of [`MAX_PAGE_BYTES`], to leave room for larger objects. It at
-/// most doubles, so that a few large objects among many small ones do not get every page discarded.
+/// Computes the next page limit from the size of the last page. It aims for half of [`MAX_PAGE_BYTES`], to leave room
+/// for larger objects. The limit can at most double, so that a few large objects among many small ones don't cause
+/// every page to be discarded.
 fn next_page_limit(objects: usize, bytes: usize) -> usize {
     let limit = MAX_PAGE_BYTES / 2 * objects / bytes.max(1);
     limit.min(2 * objects).clamp(MIN_PAGE_LIMIT, MAX_PAGE_LIMIT)
 }
 
-/// Replaces the minimum limit in a listing's URI. Returns `None` for all other URIs.
+/// If `uri` is a list request with the minimum limit, returns it with `limit` instead. Returns `None` for any other
+/// URI.
 fn with_page_limit(uri: &Uri, limit: usize) -> Option<Uri> {
     let min_limit = format!("limit={MIN_PAGE_LIMIT}");
     let new_limit = format!("limit={limit}");
@@ -101,7 +103,7 @@ mod tests {
 
     const KIB: usize = 1 << 10;
 
-    /// The limits of requested pages, and how much of the responses was read.
+    /// The limit of each requested page, and how many response bytes were read.
     #[derive(Default)]
     struct PageStats {
         limits: Vec<usize>,
@@ -109,7 +111,7 @@ mod tests {
         max_bytes: usize,
     }
 
-    /// An API server with objects of these sizes.
+    /// Returns a client for a fake API server whose objects have these sizes.
     fn fake_api_server(sizes: Vec<usize>, stats: &Arc<Mutex<PageStats>>) -> Client {
         let stats = Arc::clone(stats);
         let respond = move |request: Request<Body>| {

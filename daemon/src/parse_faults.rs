@@ -1,4 +1,4 @@
-//! Reports each unreadable field of a watch once.
+//! Reports the fields that can't be parsed in watched objects, once per fault.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -7,14 +7,14 @@ use crds::parsed::{ParseFault, Parsed};
 use kube::Resource;
 use kube::runtime::watcher::Event;
 
-/// The faults of one kind that were reported.
+/// Tracks which parse faults have been reported for one kind of object.
 pub(crate) struct ParseFaultLog {
-    /// Plural name of the kind.
+    /// The kind's plural name.
     resource: String,
-    /// Hashes of the faults, by hashes of the objects' UIDs. Hashes save memory, since users control how many there
-    /// are.
+    /// Maps a hash of each object's UID to a hash of its reported fault. Hashes are stored to save memory, because
+    /// users can create any number of faulty objects.
     reported: HashMap<u64, u64>,
-    /// Faults from before the listing in progress.
+    /// The faults that were reported before the current relist started.
     before_relist: HashMap<u64, u64>,
     hasher: RandomState,
 }
@@ -29,7 +29,8 @@ impl ParseFaultLog {
         }
     }
 
-    /// Logs and reports the fault of an event's object if it is new. Returns the event with the readable part.
+    /// Logs and reports the object's parse fault, unless it has already been reported. Returns the event with the
+    /// readable part of the object.
     pub(crate) fn apply_event<K: Resource>(
         &mut self,
         event: Event<Parsed<K>>,

@@ -1,7 +1,8 @@
-//! Requests for `/state`, which arrive by HTTP and to which only the program's main loop can respond.
+//! Passes `/state` requests from the HTTP server to the program's main loop, which is the only place that has the
+//! state.
 //!
-//! The state is built on demand, for one request at a time, and cached for [`CACHE_TTL`]. So a client that polls costs
-//! the loop at most one reply a second.
+//! The state is built on demand, for one request at a time, and is cached for [`CACHE_TTL`]. However often clients
+//! poll, the main loop builds it at most once per second.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use tokio::time::{Instant, timeout};
 const CACHE_TTL: Duration = Duration::from_secs(1);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A state that is serialized later, outside the main loop.
+/// A closure that serializes the state later, outside the main loop.
 type LazyJson = Box<dyn FnOnce() -> serde_json::Result<Vec<u8>> + Send>;
 
 pub struct StateRequest(oneshot::Sender<LazyJson>);
@@ -31,7 +32,7 @@ impl StateRequest {
 pub struct StateRequestReceiver(mpsc::Receiver<StateRequest>);
 
 impl StateRequestReceiver {
-    /// Waits for the next request, or forever if no server runs. Cancel-safe.
+    /// Waits for the next request. If no server is running, this never returns. This method is cancel-safe.
     pub async fn next(&mut self) -> StateRequest {
         match self.0.recv().await {
             Some(request) => request,
@@ -54,7 +55,7 @@ impl StateRequester {
         (Self { tx, cached }, StateRequestReceiver(rx))
     }
 
-    /// The state as JSON, or `None` if the main loop does not reply in time.
+    /// Returns the state as JSON, or `None` if the main loop doesn't reply in time.
     pub(crate) async fn request_state(&self) -> Option<Bytes> {
         let mut cached = self.cached.lock().await;
         if let Some((cached_at, json)) = &*cached

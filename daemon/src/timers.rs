@@ -1,8 +1,8 @@
-//! Keyed timers. Pure: the caller passes the time.
+//! A set of timers, identified by keys. This module doesn't read a clock: callers pass in the time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// At most one timer for each key. `T` is a point in time.
+/// Holds at most one deadline per key. `T` is the type that represents a point in time.
 #[derive(Clone, Debug)]
 pub struct Timers<K, T> {
     deadlines: BTreeMap<K, T>,
@@ -26,7 +26,7 @@ impl<K: Clone + Ord, T: Copy + Ord> Timers<K, T> {
         self.by_deadline.insert((deadline, key));
     }
 
-    /// Sets the timer of a key, unless it has an earlier deadline.
+    /// Sets a key's timer, unless it is already set to an earlier deadline.
     pub fn set_if_earlier(&mut self, key: K, deadline: T) {
         if self.deadlines.get(&key).is_none_or(|current| deadline < *current) {
             self.set(key, deadline);
@@ -57,7 +57,7 @@ impl<K: Clone + Ord, T: Copy + Ord> Timers<K, T> {
         self.by_deadline.first().map(|(deadline, _)| *deadline)
     }
 
-    /// The keys of expired timers, the earliest first. The timers stay until they are cancelled.
+    /// Returns the keys of the expired timers, earliest first. The timers aren't removed.
     pub fn expired(&self, now: T) -> impl Iterator<Item = &K> {
         self.by_deadline
             .iter()

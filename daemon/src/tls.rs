@@ -1,6 +1,7 @@
 //! TLS for metrics, with a self-signed certificate.
 //!
-//! Scrapers skip verification, as with other controllers. TLS only protects the scraper's token from passive listeners.
+//! As with other Kubernetes controllers, scrapers don't verify the certificate. TLS therefore only protects the
+//! scraper's token from passive eavesdroppers.
 
 use std::sync::Arc;
 

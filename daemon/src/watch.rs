@@ -1,4 +1,4 @@
-//! Watches of the API server.
+//! Watches Kubernetes objects, with retries, backoff and relisting.
 
 mod interruptions;
 
@@ -24,13 +24,13 @@ use crate::event_recorder::EventRecorder;
 use crate::paging::MIN_PAGE_LIMIT;
 use crate::parse_faults::ParseFaultLog;
 
-/// One listing at a time: the pages of several would be in memory together.
+/// Allows only one list operation at a time, so that pages from several of them aren't in memory together.
 static LISTING_LOCK: Semaphore = Semaphore::const_new(1);
 
-/// A watch that fails this often without an event in between starts again with a listing.
+/// A watch is restarted with a new list request after this many failures without an event in between.
 const MAX_FAILURES_PER_VERSION: u32 = 3;
 
-/// Selects the objects of a kind that are watched; all by default.
+/// The field and label selectors for a watch. The default value selects all objects.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WatchSelector {
     pub fields: Option<&'static str>,
@@ -38,14 +38,14 @@ pub struct WatchSelector {
 }
 
 impl WatchSelector {
-    /// Services of type `LoadBalancer`. API servers select by type from Kubernetes 1.31 on. Quotas limit these
-    /// Services, and not those of other types.
+    /// Selects Services of type `LoadBalancer`. This field selector needs Kubernetes 1.31 or later. Resource quotas can
+    /// limit the number of these Services separately from other types.
     pub const LOAD_BALANCERS: Self = Self {
         fields: Some("spec.type=LoadBalancer"),
         labels: None,
     };
 
-    /// Services of other types that kube-proxy serves: it ignores headless ones.
+    /// Selects all other Services that kube-proxy handles, which excludes headless ones.
     pub const OTHER_SERVICES: Self = Self {
         fields: Some("spec.type!=LoadBalancer,spec.clusterIP!=None"),
         labels: None,
@@ -66,9 +66,12 @@ pub trait WatchedKind: Resource + Clone + DeserializeOwned + Debug + Send + 'sta
 
 impl<K: Resource + Clone + DeserializeOwned + Debug + Send + 'static> WatchedKind for K {}
 
-/// Watches a kind and sends its events, wrapped, until the receiver is dropped. It reconnects with a [`Backoff`], and
-/// lists again if it cannot get past a version. Managed fields are dropped. An object that leaves the selector counts
-/// as deleted. Unreadable fields are left out and logged: see [`Parsed`].
+/// Watches one kind of object, and sends each event to `inputs` after passing it through `wrap`. The watch ends when
+/// the receiver is dropped. It reconnects with a [`Backoff`], and relists if it keeps failing at the same
+/// resourceVersion.
+///
+/// Managed fields are stripped, and an object that no longer matches the selector counts as deleted. Unreadable fields
+/// are omitted and logged: see [`Parsed`].
 pub fn spawn_watch<K: WatchedKind, Input: Send + 'static>(
     api: Api<Parsed<K>>,
     selector: WatchSelector,
@@ -84,7 +87,7 @@ pub fn spawn_watch<K: WatchedKind, Input: Send + 'static>(
     );
 }
 
-/// Like [`spawn_watch`], and emits an event for each object with an unreadable field.
+/// Like [`spawn_watch`], but also emits a Kubernetes event for each object with an unreadable field.
 pub fn spawn_watch_with_events<K: WatchedKind<DynamicType = ()>, Input: Send + 'static>(
     api: Api<Parsed<K>>,
     selector: WatchSelector,
@@ -102,7 +105,8 @@ pub fn spawn_watch_with_events<K: WatchedKind<DynamicType = ()>, Input: Send + '
     );
 }
 
-/// Whether a watch follows the API server. A routine renewal or an idle timeout is no interruption.
+/// Reports whether a watch is receiving updates from the API server. A routine renewal or an idle timeout doesn't count
+/// as an interruption.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchStatus {
     /// The plural name of the kind, such as `services`.
@@ -112,13 +116,13 @@ pub struct WatchStatus {
 }
 
 impl WatchStatus {
-    /// A starting API server may deny access for this long. A denied watch is retried just after this time, whatever
-    /// its backoff, to show whether the denial lasts.
+    /// A starting API server may deny access for up to this long. A denied watch is retried just after this time,
+    /// regardless of its backoff, to find out whether the denial is permanent.
     pub const DENIAL_GRACE: Duration = Duration::from_secs(5);
 }
 
-/// Like [`spawn_watch`] for all namespaces, and sends a [`WatchStatus`] whenever the watch fails or resumes. With a
-/// `recorder`, unreadable fields cause events.
+/// Like [`spawn_watch`] across all namespaces, but also sends a [`WatchStatus`] whenever the watch fails or resumes. If
+/// a `recorder` is given, unreadable fields are reported as Kubernetes events.
 pub fn spawn_watch_with_status<K: WatchedKind<DynamicType = ()>, Input: Send + 'static>(
     client: Client,
     selector: WatchSelector,
@@ -173,7 +177,8 @@ fn spawn_forwarder<K: WatchedKind, Input: Send + 'static>(
     });
 }
 
-/// kube's watcher, which is started anew when it is stuck. By itself it lists again only if a version has expired.
+/// Wraps kube's watcher, and restarts it if it gets stuck. On its own, the watcher only relists if its resourceVersion
+/// has expired.
 fn relisting_watcher<K: WatchedKind>(
     api: Api<K>,
     selector: WatchSelector,
@@ -185,7 +190,7 @@ fn relisting_watcher<K: WatchedKind>(
     stream::poll_fn(move |context| {
         let event = ready!(events.poll_next_unpin(context));
         match &event {
-            // kube would skip the event that it cannot parse.
+            // Relist immediately, because kube would just skip the event that it can't parse.
             Some(Err(watcher::Error::WatchFailed(kube::Error::SerdeError(_)))) => failures = MAX_FAILURES_PER_VERSION,
             Some(Err(error)) => failures += u32::from(may_depend_on_version(error)),
             _ => failures = 0,
@@ -198,8 +203,8 @@ fn relisting_watcher<K: WatchedKind>(
     })
 }
 
-/// Whether a watch from a newer version might succeed. If the API server is unreachable or overloaded it would not, and
-/// listings of all agents would burden the server when it is back.
+/// Whether the error might go away with a newer resourceVersion. That isn't the case if the API server is unreachable
+/// or overloaded, and having every agent relist would only add load when it recovers.
 fn may_depend_on_version(error: &watcher::Error) -> bool {
     match error {
         watcher::Error::WatchFailed(_) => true,
@@ -226,12 +231,14 @@ async fn forward_events<K, Input>(
 
     while let Some(event) = events.next().await {
         match event {
-            // The first page is requested when the stream is polled again after `Init`.
+            // Take the lock here, because the first page is only requested when the stream is polled again after
+            // `Init`.
             Ok(watcher::Event::Init) => permit = listing_lock.acquire().await.ok(),
             Ok(watcher::Event::InitApply(_)) => {}
-            // The next watch may fail as the last one did, and listings must not follow each other quickly.
+            // Don't reset the backoff. The next watch may fail in the same way, which must not cause a rapid series of
+            // relists.
             Ok(watcher::Event::InitDone) if was_stuck => drop(permit.take()),
-            // Only a complete listing is a success: a failed one begins anew, with another `Init`.
+            // Only a complete list or a watch event counts as success. A failed list starts over with another `Init`.
             Ok(_) => {
                 drop(permit.take());
                 backoff.record_success();
@@ -246,7 +253,7 @@ async fn forward_events<K, Input>(
                 }
             }
             Err(error) => {
-                // A watch that lasted this long has worked, even if it delivered nothing.
+                // A watch that lasted this long was working, even if it delivered no events.
                 if resumed_at.elapsed() > 2 * MAX_BACKOFF {
                     backoff.record_success();
                 }
@@ -353,7 +360,7 @@ mod tests {
         assert_eq!(received.recv().await, Some(("second", false)), "what is listed goes on");
     }
 
-    /// With `stays_open` the body never ends.
+    /// A canned HTTP response. If `stays_open` is set, its body never ends.
     struct FakeResponse {
         code: u16,
         retry_after: Option<u32>,
@@ -372,8 +379,8 @@ mod tests {
         }
     }
 
-    /// A client of a server that responds with `respond(is_watch, request_number)`, and its numbers of listings and
-    /// watches.
+    /// Returns a client for a fake server that responds with `respond(is_watch, request_number)`, and counters for its
+    /// list and watch requests.
     fn fake_server(
         respond: impl Fn(bool, usize) -> FakeResponse + Send + Sync + 'static,
     ) -> (Client, Arc<[AtomicUsize; 2]>) {
@@ -403,7 +410,7 @@ mod tests {
             "default",
         );
 
-        // Long enough for a busy machine to respond to itself.
+        // These timeouts are short, but long enough for a busy test machine.
         let timeouts = ClientTimeouts {
             response: Duration::from_secs(1),
             watch_idle: Duration::from_secs(1),
@@ -411,8 +418,8 @@ mod tests {
         (wrap_for_watches(client, timeouts), requests)
     }
 
-    /// Runs a watcher against `respond(is_watch, request_number)`. Returns its events, and the numbers of listings and
-    /// watches.
+    /// Runs a watcher against a server that responds with `respond(is_watch, request_number)`. Returns its events, and
+    /// counters for the list and watch requests.
     fn watch_fake_server(
         respond: impl Fn(bool, usize) -> FakeResponse + Send + Sync + 'static,
     ) -> (
@@ -571,7 +578,8 @@ mod tests {
         assert!(matches!(events.recv().await, Some(InitDone)));
     }
 
-    /// After a restore of etcd, a watch from a newer resourceVersion delivers neither events nor an error.
+    /// After etcd is restored from a snapshot, a watch with a newer resourceVersion delivers neither events nor an
+    /// error.
     #[tokio::test]
     async fn etcd_restore_replaces_cached_objects() {
         let (mut events, _) = watch_fake_server(|is_watch, number| match (is_watch, number) {
@@ -610,7 +618,8 @@ mod tests {
         }
     }
 
-    /// The reported HTTP status of each interruption, or `None` for a resumption, until so many watches have started.
+    /// Runs until `watch_count` watches have started. Returns the HTTP status of each reported interruption, and `None`
+    /// for each resumption.
     async fn watch_statuses(watch_count: usize, respond: fn(usize) -> FakeResponse) -> Vec<Option<u16>> {
         let (client, requests) =
             fake_server(move |is_watch, number| if is_watch { respond(number) } else { list_response(1) });

@@ -1,4 +1,4 @@
-//! Reports when a watch stops following the API server, and when it has caught up again.
+//! Reports when a watch stops receiving updates from the API server, and when it has caught up again.
 
 use std::time::Duration;
 
@@ -10,10 +10,11 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::api_client::{IDLE_WATCH_MESSAGE, is_watch_request};
 
-/// How long an accepted watch must last. The server sends missed events, or a 410, only after it has accepted it.
+/// How long an accepted watch must stay up before it counts as resumed. The server only sends the missed events, or a
+/// 410 error, after it has accepted the watch.
 const CATCH_UP_TIME: Duration = Duration::from_secs(1);
 
-/// Wraps a client so that it signals each watch that the server accepts. kube's watcher has no event for that.
+/// Wraps a client so that it signals whenever the server accepts a watch request. kube's watcher has no event for that.
 pub(super) fn signal_accepted_watches(client: Client) -> (Client, watch::Receiver<()>) {
     let namespace = client.default_namespace().to_owned();
     let (signal, accepted) = watch::channel(());
@@ -32,7 +33,8 @@ pub(super) fn signal_accepted_watches(client: Client) -> (Client, watch::Receive
     (Client::new(service, namespace), accepted)
 }
 
-/// Passes the events on. Calls `report` with each error that interrupts the watch, and with `None` when it has resumed.
+/// Passes `events` through unchanged. Calls `report` with each error that interrupts the watch, and with `None` when
+/// the watch resumes.
 pub(super) fn report_interruptions<T>(
     events: impl Stream<Item = Result<T, watcher::Error>> + Unpin,
     accepted: watch::Receiver<()>,
