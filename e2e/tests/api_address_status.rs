@@ -70,7 +70,7 @@ fn services_and_agents_leave_api_address_alone() -> Result<()> {
         // The holder's agent refuses them, and the allocator revokes them.
         allocator.stop().await?;
         let agent = lab.start_agent("w11").await?;
-        services.wait_for_event("early", "it is the API server's").await?;
+        services.wait_for_event("early", "it is the control-plane VIP").await?;
         lab.start_allocator().await?;
         let replacements = ["10.31.200.2", "fd00:10:31::c8:2"];
         services.wait_for_ingress("early", &replacements).await?;

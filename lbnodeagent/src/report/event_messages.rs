@@ -107,7 +107,7 @@ pub fn address_on_agentless_node(ip: IpAddr, mac: &str) -> Notice {
 pub fn address_in_use(ip: IpAddr, user: ReservedBy) -> Notice {
     let user = match user {
         ReservedBy::Node => "it is a node IP",
-        ReservedBy::ApiServer => "it is the API server's address",
+        ReservedBy::ApiServer => "it is the control-plane VIP or an API server's IP",
         ReservedBy::ClusterIp => "it is a Service's cluster IP",
         ReservedBy::Broadcast => "it is the broadcast address of a node's subnet",
     };
