@@ -91,11 +91,13 @@ fn used_permissions(event: &Value) -> Vec<AuditedRequest> {
     creation.into_iter().chain([request]).collect()
 }
 
-/// Parses an audit event. `None` if the request was denied, or if a test sent it with kubectl.
+/// Parses an audit event. `None` if the request was denied, or if kubectl or PureLB sent it.
 fn parse_request(event: &Value) -> Option<AuditedRequest> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let is_from_kubectl = text(&event["userAgent"]).starts_with("kubectl");
-    if is_from_kubectl || event["annotations"]["authorization.k8s.io/decision"] != "allow" {
+    // The user agent of Go's Kubernetes client ends with kubernetes/COMMIT.
+    let user_agent = text(&event["userAgent"]);
+    let is_foreign = user_agent.starts_with("kubectl") || user_agent.contains(" kubernetes/");
+    if is_foreign || event["annotations"]["authorization.k8s.io/decision"] != "allow" {
         return None;
     }
 

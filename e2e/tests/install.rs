@@ -5,6 +5,7 @@ pub(crate) mod cluster;
 mod first_mistakes;
 mod gossip_key;
 mod helm;
+mod old_agents;
 pub(crate) mod plugin;
 mod quick_start;
 mod registry;

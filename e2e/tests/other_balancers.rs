@@ -6,6 +6,7 @@
 mod clients;
 mod guide;
 mod programs;
+mod purelb;
 
 use std::time::Duration;
 

@@ -143,10 +143,32 @@ readinessProbe:
 {{- if .Values.loadBalancerClasses }}{{ $classes | uniq | join "," }}{{ end -}}
 {{- end }}
 
-{{/* Whether the LBNodeAgent needs fields of purelb.io/v2: "true" or "". */}}
+{{/*
+Not empty if the namespace has agents of PureLB v0.15 or later, which use Leases instead of a gossip key. Pods count too, because the
+DaemonSet is already this chart's when Helm runs again during the rollout. Always empty if Helm has no cluster, as under Argo CD.
+*/}}
+{{- define "purelb.hasPureLBAgents" -}}
+{{- $daemonSet := lookup "apps/v1" "DaemonSet" .Release.Namespace "lbnodeagent" -}}
+{{- $pods := (lookup "v1" "Pod" .Release.Namespace "").items | default list -}}
+{{- range append $pods (dig "spec" "template" dict $daemonSet) -}}
+{{- /* A deleted Pod can stay for ever if its node is down. */ -}}
+{{- if not (dig "metadata" "deletionTimestamp" "" .) -}}
+{{- range dig "spec" "containers" list . -}}
+{{- $variables := list -}}
+{{- range .env }}{{ $variables = append $variables .name }}{{ end -}}
+{{- if and (has "PURELB_LEASE_DURATION" $variables) (not (has "ML_GROUP" $variables)) }}true{{ end -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+{{- end }}
+
+{{/*
+Whether the LBNodeAgent needs fields of purelb.io/v2: "true" or "". PureLB's agents read only those fields, and an upgrade would remove them.
+An installation that takes over an existing LBNodeAgent leaves them unchanged.
+*/}}
 {{- define "purelb.v2Agent" -}}
 {{- with .Values.lbnodeagent -}}
-{{- if or .localInterface .dummyInterface .garpConfig .addressConfig }}true{{ end }}
+{{- if or .localInterface .dummyInterface .garpConfig .addressConfig (and $.Release.IsUpgrade (include "purelb.hasPureLBAgents" $)) }}true{{ end }}
 {{- end }}
 {{- end }}
 
