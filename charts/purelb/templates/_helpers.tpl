@@ -44,6 +44,7 @@ with a user's CPU limit, and Kubernetes rejects a request above the limit.
 {{/*
 The labels of an object. Called with {root, component}. The component is "" for an object of the whole release.
 They include the labels of PureLB's manifest (app, component) and of its chart.
+helm.sh/chart omits the version's build metadata. Flux puts the Git commit there, so every commit would replace all Pods.
 */}}
 {{- define "purelb.labels" -}}
 {{- with .root -}}
@@ -53,7 +54,7 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 {{- if not .Values.plainManifest }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
-helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" | trunc 63 | trimSuffix "-" }}
+helm.sh/chart: {{ printf "%s-%s" .Chart.Name (splitList "+" .Chart.Version | first) | trunc 63 | trimSuffix "-" }}
 {{- end }}
 {{- end }}
 {{- with .component }}
