@@ -150,6 +150,8 @@ async fn write_ingress_addresses(lab: &Lab) -> Result<()> {
 fn documented_commands_migrate_from_metallb() -> Result<()> {
     let page = include_str!("../../docs/migrate.md");
     let (steps, _) = page.split_once("\n## 3.").context("the page has no third step")?;
+    // MetalLB's speaker and its FRR exporter hold these ports on the nodes.
+    ensure!(steps.contains("metricsPort=") && !steps.contains("metricsPort=747"));
     let steps = steps.replace("charts/purelb", CHART_DIR).replace("-f ", "-f /run/lab/");
 
     Lab::run(LabOptions::one_node(), async |lab| {
@@ -369,10 +371,7 @@ fn metallb_import_keeps_every_address() -> Result<()> {
         );
 
         let pools = lab.run_plugin(["pools", "-o", "json"]).await?.into_stdout()?;
-        ensure!(
-            pools.contains("\"default\"") && pools.contains("\"outside\""),
-            "{pools}"
-        );
+        ensure!(pools.contains("\"first\"") && pools.contains("\"outside\""), "{pools}");
 
         move_deferred_services(&lab).await.context("one by one")?;
         product.allocator.ensure_running()?;
@@ -396,7 +395,7 @@ async fn apply_import(lab: &Lab) -> Result<()> {
 
     let diff = [&import[..], &["--dry-run=diff"]].concat();
     let before = lab.run_plugin(&diff).await?.into_stdout()?;
-    ensure!(before.contains("+ ServiceGroup/purelb/default"), "{before}");
+    ensure!(before.contains("+ ServiceGroup/purelb/first"), "{before}");
     std::fs::write(lab.host_path("/run/lab/imported.yaml"), imported.into_stdout()?)?;
     wait_until("our kinds are served", LONG_TIMEOUT, async || {
         let apply = ["apply", "--server-side", "--field-manager", "purelb-import"];

@@ -1,6 +1,8 @@
 //! Migration from PureLB or MetalLB: every Service of the cluster keeps its address.
 #![allow(clippy::indexing_slicing, reason = "tests may panic")]
 
+mod leftovers;
+
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
@@ -127,7 +129,15 @@ fn metallb_objects() -> String {
             .annotation("metallb.io/address-pool", "first-pool")
             .annotation("metallb.universe.tf/allow-shared-ip", "it's one")
             .ports(json!([{"port": 81, "targetPort": 80}])),
-        &service("insists").annotation("metallb.io/loadBalancerIPs", "10.31.188.70"),
+        &service("insists")
+            .annotation("metallb.io/loadBalancerIPs", "10.31.188.70")
+            .annotation("metallb.io/allow-shared-ip", "k"),
+        &service("joins")
+            .annotation("metallb.io/allow-shared-ip", "k")
+            .ports(json!([{"port": 82, "targetPort": 80}])),
+        &service("kube-vip").annotation("kube-vip.io/loadbalancerIPs", "10.31.188.71"),
+        &service("classed").field("loadBalancerClass", "metallb.io/metallb"),
+        &service("stays").ports(json!([{"port": 83}])),
     ])
 }
 
@@ -142,8 +152,11 @@ fn documented_metallb_script_keeps_addresses() -> Result<()> {
             ("any", "10.31.188.66"),
             ("asks", "10.31.188.65"),
             ("insists", "10.31.188.70"),
+            ("joins", "10.31.188.70"),
+            ("kube-vip", "10.31.188.71"),
         ];
-        for (service, ip) in existing {
+        let staying = [("classed", "10.31.188.72"), ("stays", "10.31.188.72")];
+        for (service, ip) in existing.into_iter().chain(staying) {
             let status = json!({"loadBalancer": {"ingress": [{"ip": ip, "ipMode": "VIP"}]}});
             lab.patch_status("service", "web", service, status).await?;
         }
@@ -158,14 +171,21 @@ fn documented_metallb_script_keeps_addresses() -> Result<()> {
             translation_script()?
         );
         lab.exec(ROOT, ["sh", "-ec", &script]).await.context("translating")?;
-        for (name, annotation, value) in [
-            ("asks", "purelb.io/service-group", "first-pool"),
-            ("asks", "purelb.io/allow-shared-ip", "it's one"),
-            ("insists", "purelb.io/addresses", "10.31.188.70"),
-            ("any", "purelb.io/allocated-by", "PureLB"),
+        for (name, expected) in [
+            ("any", "allocated-by=PureLB"),
+            ("asks", "allocated-by=PureLB allow-shared-ip=it's one"),
+            ("insists", "allocated-by=PureLB"),
+            ("joins", "allocated-by=PureLB allow-shared-ip=k"),
+            ("kube-vip", "addresses=10.31.188.71 allocated-by=PureLB"),
+            ("stays", ""),
         ] {
             let service = web_service_json(&lab, name).await?;
-            ensure!(service["metadata"]["annotations"][annotation] == value, "{service}");
+            let annotations = service["metadata"]["annotations"].as_object().into_iter().flatten();
+            let mut added: Vec<String> = annotations
+                .filter_map(|(key, value)| Some(format!("{}={}", key.strip_prefix("purelb.io/")?, value.as_str()?)))
+                .collect();
+            added.sort();
+            ensure!(added.join(" ") == expected, "{service}");
         }
 
         let product = lab.start_product().await?;

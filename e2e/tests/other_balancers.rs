@@ -7,6 +7,7 @@ mod clients;
 mod guide;
 mod programs;
 mod purelb;
+mod shared_addresses;
 
 use std::time::Duration;
 
@@ -201,6 +202,17 @@ impl<'a> Migration<'a> {
         Ok(())
     }
 
+    /// Changes MetalLB's annotation of the Service `ingress`, and changes it back.
+    async fn edit_static_ip(&self) -> Result<()> {
+        let client = ServiceClient::new(self.lab, "default", LONG_TIMEOUT);
+        for ip in ["10.31.200.21", "10.31.200.20"] {
+            let edit = json!({"metadata": {"annotations": {"metallb.io/loadBalancerIPs": ip}}});
+            client.patch("ingress", edit).await?;
+            client.wait_for_ingress("ingress", &[ip]).await?;
+        }
+        Ok(())
+    }
+
     /// Recreates the Services from their unchanged manifests, in another order.
     async fn reinstall_services(&self) -> Result<()> {
         let client = ServiceClient::new(self.lab, "default", LONG_TIMEOUT);
@@ -231,11 +243,12 @@ fn metallb_with_layer2_and_back() -> Result<()> {
         migration
             .run_hitless("step 4", migration.remove(&metallb).boxed_local())
             .await?;
+        migration.edit_static_ip().await?;
         migration.reinstall_services().await?;
 
         let way_back = async {
             OtherBalancer::start_metallb(&lab, None).await?;
-            let restore = guide::inline_code("### MetalLB", "kubectl apply")?;
+            let restore = guide::inline_code("## 4.", "kubectl apply")?;
             wait_until("MetalLB's objects are back", LONG_TIMEOUT, async || {
                 guide::run(&lab, restore).await
             })
@@ -280,7 +293,8 @@ fn metallb_with_a_class() -> Result<()> {
             .await?;
         migration
             .run_hitless("step 4", migration.remove(&metallb).boxed_local())
-            .await
+            .await?;
+        migration.edit_static_ip().await
     })
 }
 

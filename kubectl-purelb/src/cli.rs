@@ -223,7 +223,7 @@ pub struct ImportArgs {
     /// Node subnet, which other load balancers' configurations do not include. Can be repeated
     #[arg(long = "subnet", value_name = "CIDR")]
     pub subnets: Vec<IpNet>,
-    /// Do not pin the Services' current addresses with annotations
+    /// Do not pin Services to their current addresses. Few need a pin, unless allocator.foreignAnnotations is false
     #[arg(long)]
     pub no_pin: bool,
     /// Leave the Services out of the comments: `kubectl purelb move` moves them one by one
@@ -243,8 +243,8 @@ pub struct ImportArgs {
 /// Options of `move`.
 #[derive(Args, Clone, Debug)]
 pub struct MoveArgs {
-    /// Only these Services, each as SERVICE or NAMESPACE/SERVICE. Default: all Services whose address is in a
-    /// ServiceGroup
+    /// Only these Services, each as SERVICE or NAMESPACE/SERVICE, and those that share their addresses. Default: all
+    /// Services whose address is in a ServiceGroup
     pub services: Vec<String>,
     /// Only print what would be done
     #[arg(long)]

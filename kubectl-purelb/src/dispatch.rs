@@ -412,7 +412,11 @@ async fn run_move(session: &ClusterConnection<'_>, options: &cli::MoveArgs) -> R
     }
 
     let sources = Box::pin(cluster_reader::fetch_import_objects(client)).await?;
-    let cluster = session.read_snapshot(SnapshotOptions::default()).await?;
+    let extras = SnapshotOptions {
+        foreign_balancers: true,
+        ..SnapshotOptions::default()
+    };
+    let cluster = session.read_snapshot(extras).await?;
     let view = ClusterView::new(&cluster);
     if !cluster.leader_lease().is_some_and(|lease| lease.is_valid) {
         bail!("no allocator is active, so no Service can be taken over. kubectl purelb check says why");

@@ -24,10 +24,12 @@ mod metallb;
 mod node_selectors;
 mod purelb;
 mod ranges;
+mod required_annotations;
 mod route_attributes;
 mod selectors;
 mod service_annotations;
 mod servicelb;
+mod shared_addresses;
 mod tracked_field;
 mod unread_fields;
 
@@ -47,7 +49,9 @@ use crate::input_files::{InputFiles, YamlDocument};
 pub use self::draft::{ImportRemark, RemarkSeverity};
 pub(crate) use self::input::is_convertible;
 pub use self::input::{ImportOptions, SourceBalancer};
+pub(crate) use self::required_annotations::parse_addresses;
 pub use self::service_annotations::ServiceAnnotations;
+pub(crate) use self::shared_addresses::connected_addresses;
 
 #[derive(Clone, Debug, Default)]
 pub struct ImportResult {
@@ -75,6 +79,25 @@ impl ImportResult {
 /// Converts the objects of a cluster. Its ServiceGroups, Nodes and LBNodes show what exists already.
 pub fn import_objects(objects: &[Value], options: &ImportOptions) -> ImportResult {
     convert_objects(objects, false, ImportDraft::default(), options)
+}
+
+/// Computes the annotations that `move` writes on the Services of a cluster. Set `copies_annotations` if the allocator
+/// ignores MetalLB's and Cilium's.
+pub(crate) fn annotations_for_move(
+    objects: &[Value],
+    namespace: &str,
+    copies_annotations: bool,
+) -> Vec<ServiceAnnotations> {
+    let draft = ImportDraft {
+        is_for_move: true,
+        copies_annotations,
+        ..ImportDraft::default()
+    };
+    let options = ImportOptions {
+        namespace: namespace.to_owned(),
+        ..ImportOptions::default()
+    };
+    convert_objects(objects, false, draft, &options).services
 }
 
 /// Converts the objects of files.
@@ -115,6 +138,7 @@ fn convert_objects(
     let balancers = options.selected_balancers();
 
     let existing = ExistingObjects::from_input(objects, input, options);
+    draft.copies_annotations |= input::ignores_foreign_annotations(input, namespace);
     for balancer in balancers {
         match balancer {
             SourceBalancer::Metallb => metallb::read_objects(input, &existing.subnets, &mut draft),

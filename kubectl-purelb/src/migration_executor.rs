@@ -1,7 +1,8 @@
 //! Executes the plan of `move` step by step, and measures how long each address is unreachable.
 //!
 //! The next step follows from the Services alone, so a move can stop after any step and continue later. While a Service
-//! is released, the annotation [`SAVED_SPEC_ANNOTATION`] stores the fields to restore.
+//! is released, the annotation [`SAVED_SPEC_ANNOTATION`] stores the fields to restore, and a temporary pin keeps its
+//! addresses.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -12,9 +13,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use crds::Parsed;
 use crds::ServiceKey;
-use crds::annotations::{ALLOCATED_BY, LOAD_BALANCER_CLASSES};
+use crds::annotations::{ADDRESSES, ALLOCATED_BY, LOAD_BALANCER_CLASSES};
 use crds::event::sanitize_line;
-use crds::lbnode::AnnouncementProblem;
+use crds::lbnode::{AnnouncementProblem, UnadvertisedReason};
 use crds::record::{self, ANNOUNCED, Announced, FOREIGN_OWNER, Granted};
 use crds::service::{annotation, ingress, is_load_balancer};
 use k8s_openapi::api::core::v1::Service;
@@ -29,8 +30,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use crate::api_client::{list_objects, listing_error, patch_params};
 use crate::commands::migration_plan::{
     MeasuredOutage, MigratedServices, MigrationPlan, MigrationReport, MigrationStep, MigrationStrategy,
+    ReachabilityChange, temporary_pin,
 };
-use crate::render::{OutputFormat, describe_error, join_all, print_stderr, print_stdout};
+use crate::render::{AnnotationMap, OutputFormat, describe_error, join_all, print_stderr, print_stdout};
 
 /// Stores the fields of a Service's spec while its type is changed, which makes another load balancer release it.
 const SAVED_SPEC_ANNOTATION: &str = "purelb.io/moving";
@@ -42,8 +44,6 @@ const LOAD_BALANCER_FIELDS: [&str; 5] = [
     "loadBalancerSourceRanges",
     "ports",
 ];
-/// Reasons why no node advertises a routed address. The other load balancer does until its BGP sessions have moved.
-const UNADVERTISED_REASONS: [&str; 4] = ["NoAnswer", "NoSession", "NotExported", "NotAdvertised"];
 /// The finalizer of cloud controllers, such as that of k3s. Nothing removes it after they are turned off.
 const CLOUD_FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
 
@@ -54,6 +54,8 @@ const PROBE_AFTER_MOVE: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time for the other load balancer to notice the changed type. MetalLB and cloud providers then empty the status.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
+/// How often a patch is repeated because the allocator has written the Service in the meantime.
+const MAX_CONFLICTS: usize = 10;
 
 /// Connects to an address repeatedly, and records the results.
 struct OutageMeter {
@@ -82,6 +84,20 @@ impl OutageMeter {
             }
         });
         Self { attempts, task }
+    }
+
+    /// Waits up to [`CONNECT_TIMEOUT`] for a successful connection that began at `since` or later.
+    async fn wait_for_success(&self, since: Instant) -> bool {
+        let has_succeeded = || {
+            let attempts = self.attempts.lock().unwrap_or_else(PoisonError::into_inner);
+            attempts.iter().any(|(time, connected)| *connected && *time >= since)
+        };
+        let success = async {
+            while !has_succeeded() {
+                sleep(CONNECT_INTERVAL).await;
+            }
+        };
+        timeout(CONNECT_TIMEOUT, success).await.is_ok()
     }
 
     /// The longest time between two successful connections with a failed one between them; `None` if none succeeded.
@@ -157,6 +173,7 @@ pub(crate) async fn execute_plan(
 
     let mut moves = MigrationReport {
         steps_left: plan.steps.len(),
+        other_balancers: plan.other_balancers.clone(),
         ..MigrationReport::default()
     };
     for step in &plan.steps {
@@ -190,51 +207,43 @@ async fn execute_step(
     has_agents: bool,
     time_limit: Duration,
 ) -> Result<MigratedServices> {
+    let created = Instant::now();
     let probe = step
         .ports
         .first()
         .map(|(ip, port)| OutageMeter::start(SocketAddr::new(*ip, *port)));
-    // First find out whether the address is reachable from here.
-    if probe.is_some() {
-        sleep(CONNECT_INTERVAL * 10).await;
-    }
+    // Wait for the result, because a connection that is still pending would succeed once a node announces the address.
+    let was_reachable = match &probe {
+        Some(probe) => probe.wait_for_success(created).await,
+        None => false,
+    };
 
     let started = Instant::now();
-    match step.strategy {
-        MigrationStrategy::Overlap => {
-            // The allocator takes a shared address from a Service whose partners have no sharing key yet.
-            if step.services.len() > 1 {
-                for (key, annotations) in &step.services {
-                    let mut requests = annotations.clone();
-                    requests.remove(ALLOCATED_BY);
-                    patch_annotations_and_status(client, key, &BTreeSet::new(), &json!(requests)).await?;
-                }
-            }
-            for (key, annotations) in &step.services {
-                patch_annotations_and_status(client, key, &step.local_addresses, &json!(annotations)).await?;
-            }
-        }
-        MigrationStrategy::Release => {
-            let mut released = Vec::new();
-            for (key, annotations) in &step.services {
-                released.push((key, release_from_foreign(client, key, &json!(annotations)).await?));
-            }
-            for (key, spec) in released {
-                patch_annotations_and_status(client, key, &step.local_addresses, &json!({})).await?;
-                restore_load_balancer(client, key, spec).await?;
-            }
-        }
+    hand_over(client, step).await?;
+
+    // The pins go as soon as the addresses are safe, even if no routing daemon advertises them yet.
+    let wait = async |strategy| wait_until_announced(client, step, strategy, has_agents, time_limit).await;
+    let (mut addresses, mut announced) = wait(MigrationStrategy::Overlap).await?;
+    let mut duration = started.elapsed();
+    for key in step.services.keys() {
+        remove_temporary_pin(client, key).await?;
+    }
+    if step.strategy == MigrationStrategy::Release && step.local_addresses.len() < addresses.len() {
+        (addresses, announced) = wait(MigrationStrategy::Release).await?;
+        duration = started.elapsed();
     }
 
-    let (addresses, announced) = wait_until_announced(client, step, has_agents, time_limit).await?;
-    let duration = started.elapsed();
-    let measured = match &probe {
-        Some(probe) => {
-            sleep(PROBE_AFTER_MOVE).await;
-            probe.longest_outage()
-        }
-        None => None,
-    };
+    let (mut measured, mut reachability) = (None, None);
+    if let Some(probe) = &probe {
+        sleep(PROBE_AFTER_MOVE).await;
+        measured = probe.longest_outage();
+        let is_reachable = measured.is_some() && probe.wait_for_success(started + duration).await;
+        reachability = match (was_reachable, is_reachable) {
+            (false, true) => Some(ReachabilityChange::Restored),
+            (true, false) => Some(ReachabilityChange::Lost),
+            _ => None,
+        };
+    }
 
     let milliseconds = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Ok(MigratedServices {
@@ -242,11 +251,67 @@ async fn execute_step(
         addresses,
         announced,
         outage: match (measured, step.strategy) {
+            (Some(gap), _) if reachability.is_some() => MeasuredOutage::ByConnections(milliseconds(gap.max(duration))),
             (Some(gap), _) => MeasuredOutage::ByConnections(milliseconds(gap)),
-            (None, MigrationStrategy::Overlap) => MeasuredOutage::Overlapping,
             (None, MigrationStrategy::Release) => MeasuredOutage::ByStatus(milliseconds(duration)),
+            (None, _) => MeasuredOutage::Overlapping,
         },
+        reachability,
     })
+}
+
+/// Makes the changes with which the allocator takes over the Services of a step.
+async fn hand_over(client: &Client, step: &MigrationStep) -> Result<()> {
+    // The allocator takes a shared address from a Service whose partners have no sharing key yet.
+    for key in step.services.keys() {
+        let mut settings = step.lasting_annotations(key);
+        settings.remove(ALLOCATED_BY);
+        if !settings.is_empty() {
+            patch_annotations_and_status(client, key, &BTreeSet::new(), &json!(settings)).await?;
+        }
+    }
+
+    match step.strategy {
+        MigrationStrategy::Overlap => {
+            for (key, annotations) in &step.services {
+                patch_annotations_and_status(client, key, &step.local_addresses, &json!(annotations)).await?;
+            }
+        }
+        MigrationStrategy::Release => {
+            let mut released = Vec::new();
+            for (key, annotations) in &step.services {
+                released.push((key, release_from_foreign(client, key, annotations.clone()).await?));
+            }
+            for (key, spec) in released {
+                patch_annotations_and_status(client, key, &step.local_addresses, &json!({})).await?;
+                restore_load_balancer(client, key, spec).await?;
+            }
+        }
+        MigrationStrategy::Resume => {}
+    }
+    Ok(())
+}
+
+/// Removes the pin that kept a Service's addresses during its class change, if there is one.
+async fn remove_temporary_pin(client: &Client, key: &ServiceKey) -> Result<()> {
+    let mut conflicts = 0;
+    loop {
+        let service = get_service(client, key).await?;
+        let Some(annotations) = temporary_pin::removal_patch(&service) else {
+            return Ok(());
+        };
+
+        let metadata = json!({"annotations": annotations, "resourceVersion": service.resource_version()});
+        let patch = Patch::Merge(json!({"metadata": metadata}));
+        match service_api(client, key).patch(&key.name, &patch_params(), &patch).await {
+            Err(kube::Error::Api(status)) if status.code == 409 && conflicts < MAX_CONFLICTS => conflicts += 1,
+            result => {
+                return result.map(drop).with_context(|| {
+                    format!("Service {key} has moved, but keeps its temporary annotation {ADDRESSES}")
+                });
+            }
+        }
+    }
 }
 
 fn service_api(client: &Client, key: &ServiceKey) -> Api<Parsed<Service>> {
@@ -286,7 +351,7 @@ async fn patch_annotations_and_status(
 }
 
 /// Changes a Service's type, and waits until the other load balancer releases it. Returns the fields to restore.
-async fn release_from_foreign(client: &Client, key: &ServiceKey, annotations: &Value) -> Result<Value> {
+async fn release_from_foreign(client: &Client, key: &ServiceKey, mut annotations: AnnotationMap) -> Result<Value> {
     let services = service_api(client, key);
     let service = get_service(client, key).await?;
 
@@ -304,9 +369,10 @@ async fn release_from_foreign(client: &Client, key: &ServiceKey, annotations: &V
     // Keep node ports working.
     let type_ = if has_node_ports { "NodePort" } else { "ClusterIP" };
 
-    let mut annotations = annotations.clone();
-    if let Some(annotations) = annotations.as_object_mut() {
-        annotations.insert(SAVED_SPEC_ANNOTATION.to_owned(), saved_spec.to_string().into());
+    annotations.insert(SAVED_SPEC_ANNOTATION, saved_spec.to_string());
+    if let Some(pin) = annotations.get(ADDRESSES) {
+        let record = temporary_pin::record_value(&service, pin);
+        annotations.insert(temporary_pin::RECORD_ANNOTATION, record);
     }
     let patch = json!({
         "metadata": {"annotations": annotations, "resourceVersion": service.resource_version()},
@@ -353,10 +419,12 @@ async fn restore_load_balancer(client: &Client, key: &ServiceKey, mut spec: Valu
     Ok(())
 }
 
-/// Waits until the agents announce all Services of a step. Returns their addresses and the announcing nodes.
+/// Waits until the agents announce all Services of a step, as far as `strategy` requires. Returns their addresses and
+/// the announcing nodes.
 async fn wait_until_announced(
     client: &Client,
     step: &MigrationStep,
+    strategy: MigrationStrategy,
     has_agents: bool,
     time_limit: Duration,
 ) -> Result<(Vec<IpAddr>, String)> {
@@ -366,9 +434,13 @@ async fn wait_until_announced(
     for key in step.services.keys() {
         loop {
             let service = get_service(client, key).await?;
+            if step.strategy == MigrationStrategy::Resume && !is_load_balancer(&service) {
+                announced.insert("no longer a load balancer".to_owned());
+                break;
+            }
 
             let message = if has_agents {
-                finished_announcement(&service, step.strategy)
+                finished_announcement(&service, strategy)
             } else {
                 Some("assigned, for another program to announce")
             };
@@ -380,8 +452,10 @@ async fn wait_until_announced(
 
             if Instant::now() >= deadline {
                 let state = match step.strategy {
-                    MigrationStrategy::Overlap => "The other load balancer still has it",
-                    MigrationStrategy::Release => "It already has the class of this load balancer",
+                    MigrationStrategy::Overlap => "If the other load balancer is running, it still has the Service",
+                    MigrationStrategy::Release | MigrationStrategy::Resume => {
+                        "It already has the class of this load balancer"
+                    }
                 };
                 bail!(
                     "no node announced Service {key} within {} s. {state}. kubectl purelb explain {key} says why",
@@ -405,10 +479,11 @@ fn finished_announcement(service: &Service, strategy: MigrationStrategy) -> Opti
         return None;
     }
 
-    // No load balancer announces a `Local` Service without Pods.
+    // No load balancer announces a `Local` Service without Pods. The other load balancer advertises routed addresses
+    // until its BGP sessions have moved.
     let reason = condition.reason.as_str();
     let is_expected = reason == AnnouncementProblem::NoEndpoint.as_str()
-        || (strategy == MigrationStrategy::Overlap && UNADVERTISED_REASONS.contains(&reason));
+        || (strategy == MigrationStrategy::Overlap && UnadvertisedReason::from_name(reason).is_some());
     (condition.status == "True" || is_expected).then_some(&condition.message)
 }
 

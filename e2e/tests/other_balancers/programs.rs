@@ -113,7 +113,7 @@ impl OtherBalancer {
     /// Does what the guide says, and what Helm and the kubelets would do in place of `helm uninstall`.
     pub(super) async fn uninstall(&self, lab: &Lab) -> Result<()> {
         if self.is_metallb {
-            let commands = guide::commands("### MetalLB")?;
+            let commands = guide::commands("## 4.")?;
             guide::run(lab, commands.first().context("the guide saves nothing")?).await?;
         }
 

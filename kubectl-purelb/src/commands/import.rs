@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crds::annotations::ALLOCATED_BY;
 use crds::event::sanitize_line;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -9,7 +10,8 @@ use serde_json::{Value, json};
 use crate::import::{ImportRemark, ImportResult, ServiceAnnotations};
 use crate::input_files::string_at;
 use crate::render::{
-    Report, TextColor, TextStyle, add_line, annotate_command, pluralize, to_yaml, yaml_comment, yaml_document,
+    AnnotationMap, Report, TextColor, TextStyle, add_line, annotate_command, pluralize, to_yaml, yaml_comment,
+    yaml_document,
 };
 
 /// Objects in YAML, with remarks.
@@ -40,14 +42,24 @@ impl ImportReport {
         to_yaml(self.values.as_ref()?).ok()
     }
 
-    /// A shell script that annotates the Services.
+    /// A shell script that annotates the Services. All Services on a shared address get their sharing settings before
+    /// the first is handed over, because the allocator would otherwise see a conflict.
     pub fn annotate_script(&self) -> String {
-        let mut text = String::new();
+        let mut settings = String::new();
+        let mut handovers = String::new();
         for service in &self.services {
-            let command = annotate_command(service.namespace.as_deref(), &service.name, &service.annotations);
-            add_line!(text, "{command}");
+            let annotations = service.annotations.clone().into_iter();
+            let (early, late): (AnnotationMap, AnnotationMap) =
+                annotations.partition(|(key, _)| service.shares_address && *key != ALLOCATED_BY);
+
+            for (text, annotations) in [(&mut settings, early), (&mut handovers, late)] {
+                if !annotations.is_empty() {
+                    let command = annotate_command(service.namespace.as_deref(), &service.name, &annotations);
+                    add_line!(text, "{command}");
+                }
+            }
         }
-        text
+        settings + &handovers
     }
 
     /// How to take the Services over; `None` if there is none.

@@ -1,5 +1,8 @@
 //! `move`: plans the order and the way in which Services move from another load balancer, and reports the result.
 
+mod simulation;
+pub(crate) mod temporary_pin;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -7,19 +10,14 @@ use crds::annotations::{self, BRAND};
 use crds::record::Granted;
 use crds::service::{ingress, is_load_balancer};
 use crds::{Announce, ServiceKey};
-use decisions::allocation::decide::decide_addresses;
-use decisions::allocation::foreign_request::{read_claim, read_service};
-use decisions::allocation::ledger::{AddressClaim, Ledger};
-use decisions::allocation::refusal::Refusal;
-use decisions::allocation::request::ParsedService;
 use k8s_openapi::api::core::v1::Service;
-use kube::ResourceExt;
-use serde::Serialize;
-use serde_json::Value;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 use crate::cluster_snapshot::tcp_ports;
 use crate::cluster_view::ClusterView;
-use crate::import::{self, ImportOptions, ImportRemark};
+use crate::import::{self, ImportRemark, connected_addresses};
+use crate::input_files::string_at;
 use crate::render::{AnnotationMap, Report, TextColor, TextStyle, add_line, join_all, pluralize};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -30,6 +28,8 @@ pub enum MigrationStrategy {
     /// The other load balancer releases the address first. The Service briefly has another type, which is the only way
     /// to change its class.
     Release,
+    /// An interrupted call has changed the Service's class. Only its temporary pin remains to be removed.
+    Resume,
 }
 
 /// Services that move together, since they share an address.
@@ -38,7 +38,9 @@ pub struct MigrationStep {
     pub strategy: MigrationStrategy,
     /// The Services, each with the annotations that it gets.
     pub services: BTreeMap<ServiceKey, AnnotationMap>,
-    /// Their addresses; none where they get new ones.
+    /// The Services whose `purelb.io/addresses` in `services` is removed again after the move.
+    pub temporarily_pinned: BTreeSet<ServiceKey>,
+    /// The Services' addresses; none if they get new ones.
     pub addresses: BTreeSet<IpAddr>,
     /// The addresses that a single node will announce. The others are routed, or no agents are installed.
     pub local_addresses: BTreeSet<IpAddr>,
@@ -48,6 +50,45 @@ pub struct MigrationStep {
     pub lacks_bgp_session: bool,
 }
 
+impl MigrationStep {
+    fn new(strategy: MigrationStrategy, key: &ServiceKey, annotations: AnnotationMap) -> Self {
+        Self {
+            strategy,
+            services: BTreeMap::from([(key.clone(), annotations)]),
+            temporarily_pinned: BTreeSet::new(),
+            addresses: BTreeSet::new(),
+            local_addresses: BTreeSet::new(),
+            ports: BTreeSet::new(),
+            lacks_bgp_session: false,
+        }
+    }
+
+    /// The annotations that a Service gets and keeps after the move.
+    pub fn lasting_annotations(&self, key: &ServiceKey) -> AnnotationMap {
+        let mut annotations = self.services.get(key).cloned().unwrap_or_default();
+        if self.temporarily_pinned.contains(key) {
+            annotations.remove(annotations::ADDRESSES);
+        }
+        annotations
+    }
+
+    /// Pins the addresses of Services that are released, because the allocator treats them as new Services afterwards.
+    fn add_temporary_pins(&mut self, view: &ClusterView<'_>) {
+        if self.strategy != MigrationStrategy::Release || self.addresses.is_empty() {
+            return;
+        }
+        for (key, annotations) in &mut self.services {
+            if let Some(service) = view.cluster.find_service(key)
+                && !annotations.contains_key(annotations::ADDRESSES)
+            {
+                let pin = temporary_pin::pin_value(service, &simulation::usable_addresses(service));
+                annotations.insert(annotations::ADDRESSES, pin);
+                self.temporarily_pinned.insert(key.clone());
+            }
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub struct MigrationPlan {
     pub steps: Vec<MigrationStep>,
@@ -55,143 +96,130 @@ pub struct MigrationPlan {
     pub skipped: Vec<ImportRemark>,
     /// Without agents, another program announces the addresses, and no Service says so.
     pub has_agents: bool,
+    /// Services that the user didn't name, each with an address that connects it to a named one.
+    pub partners: BTreeMap<ServiceKey, IpAddr>,
+    /// The other load balancers that were found in the cluster. Some can't be detected.
+    pub other_balancers: BTreeSet<&'static str>,
 }
 
-/// Plans to move all Services with another load balancer's address, or those in `selected`. `objects` are those that
-/// `import` reads.
+/// Plans to move all Services with another load balancer's address, or those in `selected` and all that share an
+/// address with them. `objects` are those that `import` reads.
 pub fn plan_migration(view: &ClusterView<'_>, objects: &[Value], selected: &BTreeSet<ServiceKey>) -> MigrationPlan {
-    let converted = converted_annotations(view, objects);
-    let node_statuses = view.cluster.nodes.iter().filter_map(|node| node.status.as_ref());
-    let node_ips: BTreeSet<IpAddr> = node_statuses
-        .flat_map(|status| status.addresses.iter().flatten())
-        .filter_map(|address| address.address.parse().ok())
-        .collect();
+    let cluster = view.cluster;
+    let node_ips = node_ips(view);
+    let converted = converted_annotations(view, objects, &node_ips);
+    let interrupted = interrupted_moves(objects);
+
+    let named_services = selected.iter().filter_map(|key| cluster.find_service(key));
+    let pinned = selected.iter().filter_map(|key| interrupted.get(key)).flatten();
+    let named_ips = named_services.flat_map(ingress).chain(pinned.copied());
+    let selected_ips = connected_addresses(named_ips, &cluster.services, &node_ips);
 
     let mut plan = MigrationPlan {
-        has_agents: view.cluster.has_agents(),
+        has_agents: cluster.has_agents(),
+        other_balancers: cluster.foreign_balancers.iter().map(|other| other.name).collect(),
         ..MigrationPlan::default()
     };
-    for service in &view.cluster.services {
+    let (mut steps, mut resumed, mut staying_ips) = (Vec::new(), Vec::new(), Vec::new());
+    for service in &cluster.services {
         let key = ServiceKey::of(service);
-        let current_ips = ingress(service);
-        let is_selected = selected.is_empty() || selected.contains(&key);
-        if !is_load_balancer(service) || current_ips.is_empty() || Granted::read(service).is_some() || !is_selected {
+        let is_foreign = is_load_balancer(service) && !ingress(service).is_empty() && Granted::read(service).is_none();
+        let ips: BTreeSet<IpAddr> = match interrupted.get(&key) {
+            _ if is_foreign => ingress(service).into_iter().collect(),
+            Some(pinned) => pinned.clone(),
+            None => continue,
+        };
+        if !selected.is_empty() && !selected.contains(&key) {
+            let Some(shared) = ips.intersection(&selected_ips).next() else {
+                continue;
+            };
+            plan.partners.insert(key.clone(), *shared);
+        }
+        if !is_foreign {
+            resumed.push(step_for_interrupted_move(&key, service, ips));
             continue;
         }
 
         let annotations = converted.get(&key).cloned().unwrap_or_default();
-        let step = if current_ips.iter().all(|ip| node_ips.contains(ip)) {
+        let step = if ips.is_subset(&node_ips) {
             step_for_node_addresses(&key, annotations, selected.contains(&key))
         } else {
             step_for_pool_addresses(view, &key, service, annotations)
         };
         match step {
-            Ok(step) => plan.steps.push(step),
-            Err(message) => plan.skipped.push(ImportRemark::new(format!("Service {key}"), message)),
-        }
-    }
-
-    // The steps compete for free addresses, so they are tried in order on a separate ledger.
-    let mut ledger = ClusterView::new(view.cluster).ledger;
-    for step in merge_shared_steps(std::mem::take(&mut plan.steps)) {
-        match simulate_step(view, &mut ledger, &step) {
-            Ok(()) => plan.steps.push(step),
+            Ok(step) => steps.push(step),
             Err(message) => {
-                let remark = |key| ImportRemark::new(format!("Service {key}"), message.clone());
-                plan.skipped.extend(step.services.keys().map(remark));
+                staying_ips.extend(ips);
+                plan.skipped.push(ImportRemark::new(format!("Service {key}"), message));
             }
         }
     }
+
+    let blocked_ips = connected_addresses(staying_ips, &cluster.services, &node_ips);
+    plan.add_feasible_steps(view, merge_shared_steps(steps), &blocked_ips);
+    // An interrupted Service gets its address only after its partners have moved.
+    plan.steps.extend(resumed);
     plan
 }
 
-/// Applies a step to the ledger, unless it would leave a Service without a working address. The other load balancer
-/// doesn't take a released Service back, because its class has changed.
-fn simulate_step(view: &ClusterView<'_>, ledger: &mut Ledger, step: &MigrationStep) -> Result<(), String> {
-    if step.strategy == MigrationStrategy::Overlap {
-        return Ok(());
-    }
-    let class = annotations::LOAD_BALANCER_CLASSES[0];
-    if !view.classes.serves(Some(class)) {
-        return Err(format!(
-            "it would get the class {class}. Add that to the chart's loadBalancerClasses first"
-        ));
-    }
+fn node_ips(view: &ClusterView<'_>) -> BTreeSet<IpAddr> {
+    let node_statuses = view.cluster.nodes.iter().filter_map(|node| node.status.as_ref());
+    node_statuses
+        .flat_map(|status| status.addresses.iter().flatten())
+        .filter_map(|address| address.address.parse().ok())
+        .collect()
+}
 
-    let mut released = Vec::new();
-    for (key, annotations) in &step.services {
-        let Some(mut service) = view.cluster.find_service(key).cloned() else {
-            continue;
-        };
-        let added = annotations
-            .iter()
-            .map(|(name, value)| ((*name).to_owned(), value.clone()));
-        service.annotations_mut().extend(added);
-        service.spec.get_or_insert_default().load_balancer_class = Some(class.to_owned());
-        ledger.release(key);
-        released.push((key, service));
-    }
+fn service_objects(objects: &[Value]) -> impl Iterator<Item = &Value> {
+    objects.iter().filter(|object| string_at(object, "/kind") == "Service")
+}
 
-    let result = released.iter().try_for_each(|(key, service)| {
-        simulate_allocation(view, ledger, service)
-            .map_err(|reason| format!("{key} would have no working address: {reason}"))
+/// The Services that still have a temporary pin, each with the pinned addresses.
+fn interrupted_moves(objects: &[Value]) -> BTreeMap<ServiceKey, BTreeSet<IpAddr>> {
+    let services = service_objects(objects).filter_map(|object| Service::deserialize(object).ok());
+    services
+        .filter_map(|service| Some((ServiceKey::of(&service), temporary_pin::recorded_addresses(&service)?)))
+        .collect()
+}
+
+/// The annotations that each Service needs, whatever its class.
+fn converted_annotations(
+    view: &ClusterView<'_>,
+    objects: &[Value],
+    node_ips: &BTreeSet<IpAddr>,
+) -> BTreeMap<ServiceKey, AnnotationMap> {
+    // The snapshot is read after the objects, and can have more Services.
+    let key_of = |object| {
+        ServiceKey::new(
+            string_at(object, "/metadata/namespace"),
+            string_at(object, "/metadata/name"),
+        )
+    };
+    let known: BTreeSet<ServiceKey> = service_objects(objects).map(key_of).collect();
+    let missing = view.cluster.services.iter().filter(|service| {
+        !known.contains(&ServiceKey::of(service)) && ingress(service).iter().any(|ip| !node_ips.contains(ip))
     });
-    if result.is_err() {
-        for (key, service) in &released {
-            let claim = AddressClaim {
-                is_foreign: true,
-                ..read_claim(service, ledger)
-            };
-            ledger.hold_addresses(key, &ingress(service), &claim);
-        }
-    }
-    result
-}
+    let missing = missing.map(|service| json!(service));
+    let objects: Vec<Value> = objects.iter().cloned().chain(missing).collect();
 
-/// Assigns addresses to a released Service, as the allocator would.
-fn simulate_allocation(view: &ClusterView<'_>, ledger: &mut Ledger, service: &Service) -> Result<(), String> {
-    let request = match read_service(service, &view.classes, ledger) {
-        ParsedService::Request(request) => request,
-        ParsedService::Invalid(_, refusal) => return Err(refusal.to_string()),
-        ParsedService::Unmanaged | ParsedService::OtherType(_) => return Ok(()),
-    };
-    let grant = match decide_addresses(ledger, &request, &[]) {
-        Ok(grant) => grant,
-        // Only the allocator can ask an IPAM provider.
-        Err(Refusal::Awaited { .. }) => return Ok(()),
-        Err(refusal) => return Err(refusal.to_string()),
-    };
-
-    let needs_owner = grant.announce == Some(Announce::Local) && view.cluster.has_agents();
-    if needs_owner && grant.addresses.iter().all(|ip| view.ranked_candidates(*ip).is_empty()) {
-        let addresses = join_all(&grant.addresses, " or ");
-        return Err(format!(
-            "no node can announce {addresses}. kubectl purelb check says why"
-        ));
-    }
-    ledger.hold_addresses(&request.service, &grant.addresses, &request.claim);
-    Ok(())
-}
-
-/// Annotations that `import` would write on each Service, whatever its class.
-fn converted_annotations(view: &ClusterView<'_>, objects: &[Value]) -> BTreeMap<ServiceKey, AnnotationMap> {
-    let mut objects = objects.to_vec();
-    for object in &mut objects {
-        if let Some(Value::Object(spec)) = object.get_mut("spec") {
-            spec.remove("loadBalancerClass");
-        }
-    }
-
-    let options = ImportOptions {
-        namespace: view.cluster.namespace.clone(),
-        ..ImportOptions::default()
-    };
-
-    let by_key = import::import_objects(&objects, &options)
-        .services
+    let copies_annotations = !view.ledger.reads_foreign_annotations();
+    import::annotations_for_move(&objects, &view.cluster.namespace, copies_annotations)
         .into_iter()
-        .filter_map(|entry| Some((ServiceKey::new(entry.namespace?, entry.name), entry.annotations)));
-    by_key.collect()
+        .filter_map(|entry| Some((ServiceKey::new(entry.namespace?, entry.name), entry.annotations)))
+        .collect()
+}
+
+fn step_for_interrupted_move(key: &ServiceKey, service: &Service, addresses: BTreeSet<IpAddr>) -> MigrationStep {
+    // Any user who may annotate the Service controls `addresses`, so only those in its status are probed.
+    let port = tcp_ports(service).next();
+    MigrationStep {
+        addresses,
+        ports: ingress(service)
+            .into_iter()
+            .filter_map(|ip| Some((ip, port?)))
+            .collect(),
+        ..MigrationStep::new(MigrationStrategy::Resume, key, AnnotationMap::new())
+    }
 }
 
 /// A Service on the nodes' own addresses, as with K3s' servicelb. No group may contain these.
@@ -207,14 +235,7 @@ fn step_for_node_addresses(
         ));
     }
 
-    Ok(MigrationStep {
-        strategy: MigrationStrategy::Release,
-        services: BTreeMap::from([(key.clone(), annotations)]),
-        addresses: BTreeSet::new(),
-        local_addresses: BTreeSet::new(),
-        ports: BTreeSet::new(),
-        lacks_bgp_session: false,
-    })
+    Ok(MigrationStep::new(MigrationStrategy::Release, key, annotations))
 }
 
 /// A Service with addresses of a pool.
@@ -239,7 +260,7 @@ fn step_for_pool_addresses(
         }
     }
 
-    // If the other load balancer's pools are gone already, `import` has added nothing.
+    // The conversion omits the annotation if an interrupted call has written it.
     annotations
         .entry(annotations::ALLOCATED_BY)
         .or_insert_with(|| BRAND.to_owned());
@@ -247,7 +268,6 @@ fn step_for_pool_addresses(
     let strategy = if view.classes.serves(crds::class::of(service)) {
         MigrationStrategy::Overlap
     } else {
-        annotations.insert(annotations::ADDRESSES, join_all(&current_ips, ","));
         MigrationStrategy::Release
     };
     let port = tcp_ports(service).next();
@@ -257,12 +277,11 @@ fn step_for_pool_addresses(
     let mut sessions = daemons.flat_map(|daemon| &daemon.sessions);
 
     Ok(MigrationStep {
-        strategy,
-        services: BTreeMap::from([(key.clone(), annotations)]),
         ports: current_ips.iter().filter_map(|ip| Some((*ip, port?))).collect(),
         local_addresses: current_ips.iter().copied().filter(is_local).collect(),
         addresses: current_ips.into_iter().collect(),
         lacks_bgp_session: is_routed && !sessions.any(|session| session.state == "Established"),
+        ..MigrationStep::new(strategy, key, annotations)
     })
 }
 
@@ -287,14 +306,56 @@ fn merge_shared_steps(steps: Vec<MigrationStep>) -> Vec<MigrationStep> {
 }
 
 impl MigrationPlan {
+    /// Adds the steps that would work, and reports the others as skipped. `blocked_ips` belong to Services that stay
+    /// with the other load balancer, or to their sharing partners.
+    fn add_feasible_steps(
+        &mut self,
+        view: &ClusterView<'_>,
+        steps: Vec<MigrationStep>,
+        blocked_ips: &BTreeSet<IpAddr>,
+    ) {
+        // The steps compete for free addresses, so they are tried in order on a separate ledger.
+        let mut ledger = ClusterView::new(view.cluster).ledger;
+        for mut step in steps {
+            step.add_temporary_pins(view);
+            let result = match step.addresses.intersection(blocked_ips).next() {
+                Some(ip) => Err(format!(
+                    "it shares {ip} with a Service that cannot move, and that Service would become unreachable"
+                )),
+                None => simulation::simulate_step(view, &mut ledger, &step),
+            };
+
+            match result {
+                Ok(()) => self.steps.push(step),
+                Err(message) => {
+                    let remark = |key| ImportRemark::new(format!("Service {key}"), message.clone());
+                    self.skipped.extend(step.services.keys().map(remark));
+                }
+            }
+        }
+    }
+
     /// Describes the plan, for confirmation.
     pub fn describe(&self) -> String {
         let mut text = String::new();
+        for key in self.steps.iter().flat_map(|step| step.services.keys()) {
+            if let Some(ip) = self.partners.get(key) {
+                add_line!(
+                    text,
+                    "{key} moves too, because it shares {ip}, and would otherwise become unreachable"
+                );
+            }
+        }
+
         for step in &self.steps {
             let services = join_all(step.services.keys(), ", ");
             let addresses = join_all(&step.addresses, ", ");
             let class = annotations::LOAD_BALANCER_CLASSES[0];
             let line = match (step.strategy, step.addresses.is_empty()) {
+                (MigrationStrategy::Resume, _) => format!("{services} was interrupted, and its move will be completed"),
+                (MigrationStrategy::Overlap, _) if self.other_balancers.is_empty() => format!(
+                    "{services} keeps {addresses}. Both load balancers announce it, if the other one is still running"
+                ),
                 (MigrationStrategy::Overlap, _) => format!(
                     "{services} keeps {addresses}. Both load balancers announce it until you remove the other one"
                 ),
@@ -329,8 +390,16 @@ pub enum MeasuredOutage {
     /// The address is unreachable from here. This is the time from the change of the Service until a node reported the
     /// address.
     ByStatus(u64),
-    /// The address is unreachable from here, and both load balancers announced it.
+    /// The address is unreachable from here, and `move` didn't make the other load balancer release it.
     Overlapping,
+}
+
+/// How an address's reachability from here differs before and after its move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ReachabilityChange {
+    Restored,
+    Lost,
 }
 
 /// Services that have moved.
@@ -344,17 +413,22 @@ pub struct MigratedServices {
     pub announced: String,
     #[serde(rename = "gap")]
     pub outage: MeasuredOutage,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reachability: Option<ReachabilityChange>,
 }
 
 impl MigratedServices {
     pub fn describe(&self) -> String {
-        let gap = match self.outage {
-            MeasuredOutage::ByConnections(0) => "it was always reachable".to_owned(),
-            MeasuredOutage::ByConnections(milliseconds) => format!("unreachable for {milliseconds} ms"),
-            MeasuredOutage::ByStatus(milliseconds) => {
+        // On a node, kube-proxy answers even if nobody announces the address, so a success proves little.
+        let gap = match (self.reachability, self.outage) {
+            (Some(ReachabilityChange::Restored), _) => "it did not answer before the move, and answers now".to_owned(),
+            (Some(ReachabilityChange::Lost), _) => "it answered before the move, but DOES NOT ANSWER now".to_owned(),
+            (None, MeasuredOutage::ByConnections(0)) => "no connection from here failed".to_owned(),
+            (None, MeasuredOutage::ByConnections(milliseconds)) => format!("unreachable for {milliseconds} ms"),
+            (None, MeasuredOutage::ByStatus(milliseconds)) => {
                 format!("unreachable for at most {milliseconds} ms (it does not answer here)")
             }
-            MeasuredOutage::Overlapping => "always announced (it does not answer here)".to_owned(),
+            (None, MeasuredOutage::Overlapping) => "downtime not measured (it does not answer here)".to_owned(),
         };
         format!("{}: {}, {gap}", self.services.join(", "), self.announced)
     }
@@ -372,6 +446,9 @@ pub struct MigrationReport {
     pub problem: Option<String>,
     /// The other load balancer may still announce some of them.
     pub overlapping: bool,
+    /// The other load balancers that were found in the cluster.
+    #[serde(skip)]
+    pub other_balancers: BTreeSet<&'static str>,
 }
 
 impl Report for MigrationReport {
@@ -388,9 +465,17 @@ impl Report for MigrationReport {
             let steps = pluralize(self.steps_left, "step");
             add_line!(text, "{steps} to do. Run the same command to continue");
         } else if self.overlapping {
-            text.push_str(
-                "the other load balancer still announces them. Remove it only after all its Services and BGP sessions \
-                 have moved: docs/migrate.md\n",
+            let start = if self.other_balancers.is_empty() {
+                "no other load balancer was found. If one is still running, remove it".to_owned()
+            } else {
+                format!(
+                    "{} is still installed. Remove it",
+                    join_all(&self.other_balancers, " or ")
+                )
+            };
+            add_line!(
+                text,
+                "{start} only after all its Services and BGP sessions have moved: docs/migrate.md"
             );
         }
         text

@@ -28,10 +28,11 @@ pub(crate) struct FetchedObjects {
 type KindQuery = (&'static str, &'static [&'static str], &'static [&'static str], String);
 
 /// The kinds that are read for `import`, besides the custom resources of other load balancers.
-const STANDARD_KINDS: [(&str, &[&str], &[&str], &str); 6] = [
+const STANDARD_KINDS: [(&str, &[&str], &[&str], &str); 7] = [
     ("", &["v1"], &["Service", "Node"], ""),
     ("rbac.authorization.k8s.io", &["v1"], &["ClusterRoleBinding"], ""),
     ("apps", &["v1"], &["DaemonSet"], ""),
+    ("apps", &["v1"], &["Deployment"], "metadata.name=allocator"),
     ("purelb.io", &["v2"], &["ServiceGroup", "LBNodeAgent", "LBNode"], ""),
     (calico::API_GROUP, &["v1"], &["BGPConfiguration"], ""),
     ("", &["v1"], &["Pod"], "metadata.namespace=kube-system"),

@@ -29,6 +29,10 @@ pub(super) struct ImportDraft {
     pub(super) changed_groups: Vec<ServiceGroup>,
     /// The input files configure kube-vip, whose Services share an address by requesting it, without a key.
     pub(super) shares_by_request: bool,
+    /// The allocator ignores MetalLB's and Cilium's annotations, so each Service gets copies of them, and a pin.
+    pub(super) copies_annotations: bool,
+    /// The annotations are for `move`, which changes classes and checks by itself whether a Service can move.
+    pub(super) is_for_move: bool,
     pub(super) remarks: Vec<ImportRemark>,
     /// The first remark about input that could not be read.
     pub(super) failure: Option<ImportRemark>,

@@ -24,7 +24,8 @@ use crate::render::{join_all, join_first, text_if};
 /// The limit of `local.interface`.
 const MAX_INTERFACE_BYTES: usize = 256;
 
-/// Gives each pool a unique group name, and the name `default` to the first pool that serves all Services.
+/// Gives each pool a unique group name, and the name `default` to the first pool that serves all Services. If
+/// that pool's name is in use, the pool gets an `order` instead.
 pub(super) fn assign_group_names(draft: &mut ImportDraft, existing: &ExistingObjects) {
     let mut pools = std::mem::take(&mut draft.pools);
     assign_unique_names(&mut pools, draft);
@@ -36,7 +37,8 @@ pub(super) fn assign_group_names(draft: &mut ImportDraft, existing: &ExistingObj
     // A pool that an earlier import made the default stays the default.
     let first = candidates.min_by_key(|pool| (pool.priority, has_other_default(pool, existing), size_rank(pool)));
     let keeps_default = first.as_ref().is_some_and(|first| has_other_default(first, existing));
-    if let Some(first) = first.filter(|_| !keeps_default) {
+    let keeps_name = first.as_ref().is_some_and(|first| is_name_in_use(first, existing));
+    if let Some(first) = first.filter(|_| !keeps_default && !keeps_name) {
         let old_name = std::mem::replace(&mut first.group, DEFAULT_GROUP.to_owned());
         let message = format!(
             "{old_name} becomes the group {DEFAULT_GROUP}, which serves Services that name no group. Use the new name \
@@ -60,7 +62,7 @@ pub(super) fn assign_group_names(draft: &mut ImportDraft, existing: &ExistingObj
     }
 
     // If the first cannot serve a Service, the next one does.
-    if auto_assigned.len() > 1 {
+    if auto_assigned.len() > 1 || keeps_name {
         auto_assigned.sort_by_key(|pool| (pool.priority, pool.group != DEFAULT_GROUP, size_rank(pool)));
         for (pool, number) in auto_assigned.into_iter().zip(1..) {
             pool.order = Some(number);
@@ -68,6 +70,13 @@ pub(super) fn assign_group_names(draft: &mut ImportDraft, existing: &ExistingObj
     }
     report_overridden_priorities(&pools, draft);
     draft.pools = pools;
+}
+
+/// Whether a Service names the pool, or an earlier import has kept its name. This doesn't matter in a cluster that
+/// already has a `default` group.
+fn is_name_in_use(pool: &ForeignPool, existing: &ExistingObjects) -> bool {
+    !existing.has_group(DEFAULT_GROUP)
+        && (existing.named_pools.contains(&pool.group) || existing.has_group(&pool.group))
 }
 
 /// Sorts the largest pool first, since small ones are usually meant for particular Services. IPv4 counts first, because

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use clap::ValueEnum;
 use crds::ServiceGroup;
+use crds::annotations::{self, SERVICE_GROUP};
 use ipnet::IpNet;
 use serde_json::Value;
 
@@ -50,7 +51,7 @@ pub struct ImportOptions {
     pub namespace: String,
     /// Subnets of the nodes, in addition to those that LBNodes report.
     pub subnets: Vec<IpNet>,
-    /// Do not pin the Services to their current addresses.
+    /// Do not pin Services to their current addresses, even if the allocator would otherwise replace them.
     pub skips_pinning: bool,
 }
 
@@ -212,10 +213,32 @@ impl TrustedNamespaces {
     }
 }
 
+/// Whether the input has the allocator's Deployment, and that turns `allocator.foreignAnnotations` off.
+pub(super) fn ignores_foreign_annotations(input: &ImportInput, namespace: &str) -> bool {
+    let deployments = filter_by_kind(&input.objects, "apps", "Deployment").into_iter();
+    deployments
+        .filter(|deployment| deployment.name() == "allocator")
+        .filter(|deployment| input.is_from_files || deployment.namespace() == Some(namespace))
+        .flat_map(|deployment| deployment.list("spec.template.spec.containers"))
+        .flat_map(|container| container.list("env"))
+        .filter(|variable| variable.peek_text("name") == Some("PURELB_FOREIGN_ANNOTATIONS"))
+        .any(|variable| variable.peek_text("value") == Some("false"))
+}
+
+/// The pools or groups that a Service names, in the annotation that takes precedence.
+fn named_pools(service: &Value) -> impl Iterator<Item = String> {
+    let annotated = service.pointer("/metadata/annotations");
+    let mut keys = std::iter::once(SERVICE_GROUP).chain(annotations::compatible_keys(SERVICE_GROUP));
+    let names = keys.find_map(|key| annotated?.get(key)?.as_str());
+    names.unwrap_or_default().split(',').map(|name| name.trim().to_owned())
+}
+
 /// Existing objects, apart from those of other load balancers.
 pub(super) struct ExistingObjects {
     /// Bellwether's ServiceGroups.
     pub(super) groups: Vec<ServiceGroup>,
+    /// The pools and groups that Services name.
+    pub(super) named_pools: BTreeSet<String>,
     /// Subnets of nodes.
     pub(super) subnets: Vec<IpNet>,
     /// Addresses of nodes.
@@ -225,6 +248,11 @@ pub(super) struct ExistingObjects {
 }
 
 impl ExistingObjects {
+    pub(super) fn has_group(&self, name: &str) -> bool {
+        let mut names = self.groups.iter().filter_map(|group| group.metadata.name.as_deref());
+        names.any(|existing| existing == name)
+    }
+
     pub(super) fn from_input(objects: &[Value], input: &ImportInput, options: &ImportOptions) -> Self {
         let purelb_objects = input
             .objects
@@ -232,6 +260,11 @@ impl ExistingObjects {
             .zip(objects)
             .filter(|(field, _)| field.is_kind(crds::API_GROUP, "ServiceGroup"));
         let groups = purelb_objects.filter_map(|(_, object)| serde_json::from_value(object.clone()).ok());
+
+        let services =
+            input.objects.iter().zip(objects).filter(|(field, _)| {
+                field.is_kind("", "Service") && field.peek_text("spec.type") == Some("LoadBalancer")
+            });
 
         let nodes = filter_by_kind(&input.objects, crds::API_GROUP, "LBNode")
             .into_iter()
@@ -252,6 +285,7 @@ impl ExistingObjects {
 
         Self {
             groups: groups.collect(),
+            named_pools: services.flat_map(|(_, service)| named_pools(service)).collect(),
             subnets: given.chain(subnets).map(|net| net.trunc()).collect(),
             node_ips: addresses.collect(),
             node_labels: node_labels.collect(),

@@ -1,4 +1,4 @@
-//! Converts the annotations of Services, and pins the addresses that they have.
+//! Computes the annotations with which Bellwether takes over Services and their addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,6 +16,8 @@ use serde_json::Value;
 
 use super::draft::{DEFAULT_GROUP, ForeignPool, ImportDraft, PoolMode, template_hint};
 use super::input::{ExistingObjects, ImportOptions, SourceBalancer, schema_errors};
+use super::required_annotations::{compatible_annotation, displaced_address, retain_required};
+use super::shared_addresses::connected_addresses;
 use super::tracked_field::InputField;
 use crate::render::{AnnotationMap, join_all};
 
@@ -52,29 +54,66 @@ pub(super) fn annotate_services<'a>(
     }
 
     let users = address_users(&services, draft.shares_by_request);
+    let mut converted = Vec::new();
+    for service in services.iter().filter(|service| Granted::read(service).is_none()) {
+        report_node_ips(service, existing, draft);
+        converted.push((service, convert_annotations(service, draft, existing, options, &users)));
+    }
+    if !draft.is_for_move {
+        withhold_partial_handovers(&mut converted, &services, existing, draft);
+    }
+
     let mut annotated = Vec::new();
-    for service in &services {
-        if Granted::read(service).is_some() {
+    for (service, annotations) in converted {
+        if annotations.is_empty() {
             continue;
         }
-        report_node_ips(service, existing, draft);
-        let annotations = convert_annotations(service, draft, existing, options, &users);
-        if !annotations.is_empty() {
-            let metadata = &service.metadata;
-            if metadata.namespace.is_none() {
-                let message = "its manifest has no namespace, so its command uses your current context's namespace. \
-                               Add --namespace, or pass the output of kustomize build";
-                draft.add_warning(service_title(service), message);
-            }
-            annotated.push(ServiceAnnotations {
-                namespace: metadata.namespace.clone(),
-                name: metadata.name.clone().unwrap_or_default(),
-                annotations,
-            });
+        let metadata = &service.metadata;
+        if metadata.namespace.is_none() {
+            let message = "its manifest has no namespace, so its command uses your current context's namespace. Add \
+                           --namespace, or pass the output of kustomize build";
+            draft.add_warning(service_title(service), message);
         }
+        annotated.push(ServiceAnnotations {
+            namespace: metadata.namespace.clone(),
+            name: metadata.name.clone().unwrap_or_default(),
+            annotations,
+            shares_address: !sharing_partners(service, &users, draft.shares_by_request).is_empty(),
+        });
     }
     annotated.sort_by(|a, b| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
     annotated
+}
+
+/// Leaves out the Services that share an address with one that stays with the other load balancer.
+fn withhold_partial_handovers(
+    converted: &mut [(&Service, AnnotationMap)],
+    services: &[Service],
+    existing: &ExistingObjects,
+    draft: &mut ImportDraft,
+) {
+    let is_handed_over = |service: &Service, added: &AnnotationMap| {
+        added.contains_key(annotations::ALLOCATED_BY) || annotation(service, annotations::ALLOCATED_BY) == Some(BRAND)
+    };
+    let staying = converted
+        .iter()
+        .filter(|(service, added)| !is_handed_over(service, added));
+    let blocked = staying.flat_map(|(service, _)| ingress(service));
+    let blocked = connected_addresses(blocked, services, &existing.node_ips);
+
+    for (service, added) in converted {
+        let shared = ingress(service).into_iter().find(|ip| blocked.contains(ip));
+        if let Some(ip) = shared
+            && added.contains_key(annotations::ALLOCATED_BY)
+        {
+            added.clear();
+            let message = format!(
+                "it is left out, because it shares {ip} with a Service that annotations cannot move. Run kubectl \
+                 purelb move, which moves them together"
+            );
+            draft.add_warning(service_title(service), message);
+        }
+    }
 }
 
 /// A Service as remarks name it.
@@ -200,29 +239,9 @@ fn convert_annotations(
     let current_ips = ingress(service);
 
     let mut desired = convert_requests(service, options.selected_balancers(), draft);
-    if let Some(class) = class::of(service).filter(|_| class::is_ignored_by_agents(service, &options.namespace)) {
+    if !draft.is_for_move && class::is_ignored_by_agents(service, &options.namespace) {
         if !desired.is_empty() || current_ips.iter().any(|ip| find_pool(&draft.pools, *ip).is_some()) {
-            let name = if key.namespace.is_empty() {
-                key.name.to_string()
-            } else {
-                key.to_string()
-            };
-            let mut pools = current_ips.iter().filter_map(|ip| find_pool(&draft.pools, *ip));
-            let advice = if pools.any(|pool| pool.mode != PoolMode::Local) {
-                format!(
-                    "Add the class to the chart's loadBalancerClasses before you run kubectl purelb move {name}. \
-                     Otherwise move replaces the class, and the other load balancer withdraws the BGP route"
-                )
-            } else {
-                format!(
-                    "kubectl purelb move {name} replaces the class and keeps the address. To keep the class, add it to \
-                     the chart's loadBalancerClasses"
-                )
-            };
-            let message = format!(
-                "its loadBalancerClass {class} belongs to another load balancer and cannot be edited. {advice}"
-            );
-            draft.add_warning(object, message);
+            report_foreign_class(service, draft);
         }
         return BTreeMap::new();
     }
@@ -245,29 +264,24 @@ fn convert_annotations(
         draft.add_warning(&object, message);
     }
 
-    if all_in_pools {
+    let own_request = annotation(service, annotations::ADDRESSES).unwrap_or_default();
+    if let Some(ip) = displaced_address(service, own_request).filter(|_| all_in_pools && !draft.is_for_move) {
+        let message = format!(
+            "it is left out, because {} would replace its address {ip}. Correct or remove that annotation",
+            annotations::ADDRESSES
+        );
+        draft.add_warning(&object, message);
+        return BTreeMap::new();
+    }
+
+    // `move` also works after the other load balancer's pools have been deleted.
+    let is_handed_over = all_in_pools || (draft.is_for_move && !current_ips.is_empty());
+    if is_handed_over {
         desired.insert(annotations::ALLOCATED_BY, BRAND.to_owned());
         if let Some(names) = group_annotation_value(&groups, &key, &draft.pools) {
             desired.entry(annotations::SERVICE_GROUP).or_insert(names);
         }
-
-        let ips = join_all(&current_ips, ",");
-        let is_held = |text: &str| text.parse().is_ok_and(|ip| current_ips.contains(&ip));
-        if let Some(other) = desired.remove(annotations::ADDRESSES) {
-            if other.split(',').all(is_held) {
-                desired.insert(annotations::ADDRESSES, ips);
-            } else {
-                let message = format!(
-                    "it requests {other} but has {ips}, which it keeps. To move it, set {} afterwards",
-                    annotations::ADDRESSES
-                );
-                draft.add_warning(&object, message);
-                desired.extend((!options.skips_pinning).then_some((annotations::ADDRESSES, ips)));
-            }
-        } else if !options.skips_pinning {
-            // With this request, the Service keeps its addresses even if its status is lost.
-            desired.insert(annotations::ADDRESSES, ips);
-        }
+        pin_current_addresses(service, options, draft, &mut desired);
         if groups.iter().any(|(_, mode)| *mode == PoolMode::Local) && is_traffic_local(service) {
             desired.insert(annotations::ALLOW_LOCAL, String::new());
         }
@@ -280,18 +294,74 @@ fn convert_annotations(
     if current_ips.is_empty() && (!desired.is_empty() || !draft.pools.is_empty()) {
         report_missing_group(service, existing, draft);
     }
-    if all_in_pools || current_ips.is_empty() && (!desired.is_empty() || draft.shares_by_request) {
+    if is_handed_over || current_ips.is_empty() && (!desired.is_empty() || draft.shares_by_request) {
         preserve_sharing(service, users, draft.shares_by_request, &mut desired);
     }
 
+    if !draft.copies_annotations {
+        retain_required(&mut desired, service, &requested_addresses(service), &draft.pools);
+    }
     desired.retain(|key, value| {
         annotation(service, key).is_none_or(|current| *key == annotations::ALLOCATED_BY && current != value)
     });
 
-    if let Some(message) = validate_annotations(service, &desired) {
+    if let Some(message) = validate_annotations(service, &desired, draft.copies_annotations) {
         draft.add_warning(&object, message);
     }
     desired
+}
+
+fn report_foreign_class(service: &Service, draft: &mut ImportDraft) {
+    let key = ServiceKey::of(service);
+    let name = if key.namespace.is_empty() {
+        key.name.to_string()
+    } else {
+        key.to_string()
+    };
+
+    let mut pools = ingress(service)
+        .into_iter()
+        .filter_map(|ip| find_pool(&draft.pools, ip));
+    let advice = if pools.any(|pool| pool.mode != PoolMode::Local) {
+        format!(
+            "Add the class to the chart's loadBalancerClasses before you run kubectl purelb move {name}. Otherwise \
+             move replaces the class, and the other load balancer withdraws the BGP route"
+        )
+    } else {
+        format!(
+            "kubectl purelb move {name} replaces the class and keeps the address. To keep the class, add it to the \
+             chart's loadBalancerClasses"
+        )
+    };
+
+    let class = class::of(service).unwrap_or_default();
+    let message =
+        format!("its loadBalancerClass {class} belongs to another load balancer and cannot be edited. {advice}");
+    draft.add_warning(service_title(service), message);
+}
+
+/// Replaces the converted request with the Service's current addresses.
+fn pin_current_addresses(
+    service: &Service,
+    options: &ImportOptions,
+    draft: &mut ImportDraft,
+    desired: &mut AnnotationMap,
+) {
+    let current_ips = ingress(service);
+    let ips = join_all(&current_ips, ",");
+    let is_held = |text: &str| text.parse().is_ok_and(|ip| current_ips.contains(&ip));
+
+    let requested = desired.remove(annotations::ADDRESSES);
+    let is_met = requested.as_ref().is_some_and(|text| text.split(',').all(is_held));
+    if let Some(other) = requested.filter(|_| !is_met) {
+        let message = format!(
+            "it requests {other} but has {ips}, which it keeps. To move it, request another address afterwards"
+        );
+        draft.add_warning(service_title(service), message);
+    }
+    if is_met || !options.skips_pinning {
+        desired.insert(annotations::ADDRESSES, ips);
+    }
 }
 
 /// The value of the annotation that names these groups; `None` if the Service gets its group without one.
@@ -306,10 +376,19 @@ fn group_annotation_value(groups: &[(String, PoolMode)], key: &ServiceKey, pools
 }
 
 /// Checks the resulting annotations with the allocator's parser.
-fn validate_annotations(service: &Service, added: &AnnotationMap) -> Option<String> {
+fn validate_annotations(service: &Service, added: &AnnotationMap, copies_annotations: bool) -> Option<String> {
     let mut after = service.clone();
     let annotations = after.metadata.annotations.get_or_insert_default();
     annotations.retain(|key, _| key.starts_with(KEY_PREFIX));
+
+    // The allocator reads these values from the other load balancer's annotations.
+    if !copies_annotations {
+        for key in [annotations::ALLOW_SHARED_IP, annotations::ALLOW_SHARED_IP_NAMESPACES] {
+            if let Some(value) = compatible_annotation(service, key) {
+                annotations.entry(key.to_owned()).or_insert_with(|| value.to_owned());
+            }
+        }
+    }
     annotations.extend(added.iter().map(|(key, value)| ((*key).to_owned(), value.clone())));
     Some(lint::lint_annotations(&after)?.message)
 }
@@ -383,16 +462,19 @@ fn convert_requests(service: &Service, balancers: &[SourceBalancer], draft: &mut
     desired
 }
 
+/// The other Services that have or request one of this Service's addresses.
+fn sharing_partners(service: &Service, users: &AddressUsers<'_>, shares_by_request: bool) -> BTreeSet<ServiceKey> {
+    let key = ServiceKey::of(service);
+    let addresses = shared_addresses(service, shares_by_request);
+    let all = addresses.iter().filter_map(|address| users.get(address)).flatten();
+    all.filter(|other| **other != key).cloned().collect()
+}
+
 /// Adds the annotations that let Services keep sharing an address.
 fn preserve_sharing(service: &Service, users: &AddressUsers<'_>, shares_by_request: bool, desired: &mut AnnotationMap) {
     let key = ServiceKey::of(service);
     let addresses = shared_addresses(service, shares_by_request);
-    let others: BTreeSet<&ServiceKey> = addresses
-        .iter()
-        .filter_map(|address| users.get(address))
-        .flatten()
-        .filter(|other| **other != key)
-        .collect();
+    let others = sharing_partners(service, users, shares_by_request);
     let Some((ip, _)) = addresses.first().filter(|_| !others.is_empty()) else {
         return;
     };
@@ -428,4 +510,7 @@ pub struct ServiceAnnotations {
     pub name: String,
     /// Annotations to add.
     pub annotations: AnnotationMap,
+    /// Other Services use one of its addresses.
+    #[serde(skip)]
+    pub shares_address: bool,
 }

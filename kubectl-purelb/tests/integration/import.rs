@@ -12,6 +12,7 @@ mod node_addresses;
 mod node_selectors;
 mod purelb;
 mod remarks;
+mod required_annotations;
 mod services;
 mod step_order;
 mod untrusted_input;

@@ -1,9 +1,11 @@
-//! `move` releases a Service's address only if the Service will get a working one.
+//! `move` takes over a Service only if it will have a working address, and no other Service suffers.
 
 use crds::ServiceKey;
 use kubectl_purelb::cluster_view::ClusterView;
 use kubectl_purelb::commands::migration_plan::{MigrationPlan, plan_migration};
+use serde_json::json;
 
+use crate::file_fixes::running;
 use crate::fixtures::cluster_with;
 
 const NODE_IP: &str = "10.0.0.101";
@@ -88,5 +90,129 @@ fn services_that_a_group_can_serve_move() {
         let plan = plan_for(Some(group), &["a", "b"], ip, spec);
         let moved: usize = plan.steps.iter().map(|step| step.services.len()).sum();
         assert_eq!(moved, 2, "{group}, {spec}: {}", plan.describe());
+    }
+}
+
+/// A Service with another load balancer's addresses.
+fn foreign(name: &str, port: u16, annotations: &str, spec: &str, ips: &[&str]) -> String {
+    let ingress: Vec<_> = ips.iter().map(|ip| json!({"ip": ip})).collect();
+    let start = pending(name, port, annotations, spec);
+    let start = start.strip_suffix('}').unwrap();
+    format!("{start}, status: {{loadBalancer: {{ingress: {}}}}}}}", json!(ingress))
+}
+
+fn pending(name: &str, port: u16, annotations: &str, spec: &str) -> String {
+    format!(
+        "{{kind: Service, metadata: {{name: {name}, annotations: {{{annotations}}}}}, \
+         spec: {{type: LoadBalancer, clusterIP: 10.96.0.{port}, ports: [{{port: {port}}}], {spec}}}}}"
+    )
+}
+
+/// Plans to move the Service `a`.
+fn plan_named(services: &[String]) -> MigrationPlan {
+    let cluster = cluster_with(&services.iter().map(String::as_str).collect::<Vec<_>>());
+    let selected = [ServiceKey::new("default", "a")].into();
+    plan_migration(&ClusterView::new(&cluster), &[], &selected)
+}
+
+fn moved_names(plan: &MigrationPlan) -> Vec<&str> {
+    let keys = plan.steps.iter().flat_map(|step| step.services.keys());
+    keys.map(|key| key.name.as_str()).collect()
+}
+
+const SHARING: &str = "metallb.io/allow-shared-ip: k, metallb.io/loadBalancerIPs: 10.0.0.5";
+
+#[test]
+fn named_service_moves_with_all_partners() {
+    let key = "metallb.io/allow-shared-ip: k";
+    for (spec, partner_spec) in [("", ""), (OTHER_CLASS, OTHER_CLASS), ("", OTHER_CLASS)] {
+        let plan = plan_named(&[
+            foreign("a", 80, SHARING, spec, &["10.0.0.5"]),
+            foreign("b", 81, key, partner_spec, &["10.0.0.5", "10.0.0.6"]),
+            foreign("c", 82, key, "", &["10.0.0.6"]),
+            foreign("unrelated", 83, key, "", &["10.0.0.7"]),
+        ]);
+        let text = plan.describe();
+        assert_eq!(
+            (moved_names(&plan), plan.steps.len()),
+            (vec!["a", "b", "c"], 1),
+            "{text}"
+        );
+        assert!(
+            text.starts_with("default/b moves too, because it shares 10.0.0.5"),
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn moved_service_still_selects_its_partner() {
+    let plan = plan_named(&[
+        running(&pending("a", 80, SHARING, ""), "10.0.0.5", "default"),
+        foreign("b", 81, SHARING, "", &["10.0.0.5"]),
+    ]);
+    assert_eq!(moved_names(&plan), ["b"], "{}", plan.describe());
+}
+
+#[test]
+fn services_on_node_ips_move_one_by_one() {
+    let plan = plan_named(&[
+        foreign("a", 80, "", "", &[NODE_IP]),
+        foreign("b", 81, "", "", &[NODE_IP]),
+    ]);
+    assert_eq!((moved_names(&plan), plan.skipped.len()), (vec!["a"], 0));
+}
+
+#[test]
+fn move_that_would_harm_a_service_is_skipped() {
+    let a = |annotations, spec| foreign("a", 80, annotations, spec, &["10.0.0.5"]);
+    for (services, reason) in [
+        (
+            vec![a(SHARING, ""), foreign("b", 81, SHARING, "", &["10.0.0.5", "10.7.0.1"])],
+            "shares 10.0.0.5 with a Service that cannot move",
+        ),
+        (
+            vec![a(SHARING, ""), foreign("b", 80, SHARING, "", &["10.0.0.5"])],
+            "would lose 10.0.0.5",
+        ),
+        (
+            vec![a("purelb.io/addresses: 10.0.0.6", "")],
+            "would get 10.0.0.6 instead of 10.0.0.5",
+        ),
+        (
+            vec![a("purelb.io/addresses: 10.0.0.6", OTHER_CLASS)],
+            "would get 10.0.0.6 instead of 10.0.0.5",
+        ),
+        (
+            vec![
+                a("", OTHER_CLASS),
+                pending("b", 81, "purelb.io/addresses: 10.0.0.5", ""),
+            ],
+            "default/a would have no working address",
+        ),
+    ] {
+        let plan = plan_named(&services);
+        let text = plan.describe();
+        assert!(plan.steps.is_empty() && text.contains(reason), "{reason}: {text}");
+    }
+}
+
+#[test]
+fn pending_partner_does_not_block_a_class_change() {
+    let plan = plan_named(&[
+        foreign("a", 80, SHARING, OTHER_CLASS, &["10.0.0.5"]),
+        pending("b", 81, SHARING, ""),
+    ]);
+    assert_eq!(moved_names(&plan), ["a"], "{}", plan.describe());
+}
+
+#[test]
+fn plan_assumes_no_load_balancer_that_was_not_found() {
+    let mut cluster = cluster_with(&[&foreign("a", 80, "", "", &["10.0.0.5"])]);
+    for is_found in [false, true] {
+        let metallb = kubectl_purelb::foreign_balancers::identify_balancer("DaemonSet", "a/metallb-speaker", []);
+        cluster.foreign_balancers = metallb.into_iter().filter(|_| is_found).collect();
+        let text = plan_migration(&ClusterView::new(&cluster), &[], &[].into()).describe();
+        assert_eq!(text.contains("if the other one is still running"), !is_found, "{text}");
     }
 }

@@ -129,6 +129,13 @@ pub(crate) fn service_manifest(name: &str, annotations: &str, spec: &str, ips: &
     )
 }
 
+/// The Deployment of an allocator that ignores other load balancers' annotations, so that Services need copies.
+pub(crate) fn copying_allocator() -> String {
+    "{apiVersion: apps/v1, kind: Deployment, metadata: {name: allocator, namespace: purelb}, spec: {template: {spec: \
+     {containers: [{name: allocator, env: [{name: PURELB_FOREIGN_ANNOTATIONS, value: 'false'}]}]}}}}\n---\n"
+        .to_owned()
+}
+
 pub(crate) const LEGACY_BGP_PEER: &str = r#"
 apiVersion: v1
 kind: ConfigMap

@@ -66,13 +66,13 @@ fn output_parses_and_second_import_has_no_diff() {
         let list = parse_objects(&render_as(&result, format, TextStyle::default()).unwrap()).remove(0);
         let items = list["items"].as_array().unwrap();
         assert!(items.iter().all(|item| item["apiVersion"] == "purelb.io/v2"), "{list}");
-        assert_eq!(list["services"][0]["annotations"]["purelb.io/addresses"], "10.0.1.7");
+        assert_eq!(list["services"][0]["annotations"]["purelb.io/allocated-by"], "PureLB");
     }
 
     assert_eq!(
         result.annotate_script(),
-        "kubectl annotate --overwrite service/s --namespace=web purelb.io/addresses=10.0.1.7 \
-         purelb.io/allocated-by=PureLB 'purelb.io/allow-shared-ip=it'\\''s: one'\n"
+        "kubectl annotate --overwrite service/s --namespace=web purelb.io/allocated-by=PureLB \
+         'purelb.io/allow-shared-ip=it'\\''s: one'\n"
     );
     assert_eq!(
         result.object_names(),
@@ -97,7 +97,6 @@ fn output_parses_and_second_import_has_no_diff() {
 + LBNodeAgent/purelb/default
   + spec.local.localInterface: \"^(eth0)$\"
 ~ Service/web/s
-  + metadata.annotations[purelb.io/addresses]: \"10.0.1.7\"
   + metadata.annotations[purelb.io/allocated-by]: \"PureLB\"
   + metadata.annotations[purelb.io/allow-shared-ip]: \"it's: one\"
 "

@@ -1,11 +1,11 @@
-//! The annotations that Services get.
+//! The annotations that Services get if the allocator ignores other load balancers' annotations.
 
 use kubectl_purelb::import::{ImportOptions, import_objects};
 use serde_json::{Value, json};
 
 use super::fixtures::{
-    ExpectedRemarks, assert_remarks, default_options, import_as_files, import_text, lan_pool, metallb_object,
-    metallb_pool, parse_objects, service_manifest,
+    ExpectedRemarks, assert_remarks, copying_allocator, default_options, import_as_files, import_text, lan_pool,
+    metallb_object, metallb_pool, parse_objects, service_manifest,
 };
 
 fn three_pools() -> String {
@@ -16,6 +16,7 @@ fn three_pools() -> String {
             "{addresses: [10.0.3.1-10.0.3.9], serviceAllocation: {namespaces: [web]}}",
         )
         + &metallb_object("L2Advertisement", "{interfaces: [eth0]}")
+        + &copying_allocator()
 }
 
 /// A name, a Service, the annotations that it gets, and remarks.
@@ -61,7 +62,8 @@ fn services_are_pinned_to_current_addresses() {
                 "{metallb.universe.tf/address-pool: first}",
                 "",
                 &["10.0.1.7", "fd00::7"],
-            ),
+            ) + "{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {name: default, namespace: purelb}, \
+                 spec: {local: {v4pool: {pool: 10.0.1.1-10.0.1.99, subnet: 10.0.0.0/16}}}}",
             json!({"purelb.io/addresses": "10.0.1.7,fd00::7", "purelb.io/allocated-by": "PureLB",
                 "purelb.io/service-group": "default"}),
             vec![],
@@ -373,7 +375,8 @@ fn requested_address_is_shared_across_namespaces() {
             false,
         ),
     ] {
-        let import = import_as_files(&(lan_pool() + &first + &second.replace("namespace: web", "namespace: shop")));
+        let in_shop = second.replace("namespace: web", "namespace: shop");
+        let import = import_as_files(&(lan_pool() + &copying_allocator() + &first + &in_shop));
         let annotation = |index: usize, key: &str| import.services[index].annotations.get(key).map(String::as_str);
         let namespaces = [0, 1].map(|index| annotation(index, "purelb.io/allow-shared-ip-namespaces"));
         let expected = if is_shared {

@@ -224,7 +224,8 @@ fn files_may_use_one_namespace_or_none() {
     let without = outside_node_subnet(&lan_pool()) + &custom_resource("BGPAdvertisement", "a", "{}");
     assert_eq!(describe_groups(&import_as_files(&without)), [ROUTED_GROUP]);
 
-    let web = service_manifest("s", "{metallb.io/loadBalancerIPs: 10.0.1.11}", "", &[]).replace("namespace: web, ", "");
+    let web =
+        service_manifest("s", "{kube-vip.io/loadbalancerIPs: 10.0.1.11}", "", &[]).replace("namespace: web, ", "");
     let import = import_as_files(&(lan_pool() + &web));
     assert_eq!(
         build_report(&import).annotate_script(),

@@ -1,0 +1,88 @@
+//! Selects the converted annotations that the allocator can't do without.
+//!
+//! The allocator reads MetalLB's and Cilium's annotations itself, and keeps the addresses that it adopts. A `purelb.io`
+//! copy would take precedence over the original, so that later edits of the Service's manifest had no effect.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use crds::Family;
+use crds::annotations::{self, ADDRESSES, ALLOW_LOCAL, ALLOW_SHARED_IP, ALLOW_SHARED_IP_NAMESPACES, SERVICE_GROUP};
+use crds::prefix::host_part;
+use crds::service::{annotation, ingress};
+use k8s_openapi::api::core::v1::Service;
+
+use super::draft::ForeignPool;
+use crate::render::AnnotationMap;
+
+/// Removes the annotations from `converted` that only repeat what the allocator reads from the Service. `requested` are
+/// the Service's static IPs according to its old load balancer.
+pub(super) fn retain_required(
+    converted: &mut AnnotationMap,
+    service: &Service,
+    requested: &[IpAddr],
+    pools: &[ForeignPool],
+) {
+    converted.remove(ALLOW_LOCAL);
+    if !needs_pin(service, requested) {
+        converted.remove(ADDRESSES);
+    }
+
+    let pool_name = compatible_annotation(service, SERVICE_GROUP).map(str::trim);
+    let pool = pools.iter().find(|pool| Some(pool.name.as_str()) == pool_name);
+    if pool.is_none_or(|pool| pool.group == pool.name) {
+        converted.remove(SERVICE_GROUP);
+    }
+
+    // The allocator reads a foreign sharing key only together with a static IP.
+    let has_static_ip = converted.contains_key(ADDRESSES)
+        || annotation(service, ADDRESSES).is_some_and(|text| !text.trim().is_empty())
+        || readable_request(service).is_some();
+    converted.retain(|key, value| {
+        let is_read = *key == ALLOW_SHARED_IP_NAMESPACES || (*key == ALLOW_SHARED_IP && has_static_ip);
+        !is_read || compatible_annotation(service, key) != Some(value.as_str())
+    });
+}
+
+/// Whether the allocator can't read the Service's request, as with kube-vip's annotation, or would replace an address
+/// because of `spec.loadBalancerIP`.
+fn needs_pin(service: &Service, requested: &[IpAddr]) -> bool {
+    let mut readable = parse_addresses(readable_request(service).unwrap_or_default());
+    readable.retain(|ip| !ip.is_unspecified());
+    if readable != requested.iter().copied().collect() {
+        return true;
+    }
+
+    load_balancer_ip(service).is_some_and(|field| readable.is_empty() || displaced_address(service, field).is_some())
+}
+
+/// Returns a current address that the Service would lose if it had the static IPs in `request`.
+pub(super) fn displaced_address(service: &Service, request: &str) -> Option<IpAddr> {
+    let pins = parse_addresses(request);
+    ingress(service).into_iter().find(|ip| {
+        let has_family = pins.iter().any(|pin| Family::of(*pin) == Family::of(*ip));
+        has_family && !pins.contains(ip) && !pins.contains(&host_part(*ip))
+    })
+}
+
+/// The static IPs that the allocator reads if the Service has no `purelb.io/addresses`.
+fn readable_request(service: &Service) -> Option<&str> {
+    load_balancer_ip(service).or_else(|| compatible_annotation(service, ADDRESSES))
+}
+
+fn load_balancer_ip(service: &Service) -> Option<&str> {
+    let field = service.spec.as_ref()?.load_balancer_ip.as_deref();
+    field.filter(|field| !field.is_empty())
+}
+
+/// The value of the MetalLB or Cilium annotation that the allocator reads as `native_key`.
+pub(super) fn compatible_annotation<'a>(service: &'a Service, native_key: &'static str) -> Option<&'a str> {
+    let mut values = annotations::compatible_keys(native_key).filter_map(|key| annotation(service, key));
+    values.find(|value| !value.trim().is_empty())
+}
+
+/// Parses a list of addresses, and skips invalid entries.
+pub(crate) fn parse_addresses(text: &str) -> BTreeSet<IpAddr> {
+    let entries = text.split(|letter: char| letter == ',' || letter.is_whitespace());
+    entries.filter_map(|entry| entry.parse().ok()).collect()
+}
