@@ -295,11 +295,12 @@ fn encode_request(kind: u16, flags: u16, sequence: u32, family: u8, res_id: u16,
     bytes
 }
 
-/// Returns the error that a reply reports, if any. `NLMSG_ERROR` with the number 0 is an acknowledgement.
+/// Returns the error that a reply reports, if any. `NLMSG_ERROR` with the number 0 is an acknowledgement. A dump that
+/// fails after it has begun reports its error in `NLMSG_DONE`.
 fn check_error(reply: &NetlinkBuffer<&[u8]>) -> io::Result<()> {
-    match parse_u32(reply.payload()).filter(|_| reply.message_type() == NLMSG_ERROR) {
-        None | Some(0) => Ok(()),
-        Some(errno) => Err(io::Error::from_raw_os_error(errno.cast_signed().saturating_neg())),
+    match (reply.message_type(), parse_u32(reply.payload()).map(u32::cast_signed)) {
+        (NLMSG_ERROR | NLMSG_DONE, Some(code @ ..0)) => Err(io::Error::from_raw_os_error(code.saturating_neg())),
+        _ => Ok(()),
     }
 }
 
@@ -307,5 +308,27 @@ const fn nfproto(family: Family) -> u8 {
     match family {
         Family::V4 => NFPROTO_IPV4,
         Family::V6 => NFPROTO_IPV6,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dump_that_ends_with_an_error_fails() {
+        let no_memory = Errno::ENOMEM as i32;
+        for (kind, code, expected) in [
+            (NLMSG_DONE, -no_memory, Some(no_memory)),
+            (NLMSG_DONE, 0, None),
+            (NLMSG_ERROR, -no_memory, Some(no_memory)),
+            (NLMSG_ERROR, 0, None),
+            (NFNL_SUBSYS_NFTABLES << 8, -1, None),
+        ] {
+            let header = [&20_u32.to_ne_bytes()[..], &kind.to_ne_bytes(), &[0; 10]].concat();
+            let message = [&header[..], &code.to_ne_bytes()].concat();
+            let error = check_error(&NetlinkBuffer::new(&message[..])).err();
+            assert_eq!(error.and_then(|error| error.raw_os_error()), expected, "{kind}");
+        }
     }
 }

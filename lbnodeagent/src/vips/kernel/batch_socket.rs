@@ -126,6 +126,9 @@ impl BatchSocket {
                 match NetlinkMessage::deserialize(message.into_inner()).map(|message| message.payload) {
                     Ok(NetlinkPayload::InnerMessage(entry)) => on_entry(entry),
                     Ok(NetlinkPayload::Error(error)) if error.code.is_some() => return Err(error.to_io()),
+                    Ok(NetlinkPayload::Done(done)) if done.code < 0 => {
+                        return Err(io::Error::from_raw_os_error(done.code.saturating_neg()));
+                    }
                     Ok(NetlinkPayload::Done(_) | NetlinkPayload::Error(_)) => return Ok(is_interrupted),
                     Ok(_) => {}
                     Err(error) => tracing::warn!(%error, "skipped an unreadable entry of a netlink dump"),
@@ -185,4 +188,24 @@ fn append_request(bytes: &mut Vec<u8>, request: RouteNetlinkMessage, flags: u16,
 fn clone_error(error: &io::Error) -> io::Error {
     let errno = error.raw_os_error();
     errno.map_or_else(|| io::Error::other(error.to_string()), io::Error::from_raw_os_error)
+}
+
+#[cfg(test)]
+mod tests {
+    use nix::errno::Errno;
+    use rtnetlink::packet_core::NLM_F_DUMP;
+
+    use super::*;
+
+    /// The kernel notices the missing table only after the dump has begun.
+    #[test]
+    fn dump_that_ends_with_an_error_fails() {
+        let mut request = RouteMessage::default();
+        request.header.address_family = AddressFamily::Inet;
+        request.attributes.push(RouteAttribute::Table(0x7fff_fff1));
+
+        let socket = BatchSocket::open().unwrap();
+        let result = socket.exchange(NLM_F_DUMP, RouteNetlinkMessage::GetRoute(request), drop);
+        assert_eq!(result.unwrap_err().raw_os_error(), Some(Errno::ENOENT as i32));
+    }
 }

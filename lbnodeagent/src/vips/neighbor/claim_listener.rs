@@ -95,16 +95,6 @@ const ARP_ANSWER_FILTER: [SockFilter; 8] = [
     SockFilter::new(BPF_RET, 0, 0, 0),
 ];
 
-/// Replies to this host's ARP probes: their target address is 0.0.0.0.
-const ARP_PROBE_REPLY_FILTER: [SockFilter; 6] = [
-    SockFilter::new(BPF_LOAD_WORD, 0, 0, 14 + 24),
-    SockFilter::new(BPF_JEQ_K, 0, 3, 0),
-    SockFilter::new(BPF_LOAD_BYTE, 0, 0, PKTTYPE_OFFSET),
-    SockFilter::new(BPF_JEQ_K, 0, 1, PACKET_HOST),
-    SockFilter::new(BPF_RET, 0, 0, ACCEPT_FRAME),
-    SockFilter::new(BPF_RET, 0, 0, 0),
-];
-
 /// Neighbour advertisements to this host. Only those from the link have the hop limit 255.
 const SOLICITED_NA_FILTER: [SockFilter; 10] = [
     SockFilter::new(BPF_LOAD_BYTE, 0, 0, 14 + 6),
@@ -118,6 +108,16 @@ const SOLICITED_NA_FILTER: [SockFilter; 10] = [
     SockFilter::new(BPF_RET, 0, 0, ACCEPT_FRAME),
     SockFilter::new(BPF_RET, 0, 0, 0),
 ];
+
+/// An ARP reply or a neighbour advertisement.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NeighborReply {
+    pub(crate) link: u32,
+    pub(crate) ip: IpAddr,
+    pub(crate) mac: Mac,
+    /// Whether it answers an ordinary ARP request. It may then come from a switch with ARP suppression.
+    pub(crate) is_to_arp_request: bool,
+}
 
 /// Receives claims to addresses of one family, on all links of its network namespace. A listener for all claims should
 /// exist only during a probe, so that few frames wake an idle process.
@@ -144,10 +144,6 @@ impl ClaimListener {
     /// Listens only for replies to this host, and for beacons.
     pub(crate) fn open_answers(is_v4: bool) -> io::Result<Self> {
         Self::with_filters(is_v4, &ARP_ANSWER_FILTER, &SOLICITED_NA_FILTER)
-    }
-
-    pub(crate) fn open_arp_probe_replies() -> io::Result<Self> {
-        Self::with_ethertype(ETHERTYPE_ARP, &ARP_PROBE_REPLY_FILTER)
     }
 
     /// Listens for all IP packets of one host. The kernel keeps only a few.
@@ -182,6 +178,21 @@ impl ClaimListener {
     pub fn read_claims(&self, max_frames: usize) -> impl Iterator<Item = (u32, IpAddr, Mac)> {
         let claims = self.read_frames(max_frames, parse_address_claim);
         claims.map(|(link, (ip, mac))| (link, ip, mac))
+    }
+
+    /// Like [`Self::read_claims`], but also reports which ARP replies answer an ordinary request.
+    pub(crate) fn read_replies(&self, max_frames: usize) -> impl Iterator<Item = NeighborReply> {
+        let replies = self.read_frames(max_frames, |frame| {
+            // The reply's target IP is the request's sender IP.
+            let has_target_ip = frame.get(14 + 24..14 + 28).is_some_and(|ip| ip != [0; 4]);
+            Some((parse_address_claim(frame)?, has_target_ip))
+        });
+        replies.map(|(link, ((ip, mac), has_target_ip))| NeighborReply {
+            link,
+            ip,
+            mac,
+            is_to_arp_request: ip.is_ipv4() && has_target_ip,
+        })
     }
 
     /// Reads the waiting frames of [`Self::open_sender`]. Yields the link and the sender of each.
