@@ -252,14 +252,18 @@ fn daemon_stays_hidden_while_proxy_rules_are_missing() -> Result<()> {
     })
 }
 
-/// Starts the Pod `ingress`. Returns the command that makes its port 80 a host port, by the CNI plugin at this path.
-pub(crate) async fn start_pod_for_host_port(lab: &Lab, portmap: &str) -> Result<String> {
+/// Returns the Pod's IPs.
+async fn start_ingress_pod(lab: &Lab) -> Result<String> {
     let ingress = "{apiVersion: v1, kind: Pod, metadata: {name: ingress, labels: {app: ingress}}, \
         spec: {containers: [{name: web, image: web}]}}";
     lab.apply(ingress).await?;
     lab.wait_for_ready_pods("default", "app=ingress", 1).await?;
-    let pod_ips = get_field(lab, "default", "pod/ingress", "{.status.podIPs[*].ip}").await?;
+    get_field(lab, "default", "pod/ingress", "{.status.podIPs[*].ip}").await
+}
 
+/// Starts the Pod `ingress`. Returns the command that makes its port 80 a host port, by the CNI plugin at this path.
+pub(crate) async fn start_pod_for_host_port(lab: &Lab, portmap: &str) -> Result<String> {
+    let pod_ips = start_ingress_pod(lab).await?;
     let mappings = ["tcp", "udp"].map(|protocol| json!({"hostPort": 80, "containerPort": 80, "protocol": protocol}));
     let ips: Vec<_> = pod_ips
         .split_whitespace()
@@ -307,12 +311,34 @@ async fn create_services_on_port_80(lab: &Lab) -> Result<Vec<String>> {
     Ok(vips)
 }
 
-fn check_host_port_leaves_services_alone(proxy: ProxyMode) -> Result<()> {
+async fn start_pod_for_portmap(lab: &Lab) -> Result<String> {
+    start_pod_for_host_port(lab, "/usr/lib/cni/portmap").await
+}
+
+/// Starts the Pod `ingress`. Returns the commands with which Docker would publish its port 80.
+async fn start_pod_for_docker(lab: &Lab) -> Result<String> {
+    let pod_ips = start_ingress_pod(lab).await?;
+    let commands = pod_ips.split_whitespace().map(|ip| {
+        let program = if ip.contains(':') { "ip6tables" } else { "iptables" };
+        format!(
+            "{program} -t nat -N DOCKER; \
+             for chain in PREROUTING OUTPUT; do {program} -t nat -A $chain -m addrtype --dst-type LOCAL -j DOCKER; done; \
+             for protocol in tcp udp; do {program} -t nat -A DOCKER -p $protocol --dport 80 -j DNAT --to {ip}; done"
+        )
+    });
+    Ok(commands.collect::<Vec<_>>().join("; "))
+}
+
+/// `start_pod` returns the script that publishes the Pod's port on the node.
+fn check_host_port_leaves_services_alone(
+    proxy: ProxyMode,
+    start_pod: impl AsyncFnOnce(&Lab) -> Result<String> + Send + 'static,
+) -> Result<()> {
     let options = LabOptions {
         proxy,
         ..LabOptions::one_node()
     };
-    Lab::run(options, async |lab| {
+    Lab::run(options, async move |lab| {
         lab.install().await?;
         let _product = lab.start_product().await?;
         let web = DeploymentManifest::web("default", 1);
@@ -325,7 +351,7 @@ fn check_host_port_leaves_services_alone(proxy: ProxyMode) -> Result<()> {
         let list_proxy_chain = ["nft", "list chain ip6 kube-proxy nat-prerouting"];
         let proxy_chain = lab.try_exec("m", list_proxy_chain).await?.stdout;
 
-        let script = start_pod_for_host_port(&lab, "/usr/lib/cni/portmap").await?;
+        let script = start_pod(&lab).await?;
         lab.exec("m", ["sh", "-ec", &script]).await?;
         for ns in ["client", "m"] {
             for vip in &vips {
@@ -346,10 +372,15 @@ fn check_host_port_leaves_services_alone(proxy: ProxyMode) -> Result<()> {
 
 #[test]
 fn host_port_leaves_services_alone_with_nftables() -> Result<()> {
-    check_host_port_leaves_services_alone(ProxyMode::Nftables)
+    check_host_port_leaves_services_alone(ProxyMode::Nftables, start_pod_for_portmap)
 }
 
 #[test]
 fn host_port_leaves_services_alone_with_iptables() -> Result<()> {
-    check_host_port_leaves_services_alone(ProxyMode::Iptables)
+    check_host_port_leaves_services_alone(ProxyMode::Iptables, start_pod_for_portmap)
+}
+
+#[test]
+fn docker_port_leaves_services_alone_with_nftables() -> Result<()> {
+    check_host_port_leaves_services_alone(ProxyMode::Nftables, start_pod_for_docker)
 }

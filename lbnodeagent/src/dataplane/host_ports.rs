@@ -1,4 +1,5 @@
-//! Prevents a `hostPort` from capturing the connections to a Service that uses the same port number.
+//! Prevents a `hostPort`, or a port that Docker publishes, from capturing the connections to a Service that uses the
+//! same port number.
 //!
 //! A VIP is one of the node's addresses, so `hostPort` rules match it. The first NAT chain that translates a connection
 //! wins. In iptables and IPVS mode, kube-proxy inserts its rules before the host port rules. In nftables mode,
@@ -28,13 +29,20 @@ const PROXY_CHAINS: [&str; 2] = ["nat-prerouting", "nat-output"];
 
 /// The tables that can contain host port rules. Each entry has the table's name, a chain that exists only if host ports
 /// are in use, and the table's NAT base chains.
-const HOST_PORT_TABLES: [(&str, &str, [&str; 2]); 4] = [
+const HOST_PORT_TABLES: [(&str, &str, [&str; 2]); 6] = [
     // The portmap CNI plugin, with its iptables and nftables backends.
     ("nat", "CNI-HOSTPORT-DNAT", ["PREROUTING", "OUTPUT"]),
     ("cni_hostport", "hostports", ["prerouting", "output"]),
     // CRI-O, with its iptables and nftables backends.
     ("nat", "KUBE-HOSTPORTS", ["PREROUTING", "OUTPUT"]),
     ("crio-hostports", "hostports", ["prerouting", "output"]),
+    // Docker's published ports, with its iptables and nftables backends.
+    ("nat", "DOCKER", ["PREROUTING", "OUTPUT"]),
+    (
+        "docker-bridges",
+        "nat-prerouting-and-output",
+        ["nat-PREROUTING", "nat-OUTPUT"],
+    ),
 ];
 
 /// Identifies the base chains that can DNAT host port connections in one IP family. The value changes whenever one of
