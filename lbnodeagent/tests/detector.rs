@@ -20,7 +20,7 @@ use lbnodeagent::liveness::members::GossipKeys;
 use lbnodeagent::liveness::probe_assignment::add_owner_targets;
 use lbnodeagent::liveness::source_selector::SourceSelector;
 use lbnodeagent::vips::neighbor::NeighborAnnouncer;
-use lbnodeagent::vips::neighbor::frame::arp_request;
+use lbnodeagent::vips::neighbor::frame::{arp_probe, arp_request, parse_address_claim};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
@@ -246,7 +246,7 @@ struct WatchedPeer {
     prober: DetectorHandle,
     agent: Option<DetectorHandle>,
     target: ProbeTarget,
-    _host: NeighborHost,
+    host: NeighborHost,
 }
 
 impl WatchedPeer {
@@ -289,7 +289,7 @@ impl WatchedPeer {
             prober,
             agent: Some(agent),
             target,
-            _host: host,
+            host,
         };
         assert!(peer.reaches(PeerState::Agent, WAIT_TIMEOUT).await);
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -332,5 +332,64 @@ fn peer_without_agent_behind_arp_inspection_stays_alive() {
         peer.agent = None;
         assert!(peer.reaches(PeerState::Node, WAIT_TIMEOUT).await);
         assert!(!peer.reaches(PeerState::Silent, Duration::from_millis(1500)).await);
+    });
+}
+
+/// Checks the peer's address for conflicts as RFC 5227 describes, for longer than the detector keeps probing. Returns
+/// the frames that count as conflicts: any ARP packet from that address, and another host's probe for it.
+fn check_for_conflicts(host: &NeighborHost, tap: &FrameCapture) -> Vec<Vec<u8>> {
+    let address = [10, 31, 0, 2];
+    host.run(|| {
+        let link = nix::net::if_::if_nametoindex("far0").unwrap();
+        let socket = NeighborAnnouncer::open().unwrap();
+        for _ in 0..3 {
+            let probe = arp_probe([2, 0, 0, 0, 0, 2], address.into(), None);
+            socket.try_send(link, &probe).unwrap();
+            std::thread::sleep(Duration::from_millis(600));
+        }
+        tap.frames(link, |frame| {
+            parse_address_claim(frame).is_some_and(|(ip, _)| ip == IpAddr::from(address))
+        })
+    })
+}
+
+/// `nmcli connection up` removes the node's IP, and checks it for conflicts before adding it again.
+#[test]
+fn peer_that_checks_its_own_address_sees_no_conflict() {
+    for has_agent in [true, false] {
+        in_namespace(async move || {
+            let mut peer = WatchedPeer::start().await;
+            // The watcher's namespace has the peer's IP too, for the peer's agent.
+            std::fs::write("/proc/sys/net/ipv4/conf/eth0/arp_ignore", "1").unwrap();
+            if !has_agent {
+                peer.agent = None;
+                assert!(peer.reaches(PeerState::Node, WAIT_TIMEOUT).await);
+            }
+
+            peer.host.ip("address del 10.31.0.2/16 dev far0");
+            let tap = peer.host.run(FrameCapture::open);
+            peer.agent = None;
+            assert_eq!(check_for_conflicts(&peer.host, &tap), [[0; 0]; 0]);
+            assert!(peer.reaches(PeerState::Silent, WAIT_TIMEOUT).await);
+        });
+    }
+}
+
+/// The peer routes to the watcher over another NIC, so it ignores ARP requests from the watcher's IP. This begins while
+/// the agents run.
+#[test]
+fn peer_without_agent_and_with_strict_rp_filter_stays_alive() {
+    in_namespace(async || {
+        let mut peer = WatchedPeer::start().await;
+        peer.host.ip("link add other up type veth peer name unused");
+        peer.host.ip("link set unused up");
+        peer.host.ip("route add 10.31.0.1 dev other");
+        peer.host
+            .run(|| std::fs::write("/proc/sys/net/ipv4/conf/all/rp_filter", "1").unwrap());
+        tokio::time::sleep(Duration::from_secs(9)).await;
+
+        peer.agent = None;
+        assert!(peer.reaches(PeerState::Node, WAIT_TIMEOUT).await);
+        assert!(!peer.reaches(PeerState::Silent, Duration::from_millis(2500)).await);
     });
 }

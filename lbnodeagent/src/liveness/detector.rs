@@ -8,12 +8,14 @@
 //! With [`ProbeMode::Continuous`]:
 //!
 //! - The target's agent sends a heartbeat every [`HEARTBEAT_INTERVAL`], or at the requested interval. Without a failure
-//!   the only other traffic is an occasional ARP probe: see `arp_probe_check`.
+//!   the only other traffic is an occasional ARP request: see `arp_checks`.
 //! - If a heartbeat is late, the target is *suspect*, and its agent is probed every 10 ms. From the second probe on its
 //!   kernel is probed too, by ARP or neighbour solicitation. A kernel replies at once even if its CPUs are busy or the
 //!   agent was killed. Its VIPs work then, so nothing has to move.
 //! - A kernel gets at most three probes a second in each family, or eight while heartbeats get lost. Its reply counts
 //!   for a second.
+//! - A node may be checking its own IP for conflicts, so ARP probes from 0.0.0.0 only confirm its reply to an ordinary
+//!   request: see `arp_confirmation`.
 //! - Other packets of a suspect delay its timeout by up to a second: its heartbeats may wait in a full queue.
 //! - If neither replies within the timeout, the target is silent. The timeout is 100 ms. It grows with the mean, the
 //!   deviation and the worst of the gaps between replies, and by 50 ms while heartbeats get lost.
@@ -34,6 +36,8 @@
 //! - While a node is silent at one address, it is probed slowly at its other addresses.
 
 mod adaptive_timeout;
+mod arp_checks;
+mod arp_confirmation;
 mod arp_probe_check;
 mod counters;
 mod heartbeat;

@@ -17,11 +17,11 @@ use crate::vips::neighbor::frame::Mac;
 /// The wait for a reply, and so the minimum time between two probes.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Average time between probes while they pass, for all links together.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Time between probes on a link that drops them. Its switch may log each one.
 const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_mins(1);
 /// Consecutive probes without a reply after which a link counts as dropping them.
-const MAX_MISSES: u32 = 2;
+pub(super) const MAX_MISSES: u32 = 2;
 
 /// A link, and a probe for a peer on it.
 pub(super) type LinkProbe = (u32, NeighborProbeParams);
@@ -95,8 +95,14 @@ impl ArpProbeCheck {
         result.due_at = now + CHECK_INTERVAL * link_count;
     }
 
-    pub(super) const fn awaits_reply(&self) -> bool {
-        self.unanswered.is_some()
+    /// The probe from the last poll, until it is answered.
+    pub(super) const fn pending_probe(&self) -> Option<LinkProbe> {
+        self.unanswered
+    }
+
+    /// Records that the probe from the last poll wasn't sent.
+    pub(super) const fn cancel_probe(&mut self) {
+        self.unanswered = None;
     }
 }
 

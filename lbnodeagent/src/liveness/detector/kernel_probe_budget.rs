@@ -49,6 +49,16 @@ impl KernelProbeBudget {
         self.recent.iter().filter(counts).count() >= limit
     }
 
+    /// Takes back the peer's last probe, so that its confirmation can follow at once. A paced budget is a hard limit.
+    pub(super) fn refund(&mut self, peer: &Peer) {
+        let last = self.recent.iter().rposition(|(_, other)| other == peer);
+        if let Some(index) = last
+            && !self.is_paced
+        {
+            self.recent.remove(index);
+        }
+    }
+
     /// Records a probe, unless the peer has got one a moment ago. Returns whether to send it.
     pub(super) fn try_spend(&mut self, now: Uptime, peer: Peer) -> bool {
         let is_too_soon = |(at, other): &(Uptime, Peer)| *other == peer && now < *at + SUSPECT_PROBE_INTERVAL * 4 / 5;

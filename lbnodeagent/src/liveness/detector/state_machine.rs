@@ -10,7 +10,9 @@ use decisions::placement::peer_state::{PeerState, PeerStates, ProbeTarget};
 use ipnet::IpNet;
 
 use super::adaptive_timeout::min_timeout;
-use super::arp_probe_check::{ArpProbeCheck, LinkProbe};
+use super::arp_checks::ArpChecks;
+use super::arp_confirmation::RequestReply;
+use super::arp_probe_check::LinkProbe;
 use super::heartbeat::{HEARTBEAT_INTERVAL, HeartbeatSender, IncomingProbe, answer_count};
 use super::kernel_probe_budget::{KernelProbeBudget, Peer};
 use super::packet::node_id;
@@ -49,7 +51,7 @@ pub struct FailureDetector {
     /// The penalties of this node. Heartbeats carry them, so that peers know them without gossip.
     own_penalties: BTreeMap<IpNet, u8>,
     kernel_probes: KernelProbeBudget,
-    pub(super) arp_probe_check: ArpProbeCheck,
+    pub(super) arp_checks: ArpChecks,
     /// Sequence number of the last requested reply.
     sequence: u64,
     /// When [`FailureDetector::poll`] should be called next.
@@ -231,26 +233,64 @@ impl FailureDetector {
         })
     }
 
-    /// Handles an ARP reply or a neighbour advertisement. A reply also counts for the node's other addresses of the
-    /// family, except those with a probe that got no reply.
+    /// Handles the reply to an ARP probe from 0.0.0.0, or a neighbour advertisement.
     pub fn handle_kernel_answer(&mut self, now: Uptime, link: u32, ip: IpAddr, mac: Mac) {
         self.discount_lag(now);
-        let answered = self.find_probed(now, link, mac, |probed_ip| probed_ip == ip);
-        let node_count = u32::try_from(self.indexes_by_node.len()).unwrap_or(u32::MAX);
+        if let Some(answered) = self.find_probed(now, link, mac, |probed_ip| probed_ip == ip) {
+            self.record_kernel_answer(now, &answered, true);
+        }
+        self.postpone_deadline();
+    }
 
-        for (target, monitor) in self.monitors_of(answered.as_ref()) {
+    /// Handles the reply to an ordinary ARP request. If the link passes probes, the reply may need a
+    /// [confirmation](super::arp_confirmation).
+    pub(super) fn handle_request_reply(&mut self, now: Uptime, link: u32, ip: IpAddr, mac: Mac) {
+        self.discount_lag(now);
+        if let Some(answered) = self.find_probed(now, link, mac, |probed_ip| probed_ip == ip)
+            && let Some((_, monitor)) = self.index_of(&answered).and_then(|index| self.monitors.get_mut(index))
+        {
+            let reply = if self.arp_checks.passes_probes(link) {
+                monitor.arp_confirmation.handle_request_reply(now)
+            } else {
+                RequestReply::Trusted
+            };
+            match reply {
+                RequestReply::Trusted => self.record_kernel_answer(now, &answered, false),
+                RequestReply::Unconfirmed(delay) => self.await_confirmation(now, &answered, delay),
+                RequestReply::Unexpected => {}
+            }
+        }
+        self.postpone_deadline();
+    }
+
+    /// Gives the confirmation the time and the attempts that the answered request has used up.
+    fn await_confirmation(&mut self, now: Uptime, answered: &ProbeTarget, delay: Duration) {
+        self.kernel_probes.refund(&(answered.node.clone(), Family::V4));
+        for (target, monitor) in self.monitors_of(Some(answered)) {
+            if target.address.is_ipv4() && monitor.unanswered_kernel_probes > 0 {
+                monitor.unanswered_kernel_probes -= 1;
+                monitor.discount_lag(now, delay);
+            }
+        }
+    }
+
+    /// Records that a kernel is alive. The reply also counts for the node's other addresses in the same IP family,
+    /// unless they have an unanswered probe.
+    fn record_kernel_answer(&mut self, now: Uptime, answered: &ProbeTarget, is_confirmed: bool) {
+        let node_count = u32::try_from(self.indexes_by_node.len()).unwrap_or(u32::MAX);
+        for (target, monitor) in self.monitors_of(Some(answered)) {
             let ttl = match monitor.config.mode {
                 ProbeMode::Continuous => KERNEL_ANSWER_TTL,
                 ProbeMode::Slow | ProbeMode::OnAlert => KERNEL_ANSWER_TTL.max(KERNEL_PROBE_STAGGER * node_count),
             };
-            let is_shared = target.address.is_ipv4() == ip.is_ipv4() && !monitor.awaits_kernel(now);
-            if is_shared || Some(&*target) == answered.as_ref() {
+            let is_shared = target.address.is_ipv4() == answered.address.is_ipv4() && !monitor.awaits_kernel(now);
+            if is_shared || target == answered {
                 monitor.extend_kernel_life(now + ttl);
                 monitor.unanswered_alert_at = None;
                 monitor.unanswered_kernel_probes = 0;
+                monitor.arp_confirmation.finish(is_confirmed);
             }
         }
-        self.postpone_deadline();
     }
 
     /// Handles any other packet of a node whose kernel was probed. It only delays the timeout, because a node that
@@ -379,7 +419,7 @@ impl FailureDetector {
         let mut idle = Vec::new();
         let mut alerts = BTreeMap::new();
         let mut changed_nodes = BTreeSet::new();
-        let mut kernel_targets: BTreeMap<Peer, Vec<(Option<Uptime>, usize)>> = BTreeMap::new();
+        let mut kernel_targets: BTreeMap<Peer, Vec<usize>> = BTreeMap::new();
         for index in &self.active {
             let Some((target, monitor)) = self.monitors.get_mut(*index) else {
                 continue;
@@ -405,10 +445,7 @@ impl FailureDetector {
             }
             if monitor.needs_kernel_probe(now, timing) {
                 let peer = (target.node.clone(), Family::of(target.address));
-                kernel_targets
-                    .entry(peer)
-                    .or_default()
-                    .push((monitor.kernel_probed_at, *index));
+                kernel_targets.entry(peer).or_default().push(*index);
             }
             if !monitor.check_probe_due(now, timing, is_due) {
                 continue;
@@ -438,57 +475,64 @@ impl FailureDetector {
         alerts
     }
 
-    /// Probes a kernel at the one of its addresses that has waited longest. `targets` have the time of the last probe,
-    /// and the index of the monitor. Without budget, their timeouts are postponed until enough probes have failed.
-    fn probe_kernel(
-        &mut self,
-        now: Uptime,
-        peer: Peer,
-        targets: &[(Option<Uptime>, usize)],
-    ) -> Option<OutgoingMessage> {
+    /// Probes one address of a peer's kernel: the address with a due confirmation, or else the one that has waited
+    /// longest. `indexes` identifies the peer's monitors that need a probe. If the budget is exhausted, their timeouts
+    /// are postponed until enough probes have failed.
+    fn probe_kernel(&mut self, now: Uptime, peer: Peer, indexes: &[usize]) -> Option<OutgoingMessage> {
         let is_exhausted = self.kernel_probes.is_exhausted(now, &peer);
         let is_sent = !is_exhausted && self.kernel_probes.try_spend(now, peer);
-        for (_, index) in targets {
+        let mut queue = Vec::new();
+        for index in indexes {
             let (_, monitor) = self.monitors.get_mut(*index)?;
             monitor.unanswered_kernel_probes += usize::from(is_sent);
             if is_exhausted && monitor.unanswered_kernel_probes < self.kernel_probes.probes_needed(now) {
                 monitor.extend_kernel_life(now);
             }
+            queue.push((
+                !monitor.arp_confirmation.is_probe_due(),
+                monitor.kernel_probed_at,
+                *index,
+            ));
         }
 
-        let (target, monitor) = self.monitors.get_mut(targets.iter().min().filter(|_| is_sent)?.1)?;
+        let (.., index) = queue.into_iter().min().filter(|_| is_sent)?;
+        let (target, monitor) = self.monitors.get_mut(index)?;
         monitor.kernel_probed_at = Some(now);
         let (link, mut neighbor_probe) = (target.link, monitor.config.neighbor_probe?);
 
-        // Some switches drop a request from 0.0.0.0. Strict `rp_filter` drops an ordinary one, if the peer's route to
-        // this node leaves by another card. So a probe without a reply is repeated in the other form. Where
-        // requests from 0.0.0.0 are known to pass, only they are used: a switch may reply to ordinary ones itself.
-        let omits_sender =
-            self.arp_probe_check.passes_probes(link) || monitor.unanswered_kernel_probes.is_multiple_of(2);
+        let omits_sender = if self.arp_checks.answers_requests(link, neighbor_probe) {
+            monitor.arp_confirmation.begin_attempt(now)
+        } else {
+            // Strict `rp_filter` may drop an ordinary request, and some switches drop a request from 0.0.0.0. So the
+            // two forms alternate, unless the link is known to pass requests from 0.0.0.0.
+            self.arp_checks.passes_probes(link) || monitor.unanswered_kernel_probes.is_multiple_of(2)
+        };
         if neighbor_probe.ip.is_ipv4() && omits_sender {
             neighbor_probe.own_ip = Ipv4Addr::UNSPECIFIED.into();
         }
         Some(OutgoingMessage::KernelProbe { link, neighbor_probe })
     }
 
-    /// Returns the probe that [`ArpProbeCheck`] sends now. It needs no deadline, because healthy peers send heartbeats.
-    pub(super) fn poll_arp_probe_check(&mut self, now: Uptime) -> Option<LinkProbe> {
-        if !self.arp_probe_check.is_due(now) {
+    /// Returns the ARP packet that [`ArpChecks`] sends now. The checks need no deadline, because this node wakes up
+    /// regularly while any peer is probed.
+    pub(super) fn poll_arp_checks(&mut self, now: Uptime) -> Option<LinkProbe> {
+        if !self.arp_checks.is_due(now) {
             return None;
         }
 
-        let mut healthy = Vec::new();
-        for (target, monitor) in self.active.iter().filter_map(|index| self.monitors.get(*index)) {
+        let (mut alive, mut healthy) = (Vec::new(), Vec::new());
+        for (target, monitor) in &self.monitors {
             if let Some(mut probe) = monitor.config.neighbor_probe
                 && target.address.is_ipv4()
-                && monitor.is_healthy()
+                && monitor.state.is_answering()
             {
                 // The configured address may be a VIP that the peer does not hold yet.
                 probe.ip = target.address;
-                healthy.push((target.link, probe));
+                alive.push((target.link, probe));
+                healthy.extend(monitor.is_healthy().then_some((target.link, probe)));
             }
         }
-        self.arp_probe_check.poll(now, &healthy)
+        self.arp_checks.poll(now, &alive, &healthy)
     }
 
     /// While a node is silent at one of its addresses, it is probed at the others too. If it is unresponsive at more

@@ -8,6 +8,7 @@ use decisions::Uptime;
 use decisions::placement::peer_state::{NeighborProbeParams, PeerState, ProbeTarget};
 
 use super::adaptive_timeout::{AnswerGapStats, MAX_EXTRA_TIMEOUT, min_timeout};
+use super::arp_confirmation::ArpConfirmation;
 use super::heartbeat::{answer_count, requested_interval};
 use crate::liveness::timers::SILENT_PROBE_INTERVAL;
 pub(super) use crate::liveness::timers::{KERNEL_ANSWER_TTL, TAKEOVER_NOTICE_PERIOD};
@@ -127,6 +128,7 @@ pub(super) struct TargetMonitor {
     pub(super) kernel_probed_at: Option<Uptime>,
     /// Probes to its kernel, at any address of the family, since its last reply.
     pub(super) unanswered_kernel_probes: usize,
+    pub(super) arp_confirmation: ArpConfirmation,
     /// The penalty in the target's last reply.
     pub(super) penalty: u8,
     /// If the node is unresponsive at many addresses, they are probed in turns: the position of this one, and their number.
@@ -166,6 +168,7 @@ impl TargetMonitor {
             alerts_sent: 0,
             kernel_probed_at: None,
             unanswered_kernel_probes: 0,
+            arp_confirmation: ArpConfirmation::default(),
             penalty: 0,
             turn: None,
             state: PeerState::Unknown,
@@ -336,6 +339,7 @@ impl TargetMonitor {
         self.agent_seen_at = Some(now);
         self.kernel_seen_at = self.kernel_seen_at.max(Some(now));
         self.unanswered_kernel_probes = 0;
+        self.arp_confirmation = ArpConfirmation::default();
         self.unanswered_alert_at = None;
         if self.check_started_at.take().is_some() {
             self.alert_refuted_at = Some(now);

@@ -285,7 +285,8 @@ impl DetectorThread {
             let udp_fds = self.sockets.iter().map(|(_, socket)| socket.as_fd());
             let fds = std::iter::once(wake_rx.as_fd())
                 .chain(udp_fds)
-                .chain(self.kernel_prober.listeners.values().map(AsFd::as_fd));
+                .chain(self.kernel_prober.listeners.values().map(AsFd::as_fd))
+                .chain(self.awaited_check_replies().map(AsFd::as_fd));
             let mut is_readable = wait_readable(fds, timeout).into_iter();
             if is_readable.next() == Some(true) {
                 let _ = wake_rx.read(&mut [0; 64]);
@@ -308,9 +309,13 @@ impl DetectorThread {
                 }
             }
             for listener in self.kernel_prober.listeners.values() {
-                for (link, ip, mac) in listener.read_claims(MAX_READS_PER_POLL) {
+                for reply in listener.read_replies(MAX_READS_PER_POLL) {
                     let now = self.now();
-                    self.detector.handle_kernel_answer(now, link, ip, mac);
+                    if reply.is_to_arp_request {
+                        self.detector.handle_request_reply(now, reply.link, reply.ip, reply.mac);
+                    } else {
+                        self.detector.handle_kernel_answer(now, reply.link, reply.ip, reply.mac);
+                    }
                 }
             }
 
@@ -323,7 +328,7 @@ impl DetectorThread {
             for message in self.detector.poll(now) {
                 self.send_message(message, now);
             }
-            self.check_arp_probes(now);
+            self.run_arp_checks(now);
             self.kernel_prober.close_when_idle(now);
 
             if published_revision != self.detector.revision() {
@@ -333,17 +338,27 @@ impl DetectorThread {
         }
     }
 
-    fn check_arp_probes(&mut self, now: Uptime) {
-        let check = &mut self.detector.arp_probe_check;
-        if check.awaits_reply()
-            && let Some(listener) = &self.kernel_prober.check_replies
-        {
-            for (link, ip, mac) in listener.read_claims(MAX_READS_PER_POLL) {
-                check.handle_reply(now, link, ip, mac);
+    /// The listener for the ARP checks, while a reply is due. Other programs' ARP replies arrive there too.
+    fn awaited_check_replies(&self) -> Option<&ClaimListener> {
+        let listener = self.kernel_prober.check_replies.as_ref()?;
+        self.detector.arp_checks.awaits_reply().then_some(listener)
+    }
+
+    fn run_arp_checks(&mut self, now: Uptime) {
+        let listener = self.awaited_check_replies().into_iter();
+        let replies: Vec<_> = listener.flat_map(|it| it.read_replies(MAX_READS_PER_POLL)).collect();
+        for reply in replies {
+            let checks = &mut self.detector.arp_checks;
+            if !reply.is_to_arp_request {
+                checks.handle_probe_reply(now, reply.link, reply.ip, reply.mac);
+            } else if let Some((link, probe)) = checks.handle_request_reply(now, reply.link, reply.ip, reply.mac) {
+                self.kernel_prober.send_check(link, &probe);
+                // The next poll would count this probe as lost before its reply can arrive.
+                return;
             }
         }
 
-        if let Some((link, probe)) = self.detector.poll_arp_probe_check(now) {
+        if let Some((link, probe)) = self.detector.poll_arp_checks(now) {
             self.kernel_prober.send_check(link, &probe);
         }
     }
@@ -557,7 +572,7 @@ struct ArpNdProber {
     /// Listeners for all packets of the node that was probed last. They wake no thread.
     traffic: BTreeMap<Family, (ClaimListener, Mac)>,
     last_used: Uptime,
-    /// Receives the replies to [`Self::send_check`]. It stays open, and wakes no thread.
+    /// Receives the replies to [`Self::send_check`]. It stays open.
     check_replies: Option<ClaimListener>,
 }
 
@@ -586,36 +601,34 @@ impl ArpNdProber {
             }
         }
 
-        let own_mac = probe.own_mac;
+        self.send_frame(link, probe);
+    }
+
+    /// Sends an ARP request or probe to a live peer.
+    fn send_check(&mut self, link: u32, probe: &NeighborProbeParams) {
+        match &self.check_replies {
+            // Replies to earlier requests prove nothing, and may have filled the buffer.
+            Some(listener) => listener.read_claims(MAX_READS_PER_POLL).for_each(drop),
+            None => self.check_replies = ClaimListener::open_answers(true).ok(),
+        }
+        self.send_frame(link, probe);
+    }
+
+    fn send_frame(&mut self, link: u32, probe: &NeighborProbeParams) {
+        let (own_mac, mac) = (probe.own_mac, probe.mac);
         let frame = match (probe.ip, probe.own_ip) {
-            // Switches with ARP inspection may drop a request from 0.0.0.0.
             (IpAddr::V4(ip), IpAddr::V4(own)) => arp_request(own_mac, own, ip, Some(mac)).to_vec(),
             (IpAddr::V4(ip), IpAddr::V6(_)) => arp_probe(own_mac, ip, Some(mac)).to_vec(),
             (IpAddr::V6(ip), IpAddr::V6(own)) => unicast_solicitation(own_mac, own, ip, mac).to_vec(),
             (IpAddr::V6(ip), IpAddr::V4(_)) => dad_solicitation(own_mac, ip, Some(mac)).to_vec(),
         };
-        self.send_frame(link, &frame);
-    }
 
-    /// Sends an ARP probe to a healthy peer.
-    fn send_check(&mut self, link: u32, probe: &NeighborProbeParams) {
-        match &self.check_replies {
-            // Replies to earlier probes prove nothing, and may have filled the buffer.
-            Some(listener) => listener.read_claims(MAX_READS_PER_POLL).for_each(drop),
-            None => self.check_replies = ClaimListener::open_arp_probe_replies().ok(),
-        }
-        if let IpAddr::V4(ip) = probe.ip {
-            self.send_frame(link, &arp_probe(probe.own_mac, ip, Some(probe.mac)));
-        }
-    }
-
-    fn send_frame(&mut self, link: u32, frame: &[u8]) {
         if self.announcer.is_none() {
             self.announcer = NeighborAnnouncer::open().ok();
         }
         if let Some(announcer) = &self.announcer {
             // Frames that cannot be sent are as good as lost, and will be sent again.
-            let _ = announcer.try_send(link, frame);
+            let _ = announcer.try_send(link, &frame);
         }
     }
 

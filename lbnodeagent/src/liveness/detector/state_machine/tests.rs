@@ -7,6 +7,8 @@ use crate::liveness::detector::adaptive_timeout::MAX_EXTRA_TIMEOUT;
 use crate::liveness::detector::packet::DETECTOR_PORT;
 use crate::liveness::detector::target_monitor::{ProbeConfig, TAKEOVER_NOTICE_PERIOD};
 
+mod arp_forms;
+
 const MS: Duration = Duration::from_millis(1);
 
 fn owner_target() -> ProbeTarget {

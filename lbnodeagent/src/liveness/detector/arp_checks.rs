@@ -1,0 +1,217 @@
+//! Learns which form of ARP request each peer answers, while that peer is alive.
+//!
+//! An *ordinary request* has this node's IP as its sender. A *probe* has 0.0.0.0 (RFC 5227). A host that is checking
+//! its own IP for conflicts, as NetworkManager does before it applies a profile, takes a probe for a conflict and gives
+//! the IP up. A peer therefore gets a probe only right after it has answered an ordinary request, which shows that its
+//! IP is in use. The exceptions are peers that ignore ordinary requests, for example because of strict `rp_filter`.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+use decisions::Uptime;
+use decisions::placement::peer_state::NeighborProbeParams;
+
+use super::arp_probe_check::{ArpProbeCheck, CHECK_INTERVAL, LinkProbe, MAX_MISSES};
+use crate::vips::neighbor::frame::Mac;
+
+/// The shortest time between routine requests to one peer. With many peers, the time grows so that the total rate
+/// doesn't.
+const MIN_RECHECK_INTERVAL: Duration = Duration::from_mins(1);
+/// How long a result is kept after its next check was due. It must outlast the time for which a peer has no IP.
+const RESULT_MEMORY: Duration = Duration::from_hours(1);
+
+/// A link, and a peer's IP and MAC address on it.
+type PeerKey = (u32, IpAddr, Mac);
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct ArpChecks {
+    links: ArpProbeCheck,
+    peers: BTreeMap<PeerKey, PeerResult>,
+    unanswered_request: Option<LinkProbe>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct PeerResult {
+    has_replied: bool,
+    /// Consecutive requests without a reply.
+    misses: u32,
+    due_at: Uptime,
+}
+
+impl ArpChecks {
+    /// Whether the link's switch is known to pass probes.
+    pub(super) fn passes_probes(&self, link: u32) -> bool {
+        self.links.passes_probes(link)
+    }
+
+    /// Whether the peer is known to answer ordinary requests for `probe.ip`. VIPs are never checked.
+    pub(super) fn answers_requests(&self, link: u32, probe: NeighborProbeParams) -> bool {
+        let result = self.result(&(link, probe));
+        result.has_replied && result.misses < MAX_MISSES && !probe.own_ip.is_unspecified()
+    }
+
+    pub(super) fn is_due(&self, now: Uptime) -> bool {
+        self.links.is_due(now)
+    }
+
+    pub(super) const fn awaits_reply(&self) -> bool {
+        self.unanswered_request.is_some() || self.links.pending_probe().is_some()
+    }
+
+    /// Returns the request or probe to send now. `alive` has all peers whose agent or kernel replies, and `healthy` has
+    /// the peers whose heartbeats arrive.
+    pub(super) fn poll(&mut self, now: Uptime, alive: &[LinkProbe], healthy: &[LinkProbe]) -> Option<LinkProbe> {
+        if let Some(peer) = self.unanswered_request.take() {
+            self.links.cancel_probe();
+            if alive.contains(&peer) {
+                self.record_miss(now, &peer);
+            }
+        }
+        self.peers.retain(|_, result| now < result.due_at + RESULT_MEMORY);
+
+        self.unanswered_request = match self.links.poll(now, healthy) {
+            Some(peer) if peer.1.own_ip.is_unspecified() || self.result(&peer).misses >= MAX_MISSES => {
+                return Some(without_sender(peer));
+            }
+            Some(peer) => Some(peer),
+            None => self.find_due_peer(now, alive),
+        };
+        self.unanswered_request
+    }
+
+    /// Handles the reply to an ordinary request. Returns the probe that was waiting for it, which must be sent at once.
+    pub(super) fn handle_request_reply(&mut self, now: Uptime, link: u32, ip: IpAddr, mac: Mac) -> Option<LinkProbe> {
+        let key = (link, ip, mac);
+        self.unanswered_request.take_if(|peer| peer_key(peer) == key)?;
+
+        let result = PeerResult {
+            has_replied: true,
+            misses: 0,
+            due_at: now + self.recheck_interval(),
+        };
+        self.peers.insert(key, result);
+        self.links.pending_probe().map(without_sender)
+    }
+
+    pub(super) fn handle_probe_reply(&mut self, now: Uptime, link: u32, ip: IpAddr, mac: Mac) {
+        self.links.handle_reply(now, link, ip, mac);
+    }
+
+    fn record_miss(&mut self, now: Uptime, peer: &LinkProbe) {
+        let interval = self.recheck_interval();
+        let result = self.peers.entry(peer_key(peer)).or_default();
+        result.misses = result.misses.saturating_add(1);
+        result.due_at = if result.misses < MAX_MISSES {
+            now
+        } else {
+            now + interval
+        };
+    }
+
+    /// The peer that has waited longest for a request. Peers without a result come first.
+    fn find_due_peer(&self, now: Uptime, alive: &[LinkProbe]) -> Option<LinkProbe> {
+        let candidates = alive.iter().filter(|(_, probe)| !probe.own_ip.is_unspecified());
+        let peer = candidates.min_by_key(|peer| self.result(peer).due_at)?;
+        (self.result(peer).due_at <= now).then_some(*peer)
+    }
+
+    fn result(&self, peer: &LinkProbe) -> PeerResult {
+        self.peers.get(&peer_key(peer)).copied().unwrap_or_default()
+    }
+
+    fn recheck_interval(&self) -> Duration {
+        let count = u32::try_from(self.peers.len()).unwrap_or(u32::MAX);
+        MIN_RECHECK_INTERVAL.max(CHECK_INTERVAL * count)
+    }
+}
+
+const fn peer_key((link, probe): &LinkProbe) -> PeerKey {
+    (*link, probe.ip, probe.mac)
+}
+
+fn without_sender((link, probe): LinkProbe) -> LinkProbe {
+    let own_ip = Ipv4Addr::UNSPECIFIED.into();
+    (link, NeighborProbeParams { own_ip, ..probe })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use super::*;
+
+    const LINK: u32 = 2;
+
+    fn peer(host: u8) -> LinkProbe {
+        let probe = NeighborProbeParams {
+            ip: [10, 0, 0, host].into(),
+            mac: [host; 6],
+            own_mac: [0; 6],
+            own_ip: [10, 0, 0, 254].into(),
+        };
+        (LINK, probe)
+    }
+
+    /// Polls once per second, while only the first of `alive` sends heartbeats. `answers` says whether the peers answer
+    /// requests and probes. Returns the numbers of requests and probes that were sent.
+    fn run(checks: &mut ArpChecks, seconds: Range<u64>, alive: &[LinkProbe], answers: [bool; 2]) -> [usize; 2] {
+        let mut sent = [0; 2];
+        for now in seconds.map(Uptime::from_secs) {
+            let mut next = checks.poll(now, alive, alive.get(..1).unwrap_or_default());
+            while let Some((link, probe)) = next.take() {
+                let is_probe = probe.own_ip.is_unspecified();
+                sent[usize::from(is_probe)] += 1;
+                if is_probe && answers[1] {
+                    checks.handle_probe_reply(now, link, probe.ip, probe.mac);
+                } else if !is_probe && answers[0] {
+                    next = checks.handle_request_reply(now, link, probe.ip, probe.mac);
+                }
+            }
+        }
+        sent
+    }
+
+    /// Heartbeats that were requested earlier can continue for 1.5 s from another address.
+    #[test]
+    fn peer_that_has_just_lost_its_ip_gets_no_probe() {
+        for lost_at in 10..20 {
+            let (mut checks, peers) = (ArpChecks::default(), [peer(1)]);
+            run(&mut checks, 0..lost_at, &peers, [true; 2]);
+            assert_eq!(run(&mut checks, lost_at..lost_at + 2, &peers, [false; 2])[1], 0);
+            assert_eq!(run(&mut checks, lost_at + 2..600, &[], [false; 2]), [0; 2]);
+            assert!(checks.answers_requests(LINK, peers[0].1) && checks.passes_probes(LINK));
+        }
+    }
+
+    #[test]
+    fn peer_that_ignores_requests_gets_probes_until_it_is_reconfigured() {
+        let (mut checks, peers) = (ArpChecks::default(), [peer(1)]);
+        run(&mut checks, 0..10, &peers, [true; 2]);
+        run(&mut checks, 10..20, &peers, [false, true]);
+        assert!(!checks.answers_requests(LINK, peers[0].1) && checks.passes_probes(LINK));
+
+        run(&mut checks, 20..80, &peers, [true; 2]);
+        assert!(checks.answers_requests(LINK, peers[0].1));
+    }
+
+    #[test]
+    fn switch_that_drops_probes_is_noticed() {
+        let (mut checks, peers) = (ArpChecks::default(), [peer(1)]);
+        run(&mut checks, 0..10, &peers, [true; 2]);
+        run(&mut checks, 10..20, &peers, [true, false]);
+        assert!(checks.answers_requests(LINK, peers[0].1) && !checks.passes_probes(LINK));
+    }
+
+    #[test]
+    fn large_subnet_is_learned_and_then_checked_slowly() {
+        let mut checks = ArpChecks::default();
+        let peers: Vec<_> = (1..=128).map(peer).collect();
+        run(&mut checks, 0..170, &peers, [true; 2]);
+        assert!(peers.iter().all(|(link, probe)| checks.answers_requests(*link, *probe)));
+
+        run(&mut checks, 170..1_000, &peers, [true; 2]);
+        let [requests, probes] = run(&mut checks, 1_000..7_000, &peers, [true; 2]);
+        assert!(requests <= 2_500 && probes == 1_200, "{requests}, {probes}");
+    }
+}
