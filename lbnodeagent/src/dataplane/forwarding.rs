@@ -124,8 +124,8 @@ pub struct PeerReachability {
     /// skip these paths: the peer's old sessions have already restarted on this node, and its switch port may still be
     /// blocking.
     pub returned: BTreeSet<PeerHop>,
-    /// Whether DSR has failed. QUIC flows are normally forwarded once a TCP connection has succeeded on the same path,
-    /// but a failure invalidates those earlier successes.
+    /// Whether DSR has failed. QUIC flows and bursts are normally forwarded once a TCP connection has succeeded on the
+    /// same path, but a failure invalidates those earlier successes.
     pub has_failed: bool,
     /// How many times the agent has retried DSR early for clients whose connections failed. The kernel keeps a set of
     /// those clients, and doesn't forward their connections. Any change to this struct, including this count, clears

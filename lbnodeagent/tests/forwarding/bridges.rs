@@ -4,6 +4,8 @@ use super::*;
 
 const NEW_MAC: Mac = [2, 0, 0, 0, 0, 0xa4];
 const GUEST_MAC: Mac = [2, 0, 0, 0, 0, 0xb0];
+const DROP_INVALID_RULES: &str =
+    "table inet host { chain forward { type filter hook forward priority 0 ; ct state invalid drop ; } ; }";
 
 /// Four bridged nodes with kube-proxy. Node 1 has the VIPs, and node 4 tracks the connections of port 1000.
 pub(super) async fn bridged_network() -> TestNetwork {
@@ -95,6 +97,7 @@ fn frames_for_an_unknown_host_pass_untracked() {
     });
 }
 
+/// The guest sends to the owner if the VIP is local, and to the router if it is routed.
 #[test]
 fn guest_is_served_through_its_host() {
     if !has_bridge_netfilter() {
@@ -103,11 +106,65 @@ fn guest_is_served_through_its_host() {
     in_namespace(async || {
         let network = bridged_network().await;
         write_tables_without_budget(&network);
-        for family in FAMILIES {
-            let syn = tcp_syn(family, 2000).sent_by(GUEST_MAC, 0);
-            for packet in [syn, syn.accepting(0)] {
-                let journey = network.send_from_guest(2, mac_of(1), packet).await;
-                assert_eq!(journey.deliveries, [(4, 0)]);
+        for (next_hop, port) in [(mac_of(1), 2000), (ROUTER_MAC, 2001)] {
+            for family in FAMILIES {
+                let syn = tcp_syn(family, port).sent_by(GUEST_MAC, 0);
+                for packet in [syn, syn.accepting(0)] {
+                    let journey = network.send_from_guest(2, next_hop, packet).await;
+                    assert_eq!(journey.deliveries, [(4, 0)]);
+                }
+            }
+        }
+    });
+}
+
+/// kube-proxy's iptables mode drops invalid packets, so the host must track both directions or neither.
+#[test]
+fn guest_gets_the_owners_replies_with_and_without_dsr() {
+    if !has_bridge_netfilter() {
+        return;
+    }
+    in_namespace(async || {
+        let network = bridged_network().await;
+        network.on(2, || run_nft(DROP_INVALID_RULES));
+
+        for (pods, port) in [(&[4][..], 2000), (&[], 2001)] {
+            network.on(2, || write_table(&table_of_node(2, &NODES, pods)));
+            for family in FAMILIES {
+                let syn = tcp_syn(family, port).sent_by(GUEST_MAC, 0);
+                let journey = network.send_from_guest(2, mac_of(1), syn).await;
+                assert_eq!(journey.deliveries, [(1, 0)], "{pods:?}");
+
+                let reply = ClientPacket {
+                    is_reply: true,
+                    kind: SYN | ACK,
+                    ..syn.sent_by(mac_of(1), 0)
+                };
+                let journey = network.send_to_mac(2, GUEST_MAC, reply).await;
+                assert_eq!(journey.guest_frames, [(2, 1)].into(), "{pods:?}");
+            }
+        }
+    });
+}
+
+/// The switch floods a frame for a dead peer back to its sender's other NIC. With ARP flux, the frame's destination is
+/// a MAC address that the peer hasn't published.
+#[test]
+fn own_frame_on_a_second_bridge_is_not_forwarded_again() {
+    if !has_bridge_netfilter() {
+        return;
+    }
+    in_namespace(async || {
+        let network = TestNetwork::new();
+        let second_nic = network.host(1).add_bridge(0xb1);
+        network.on(1, || write_table(&table_after_move(1)));
+
+        for destination in [mac_of(4), FOREIGN_MAC] {
+            for packet in FAMILIES.into_iter().flat_map(searched_packets) {
+                let flooded = packet.sent_by(mac_of(1), 0).to_frame(destination);
+                network.transmit(second_nic, &flooded).await;
+                let frames: Vec<_> = network.flush().await.into_iter().map(|(_, frame)| frame).collect();
+                assert_eq!(frames, [flooded], "only the bridge's guest gets it");
             }
         }
     });
@@ -122,9 +179,7 @@ fn host_passes_the_replies_of_a_peer_but_no_probe_of_another_cluster() {
     in_namespace(async || {
         let network = bridged_network().await;
         network.on(2, || {
-            run_nft(
-                "table inet host { chain forward { type filter hook forward priority 0 ; ct state invalid drop ; } ; }",
-            );
+            run_nft(DROP_INVALID_RULES);
             // As if the bridge had no node IP.
             write_table(&table_after_move(2).with(|table| table.nodes.links.clear()));
         });

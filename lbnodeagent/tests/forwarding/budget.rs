@@ -26,7 +26,7 @@ fn table_with_dead_peers() -> DesiredTable {
     })
 }
 
-/// The nodes don't know that they have bridges, so they all reply to the flooded queries.
+/// Without their bridge check, all nodes reply to the flooded queries.
 #[test]
 fn storm_of_bridged_nodes_is_limited() {
     if !has_bridge_netfilter() {
@@ -43,11 +43,13 @@ fn storm_of_bridged_nodes_is_limited() {
                 for node in [1, 2, 3] {
                     network.on(node, || {
                         let mut table = table_of_node(node, &NODES, &[2]).with_vips(|vip| vip.has_moved = true);
-                        table.bridges = LocalBridges::default();
                         table.nodes.peers[2].seems_dead = is_noticed;
                         table.nodes.peers[2].may_be_late = is_noticed;
                         write_table(&DesiredTable::default());
                         write_table(&table);
+                        for family in ["ip", "ip6"] {
+                            run_nft(&format!("flush chain {family} purelb-flows check-bridged-frame"));
+                        }
                     });
                 }
 
@@ -150,6 +152,86 @@ fn replies_are_charged_to_the_large_budget_and_probes_are_not() {
 
         // kube-proxy lists the sets of all tables.
         run_nft("--json list ruleset");
+    });
+}
+
+/// A probe from the agent for one peer, on the link to the LAN.
+fn local_probe(family: Family, peer: u8) -> ClientPacket {
+    ClientPacket {
+        is_probe: true,
+        sequence: u32::from(peer).to_be(),
+        ack_number: nix::net::if_::if_nametoindex("eth0").unwrap().to_be(),
+        ..tcp_syn(family, 1001)
+    }
+}
+
+#[test]
+fn repeated_probe_is_limited_in_both_directions() {
+    const PACKETS: u64 = 2_000;
+    in_namespace(async || {
+        let node = TestNode::new();
+        limit_loopback();
+        write_table(&table_with_pods(&[1]));
+        for family in FAMILIES {
+            let from_peer = ClientPacket {
+                ttl: 63,
+                ..local_probe(family, 9).sent_by(PEER_MACS[0], DSCP_QUERY)
+            };
+            let own_frame = local_probe(family, 1).to_frame([0; 6]);
+            for (link, frame) in [(1, own_frame), (node.far_ifindex, from_peer.to_frame(node.mac))] {
+                let (before, started_at) = (counter_total(FlowCounter::OverBudget), Instant::now());
+                for _ in 0..PACKETS {
+                    node.announcer.send(link, &frame).await.unwrap();
+                }
+                node.wait_for_sent().await;
+
+                let passed = PACKETS - (counter_total(FlowCounter::OverBudget) - before);
+                let budget = 256 + u64::try_from(started_at.elapsed().as_millis()).unwrap() / 2 + 1;
+                assert!((256..=budget).contains(&passed), "{passed}");
+            }
+        }
+    });
+}
+
+/// No peer replies, so the agent sends each probe as often as it ever does.
+#[test]
+fn probes_of_a_full_subnet_stay_within_the_budget() {
+    in_namespace(async || {
+        let node = TestNode::new();
+        let table = table_with_peers(MAX_PEERS.try_into().unwrap(), &[1]);
+        write_table(&table);
+
+        let link = *table.nodes.links.first().unwrap();
+        let probes = table.nodes.peers.iter().flat_map(|peer| {
+            FAMILIES.into_iter().zip(VIPS).map(move |(family, vip)| HopProbe {
+                hop: PeerHop::new(link, peer, family),
+                target: (address(vip), 80).into(),
+            })
+        });
+        let probes: Vec<_> = probes.collect();
+        for _ in 0..3 {
+            hop_probe::run_probes(&node.announcer, &probes).await.unwrap();
+        }
+
+        // Each peer's agent chooses its own source port.
+        for (family, port) in FAMILIES
+            .into_iter()
+            .flat_map(|family| (0..128).map(move |port| (family, port)))
+        {
+            let probe = ClientPacket {
+                ttl: 63,
+                port: 50_000 + port,
+                ..local_probe(family, 9).sent_by(PEER_MACS[0], DSCP_QUERY)
+            };
+            for _ in 0..6 {
+                node.send(probe).await;
+            }
+        }
+        node.wait_for_sent().await;
+        assert_eq!(
+            [FlowCounter::OverBudget, FlowCounter::RateLimited].map(counter_total),
+            [0; 2]
+        );
     });
 }
 

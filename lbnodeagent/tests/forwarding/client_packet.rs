@@ -10,7 +10,7 @@ fn octets(ip: IpAddr) -> Vec<u8> {
 }
 
 /// A packet from a client to the address.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct ClientPacket {
     pub(super) family: Family,
     pub(super) source_mac: Mac,

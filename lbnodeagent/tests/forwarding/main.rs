@@ -7,6 +7,7 @@
 mod agent_lease;
 mod bridges;
 mod budget;
+mod bursts;
 mod client_packet;
 mod closed_flows;
 #[path = "../common/mod.rs"]
@@ -23,6 +24,7 @@ mod random_networks;
 mod repeated_syns;
 mod search;
 mod searched_throughput;
+mod single_node;
 mod slow_pods;
 mod table_updates;
 mod test_host;
@@ -115,9 +117,18 @@ fn add_elements(set: &str, elements: impl Iterator<Item = String>) {
 /// Removes the message budget from the tables until they are written again.
 fn disable_budget() {
     let commands = ["ip", "ip6"].map(|family| {
-        format!("flush chain {family} purelb-flows spend-budget ; flush chain {family} purelb-flows meter-search")
+        ["spend-budget", "spend-probe-budget", "meter-search"]
+            .map(|chain| format!("flush chain {family} purelb-flows {chain}"))
     });
-    run_nft(&commands.join(" ; "));
+    run_nft(&commands.as_flattened().join(" ; "));
+}
+
+/// Ends a loop on the loopback interface, which could otherwise stall the whole machine.
+fn limit_loopback() {
+    run_nft(
+        "table inet guard { chain loopback { type filter hook prerouting priority -500 ; \
+         iif lo quota over 300 kbytes drop ; } ; }",
+    );
 }
 
 /// One packet of each kind that a node searches for, if its VIP has just moved.

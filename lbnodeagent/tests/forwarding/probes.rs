@@ -109,3 +109,50 @@ fn hop_probe_classifies_faults() {
         }
     });
 }
+
+/// The node has taken over a peer's former IP, and its agent hasn't noticed yet.
+#[test]
+fn nothing_is_copied_to_a_peer_address_that_has_become_local() {
+    in_namespace(async || {
+        let node = TestNode::new();
+        limit_loopback();
+        let table = table_with_pods(&[1]);
+        write_table(&table);
+        ip("address add 10.31.0.2/16 dev eth0");
+        ip("address add 2001:db8::2/64 dev eth0 nodad");
+
+        let count_on_loopback = || {
+            let links: serde_json::Value = serde_json::from_str(&ip("-j -s link show lo")).unwrap();
+            links[0]["stats64"]["rx"]["packets"].as_u64().unwrap()
+        };
+        for (family, vip) in FAMILIES.into_iter().zip(VIPS) {
+            let before = count_on_loopback();
+            assert_eq!(node.exchange(tcp_syn(family, 1001)).await, []);
+            assert_eq!(count_on_loopback(), before);
+
+            let probe = HopProbe {
+                hop: PeerHop::new(*table.nodes.links.first().unwrap(), &table.nodes.peers[0], family),
+                target: (address(vip), 80).into(),
+            };
+            let results = hop_probe::run_probes(&node.announcer, &[probe]).await.unwrap();
+            assert_eq!(results[0].1, Err(ProbeFault::Dropped));
+            assert_eq!(count_on_loopback() - before, 6, "three attempts of two packets");
+        }
+    });
+}
+
+/// Only copies are kept off the loopback interface, although a program can choose the same priority.
+#[test]
+fn local_traffic_with_the_priority_of_copies_is_delivered() {
+    in_namespace(async || {
+        let _node = TestNode::new();
+        write_table(&table_with_pods(&[1]));
+        for local in ["127.0.0.1:0", "[::1]:0"] {
+            let socket = UdpSocket::bind(local).unwrap();
+            socket2::SockRef::from(&socket).set_priority(0x20).unwrap();
+            socket.set_read_timeout(Some(MINUTE)).unwrap();
+            socket.send_to(b"hello", socket.local_addr().unwrap()).unwrap();
+            assert_eq!(socket.recv(&mut [0; 9]).unwrap(), 5);
+        }
+    });
+}

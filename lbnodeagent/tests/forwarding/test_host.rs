@@ -65,12 +65,8 @@ impl TestHost {
     /// The host's addresses are on `eth0`. If it `is_bridged`, that is a bridge with the ports `wire0` and `guest0`.
     pub(super) fn new(number: u8, is_bridged: bool, nodes: &[u8]) -> Self {
         let namespace = create_namespace();
-        let path = format!("/proc/{}/fd/{}", std::process::id(), namespace.as_raw_fd());
         let add_port = |name: &str, inner_name: &str, mac: String| {
-            ip(&format!(
-                "link add {name}{number} up type veth peer name {inner_name} address {mac} netns {path}"
-            ));
-            if_nametoindex(format!("{name}{number}").as_str()).unwrap()
+            add_veth(&namespace, &format!("{name}{number}"), inner_name, &mac)
         };
 
         let host = Self {
@@ -81,11 +77,23 @@ impl TestHost {
         };
         host.run(|| {
             if is_bridged {
-                create_bridge(number);
+                create_bridge("eth0", number, ["wire0", "guest0"]);
             }
             run_ip_batch(&host_configuration(number, nodes));
         });
         host
+    }
+
+    /// Adds a bridge that has two ports and no IP, and the MAC address [`mac_of`] `number`. Returns the far end of its
+    /// first port.
+    pub(super) fn add_bridge(&self, number: u8) -> u32 {
+        let names = ["wire", "guest"].map(|name| format!("{name}-{number}"));
+        let [port, _] = [0, 1].map(|index| {
+            let mac = format!("fe:00:00:00:{:02x}:{number:02x}", index + 1);
+            add_veth(&self.namespace, &names[index], &names[index], &mac)
+        });
+        self.run(|| create_bridge(&format!("br{number}"), number, names.each_ref().map(String::as_str)));
+        port
     }
 
     /// Runs `work` in the host's namespace. It gets a new thread, because each thread keeps its first netfilter socket.
@@ -96,6 +104,15 @@ impl TestHost {
         };
         std::thread::scope(|scope| scope.spawn(enter_and_work).join().unwrap())
     }
+}
+
+/// Links the current namespace to `namespace`, and returns the index of the local end.
+fn add_veth(namespace: &File, name: &str, inner_name: &str, inner_mac: &str) -> u32 {
+    let path = format!("/proc/{}/fd/{}", std::process::id(), namespace.as_raw_fd());
+    ip(&format!(
+        "link add {name} up type veth peer name {inner_name} address {inner_mac} netns {path}"
+    ));
+    if_nametoindex(name).unwrap()
 }
 
 fn create_namespace() -> File {
@@ -121,18 +138,24 @@ fn create_namespace() -> File {
 }
 
 /// `br_netfilter` is on by default in a new namespace.
-fn create_bridge(host: u8) {
+fn create_bridge(name: &str, number: u8, [wire, guest]: [&str; 2]) {
     run_ip_batch(&[
-        format!("link add eth0 address {} type bridge mcast_snooping 0", mac_text(host)),
-        "link set wire0 master eth0 up".to_owned(),
-        "link set guest0 master eth0 up".to_owned(),
-        "link set eth0 up".to_owned(),
+        format!(
+            "link add {name} address {} type bridge mcast_snooping 0",
+            mac_text(number)
+        ),
+        format!("link set {wire} master {name} up"),
+        format!("link set {guest} master {name} up"),
+        format!("link set {name} up"),
     ]);
 
     // The kernel reports a new carrier to the bridge asynchronously.
     let deadline = Instant::now() + MINUTE;
-    while ip("-d link show master eth0").matches("state forwarding").count() < 2
-        || !ip("link show eth0").contains("state UP")
+    while ip(&format!("-d link show master {name}"))
+        .matches("state forwarding")
+        .count()
+        < 2
+        || !ip(&format!("link show {name}")).contains("state UP")
     {
         assert!(Instant::now() < deadline, "the bridge doesn't forward");
         std::thread::sleep(Duration::from_millis(10));

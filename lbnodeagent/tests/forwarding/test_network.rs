@@ -111,6 +111,10 @@ impl TestNetwork {
         run_ip_batch(&commands);
     }
 
+    pub(super) fn host(&self, number: u8) -> &TestHost {
+        &self.hosts[&number]
+    }
+
     /// Runs `work` in a host's namespace.
     pub(super) fn on<T: Send>(&self, host: u8, work: impl FnOnce() -> T + Send) -> T {
         self.hosts[&host].run(work)
@@ -254,13 +258,13 @@ impl TestNetwork {
         }
     }
 
-    async fn transmit(&self, port: u32, frame: &[u8]) {
+    pub(super) async fn transmit(&self, port: u32, frame: &[u8]) {
         self.socket.send(port, frame).await.unwrap();
     }
 
     /// The unicast frames that the hosts have sent, each with its port. A first marker queues behind the frames for the
     /// hosts, and a second one behind their replies.
-    async fn flush(&self) -> Vec<(u32, Vec<u8>)> {
+    pub(super) async fn flush(&self) -> Vec<(u32, Vec<u8>)> {
         const LOOPBACK: u32 = 1;
         let mut frames = Vec::new();
         for _ in 0..2 {

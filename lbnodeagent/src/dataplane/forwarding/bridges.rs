@@ -16,6 +16,8 @@ pub struct LocalBridges {
     pub links: BTreeSet<u32>,
     /// The MAC addresses of the bridges, their ports, and any links that may be stacked on a bridge.
     pub macs: BTreeSet<Mac>,
+    /// The MAC addresses of the external links, from which this node forwards packets.
+    pub source_macs: BTreeSet<Mac>,
 }
 
 impl LocalBridges {
@@ -34,8 +36,12 @@ impl LocalBridges {
             None => links.contains(&link.index) || STACKED_KINDS.contains(&link.kind.as_str()),
         };
         let macs = kernel.links.iter().filter(is_local).filter_map(|link| link.mac);
-        let macs = macs.collect();
-        Self { links, macs }
+        let external = external_links.iter().filter_map(|index| kernel.link(*index));
+        Self {
+            macs: macs.collect(),
+            source_macs: external.filter_map(|link| link.mac).collect(),
+            links,
+        }
     }
 }
 

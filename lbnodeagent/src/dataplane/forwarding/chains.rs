@@ -38,7 +38,7 @@ pub(super) enum Chain {
     BeforeFirewall,
     /// Counts the probes and new VIP connections that have passed the node's firewall.
     AfterFirewall,
-    /// Finds SYNs on their way to a Pod, and SYN-ACKs that leave this node.
+    /// Finds copies on their way to a peer, SYNs on their way to a Pod, and SYN-ACKs that leave this node.
     Postrouting,
     /// Finds SYNs on their way to a Pod in the host network.
     Input,
@@ -60,8 +60,11 @@ pub(super) enum Chain {
     /// Dispatches a new flow according to the port's DSR mode. The priority field holds the backend ID.
     BeginFlow,
     /// Forwards a new flow if the path to its peer is known to work. Also tests unproven paths, by forwarding one trial
-    /// connection and a random sample of the rest. The priority field holds the backend ID.
+    /// connection or a burst, and a random sample of the rest. The priority field holds the backend ID.
     ForwardByEvidence,
+    /// Ends a burst once it has reached its maximum size, and returns to the calling chain. The priority field holds
+    /// the peer's number.
+    MeterBurst,
     /// Forwards a new flow without checking that DSR works on the path to its peer. The priority field holds the
     /// backend ID.
     ForwardAlways,
@@ -214,17 +217,23 @@ pub(super) enum Chain {
     /// Drops a packet whose TTL has run out, or serves it locally. Returns to the calling chain if the packet can still
     /// be forwarded once more.
     ExpirePacket,
-    /// Checks a bridged frame that is addressed to another host. DSR packets from other nodes go to
-    /// [`Self::PassBridgedFrame`], and all other frames return to the calling chain.
+    /// Checks a bridged frame that is addressed to another host. Packets for a VIP go to
+    /// [`Self::PassBridgedFrame`] if they are addressed to a peer or come from a node. All other frames return to the
+    /// calling chain.
     CheckBridgedFrame,
     /// Lets a DSR frame that is addressed to another host cross the bridge, and hides it from conntrack.
     PassBridgedFrame,
+    /// Drops a copy that would return to this node. Otherwise resets the priority field to 0, and returns to the
+    /// calling chain.
+    CheckCopy,
     /// Marks a flow as busy if it often triggers peer queries. A busy flow gets a higher message rate limit. Returns to
     /// the calling chain.
     MeterSearch,
     /// Drops a DSR message if its flow has exceeded the rate limit for messages to this peer. Otherwise returns to the
     /// calling chain. The priority field holds the peer's number.
     SpendBudget,
+    /// Drops a probe that has exceeded its rate limit. Otherwise returns to the calling chain.
+    SpendProbeBudget,
 
     // Final delivery
     /// Sends the packet to the peer. Returns to the calling chain only if the peer is gone. The priority field holds

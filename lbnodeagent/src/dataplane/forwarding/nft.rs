@@ -9,7 +9,6 @@ use std::time::Duration;
 use crds::Family;
 use strum::VariantNames;
 
-use super::bridges::LocalBridges;
 use super::chains::Chain;
 use super::counters::{CounterValues, FlowCounter};
 use super::health::PeerHop;
@@ -58,7 +57,7 @@ pub fn apply(update: &TableUpdate, marks: impl Fn(Family) -> Option<u32>, timeou
     Ok(())
 }
 
-/// Adds the per-flow rate limits for DSR messages to a newly written table. This uses a separate transaction, so that
+/// Adds the rate limits for DSR messages and bursts to a newly written table. This uses a separate transaction, so that
 /// DSR still works if the kernel rejects the limits.
 fn write_budget(family: Family) -> io::Result<()> {
     let table = OwnedTable::Flows.in_family(family);
@@ -66,7 +65,9 @@ fn write_budget(family: Family) -> io::Result<()> {
     for (set, id) in budget_set_specs(table).into_iter().zip(1..) {
         table.add_set(&mut batch, id, set);
     }
-    ChainWriter::new(table, &mut batch).write_budget_chains();
+    let mut chains = ChainWriter::new(table, &mut batch);
+    chains.write_budget_chains();
+    chains.write_burst_chain();
     batch.commit()
 }
 
@@ -257,11 +258,13 @@ fn write_elements(table: NftTable, update: &TableUpdate, mark: Option<u32>, is_f
     }
 
     if is_full_sync || update.have_bridges_changed {
-        let LocalBridges { links, macs } = &update.bridges;
+        let bridges = &update.bridges;
         table.flush_set(batch, BRIDGES_SET);
-        table.add_elements(batch, BRIDGES_SET, u32_elements(links));
-        table.flush_set(batch, LOCAL_MACS_SET);
-        table.add_elements(batch, LOCAL_MACS_SET, macs.iter().map(|mac| set_element(mac)));
+        table.add_elements(batch, BRIDGES_SET, u32_elements(&bridges.links));
+        for (set, macs) in [(LOCAL_MACS_SET, &bridges.macs), (SOURCE_MACS_SET, &bridges.source_macs)] {
+            table.flush_set(batch, set);
+            table.add_elements(batch, set, macs.iter().map(|mac| set_element(mac)));
+        }
     }
 
     // The table doesn't forward for clients whose connections have recently failed. A dead peer or a broken path may

@@ -176,6 +176,10 @@ pub struct LocalNode {
 }
 
 impl LocalNode {
+    fn has_address(&self, address: IpAddr) -> bool {
+        self.subnets.keys().any(|subnet| subnet.addr() == address)
+    }
+
     /// Whether `address` is outside all of the link's subnets. Returns false if the link has no subnet in that family,
     /// because it may only be down for a moment.
     fn is_off_link(&self, link: u32, address: IpAddr) -> bool {
@@ -232,8 +236,18 @@ impl PeerList {
             let has_agent = members.get(name).is_some_and(|member| member.meta.has_forwarding_table);
             self.has_changed |= std::mem::replace(&mut entry.has_agent, has_agent) != has_agent;
         }
+        self.forget_local_addresses();
         self.forget_off_link_addresses(now);
         self.remove_where(|_, entry| entry.missing_since.is_some_and(|since| now >= since + ABSENCE_TIMEOUT));
+    }
+
+    /// Forgets peer addresses that now belong to this node, as after a DHCP server has swapped two leases.
+    fn forget_local_addresses(&mut self) {
+        for PeerEntry { peer, .. } in self.entries.values_mut() {
+            let count = peer.addresses.len();
+            peer.addresses.retain(|_, ip| !self.local.has_address(*ip));
+            self.has_changed |= peer.addresses.len() != count;
+        }
     }
 
     /// Forgets peer addresses that have been outside this node's subnets for [`OFF_LINK_TIMEOUT`]. A packet that is
@@ -327,8 +341,12 @@ impl PeerList {
 
         for subnet in &member.meta.subnets {
             let address = subnet.addr();
+            if self.local.has_address(address) {
+                continue;
+            }
+
             let mut local_subnets = self.local.subnets.iter();
-            let shared = local_subnets.find(|(local, _)| local.trunc() == subnet.trunc() && local.addr() != address);
+            let shared = local_subnets.find(|(local, _)| local.trunc() == subnet.trunc());
             if let (Some((_, link)), Some(mac)) = (shared, member.meta.macs.get(&address)) {
                 peer.addresses.entry((*link, Family::of(address))).or_insert(address);
                 peer.macs.insert(*mac);
@@ -371,7 +389,7 @@ impl PeerList {
             };
             let mut peer = ForwardingPeer { node, ..peer.clone() };
             peer.addresses
-                .retain(|(link, _), ip| !self.local.is_off_link(*link, *ip));
+                .retain(|(link, _), ip| !self.local.is_off_link(*link, *ip) && !self.local.has_address(*ip));
             if peer.addresses.is_empty() {
                 continue;
             }

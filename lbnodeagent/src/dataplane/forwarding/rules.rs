@@ -11,8 +11,8 @@
 //! **A new connection** is forwarded to its slot's peer, over the link on which it arrived, and the receiver remembers
 //! that peer. In Auto mode, the hop must have passed a probe. If no connection has completed its handshake over the hop
 //! in the last few seconds, the receiver tests the hop. It forwards one TCP connection and a random sample of the
-//! following ones, and serves the rest itself. A UDP flow is forwarded only if the hop's last TCP connection succeeded,
-//! however long ago that was.
+//! following ones, and serves the rest itself. If the hop's last TCP connection succeeded, however long ago that was,
+//! the test begins with a burst of connections. UDP flows are forwarded only under the same condition.
 //!
 //! **A retransmitted SYN** goes to the same peer as the first SYN, since the client may only be slow. In Auto mode, the
 //! receiver serves the third SYN itself. The flow is then *contested*, because both nodes may have replied. The
@@ -92,6 +92,7 @@ impl<'a> ChainWriter<'a> {
     pub(super) fn write_fixed_chains(&mut self) {
         self.write_lease_chain();
         self.write_bridged_frame_chains();
+        self.write_copy_check();
         self.write_classify_chains();
         self.write_new_flow_chains();
         self.write_hop_health_chains();

@@ -57,6 +57,8 @@ pub(super) const EXTERNAL_LINKS_SET: &str = "links";
 pub(super) const BRIDGES_SET: &str = "bridges";
 /// The MAC addresses at which this node receives frames through a bridge.
 pub(super) const LOCAL_MACS_SET: &str = "local-macs";
+/// The MAC addresses from which this node forwards packets. They identify its own frames if a switch floods them back.
+pub(super) const SOURCE_MACS_SET: &str = "source-macs";
 
 // Sets that the rules update as packets pass.
 
@@ -111,23 +113,29 @@ pub(super) const PROVEN_CLIENTS_SET: &str = "proven-clients";
 /// The (link, peer) pairs that have had no recent success and are being tested. One connection has been forwarded over
 /// each pair, and hasn't completed its handshake yet.
 pub(super) const TRIAL_HOPS_SET: &str = "trials";
+/// The trusted (link, peer) pairs whose trial has just begun. They may take a burst of connections.
+pub(super) const BURST_HOPS_SET: &str = "bursts";
+/// The (link, peer) pairs that have taken a burst, and haven't completed a handshake since.
+pub(super) const SPENT_BURSTS_SET: &str = "spent-bursts";
 /// Records the probes that peers have echoed. The value is 1 if the DSCP survived the round trip, and 0 otherwise.
 pub(super) const PROBE_ECHOES_MAP: &str = "echoes";
 /// Has one element while an agent keeps renewing its [lease](super::lease). The key is the Ethernet type of the table's
 /// IP family.
 pub(super) const LEASE_SET: &str = "lease";
 
-// Sets for the per-flow rate limits on DSR messages. The rules update these sets too.
+// Sets for the rate limits on DSR messages and bursts. The rules update these sets too.
 
 /// One token bucket per flow, which measures how often the flow triggers a search for its peer.
 pub(super) const SEARCH_RATES_SET: &str = "search-rates";
 /// Flows that have recently emptied their token bucket in [`SEARCH_RATES_SET`]. They may send more queries than other
 /// flows.
 pub(super) const BUSY_FLOWS_SET: &str = "busy-flows";
-/// One token bucket per flow and peer, which limits flow queries or ICMP errors.
+/// One token bucket per flow and peer, which limits flow queries, ICMP errors or probes.
 pub(super) const SMALL_BUDGETS_SET: &str = "small-budgets";
 /// One token bucket per flow and peer, which limits all DSR messages.
 pub(super) const LARGE_BUDGETS_SET: &str = "large-budgets";
+/// One token bucket per pair in [`BURST_HOPS_SET`], which limits the size of its burst.
+pub(super) const BURST_BUDGETS_SET: &str = "burst-budgets";
 
 /// The maximum number of remembered flows per IP family. When the table is full, a TCP connection's peer is found by
 /// hashing or by querying the peers, and this node serves new UDP flows itself if it can.
@@ -167,6 +175,8 @@ const MAX_COUNTED_CLIENTS: u32 = 1 << 12;
 /// How long a completed handshake shows that the path to a peer works. An incomplete test connection is remembered for
 /// the same time.
 const HOP_EVIDENCE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a burst lasts. Clients retransmit an unanswered SYN after this time.
+const BURST_TIMEOUT: Duration = Duration::from_secs(1);
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// An idle token bucket refills completely within this time, so its element can then expire.
@@ -178,7 +188,7 @@ pub const LEASE_TIMEOUT: Duration = Duration::from_secs(8);
 const MAX_LEASE_ELEMENTS: u32 = 16;
 
 /// All sets and maps except those in [`budget_set_specs`]. The elements that describe VIPs expire after `vip_timeout`.
-pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 45] {
+pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 48] {
     use NftDataType as Type;
 
     // Peer numbers and backend IDs have the type of the packet's priority field, because rules store them there.
@@ -216,6 +226,7 @@ pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 45]
         SetSpec::new(EXTERNAL_LINKS_SET, Type::INTERFACE_INDEX, None),
         SetSpec::new(BRIDGES_SET, Type::INTERFACE_INDEX, None),
         SetSpec::new(LOCAL_MACS_SET, Type::MAC_ADDRESS, None),
+        SetSpec::new(SOURCE_MACS_SET, Type::MAC_ADDRESS, None),
         dynamic_set(FLOWS_MAP, flow, Some(number), FLOW_TIMEOUT).with_dynamic_size(MAX_FLOWS),
         dynamic_set(PENDING_FLOWS_MAP, flow, Some(number), HANDSHAKE_TIMEOUT),
         dynamic_set(REPEATED_FLOWS_MAP, flow, Some(number), REPEATED_SYN_TIMEOUT),
@@ -236,23 +247,27 @@ pub(super) fn set_specs(table: NftTable, vip_timeout: Duration) -> [SetSpec; 45]
         dynamic_set(TRUSTED_HOPS_SET, hop, None, TRUSTED_HOP_TIMEOUT),
         dynamic_set(PROVEN_CLIENTS_SET, client_and_peer, None, HOP_EVIDENCE_TIMEOUT),
         dynamic_set(TRIAL_HOPS_SET, hop, None, HOP_EVIDENCE_TIMEOUT),
+        dynamic_set(BURST_HOPS_SET, hop, None, BURST_TIMEOUT),
+        dynamic_set(SPENT_BURSTS_SET, hop, None, TRUSTED_HOP_TIMEOUT),
         dynamic_set(PROBE_ECHOES_MAP, echo, Some(number), SEARCH_TIMEOUT),
         dynamic_set(LEASE_SET, Type::ETHER_TYPE, None, LEASE_TIMEOUT).with_dynamic_size(MAX_LEASE_ELEMENTS),
     ]
 }
 
-/// The sets for the per-flow rate limits on DSR messages. The table also works without them.
-pub(super) fn budget_set_specs(table: NftTable) -> [SetSpec; 4] {
+/// The sets for the rate limits on DSR messages and bursts. The table also works without them.
+pub(super) fn budget_set_specs(table: NftTable) -> [SetSpec; 5] {
     use NftDataType as Type;
 
     let address = table.address_type();
     let flow = Type::concat(&[address, Type::PORT, address, Type::PROTOCOL]);
     let flow_and_peer = Type::concat(&[flow, Type::CLASS_ID]);
+    let hop = Type::concat(&[Type::INTERFACE_INDEX, Type::CLASS_ID]);
     [
         dynamic_set(SEARCH_RATES_SET, flow, None, BUDGET_TIMEOUT),
         dynamic_set(BUSY_FLOWS_SET, flow, None, BUDGET_TIMEOUT),
         dynamic_set(SMALL_BUDGETS_SET, flow_and_peer, None, BUDGET_TIMEOUT),
         dynamic_set(LARGE_BUDGETS_SET, flow_and_peer, None, BUDGET_TIMEOUT),
+        dynamic_set(BURST_BUDGETS_SET, hop, None, BURST_TIMEOUT),
     ]
 }
 

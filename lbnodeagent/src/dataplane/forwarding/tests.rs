@@ -844,3 +844,33 @@ fn peer_behind_the_router_is_neither_kept_nor_adopted() {
         assert_eq!(restarted.get("far").is_some(), is_kept, "{subnet:?}");
     }
 }
+
+#[test]
+fn peer_address_that_becomes_local_is_neither_kept_nor_adopted() {
+    let peer = member("peer", 2, &["10.0.0.2/24", "2001:db8::2/64"]);
+    // The node gets the peer's IPv4 address instead of its own, or in addition.
+    for own in [&["10.0.0.2/24"][..], &["10.0.0.1/24", "10.0.0.2/24"]] {
+        for members in [vec![], vec![peer.clone()]] {
+            let mut fixture = PlannerFixture::default();
+            fixture.set_members([peer.clone()]);
+            let mut running = fixture.forwarder.peers;
+            let previous = running.nodes().peers;
+
+            let subnets = own.iter().chain(&["2001:db8::1/64"]);
+            let local = LocalNode {
+                subnets: subnets.map(|net| (net.parse().unwrap(), 2)).collect(),
+                ..running.local().clone()
+            };
+            let members = members.into_iter().map(|member| (member.name.clone(), member));
+            running.update(Uptime::ZERO, local.clone(), &members.collect());
+            let mut restarted = PeerList::default();
+            restarted.update(Uptime::ZERO, local, &[].into());
+            restarted.adopt(Uptime::ZERO, &previous, std::iter::once(&peer.name));
+
+            for peers in [running, restarted] {
+                let addresses: Vec<_> = peers.get("peer").unwrap().addresses.values().collect();
+                assert_eq!(addresses, [&ip("2001:db8::2")], "{own:?}");
+            }
+        }
+    }
+}

@@ -69,6 +69,7 @@ pub(crate) enum MetaKey {
     InputInterface = NFT_META_IIF,
     OutputInterface = NFT_META_OIF,
     InputInterfaceType = NFT_META_IIFTYPE,
+    InputInterfaceKind = NFT_META_IIFKIND,
     L4Protocol = NFT_META_L4PROTO,
     PacketType = NFT_META_PKTTYPE,
 }
@@ -236,6 +237,12 @@ pub(crate) fn has_destination_port(port: u16) -> NftExpr {
 
 pub(crate) fn is_from_link(link: u32) -> NftExpr {
     has_meta(SCRATCH_REG, MetaKey::InputInterface, &link.to_ne_bytes())
+}
+
+/// Matches if the packet has arrived on a Linux bridge. Overwrites four registers from [`KEY_REG`].
+pub(crate) fn is_from_bridge() -> NftExpr {
+    // The kernel pads the link's kind to the length of an interface name.
+    has_meta(KEY_REG, MetaKey::InputInterfaceKind, b"bridge\0\0\0\0\0\0\0\0\0\0")
 }
 
 pub(crate) fn is_to_link(link: u32) -> NftExpr {

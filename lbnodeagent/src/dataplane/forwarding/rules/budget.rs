@@ -4,18 +4,20 @@
 //! To find the node that tracks a flow, this node queries each peer once. This is called a *search*. Most flows cause
 //! only a few searches and are limited by [`SMALL_BUDGET`]. A *busy* flow causes a search with every packet, for
 //! example because the flow table is full, and is limited by [`LARGE_BUDGET`]. Packets that are duplicated in the
-//! middle of a search don't make a flow busy.
+//! middle of a search don't make a flow busy. Probes are limited by [`PROBE_BUDGET`].
 //!
 //! Each flow's token buckets are stored in set elements. If a set is full, or if the kernel rejects this module's
 //! chains, messages are sent without a limit.
 
 use super::messages::{DscpSignal, MAX_RETURNED_PACKETS};
+use super::packet::TCP_SEQUENCE_OFFSET;
 use super::priority::load_priority;
 use super::{ChainWriter, increment};
 use crate::dataplane::forwarding::chains::Chain::{self, *};
 use crate::dataplane::forwarding::counters::FlowCounter;
 use crate::dataplane::forwarding::sets::*;
 use crate::dataplane::netfilter::expr::CmpOp::NotEqual;
+use crate::dataplane::netfilter::expr::PacketHeader::Transport;
 use crate::dataplane::netfilter::expr::*;
 
 /// A flow that triggers searches for its peer faster than this is *busy*, and is exempt from [`SMALL_BUDGET`] when it
@@ -36,6 +38,12 @@ const SMALL_BUDGET: PacketRate = PacketRate {
 const LARGE_BUDGET: PacketRate = PacketRate {
     per_second: 2 * MAX_RETURNED_PACKETS,
     burst: 4_096,
+};
+/// The limit for sending or echoing the probes of one batch to one peer. A batch has at most six packets per link, and
+/// an agent sends about one batch per second.
+const PROBE_BUDGET: PacketRate = PacketRate {
+    per_second: 500,
+    burst: 256,
 };
 
 impl ChainWriter<'_> {
@@ -62,15 +70,20 @@ impl ChainWriter<'_> {
             self.load_budget_flow(), update_set(BUSY_FLOWS_SET, None);
         }
 
-        let drop_excess = |flow: NftExpr, set, rate| {
-            let peer = load_priority(KEY_REG + 2 * self.table.address_registers() + 2);
-            let exceeds_budget = sequence([flow, peer, exceeds_rate_in_set(set, rate)]);
-            sequence([exceeds_budget, increment(FlowCounter::OverBudget), drop_packet()])
-        };
-        let limit_icmp_errors = drop_excess(self.load_icmp_budget_flow(), SMALL_BUDGETS_SET, SMALL_BUDGET);
-        let limit_queries = drop_excess(self.load_budget_flow(), SMALL_BUDGETS_SET, SMALL_BUDGET);
-        let limit_all = drop_excess(self.load_budget_flow(), LARGE_BUDGETS_SET, LARGE_BUDGET);
+        let peer = KEY_REG + 2 * self.table.address_registers() + 2;
+        let flow_key = sequence([self.load_budget_flow(), load_priority(peer)]);
+        let icmp_key = sequence([self.load_icmp_budget_flow(), load_priority(peer)]);
+        // A probe carries the peer's number in its sequence number.
+        let probe_key = sequence([
+            self.load_budget_flow(),
+            load_payload(peer, Transport, TCP_SEQUENCE_OFFSET, 4),
+        ]);
 
+        let limit_icmp_errors = drop_excess(icmp_key, SMALL_BUDGETS_SET, SMALL_BUDGET);
+        let limit_queries = drop_excess(flow_key.clone(), SMALL_BUDGETS_SET, SMALL_BUDGET);
+        let limit_all = drop_excess(flow_key, LARGE_BUDGETS_SET, LARGE_BUDGET);
+
+        rules! { self, SpendProbeBudget; drop_excess(probe_key, SMALL_BUDGETS_SET, PROBE_BUDGET); }
         rules! { self, SpendBudget;
             self.has_probe_source(), return_to_caller();
             is_protocol(self.icmp_protocol()), limit_icmp_errors;
@@ -106,4 +119,10 @@ impl ChainWriter<'_> {
             load_meta(vip + self.table.address_registers(), MetaKey::L4Protocol),
         ])
     }
+}
+
+/// Drops and counts the packet if the token bucket for `key` is empty.
+fn drop_excess(key: NftExpr, set: &str, rate: PacketRate) -> NftExpr {
+    let exceeds_budget = sequence([key, exceeds_rate_in_set(set, rate)]);
+    sequence([exceeds_budget, increment(FlowCounter::OverBudget), drop_packet()])
 }

@@ -94,12 +94,13 @@ impl ChainWriter<'_> {
         }
     }
 
-    /// Flushes the chains that send packets to peers, and restores the rate limit check that must precede their new
+    /// Flushes the chains that send packets to peers, and restores the rate limit checks that must precede their new
     /// rules.
     fn reset_copy_chains(&mut self) {
         for chain in [CopyProbe, SendToPeer, CopyToPeer] {
             self.table.flush_rules(self.batch, Some(chain.as_ref()));
         }
+        rules! { self, CopyProbe; jump(SpendProbeBudget); }
         self.write_budget_check(SendToPeer);
         self.write_budget_check(CopyToPeer);
     }
@@ -131,6 +132,18 @@ impl ChainWriter<'_> {
             // Limit the copy's TTL, because the original packet is also delivered on this node. This is the first chain
             // that can change the copy without changing the original.
             self.has_signal(DscpSignal::Here), self.limit_to_one_hop();
+        }
+    }
+
+    /// Writes the last check of a copy, which must be the first rule of the `postrouting` chain. The copy's route is
+    /// only final there, because a firewall that marks the copy makes the kernel route it to the VIP instead.
+    pub(super) fn write_copy_check(&mut self) {
+        rules! { self, Postrouting; compare_priority(Equal, COPY_PRIORITY), has_ct_state(CT_UNTRACKED), jump(CheckCopy); }
+
+        // If the peer's address has become local, the copy would come back over the loopback interface and be copied
+        // again.
+        rules! { self, CheckCopy;
+            is_to_link(LOOPBACK_IFINDEX), drop_packet();
             set_priority(0);
         }
     }

@@ -50,11 +50,12 @@ impl ChainWriter<'_> {
         }
 
         // If this node doesn't have the VIP, drop the original error after copying it. Otherwise the kernel would route
-        // the error to another node, which would copy it again.
+        // the error to another node, which would copy it again. A bridge can pass the error on even if the VIP is
+        // local, so the original also gets a TTL that no node forwards.
         rules! { self, BeginIcmpRelay;
             self.raise_ttl_once();
             increment(FlowCounter::Queried), jump(CopyToPeer);
-            is_local_destination(), go_to(ServeLocally);
+            is_local_destination(), self.set_ttl(MIN_TTL), go_to(ServeLocally);
             drop_packet();
         }
 

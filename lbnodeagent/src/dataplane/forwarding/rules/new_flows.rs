@@ -3,6 +3,10 @@
 //! A *hop* is the path to one peer over one link. A hop is *on trial* if no connection has completed its handshake over
 //! it in the last few seconds. It then gets one *trial* connection, followed by a random *sample* of the other
 //! connections, until a handshake completes.
+//!
+//! Browsers and connection pools open several connections at once. If a hop is still *trusted*, because its last
+//! connection succeeded, its trial therefore begins with a *burst* of connections. If none of them completes, the hop
+//! gets no further burst until another connection does.
 
 use std::collections::BTreeSet;
 
@@ -25,6 +29,11 @@ use crate::dataplane::netfilter::uapi::{IPPROTO_TCP, IPPROTO_UDP};
 /// If no connection to a peer has completed recently, only one in this many new connections is forwarded to it, as a
 /// test.
 const SAMPLE_RATE: u32 = 8;
+/// A burst has the trial connection and up to 15 more. It ends before its token bucket gains another token.
+const BURST_BUDGET: PacketRate = PacketRate {
+    per_second: 1,
+    burst: 15,
+};
 /// The value in [`LOCAL_HANDSHAKES_MAP`] for a connection that this node serves itself, because the path to the chosen
 /// peer is still being tested.
 const REASON_HELD: u32 = 1;
@@ -85,7 +94,13 @@ impl ChainWriter<'_> {
             load_hop_key(), is_not_in_set(VERIFIED_HOPS_SET), go_to(ClearAndServe);
             is_protocol(IPPROTO_UDP), go_to(AssignPeer);
             load_hop_key(), is_in_set(PROVEN_HOPS_SET), go_to(AssignPeer);
+            load_hop_key(), is_not_in_set(TRIAL_HOPS_SET), is_in_set(TRUSTED_HOPS_SET), is_not_in_set(SPENT_BURSTS_SET),
+                update_set(BURST_HOPS_SET, None);
             load_hop_key(), is_not_in_set(TRIAL_HOPS_SET), update_set(TRIAL_HOPS_SET, None), go_to(AssignPeer);
+            load_hop_key(), is_in_set(BURST_HOPS_SET), jump(MeterBurst);
+            // Only a second connection spends the burst, so that a port scanner's lone SYN doesn't.
+            load_hop_key(), is_in_set(BURST_HOPS_SET), is_in_set(TRUSTED_HOPS_SET), update_set(SPENT_BURSTS_SET, None),
+                go_to(AssignPeer);
             sample_one_in(SAMPLE_RATE), self.load_flow_key(), update_set(SAMPLED_FLOWS_SET, None),
                 increment(FlowCounter::Sampled), self.table.load_source(KEY_REG), update_set(COUNTED_CLIENTS_SET, None);
             self.load_flow_key(), is_in_set(SAMPLED_FLOWS_SET), go_to(AssignPeer);
@@ -105,7 +120,7 @@ impl ChainWriter<'_> {
             jump(RememberFlow);
             self.forget_flow(PENDING_FLOWS_MAP), increment(FlowCounter::Completed);
             load_hop_key(), update_set(PROVEN_HOPS_SET, None), update_set(TRUSTED_HOPS_SET, None),
-                delete_from_set(TRIAL_HOPS_SET, None);
+                delete_from_set(TRIAL_HOPS_SET, None), delete_from_set(SPENT_BURSTS_SET, None);
             self.load_client_and_peer(), update_set(PROVEN_CLIENTS_SET, None);
             self.end_sample(), increment(FlowCounter::SampledCompleted);
             increment(FlowCounter::Forwarded), jump(CopyToPeer);
@@ -123,6 +138,14 @@ impl ChainWriter<'_> {
         rules! { self, CompleteLocalHandshake;
             compare_priority(Equal, REASON_HELD), increment(FlowCounter::HeldCompleted);
             self.forget_flow(LOCAL_HANDSHAKES_MAP), go_to(ServeLocally);
+        }
+    }
+
+    /// Fills the chain that limits a burst's size. It is written with the [budget](super::budget), because the kernel
+    /// may reject token buckets. Only its timeout then limits a burst.
+    pub(in crate::dataplane::forwarding) fn write_burst_chain(&mut self) {
+        rules! { self, MeterBurst;
+            load_hop_key(), exceeds_rate_in_set(BURST_BUDGETS_SET, BURST_BUDGET), delete_from_set(BURST_HOPS_SET, None);
         }
     }
 

@@ -10,7 +10,7 @@ pub(super) const ANY_POD_PRIORITY: u32 = 1;
 /// Marks a new flow that may be returned to the peer that forwarded it. This priority needn't be reset afterwards,
 /// because queueing disciplines use only the lowest four bits.
 pub(super) const RETURNABLE_PRIORITY: u32 = 0x10;
-/// Marks the copy of a packet that is being sent to a peer. The mark is cleared once the copy has passed IPVS.
+/// Marks the copy of a packet that is being sent to a peer. The mark is cleared in the `postrouting` hook.
 pub(super) const COPY_PRIORITY: u32 = 0x20;
 
 impl ChainWriter<'_> {

@@ -43,9 +43,9 @@ impl ChainWriter<'_> {
     /// Writes the chains that send this node's probes, echo the peers' probes, and record the echoes that come back.
     /// The TTL distinguishes probes from echoes, because a switch may have rewritten the DSCP.
     pub(super) fn write_probe_chains(&mut self) {
-        let is_local = is_from_link(LOOPBACK_IFINDEX);
+        let is_from_agent = sequence([is_from_link(LOOPBACK_IFINDEX), self.compare_ttl(Equal, PROBE_TTL)]);
         rules! { self, SendProbe;
-            is_local, is_protocol(IPPROTO_TCP), self.set_signal(DscpSignal::Query), jump(CopyProbe);
+            is_from_agent, is_protocol(IPPROTO_TCP), self.set_signal(DscpSignal::Query), jump(CopyProbe);
             is_from_peer(), is_protocol(IPPROTO_TCP), jump(AnswerProbe);
             drop_packet();
         }
@@ -56,6 +56,7 @@ impl ChainWriter<'_> {
         let echo = sequence([load_probe_hop(), window, load_priority(VALUE_REG)]);
         self.write_rate_limit(AnswerProbe, 1);
         rules! { self, AnswerProbe;
+            is_request.clone(), jump(SpendProbeBudget);
             is_request.clone(), self.has_signal(DscpSignal::Query), self.set_signal(DscpSignal::NotHere),
                 load_sender(), go_to(SendToPeer);
             is_request, self.set_signal(DscpSignal::None), load_sender(), go_to(SendToPeer);

@@ -138,8 +138,9 @@ impl ChainWriter<'_> {
         // If a client is behind a bridge on this node, `br_netfilter` passes a peer's replies to that client through
         // this node's hooks.
         rules! { self, SkipBridgedReply;
-            // The peer may itself be a guest, such as a VM, behind a bridge that has no node IP.
-            is_bridged_frame(), is_from_peer(), has_backends_flag(BackendsId::SLOT_COUNT_MASK), skip_conntrack();
+            // The client's packets have crossed the bridge untracked, even if the port doesn't use DSR. The peer may
+            // itself be a guest, such as a VM, behind a bridge that has no node IP.
+            is_bridged_frame(), is_from_peer(), skip_conntrack();
             is_from_internal_link(), go_to(ServeLocally);
             has_backends_flag(BackendsId::SLOT_COUNT_MASK), is_destination_on_input_link(), skip_conntrack();
         }
