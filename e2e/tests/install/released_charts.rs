@@ -10,7 +10,7 @@ use e2e::{Lab, LabOptions};
 const UPGRADING_PAGE: &str = include_str!("../../../docs/upgrading.md");
 const RELEASE_SCRIPT: &str = include_str!("../../released/build");
 /// Releases before the last one. Those of one version have different charts.
-const EARLIER_RELEASES: [&str; 11] = [
+const EARLIER_RELEASES: [&str; 12] = [
     "7429643",
     "ec97831",
     "1c0bef7",
@@ -22,6 +22,7 @@ const EARLIER_RELEASES: [&str; 11] = [
     "4a364a5f",
     "d3e06645",
     "247a07b4",
+    "50c0e12b",
 ];
 /// A changed default, a removed one, and an added value.
 const USER_VALUES: &str =
