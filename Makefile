@@ -227,7 +227,7 @@ demo-programs:
 
 ##@ Parts of the tests
 
-smoke: PARTS := smoke-build cross-check smoke-tests smoke-labs
+smoke: PARTS := smoke-build cross-check rustdoc smoke-tests smoke-labs
 smoke: LEFT_OUT := '' \
   'Left out: what make test runs; the labs that e2e/smoke.txt lacks, such as those of upgrades, kubelets and the browser; most seeds of' \
   'the simulation; the oldest Kubernetes; the virtual machine; and the check of the dependencies. To run them: sudo make test-all'
@@ -420,8 +420,8 @@ new-seeds: first_seed := $(or $(SEED),$(shell date +%s))
 new-seeds: $(if $(filter 0,$(shell id -u)),needs-unit,needs-compile) needs-rust ## Run property tests with a new seed, and the simulations with five times as many new ones (SEED=1 repeats a run)
 	export SIMULATION_FIRST_SEED=$(first_seed) PROPTEST_RNG_SEED=$(first_seed) SIMULATION_PERCENT=500; status=0; \
 	$(cargo_test) --quiet --no-fail-fast --lib || status=1; \
-	if unshare --net true 2>/dev/null; then DSR_NETWORKS=600 $(cargo_test) --quiet --test forwarding random_networks:: || status=1; \
-	else .ci/not-run 'it needs root' random_networks::; fi; \
+	if unshare --net true 2>/dev/null; then DSR_NETWORKS=600 DSR_NODES=300 $(cargo_test) --quiet --test forwarding -- random_networks:: single_node:: || status=1; \
+	else .ci/not-run 'it needs root' random_networks:: single_node::; fi; \
 	cargo test $(optimised) --no-fail-fast --test controller || status=1; \
 	cargo test $(optimised) -- --ignored every_single_fault everyday_pairs || status=1; \
 	exit $$status
