@@ -15,7 +15,7 @@ use crate::fixtures::{
 /// The first addresses of the group.
 const API_ADDRESSES: [&str; 2] = ["10.31.200.1", "fd00:10:31::c8:1"];
 
-const REFUSAL: (&str, &str, &str) = ("False", "AddressReserved", "is the API server's address");
+const REFUSAL: (&str, &str, &str) = ("False", "AddressReserved", "is the control-plane VIP");
 
 fn start_api_address(lab: &Lab, node: &str) -> Result<Process> {
     let program = workspace_binary("lbnodeagent")?;

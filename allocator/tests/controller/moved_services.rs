@@ -5,7 +5,7 @@ use serde_json::json;
 
 use crate::fake_cluster::FakeCluster;
 use crate::fixtures::{MINUTE, cluster_with_agents, event_lines, report, service_key};
-use crate::service_edits::{addresses_of, manifest_with, put_groups};
+use crate::service_edits::{addresses_of, condition_of, manifest_with, put_groups};
 
 fn cluster_with_subnet() -> FakeCluster {
     let mut cluster = cluster_with_agents();
@@ -85,4 +85,6 @@ fn moved_annotations_are_not_reported_as_ignored() {
 
     let events = event_lines(&cluster.run_for(MINUTE));
     assert!(events.iter().all(|event| !event.contains("gnored")), "{events:?}");
+    assert_eq!(addresses_of(&cluster, "web"), "10.0.0.5");
+    assert_eq!(condition_of(&cluster, "web"), "from pool default");
 }

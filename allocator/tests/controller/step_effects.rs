@@ -907,7 +907,7 @@ fn api_address_is_revoked_and_stays_reserved_without_holder() {
 
     let pinned = &cluster.services[&service_key("pinned")];
     let message = &allocated_condition(pinned).unwrap().message;
-    assert!(message.contains("is the API server's address"), "{message}");
+    assert!(message.contains("is the control-plane VIP"), "{message}");
     assert_eq!(ingress(pinned), parse_ips(&[]));
 }
 

@@ -83,7 +83,7 @@ impl fmt::Display for ReservedReason {
             }
             Self::Anycast(net) => write!(f, "is reserved for anycast in {net} (RFC 2526)"),
             Self::ApiAddress | Self::UnconfirmedApiAddress => {
-                f.write_str("is the API server's address (lbnodeagent api-address)")
+                f.write_str("is the control-plane VIP (lbnodeagent api-address)")
             }
             Self::Node(name, _) => write!(f, "is an address of Node {name}"),
             Self::ApiServer => f.write_str("is an address of the API server"),

@@ -68,6 +68,6 @@ fn pool_and_external_ip_with_api_address_get_findings() {
     assert_eq!(codes_and_objects(&cluster), []);
 
     report_address(&mut cluster, 1, "10.0.0.5", (70, 10));
-    assert!(finding_message(&cluster, "PLB303").contains("10.0.0.5 is the API server's address"));
+    assert!(finding_message(&cluster, "PLB303").contains("10.0.0.5 is the control-plane VIP"));
     assert!(codes_and_objects(&cluster).contains(&("PLB423", "Service default/inner".to_owned())));
 }
