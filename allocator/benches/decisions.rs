@@ -23,6 +23,7 @@ fn request_for_family(family: Family) -> AddressRequest {
         labels: BTreeMap::new(),
         pinned: Vec::new(),
         pin_source: None,
+        group_source: None,
         former: Vec::new(),
         families: vec![family],
         may_degrade: false,

@@ -48,6 +48,7 @@ use decisions::allocation::foreign_request::read_service;
 use decisions::allocation::ingress_ownership::startup_priority;
 use decisions::allocation::ledger::Ledger;
 use decisions::allocation::node_reports::NodeReport;
+use decisions::allocation::other_balancers::OtherBalancer;
 use decisions::allocation::request::ParsedService;
 use decisions::allocation::reserved::ServiceSpecAddresses;
 use decisions::allocation::{cluster_addresses, events};
@@ -95,6 +96,8 @@ pub struct Controller {
     groups: GroupCatalog,
     nodes: NodeTracker,
     services: ServiceCache,
+    /// The other load balancer whose mark was most recently seen on a Service.
+    other_balancer: Option<&'static OtherBalancer>,
     // The path of a Service.
     foreign_hosts: ForeignHostTracker,
     assigner: AddressAssigner,
@@ -216,7 +219,8 @@ impl Controller {
             Input::ServiceWritten(key, result) => self.finish_service_write(&key, result),
             Input::WritersRead(key, part, writers) => {
                 if let Some(service) = self.services.get(&key) {
-                    log_and_emit(ctx, &service, writers.to_event(part));
+                    let balancer = OtherBalancer::likely_writer(&service, self.other_balancer);
+                    log_and_emit(ctx, &service, writers.to_event(part, balancer));
                 }
             }
             Input::GroupStatusWritten(key, result) => self.group_status.finish_write(ctx, &key, result),
@@ -313,6 +317,7 @@ impl Controller {
             return Vec::new();
         };
         self.services.clear_stale_record(&service);
+        self.other_balancer = OtherBalancer::managing(&service).or(self.other_balancer);
         self.history.record_addresses(&mut self.ctx, key, Some(&service));
         self.reserve_service_addresses(key, cluster_addresses::from_service(&service, &self.ctx.ledger));
 
@@ -357,14 +362,19 @@ impl Controller {
         if self.group_status.track_out_of_range(ctx, key, Some(service)) {
             ctx.schedule_status_writes();
         }
-        let parsed = read_service(service, &ctx.config.classes, &ctx.ledger);
+        let mut parsed = read_service(service, &ctx.config.classes, &ctx.ledger);
         if let ParsedService::Request(request) = &parsed
             && !is_foreign
             && !is_finalizing(service)
         {
+            let was_quarantined = ctx.ledger.has_quarantined_address(key);
             self.foreign_hosts
                 .apply_reports(ctx, &self.groups, service, request, reports);
             self.providers.clear_errors_if_changed(ctx, request);
+            // What foreign annotations request depends on whether the Service has to move.
+            if was_quarantined || ctx.ledger.has_quarantined_address(key) {
+                parsed = read_service(service, &ctx.config.classes, &ctx.ledger);
+            }
         }
         let is_misspelt = events.report_lints(ctx, service, &parsed);
         self.faults.set_misspelt(ctx, key, is_misspelt);

@@ -234,7 +234,7 @@ impl AllocatorMetrics {
 
     /// Counts a new rejection. `requested_group` must exist, so that authors of Services cannot create series.
     pub fn record_rejection(&self, refusal: &Refusal, requested_group: Option<&str>) {
-        let pool = match refusal {
+        let pool = match refusal.cause() {
             Refusal::UnknownGroup { .. } => "<unknown>",
             _ => refusal.group().or(requested_group).unwrap_or("<none>"),
         };

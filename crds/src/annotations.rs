@@ -132,6 +132,18 @@ pub const FOREIGN_KEYS: [(&str, &str, &str); 17] = [
     ("projectcalico.org/ipv6pools", "Calico", SERVICE_GROUP),
 ];
 
+/// The annotations that other load balancers write on the Services that they manage, as (key, load balancer's name).
+pub const FOREIGN_MARKS: [(&str, &str); 3] = [
+    ("metallb.io/ip-allocated-from-pool", "MetalLB"),
+    ("metallb.universe.tf/ip-allocated-from-pool", "MetalLB"),
+    ("kube-vip.io/vipHost", "kube-vip"),
+];
+
+/// If `key` is one of the [`FOREIGN_MARKS`], returns `key` as a static string.
+pub fn foreign_mark(key: &str) -> Option<&'static str> {
+    FOREIGN_MARKS.iter().map(|(mark, _)| *mark).find(|mark| *mark == key)
+}
+
 /// The load balancers whose annotations the allocator accepts as aliases for Bellwether's own. [`FOREIGN_KEYS`] lists
 /// their keys.
 const COMPATIBLE_OWNERS: [&str; 2] = ["MetalLB", "Cilium"];

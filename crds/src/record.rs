@@ -12,9 +12,10 @@
 //!   `{"checksum":1,"addresses":{"10.0.0.1":{"node":"node1","interface":"eth0"}}}`
 //! - [`NODE_SELECTOR`] is present if an address comes from a group with a `nodeSelector`. Example message:
 //!   `{"default":{"matchLabels":{"edge":"true"}}}`
+//! - [`FOREIGN_REQUEST`] has digests of MetalLB's and Cilium's annotations. Agents don't use it. Example message:
+//!   `{"addresses":"5d1c0e6b7a94f238"}`
 //!
-//! Only the allocator writes these conditions. Both the allocator and the agents read them, and ignore any entry that
-//! they cannot parse.
+//! Only the allocator writes these conditions. The allocator and the agents ignore any entry that they cannot parse.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -46,6 +47,9 @@ pub const ANNOUNCED: &str = "purelb.io/Announced";
 pub const OWNERS: &str = "purelb.io/Owners";
 /// Condition type that records which nodes may announce a Service's addresses. See [`NodeSelectors`].
 pub const NODE_SELECTOR: &str = "purelb.io/NodeSelector";
+/// Condition type that records the values of a Service's MetalLB and Cilium annotations, so that the allocator can tell
+/// an edit from a stale value.
+pub const FOREIGN_REQUEST: &str = "purelb.io/ForeignRequest";
 
 /// A placeholder node name for a VIP that is being migrated from another load balancer. `kubectl purelb move` records
 /// it as the VIP's owner until an agent takes over. Agents then skip the address conflict check, which would otherwise

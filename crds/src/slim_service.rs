@@ -99,7 +99,7 @@ impl From<WireService> for SlimService {
 fn shrink_non_load_balancer(service: &mut Service) {
     service.metadata.labels = None;
     if let Some(stored) = &mut service.metadata.annotations {
-        stored.retain(|key, _| annotations::compatible_key(key).is_none());
+        stored.retain(|key, _| annotations::compatible_key(key).is_none() && annotations::foreign_mark(key).is_none());
     }
     service.metadata.annotations.take_if(|stored| stored.is_empty());
     for value in service.metadata.annotations.iter_mut().flat_map(BTreeMap::values_mut) {
@@ -331,8 +331,9 @@ impl Resource for SlimService {
 }
 
 /// Parses a Service's annotations. Keeps [Bellwether's own](annotations::known_key) annotations and their
-/// [aliases](annotations::compatible_key), and [truncates](annotations::truncate_value) long values. Also keeps a few
-/// misspelt or unsupported keys, with empty values, so that a warning can name them.
+/// [aliases](annotations::compatible_key), and [truncates](annotations::truncate_value) long values. Also keeps other
+/// load balancers' [marks](annotations::FOREIGN_MARKS) and a few misspelt or unsupported keys, with empty values, so
+/// that a warning can name them.
 fn parse_annotations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<String, String>, D::Error> {
     struct AnnotationsVisitor;
 
@@ -361,6 +362,11 @@ fn parse_annotations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTree
                 }
 
                 map.next_value::<IgnoredAny>()?;
+                if let AnnotationKeyKind::Mark(key) = key {
+                    stored.insert(key.to_owned(), String::new());
+                    continue;
+                }
+
                 skipped += 1;
                 if let AnnotationKeyKind::Unsupported(key) = key
                     && reported < MAX_REPORTED_KEYS
@@ -379,6 +385,8 @@ fn parse_annotations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTree
 enum AnnotationKeyKind {
     /// A supported annotation, whose value is kept.
     Known(&'static str),
+    /// An annotation that shows which other load balancer manages the Service. Only the key is kept.
+    Mark(&'static str),
     /// A misspelt annotation, or another load balancer's unsupported annotation. Only the key is kept, for a warning to
     /// the Service's author.
     Unsupported(String),
@@ -406,6 +414,10 @@ impl Visitor<'_> for AnnotationKeySeed {
     }
 
     fn visit_str<E>(self, text: &str) -> Result<Self::Value, E> {
+        if let Some(mark) = annotations::foreign_mark(text) {
+            return Ok(AnnotationKeyKind::Mark(mark));
+        }
+
         let known = annotations::known_key(text).or_else(|| annotations::compatible_key(text));
         Ok(match known {
             Some(known) => AnnotationKeyKind::Known(known),
@@ -567,6 +579,19 @@ mod tests {
         ] {
             let service = parse_service(json!({"metadata": {"annotations": stored}, "spec": {"type": type_}}));
             assert_eq!(annotation(&service, key).map(str::len), expected);
+        }
+    }
+
+    #[test]
+    fn marks_keep_only_keys_and_only_for_load_balancers() {
+        for (mark, _) in annotations::FOREIGN_MARKS {
+            let others = (0..2 * MAX_INSPECTED_KEYS).map(|n| (format!("example.org/{n}"), json!("x")));
+            let stored: serde_json::Map<_, _> = others.chain([(mark.to_owned(), json!("value"))]).collect();
+
+            for (type_, expected) in [("LoadBalancer", Some("")), ("ClusterIP", None)] {
+                let service = parse_service(json!({"metadata": {"annotations": stored}, "spec": {"type": type_}}));
+                assert_eq!(annotation(&service, mark), expected);
+            }
         }
     }
 

@@ -29,6 +29,7 @@ pub mod lint;
 pub mod message_parts;
 pub mod node_health;
 pub mod node_reports;
+pub mod other_balancers;
 pub mod other_writers;
 pub mod out_of_range;
 pub mod patch;

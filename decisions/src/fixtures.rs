@@ -44,6 +44,7 @@ pub(crate) fn request(name: &str, group: &str, families: &[Family]) -> AddressRe
         labels: BTreeMap::new(),
         pinned: Vec::new(),
         pin_source: None,
+        group_source: None,
         former: Vec::new(),
         families: families.to_vec(),
         may_degrade: false,

@@ -4,6 +4,7 @@
 //! replacement every Service must have its address, one node alone must reply for each local address, and all open
 //! connections must continue.
 
+mod foreign_annotations;
 mod local_vips;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -314,6 +315,11 @@ fn upgrade_and_rollback_keep_connections_in_reassigned_slots() -> Result<()> {
 #[test]
 fn upgrade_and_rollback_move_local_vips_without_loss() -> Result<()> {
     local_vips::upgrade_and_roll_back()
+}
+
+#[test]
+fn upgrade_and_rollback_keep_addresses_despite_foreign_annotations() -> Result<()> {
+    foreign_annotations::upgrade_and_roll_back()
 }
 
 #[test]

@@ -109,7 +109,8 @@ fn assert_round_trip<T: Debug + PartialEq>(read: &T, written: &T) {
 /// The parsed Service stays within the documented limits.
 fn check_service_limits(service: &Service) {
     let annotations = service.metadata.annotations.iter().flatten();
-    assert!(annotations.clone().count() <= USER_KEYS.len() + MANAGED_KEYS.len() + FOREIGN_KEYS.len() + 1 + 8);
+    let foreign_count = FOREIGN_KEYS.len() + crds::annotations::FOREIGN_MARKS.len();
+    assert!(annotations.clone().count() <= USER_KEYS.len() + MANAGED_KEYS.len() + foreign_count + 1 + 8);
     for (key, value) in annotations {
         let limit = match &**key {
             _ if !is_load_balancer(service) => 64,

@@ -61,7 +61,15 @@ impl AddressAssigner {
     /// Services that hold one of them too, though they may not share it.
     pub(super) fn adopt_addresses(&mut self, ctx: &mut Context, service: &KeyedService) -> Vec<ServiceKey> {
         let key = &service.key;
-        let ownership = match ownership_of(ctx, service) {
+        let ownership = ownership_of(ctx, service);
+        // If the allocator has assigned the addresses itself, another client has only removed the record.
+        if let IngressOwnership::Adopted(addresses) = &ownership
+            && (self.foreign.contains(key) || ctx.ledger.addresses_of(key) != addresses)
+        {
+            ctx.ledger.first_checks_mut().mark_adopted(addresses);
+        }
+
+        let ownership = match ownership {
             IngressOwnership::Foreign(entries) if self.has_lost_record(ctx, service, &entries) => {
                 IngressOwnership::Adopted(ingress(service))
             }
@@ -211,7 +219,8 @@ impl StatusPatchBuilder<'_> {
         self.report_contested(assignment, &grant.addresses);
 
         let condition = self.report_unapplied(request, grant);
-        let Some(patch) = status_patch(service, grant, &condition, request.re_evaluate, self.patch_context()) else {
+        let is_reevaluated = request::requests_reevaluation(service);
+        let Some(patch) = status_patch(service, grant, &condition, is_reevaluated, self.patch_context()) else {
             self.events.reset_reason(&service.key, Reason::AllocationFailed);
             return None;
         };
@@ -223,9 +232,11 @@ impl StatusPatchBuilder<'_> {
             let is_balanced = group.is_some_and(|group| group.balance_pools) && request.claim.sharing.is_none();
             self.ctx.metrics.record_grant(grant, is_balanced);
         }
-        if is_changed || (request.re_evaluate && ingress(service) == grant.addresses) {
+        if is_changed || (is_reevaluated && ingress(service) == grant.addresses) {
             let mut results = notices::addresses_assigned(service, request, grant);
-            results.extend(notices::addresses_kept(service, request, grant, &self.ctx.ledger));
+            if is_reevaluated {
+                results.extend(notices::addresses_kept(service, request, grant, &self.ctx.ledger));
+            }
             results.extend(notices::former_addresses_lost(service, request, grant));
             self.events.defer_until_written(&service.key, grant, results);
         }

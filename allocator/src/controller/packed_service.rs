@@ -43,8 +43,8 @@ impl PackedService {
     }
 }
 
-/// Growth of a Service when it gets its address: annotations, two conditions, the address.
-const GROWTH_RESERVE_BYTES: usize = 512;
+/// Growth of a Service when it gets its address: annotations, conditions, the address.
+const GROWTH_RESERVE_BYTES: usize = 640;
 /// Lengths are multiples of this, so that freed blocks can be reused.
 const SIZE_CLASS_BYTES: usize = 256;
 

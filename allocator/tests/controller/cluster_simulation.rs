@@ -49,6 +49,12 @@ enum ClusterAction {
     ReEvaluate {
         index: u8,
     },
+    /// Only MetalLB's static IP or pool annotation changes. Without a value, it is removed.
+    EditForeignRequest {
+        index: u8,
+        is_pool: bool,
+        value: Option<u8>,
+    },
     /// The Service is replaced by its manifest, which lacks the allocator's annotations.
     ReplaceManifest {
         index: u8,
@@ -71,6 +77,8 @@ enum ClusterAction {
     },
     /// The process is killed and started again.
     Restart,
+    /// The process replaces a release that doesn't track edits.
+    Upgrade,
     /// Writes or their responses are lost, until `Restart` or `Recover`.
     LoseWrites {
         is_response_lost: bool,
@@ -149,6 +157,9 @@ fn arbitrary_actions() -> impl Strategy<Value = Vec<(ClusterAction, WatchDeliver
         1 => (0..8u8).prop_map(|index| ClusterAction::ChangeType { index }),
         1 => (0..8u8).prop_map(|index| ClusterAction::ChangeClass { index }),
         1 => (0..8u8).prop_map(|index| ClusterAction::ReEvaluate { index }),
+        3 => (0..8u8, prop::bool::weighted(0.3), prop::option::weighted(0.8, 0..6u8))
+            .prop_map(|(index, is_pool, value)| ClusterAction::EditForeignRequest { index, is_pool, value }),
+        1 => Just(ClusterAction::Upgrade),
         1 => (0..8u8).prop_map(|index| ClusterAction::ReplaceManifest { index }),
         1 => (0..8u8).prop_map(|index| ClusterAction::ForgeAnnotations { index }),
         1 => (0..8u8).prop_map(|index| ClusterAction::ClearStatus { index }),
@@ -281,6 +292,31 @@ impl ClusterSimulation {
             }),
         );
         self.cluster.put_service(key, object);
+    }
+
+    fn edit_foreign_request(&mut self, key: &ServiceKey, is_pool: bool, value: Option<u8>) {
+        let annotations = if is_pool {
+            let pool = value.map(|value| GROUP_NAMES[usize::from(value % 3)]);
+            json!({"metallb.io/address-pool": pool, "purelb.io/service-group": null})
+        } else {
+            json!({"metallb.io/loadBalancerIPs": value.map(ipv4_address)})
+        };
+        if self.services().contains_key(key) {
+            self.cluster
+                .patch_service(key, &json!({"metadata": {"annotations": annotations}}));
+        }
+    }
+
+    fn upgrade(&mut self) {
+        for key in self.services().keys().cloned().collect::<Vec<_>>() {
+            self.cluster.edit_service(&key, |service| {
+                for conditions in service.status.iter_mut().flat_map(|status| &mut status.conditions) {
+                    conditions.retain(|condition| condition.type_ != record::FOREIGN_REQUEST);
+                }
+            });
+        }
+        self.cluster.write_fault = WriteFault::None;
+        self.cluster.restart();
     }
 
     fn set_group(&mut self, name: &str, pools: &GroupParams) {
@@ -453,7 +489,7 @@ impl ClusterSimulation {
                 .filter(|other| other.key != holder.key);
             for other in others {
                 prop_assert!(
-                    holder.may_share(other),
+                    holder.may_share(other) && !has_foreign_class(&self.services()[&other.key]),
                     "{ip} given to {holder:?}, but it is on {other:?}"
                 );
             }
@@ -481,9 +517,21 @@ impl ClusterSimulation {
                 };
                 GROUP_NAMES.iter().find(contains_pin).copied()
             });
-            let group = group.or(request.groups.first().map(String::as_str)).unwrap();
+            let group = group
+                .or(request.groups.first().map(String::as_str))
+                .unwrap_or("default");
 
-            // The key counts only within the group.
+            // Without a named group or a static IP, a Service follows its key into any group.
+            let is_shared = model
+                .get(&ip)
+                .into_iter()
+                .flatten()
+                .any(|other| other.key != holder.key);
+            if is_shared && request.groups.is_empty() {
+                continue;
+            }
+
+            // Otherwise, the key counts only within the group.
             let is_partner = |other: &ExpectedHolder| {
                 let has_same_key = holder.sharing_key.is_some() && other.sharing_key == holder.sharing_key;
                 other.key != holder.key && has_same_key
@@ -564,7 +612,7 @@ impl ClusterSimulation {
         };
         let ports: BTreeSet<i32> = request.claim.ports.iter().map(|port| port.number).collect();
 
-        match refusal {
+        match refusal.cause() {
             Refusal::Exhausted { group, family, .. } => {
                 let ranges = self.group_ranges(group, *family).unwrap_or_default();
                 let free = ranges.iter().flatten().find(|ip| !model.contains_key(ip));
@@ -587,7 +635,7 @@ impl ClusterSimulation {
                     prop_assert!(!other.ports.is_disjoint(&ports), "{named} has none of the ports");
                 }
             }
-            Refusal::NotShared { ip, holders, .. } => {
+            Refusal::NotShared { ip, holders, .. } | Refusal::ServedByOther { ip, holders, .. } => {
                 for holder in holders.named() {
                     prop_assert!(find_holder(ip, holder).is_some(), "{holder} is not on {ip}");
                 }
@@ -702,6 +750,7 @@ impl ClusterSimulation {
                 record::ANNOUNCED,
                 conflict::CONDITION,
                 class::SERVED,
+                record::FOREIGN_REQUEST,
             ] {
                 prop_assert!(
                     record::condition(service, type_).is_none(),
@@ -819,6 +868,10 @@ impl ClusterSimulation {
                     _ = map.insert("purelb.io/re-evaluate".into(), "true".into());
                 });
             }),
+            ClusterAction::EditForeignRequest { index, is_pool, value } => {
+                self.edit_foreign_request(&numbered_key(*index), *is_pool, *value);
+            }
+            ClusterAction::Upgrade => self.upgrade(),
             ClusterAction::ReplaceManifest { index } => {
                 self.cluster.edit_service(&numbered_key(*index), |service| {
                     annotations(service, |map| {
@@ -864,7 +917,8 @@ impl ClusterSimulation {
     }
 
     fn run_action(&mut self, action: &ClusterAction, delivery: WatchDelivery) -> Result<(), TestCaseError> {
-        let is_restart = matches!(action, ClusterAction::Restart);
+        let is_upgrade = matches!(action, ClusterAction::Upgrade);
+        let is_restart = is_upgrade || matches!(action, ClusterAction::Restart);
         let had_write_fault = self.has_write_fault();
         let was_at_rest = !had_write_fault && self.undelivered == 0 && !self.has_ambiguous_conflict();
         self.cluster.advance_time(Duration::from_secs(1));
@@ -896,7 +950,7 @@ impl ClusterSimulation {
             prop_assert_eq!(ingress(before), ingress(after));
         }
 
-        if is_restart && was_at_rest {
+        if is_restart && !is_upgrade && was_at_rest {
             // Settled Services do not change.
             prop_assert_eq!(before, self.comparable_services());
         }
@@ -922,7 +976,11 @@ impl ExpectedHolder {
     fn new(key: &ServiceKey, service: &Service) -> Self {
         let read = |key| crds::service::annotation(service, key);
         let static_ip = read("purelb.io/addresses").or(read("metallb.io/loadBalancerIPs"));
-        let foreign_key = static_ip.and(read("metallb.io/allow-shared-ip"));
+        let had_static_ip = record::condition(service, record::FOREIGN_REQUEST)
+            .is_some_and(|record| record.message.contains("sharing"));
+        let is_assigned_by_other = Granted::read(service).is_none() && !ingress(service).is_empty();
+        let is_in_effect = static_ip.is_some() || had_static_ip || is_assigned_by_other;
+        let foreign_key = read("metallb.io/allow-shared-ip").filter(|_| is_in_effect);
         let sharing_key = read("purelb.io/allow-shared-ip").or(foreign_key).map(ToOwned::to_owned);
         let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
         Self {

@@ -1,7 +1,9 @@
-//! MetalLB's and Cilium's annotations choose a Service's new addresses, and never change those of a running one.
+//! MetalLB's and Cilium's annotations choose a Service's new addresses. A stale value never moves a running Service.
 
 use crds::ServiceKey;
+use crds::record;
 use crds::service::ingress;
+use decisions::allocation::lint::lint_metadata;
 use decisions::allocation::message_parts::join_all;
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -11,7 +13,9 @@ use crate::fixtures::{MINUTE, event_lines, numbered_key, proptest_settings, prov
 use crate::service_edits::{addresses_of, condition_of, manifest_with, parse_settings, put_groups};
 
 /// Short names for the settings of these tests.
-const ALIASES: [(&str, &str); 6] = [
+const ALIASES: [(&str, &str); 8] = [
+    ("OLD=", "metallb.universe.tf/loadBalancerIPs="),
+    ("CILIUM=", "lbipam.cilium.io/ips="),
     ("IPS=", "metallb.io/loadBalancerIPs="),
     ("POOL=", "metallb.io/address-pool="),
     ("KEY=", "metallb.io/allow-shared-ip="),
@@ -20,17 +24,17 @@ const ALIASES: [(&str, &str); 6] = [
     ("DUAL", "ipFamilies=[IPv4,IPv6]"),
 ];
 
-fn expand(settings: &str) -> String {
+pub(crate) fn expand(settings: &str) -> String {
     let replace = |text: String, (alias, name): &(&str, &str)| text.replace(alias, name);
     ALIASES.iter().fold(settings.to_owned(), replace)
 }
 
-fn manifest(settings: &str) -> Value {
+pub(crate) fn manifest(settings: &str) -> Value {
     manifest_with(&expand(settings))
 }
 
 /// `taken` has 10.0.0.9, and shares it with no Service.
-fn new_cluster() -> FakeCluster {
+pub(crate) fn new_cluster() -> FakeCluster {
     let mut cluster = FakeCluster::default();
     put_groups(&mut cluster);
     create(&mut cluster, "taken", "addresses=10.0.0.9");
@@ -38,14 +42,28 @@ fn new_cluster() -> FakeCluster {
 }
 
 /// Returns the events.
-fn create(cluster: &mut FakeCluster, name: &str, settings: &str) -> String {
+pub(crate) fn create(cluster: &mut FakeCluster, name: &str, settings: &str) -> String {
     cluster.put_service(&service_key(name), manifest(settings));
     event_lines(&cluster.run_for(MINUTE)).join("\n")
 }
 
 /// Returns the events.
-fn edit(cluster: &mut FakeCluster, name: &str, settings: &str) -> String {
+pub(crate) fn edit(cluster: &mut FakeCluster, name: &str, settings: &str) -> String {
     cluster.patch_service(&service_key(name), &parse_settings(&expand(settings)));
+    event_lines(&cluster.run_for(MINUTE)).join("\n")
+}
+
+pub(crate) const RECORD: &str = "purelb.io/ForeignRequest";
+
+/// Changes a Service under a release that doesn't track edits, and then upgrades. Returns the events.
+pub(crate) fn edit_before_upgrade(cluster: &mut FakeCluster, name: &str, settings: &str) -> String {
+    let mut conditions = record::conditions(&cluster.services[&service_key(name)]).to_vec();
+    conditions.retain(|condition| condition.type_ != RECORD);
+    let mut patch = parse_settings(&expand(settings));
+    patch["status"] = json!({"conditions": conditions});
+
+    cluster.patch_service(&service_key(name), &patch);
+    cluster.restart();
     event_lines(&cluster.run_for(MINUTE)).join("\n")
 }
 
@@ -84,6 +102,13 @@ fn new_service_gets_what_it_requests() {
         ("IPS=fd00::4", "", "spec.ipFamilies has no IPv6"),
         ("IPS=10.6.0.1", "", "namespace denied"),
         ("POOL=closed", "", "namespace denied"),
+
+        // Cilium's lists may include a family that the Service lacks.
+        ("CILIUM=10.0.0.3,fd00::4", "10.0.0.3", "lbipam.cilium.io/ips lists fd00::4, which is skipped"),
+        ("io.cilium/lb-ipam-ips=10.0.0.3,::ffff:10.0.0.3", "10.0.0.3", "spec.ipFamilies has no IPv6"),
+        ("CILIUM=fd00::4", "10.0.0.1", "is skipped"),
+        ("DUAL CILIUM=10.0.0.3,fd00::4", "10.0.0.3 fd00::4", ""),
+        ("IPS=10.0.0.3,fd00::4", "", "spec.ipFamilies has no IPv6"),
 
         ("POOL=renamed", "10.0.0.1", "no ServiceGroup has that name"),
         ("POOL=routed IPS=10.0.0.3", "10.0.0.3", "10.0.0.3 is in ServiceGroup default"),
@@ -126,10 +151,9 @@ fn new_service_gets_what_it_requests() {
     }
 }
 
-/// This is also what the allocator finds after an upgrade from a release that ignored the annotations.
 #[test]
 #[rustfmt::skip]
-fn running_service_keeps_its_addresses_until_it_is_reevaluated() {
+fn value_found_at_upgrade_moves_nothing_until_reevaluation() {
     for (initial, added, remark, reevaluated) in [
         ("", "IPS=10.0.0.1 POOL=default KEY=k", "", "10.0.0.1"),
         ("", "IPS=10.0.0.3", "kubectl annotate service -n default a --overwrite purelb.io/re-evaluate=true", "10.0.0.3"),
@@ -145,23 +169,85 @@ fn running_service_keeps_its_addresses_until_it_is_reevaluated() {
         ("service-group=routed multi-pool=true", "IPS=10.9.0.1 KEY=k", "", "10.9.0.1"),
         ("service-group=default,routed", "IPS=10.9.0.1", "", "10.0.0.1 10.9.0.1"),
     ] {
-        for is_restarted in [false, true] {
-            let mut cluster = new_cluster();
-            create(&mut cluster, "a", initial);
-            let before = addresses_of(&cluster, "a");
+        let mut cluster = new_cluster();
+        create(&mut cluster, "a", initial);
+        let before = addresses_of(&cluster, "a");
 
-            if is_restarted {
-                cluster.patch_service(&service_key("a"), &parse_settings(&expand(added)));
-                cluster.restart();
-                cluster.run_for(MINUTE);
-            } else {
-                assert_remark(&edit(&mut cluster, "a", added), remark, added);
-            }
-            assert_eq!(addresses_of(&cluster, "a"), before, "{added}");
+        let events = edit_before_upgrade(&mut cluster, "a", added);
+        // A starting allocator doesn't repeat warnings about annotations, so lint the Service here.
+        let lint = lint_metadata(&cluster.services[&service_key("a")], cluster.controller.ledger());
+        let lint = lint.map(|notice| format!("{}: {}", notice.reason, notice.message));
+        assert_remark(&(events + &lint.unwrap_or_default()), remark, added);
+        assert_eq!(addresses_of(&cluster, "a"), before, "{added}");
+        cluster.restart();
+        cluster.run_for(MINUTE);
+        assert_eq!(addresses_of(&cluster, "a"), before, "{added}");
 
-            edit(&mut cluster, "a", "re-evaluate=true");
-            assert_eq!(addresses_of(&cluster, "a"), reevaluated, "{added}");
-        }
+        edit(&mut cluster, "a", "re-evaluate=true");
+        assert_eq!(addresses_of(&cluster, "a"), reevaluated, "{added}");
+    }
+}
+
+#[test]
+fn refusal_names_the_annotation_that_made_the_request() {
+    let ips = Some("metallb.io/loadBalancerIPs");
+    for (settings, expected) in [
+        ("OLD=10.1.1.1", Some("metallb.universe.tf/loadBalancerIPs")),
+        ("CILIUM=10.0.0.9", Some("lbipam.cilium.io/ips")),
+        ("IPS=10.5.0.1", ips),
+        ("IPS=10.6.0.1", ips),
+        ("IPS=fd00::4", ips),
+        ("POOL=default IPS=10.0.0.9", ips),
+        ("DUAL ipFamilyPolicy=PreferDualStack IPS=10.0.0.9", ips),
+        ("POOL=off", Some("metallb.io/address-pool")),
+        ("POOL=closed", Some("metallb.io/address-pool")),
+        ("addresses=10.0.0.9 IPS=10.0.0.9 POOL=default", None),
+        ("service-group=off POOL=off", None),
+    ] {
+        let mut cluster = new_cluster();
+        let events = create(&mut cluster, "a", settings);
+        let condition = condition_of(&cluster, "a");
+
+        let named = condition
+            .split_once("(requested by ")
+            .map(|(_, key)| key.trim_end_matches(')'));
+        assert_eq!(named, expected, "{settings}: {condition}");
+        assert!(events.contains(&condition), "{settings}: {events}");
+    }
+}
+
+#[test]
+fn refusal_follows_a_request_to_another_annotation() {
+    let mut cluster = new_cluster();
+    create(&mut cluster, "a", "addresses=10.0.0.9");
+    edit(&mut cluster, "a", "addresses= IPS=10.0.0.9");
+    assert!(condition_of(&cluster, "a").contains("metallb.io/loadBalancerIPs"));
+    edit(&mut cluster, "a", "loadBalancerIP=10.0.0.9");
+    assert!(!condition_of(&cluster, "a").contains("metallb.io/loadBalancerIPs"));
+}
+
+/// Flux and Argo CD would restore a committed annotation each time that the allocator removes it.
+#[test]
+fn events_say_to_reevaluate_once_with_kubectl() {
+    for (initial, changed) in [
+        ("", "IPS=10.0.0.3"),
+        ("", "IPS=10.0.0.9"),
+        ("", "POOL=routed"),
+        ("", "service-group=routed"),
+        ("", "labels={tier:edge}"),
+        ("addresses=10.0.0.3", "IPS=10.0.0.4"),
+        ("service-group=default", "IPS=10.9.0.4"),
+        ("addresses=10.0.0.2,10.0.0.3", "addresses="),
+        ("allow-shared-ip=k", "labels={tier:edge}"),
+    ] {
+        let mut cluster = new_cluster();
+        create(&mut cluster, "a", initial);
+        let events = match initial {
+            "" => edit_before_upgrade(&mut cluster, "a", changed),
+            _ => edit(&mut cluster, "a", changed),
+        };
+        let advice = events.lines().find(|event| event.contains("re-evaluate")).unwrap();
+        assert!(advice.contains("once") && advice.contains("kubectl"), "{advice}");
     }
 }
 
@@ -183,7 +269,7 @@ fn stale_annotation_adds_no_address_of_a_missing_family() {
     let mut cluster = cluster_with_group_per_family();
     cluster.delete_group("six");
     create(&mut cluster, "a", "DUAL ipFamilyPolicy=PreferDualStack");
-    edit(&mut cluster, "a", "IPS=10.9.0.5,fd09::5");
+    edit_before_upgrade(&mut cluster, "a", "IPS=10.9.0.5,fd09::5");
     assert_eq!(addresses_of(&cluster, "a"), "10.0.0.1");
 }
 
@@ -194,7 +280,7 @@ fn static_ip_keeps_no_service_from_the_group_of_its_other_family() {
     assert_eq!(addresses_of(&cluster, "restored"), "10.0.0.7 fd00::7");
 
     create(&mut cluster, "running", "");
-    edit(&mut cluster, "running", "IPS=10.0.0.3");
+    edit_before_upgrade(&mut cluster, "running", "IPS=10.0.0.3");
     edit(&mut cluster, "running", "DUAL ipFamilyPolicy=RequireDualStack");
     assert_eq!(addresses_of(&cluster, "running"), "10.0.0.1 fd00::1");
 }
@@ -203,7 +289,7 @@ fn static_ip_keeps_no_service_from_the_group_of_its_other_family() {
 fn multi_pool_service_grows_despite_a_stale_annotation() {
     let mut cluster = new_cluster();
     create(&mut cluster, "a", "service-group=routed multi-pool=true");
-    edit(&mut cluster, "a", "IPS=10.9.0.7");
+    edit_before_upgrade(&mut cluster, "a", "IPS=10.9.0.7");
     cluster.patch_service(
         &service_key("a"),
         &json!({"metadata": {"annotations": {"purelb.io/multi-pool": null}}}),
@@ -242,7 +328,7 @@ fn sharing_key_needs_a_static_ip() {
 }
 
 #[test]
-fn shared_address_outlasts_edits_of_the_static_ip() {
+fn shared_address_stays_until_the_static_ip_changes() {
     let mut cluster = new_cluster();
     let own = "addresses=10.0.0.5 allow-shared-ip=k";
     create(&mut cluster, "a", &format!("{own} IPS=10.0.0.5 KEY=k"));
@@ -253,7 +339,7 @@ fn shared_address_outlasts_edits_of_the_static_ip() {
     );
 
     // GitOps tools remove the annotations that `kubectl annotate` has added.
-    for settings in ["addresses= allow-shared-ip=", "IPS=ten", "IPS=10.0.0.6"] {
+    for settings in ["addresses= allow-shared-ip=", "IPS=ten", "IPS=", "IPS=10.0.0.5"] {
         for name in ["a", "b"] {
             edit(&mut cluster, name, settings);
             assert_eq!(["a", "b"].map(|name| addresses_of(&cluster, name)), ["10.0.0.5"; 2]);
@@ -261,7 +347,7 @@ fn shared_address_outlasts_edits_of_the_static_ip() {
     }
 
     for name in ["a", "b"] {
-        edit(&mut cluster, name, "re-evaluate=true");
+        edit(&mut cluster, name, "IPS=10.0.0.6");
         assert_eq!(addresses_of(&cluster, name), "10.0.0.6");
     }
 }

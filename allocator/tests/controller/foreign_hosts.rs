@@ -72,6 +72,17 @@ impl Site {
         assert_eq!(self.address(), FIRST);
     }
 
+    /// Replaces `web` with a Service that has these annotations and this status.
+    fn recreate_service(&mut self, annotations: &Value, status: &Value) {
+        self.cluster.delete_service(&service_key("web"));
+        let mut manifest = service_manifest();
+        manifest["metadata"] = json!({"annotations": annotations});
+        manifest["status"] = status.clone();
+        self.cluster.put_service(&service_key("web"), manifest);
+        self.wait(1);
+        assert_eq!(self.address(), FIRST);
+    }
+
     /// The new process reads the Services a second before the LBNodes.
     fn restart_allocator(&mut self) {
         self.cluster.restart();
@@ -177,6 +188,55 @@ fn address_is_new_for_its_next_service() {
     site.report(0, Report::Nothing, 1);
 
     site.create_service();
+    site.report(0, Report::Conflict, 1);
+    assert_eq!(site.address(), HIGHEST);
+}
+
+/// During an upgrade from PureLB, a node with an old agent looks like a foreign host.
+#[test]
+fn adopted_address_stays_and_shows_its_conflict() {
+    for (is_announced, restarts) in [(false, false), (false, true), (true, false)] {
+        let mut site = Site::new(POOL);
+        let status = json!({"loadBalancer": {"ingress": [{"ip": FIRST}]}});
+        site.recreate_service(&json!({"purelb.io/allocated-by": "PureLB"}), &status);
+        if restarts {
+            site.restart_allocator();
+        }
+        if is_announced {
+            site.report(0, Report::Announced, 1);
+        }
+
+        site.report(0, Report::Conflict, 60);
+        assert_eq!((site.address().as_str(), site.shows_conflict()), (FIRST, true));
+    }
+}
+
+#[test]
+fn restored_address_is_still_checked() {
+    for (requested, expected) in [
+        (None, HIGHEST),
+        (Some("10.0.0.4"), "10.0.0.4"),
+        (Some("10.1.1.1"), HIGHEST),
+    ] {
+        let mut site = Site::new(POOL);
+        let annotations = json!({
+            "purelb.io/allocated-by": "PureLB", "purelb.io/last-addresses": FIRST,
+            "metallb.io/loadBalancerIPs": requested.unwrap_or_default(),
+        });
+        site.recreate_service(&annotations, &json!({}));
+
+        site.report(0, Report::Conflict, 1);
+        assert_eq!(site.address(), expected, "{requested:?}");
+    }
+}
+
+#[test]
+fn new_address_whose_record_was_removed_is_still_checked() {
+    let mut site = Site::new(POOL);
+    let without_record = json!({"status": {"conditions": null}});
+    site.cluster.patch_service(&service_key("web"), &without_record);
+    site.wait(1);
+
     site.report(0, Report::Conflict, 1);
     assert_eq!(site.address(), HIGHEST);
 }

@@ -7,6 +7,8 @@ mod cluster_simulation;
 mod fake_cluster;
 mod fixtures;
 mod foreign_annotations;
+mod foreign_edits;
+mod foreign_holders;
 mod foreign_hosts;
 mod gateways;
 mod moved_services;

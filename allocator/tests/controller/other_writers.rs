@@ -300,3 +300,28 @@ fn occasional_replace_is_repaired_at_once_without_event() {
         cluster.run_for(5 * MINUTE);
     }
 }
+
+/// MetalLB removes its own annotation together with an address that is outside its pools.
+#[test]
+fn undone_status_names_the_other_load_balancer() {
+    let mark = "metallb.io/ip-allocated-from-pool";
+    let clear = json!({"metadata": {"annotations": {mark: null}}, "status": {"loadBalancer": null}});
+    for (annotation, undo, is_named) in [
+        (mark, &clear, true),
+        ("metallb.universe.tf/address-pool", &clear, true),
+        ("example.org/other", &clear, false),
+        (mark, &without_annotations(), false),
+    ] {
+        let mut cluster = cluster_with_pool();
+        cluster.patch_service(
+            &web_key(),
+            &json!({"metadata": {"annotations": {annotation: "default"}}}),
+        );
+        run_with_operator(&mut cluster, MINUTE, None);
+
+        cluster.patch_service(&web_key(), undo);
+        let (_, events) = run_with_operator(&mut cluster, MINUTE, Some(undo));
+        let event = events.iter().find(|event| event.contains("WriteUndone")).unwrap();
+        assert_eq!(event.contains("MetalLB"), is_named, "{annotation}: {event}");
+    }
+}

@@ -161,7 +161,7 @@ pub(crate) fn condition_of(cluster: &FakeCluster, name: &str) -> String {
 }
 
 /// The Service `a` as the agents read it.
-fn agents_view(cluster: &FakeCluster) -> Option<ManagedService> {
+pub(crate) fn agents_view(cluster: &FakeCluster) -> Option<ManagedService> {
     let mut cache = ApiCache::new("", "purelb");
     let service = to_slim(&cluster.services[&service_key("a")]);
     for event in [Event::Init, Event::InitApply(service), Event::InitDone] {

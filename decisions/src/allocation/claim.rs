@@ -147,8 +147,8 @@ impl AddressClaim {
         }
     }
 
-    /// Whether two Services that already shared an address at allocator startup may keep sharing it. They only need the
-    /// same sharing key and no ports in common.
+    /// Whether two Services that shared an address at allocator startup, or under another load balancer, may keep
+    /// sharing it. They only need the same sharing key and no ports in common.
     pub(crate) fn may_keep_sharing(&self, other: &Self) -> bool {
         self.sharing_key().is_some()
             && self.sharing_key() == other.sharing_key()

@@ -11,10 +11,12 @@
 //! | `False` | `UnknownPool`, `NoUsablePool` | the ServiceGroup does not exist, or cannot be used |
 //! | `False` | `PoolExhausted`, `NoPoolOfFamily` | the group has no free address, or no pool in the IP family |
 //! | `False` | `InvalidAddresses`, `AddressNotInPool` | the requested address is invalid, or outside all pools |
-//! | `False` | `PortConflict`, `SharingKeyConflict` | another Service has the address |
+//! | `False` | `PortConflict`, `SharingKeyConflict` | another Service has the address, or can't share it |
+//! | `False` | `AddressConflict` | a host outside the cluster uses the address |
 //! | `False` | `AddressReserved` | the cluster uses the address, or it isn't a valid host address |
 //! | `False` | `NamespaceDenied`, `AmbiguousNamespaceDefault` | no group is allowed or chosen for the namespace |
 //! | `False` | `ProviderUnavailable`, `ProviderRefused` | the group's IPAM provider doesn't reply, or refuses |
+//! | `False` | `Awaited` | the provider hasn't replied yet; this reason is never written to a Service |
 //! | `False` | `ProviderMistaken` | the provider's response is invalid |
 //! | `False` | `MultiPoolRefused` | multi-pool conflicts with another setting |
 //! | `False` | `StatusOverwritten` | another controller wrote to the status; the allocator leaves its entries alone |
@@ -25,43 +27,20 @@ use crds::annotations::LOAD_BALANCER_CLASSES;
 use crds::class;
 use crds::event::{MAX_MESSAGE_BYTES, truncate};
 use crds::record::{self, updated_condition};
-use crds::service::annotation;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use k8s_openapi::jiff::Timestamp;
 
 use crate::allocation::decide::AddressGrant;
 use crate::allocation::message_parts::{join_all, join_limited};
-use crate::allocation::refusal::Refusal;
+use crate::allocation::other_balancers::OtherBalancer;
+use crate::allocation::refusal::{Refusal, requesting_annotation};
 
 pub const CONDITION_TYPE: &str = record::ALLOCATED;
 
 /// The condition's reason when another controller has overwritten the Service's status.
 pub(crate) const REASON_OVERWRITTEN: &str = "StatusOverwritten";
 
-/// Other load balancers that the allocator recognizes. Each entry lists the conditions or annotations that identify the
-/// load balancer, followed by advice on how to stop it.
-const KNOWN_CONTROLLERS: [(&[&str], &str); 3] = [
-    (
-        &["cilium.io/IPAMRequestSatisfied", "io.cilium/lb-ipam-request-satisfied"],
-        "Cilium's LB-IPAM manages this Service: set defaultLBServiceIPAM: none in its chart, and restart \
-         cilium-operator. Delete a CiliumLoadBalancerIPPool only after kubectl purelb move has taken over its \
-         Services",
-    ),
-    (
-        &[
-            "metallb.io/ip-allocated-from-pool",
-            "metallb.universe.tf/ip-allocated-from-pool",
-        ],
-        "MetalLB manages this Service: take over its other Services with kubectl purelb move. Then remove it, or start \
-         it with --lb-class=metallb.io/metallb",
-    ),
-    (
-        &["kube-vip.io/vipHost"],
-        "kube-vip manages this Service: take over its other Services with kubectl purelb move. Then set its variable \
-         lb_class_only to \"true\", or svc_enable to \"false\"",
-    ),
-];
 /// Advice for when the Service's conditions and annotations don't identify the other controller.
 const UNKNOWN_CONTROLLER_ADVICE: &str = "Switch that controller off (K3s: --disable=servicelb)";
 
@@ -135,7 +114,8 @@ impl AllocatedCondition {
         if self.is_true { "True" } else { "False" }
     }
 
-    /// Whether the Service already has this condition. Only the status, reason and stable message prefix are compared.
+    /// Whether the Service already has this condition. Only the status, the reason, the stable message prefix
+    /// and the requesting annotation are compared.
     pub fn is_set_on(&self, service: &Service) -> bool {
         allocated_condition(service).is_some_and(|current| {
             let has_cause = if self.cause == self.message {
@@ -143,7 +123,8 @@ impl AllocatedCondition {
             } else {
                 current.message.starts_with(&self.cause)
             };
-            current.status == self.status() && current.reason == self.reason && has_cause
+            let has_source = requesting_annotation(&current.message) == requesting_annotation(&self.message);
+            current.status == self.status() && current.reason == self.reason && has_cause && has_source
         })
     }
 
@@ -177,9 +158,7 @@ pub(crate) fn other_controller_advice(service: &Service) -> String {
         return class_conflict_advice(class);
     }
 
-    let has_mark = |mark: &&str| record::condition(service, mark).is_some() || annotation(service, mark).is_some();
-    let known = KNOWN_CONTROLLERS.iter().find(|(marks, _)| marks.iter().any(has_mark));
-    let advice = known.map_or(UNKNOWN_CONTROLLER_ADVICE, |(_, advice)| advice);
+    let advice = OtherBalancer::managing(service).map_or(UNKNOWN_CONTROLLER_ADVICE, |balancer| balancer.advice);
     format!("{advice}. Or create the Service again with spec.loadBalancerClass purelb.io/purelb")
 }
 
@@ -277,7 +256,7 @@ mod tests {
         }]}});
         let annotated = |key: &str| serde_json::json!({"metadata": {"annotations": {key: "x"}}});
 
-        for (service, expected) in [
+        for (mut service, expected) in [
             (cilium, "Cilium's LB-IPAM manages this Service"),
             (
                 annotated("metallb.io/ip-allocated-from-pool"),
@@ -286,8 +265,21 @@ mod tests {
             (annotated("kube-vip.io/vipHost"), "kube-vip manages this Service"),
             (annotated("other"), "Switch that controller off (K3s"),
         ] {
-            let advice = other_controller_advice(&serde_json::from_value(service).unwrap());
+            service["spec"] = serde_json::json!({"type": "LoadBalancer"});
+            let crds::SlimService(parsed) = serde_json::from_value(service).unwrap();
+            let advice = other_controller_advice(&parsed);
             assert!(advice.starts_with(expected), "{advice}");
+        }
+    }
+
+    #[test]
+    fn module_documentation_lists_every_reason() {
+        let (table, _) = include_str!("condition.rs").split_once("\nuse ").unwrap();
+        let (_, function) = include_str!("refusal.rs").split_once("fn condition_reason").unwrap();
+        let (function, _) = function.split_once("\n    }\n").unwrap();
+
+        for reason in function.split('"').skip(1).step_by(2) {
+            assert!(table.contains(&format!("`{reason}`")), "{reason}");
         }
     }
 

@@ -107,6 +107,12 @@ pub fn decide_addresses(
     request: &AddressRequest,
     current: &[IpAddr],
 ) -> Result<AddressGrant, Refusal> {
+    let mut grant = renumber_and_choose(ledger, request, current).map_err(|refusal| request.name_source(refusal))?;
+    grant.shortfall = grant.shortfall.map(|refusal| request.name_source(refusal));
+    Ok(grant)
+}
+
+fn renumber_and_choose(ledger: &Ledger, request: &AddressRequest, current: &[IpAddr]) -> Result<AddressGrant, Refusal> {
     let Some(renumbered) = renumber::RenumberedRequest::new(ledger, request, current) else {
         return choose_addresses(ledger, request, current);
     };
@@ -132,13 +138,13 @@ fn choose_addresses(ledger: &Ledger, request: &AddressRequest, current: &[IpAddr
 
     let mut addresses: Vec<IpAddr> = Vec::new();
     let mut notes = AllocationDetails::default();
+    let mut has_served_family = false;
     let families = ctx.wanted_families(current);
     for &family in &families {
         let pins = of_family(&request.pinned, family);
         let held = of_family(current, family);
         let result = if !pins.is_empty() && ctx.wants_each_group && request.pin_source.is_some() {
-            let taken = ctx.take_pinned(&pins, held.clone(), &mut notes);
-            taken.and_then(|taken| ctx.take_from_each_group(family, unique(taken.into_iter().chain(held)), &mut notes))
+            ctx.take_pinned_and_each_group(family, &pins, &held, &mut notes)
         } else if !pins.is_empty() {
             ctx.take_pinned(&pins, held, &mut notes)
         } else if ctx.wants_each_group {
@@ -147,18 +153,25 @@ fn choose_addresses(ledger: &Ledger, request: &AddressRequest, current: &[IpAddr
             ctx.take_from_first_group(family, held, &mut notes)
         };
         match result {
-            Ok(taken) => addresses.extend(taken),
+            Ok(taken) => {
+                has_served_family |= !taken.is_empty();
+                addresses.extend(taken);
+            }
             // The provider hasn't replied yet. Its reply triggers another reconciliation.
             Err(refusal @ Refusal::Awaited { .. }) => return Err(refusal),
-            // With `PreferDualStack`, a missing family is tolerated as long as the other family succeeds.
-            Err(refusal) if request.may_degrade && families.len() > 1 => notes.shortfall = Some(refusal),
+            // With `PreferDualStack`, a missing family is tolerated as long as the other family succeeds. The
+            // Service keeps its addresses in the refused family, unless it moves to a group that lacks the family.
+            Err(refusal) if request.may_degrade && families.len() > 1 => {
+                if refusal.condition_reason() != "NoPoolOfFamily" {
+                    addresses.extend(of_family(current, family));
+                }
+                notes.shortfall = Some(refusal);
+            }
             Err(refusal) => return Err(refusal),
         }
     }
 
-    if addresses.is_empty()
-        && let Some(refusal) = notes.shortfall
-    {
+    if !has_served_family && let Some(refusal) = notes.shortfall {
         return Err(refusal);
     }
 
@@ -376,6 +389,29 @@ impl<'a> AllocationContext<'a> {
             taken.extend(held.into_iter().filter(|ip| !pins.contains(ip)));
         }
         Ok(taken)
+    }
+
+    /// Takes the static IPs, and an address from every other named group. A new static IP replaces the Service's other
+    /// addresses in its group.
+    fn take_pinned_and_each_group(
+        &self,
+        family: Family,
+        pins: &[IpAddr],
+        held: &[IpAddr],
+        notes: &mut AllocationDetails,
+    ) -> AddressResult {
+        let taken = self.take_pinned(pins, held.to_vec(), notes)?;
+        let is_replaced = |ip: &IpAddr| {
+            let mut groups = self.usable_groups().filter(|group| self.group_contains(group, *ip));
+            groups.any(|group| {
+                taken
+                    .iter()
+                    .any(|new| !held.contains(new) && self.group_contains(group, *new))
+            })
+        };
+
+        let kept = held.iter().filter(|ip| !is_replaced(ip));
+        self.take_from_each_group(family, unique(taken.iter().chain(kept).copied()), notes)
     }
 
     fn check_pinned(&self, ip: IpAddr, held: &[IpAddr]) -> Result<(), Refusal> {

@@ -114,7 +114,7 @@ pub fn addresses_kept(
         ),
         _ if ledger.has_sharing_partners(*ip, &request.service, &request.claim) => format!(
             "{ip} stays, because other Services share it. To move them, give them all a new key in \
-             purelb.io/allow-shared-ip, together with purelb.io/re-evaluate"
+             purelb.io/allow-shared-ip, together with purelb.io/re-evaluate. Set that annotation once, with kubectl"
         ),
         Some(group) => format!(
             "{ip} stays, because it belongs to ServiceGroup {group}, which the Service would get today. To move it, \

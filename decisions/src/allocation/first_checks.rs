@@ -1,6 +1,8 @@
 //! Tracks which addresses have *served*, meaning that a node has announced them. An address that has served may have
 //! clients, so it is never replaced just because a node reports a conflict.
 //!
+//! An address that the allocator adopts from a Service's status has served too, under PureLB or another load balancer.
+//!
 //! There is one exception. If a node has probed an address in advance, it announces the address immediately and checks
 //! for conflicts in parallel. This is the address's *first check*. If that node reports a conflict within
 //! `FIRST_CHECK_TIME`, the address still counts as new and can be replaced.
@@ -23,8 +25,8 @@ use crate::Uptime;
 /// check takes less than two seconds, unless `arpBurstRate` delays it. The rest is time for the report to arrive.
 const FIRST_CHECK_TIME: Duration = Duration::from_secs(5);
 
-/// The state of each address's first conflict check. Covers only addresses that were first announced after this process
-/// started.
+/// The state of each address's first conflict check. Covers only addresses that were first announced or adopted after this
+/// process started.
 #[derive(Debug, Default)]
 pub struct FirstChecks(BTreeMap<IpAddr, FirstCheck>);
 
@@ -37,6 +39,8 @@ enum FirstCheck {
         at: Uptime,
     },
     Failed,
+    /// The address was in use before the allocator adopted it, so no check can make it count as new.
+    Adopted,
 }
 
 impl FirstChecks {
@@ -64,6 +68,11 @@ impl FirstChecks {
                 self.0.insert(ip, FirstCheck::Started { node, at: now });
             }
         }
+    }
+
+    /// Marks addresses that were adopted from a Service's status as served.
+    pub fn mark_adopted(&mut self, addresses: &[IpAddr]) {
+        self.0.extend(addresses.iter().map(|ip| (*ip, FirstCheck::Adopted)));
     }
 
     /// Returns the `addresses` that a node has announced at some point, except those that failed their first conflict

@@ -1,9 +1,11 @@
 //! Applies MetalLB's and Cilium's annotations (*foreign annotations*) to a Service's address request.
 //!
-//! Earlier releases ignored these annotations, so their values may be stale. They therefore affect only the choice of
-//! new addresses, and don't replace an existing address unless the Service is re-evaluated. Bellwether's own settings
-//! and `purelb.io/last-addresses` take precedence over them.
+//! A value that the allocator finds on a running Service may be stale, for example because an earlier release ignored
+//! it. A value therefore replaces an existing address only if it was edited, if the Service is re-evaluated, or if the
+//! Service has to move anyway. Bellwether's own settings take precedence over foreign annotations, and
+//! `purelb.io/last-addresses` takes precedence over values that weren't edited.
 
+mod edits;
 mod remarks;
 
 use std::net::IpAddr;
@@ -11,13 +13,15 @@ use std::net::IpAddr;
 use crds::annotations::{self, ADDRESSES, ALLOW_SHARED_IP, ALLOW_SHARED_IP_NAMESPACES, LAST_ADDRESSES, SERVICE_GROUP};
 use crds::prefix::host_part;
 use crds::record::Granted;
-use crds::service::annotation;
+use crds::service::{annotation, ingress_entries};
 use crds::servicegroup::Group;
 use crds::{Classes, Family, ServiceKey};
 use k8s_openapi::api::core::v1::Service;
 
+use self::edits::RequestRecord;
 use crate::allocation::claim::AddressClaim;
-use crate::allocation::ledger::Ledger;
+use crate::allocation::decide::decide_addresses;
+use crate::allocation::ledger::{HolderConflict, Ledger};
 use crate::allocation::refusal::Refusal;
 use crate::allocation::request::{
     AddressRequest, ParsedService, SharingSettings, named_groups, parse_families, parse_pinned, parse_service,
@@ -31,9 +35,14 @@ pub fn read_service(service: &Service, classes: &Classes, ledger: &Ledger) -> Pa
         ParsedService::Request(request) => request,
         other => return other,
     };
-    match ForeignRequest::new(service, ledger).apply_to(&mut request) {
+
+    let foreign = ForeignRequest::new(service, ledger);
+    match foreign.apply_to(&mut request) {
         Ok(()) => ParsedService::Request(request),
-        Err(refusal) => ParsedService::Invalid(request.service, refusal),
+        Err(refusal) => {
+            let key = foreign.addresses.map(|addresses| addresses.key);
+            ParsedService::Invalid(request.service, refusal.requested_by(key))
+        }
     }
 }
 
@@ -47,6 +56,22 @@ pub fn read_claim(service: &Service, ledger: &Ledger) -> AddressClaim {
 struct ForeignAnnotation<'a> {
     key: &'static str,
     value: &'a str,
+}
+
+impl ForeignAnnotation<'_> {
+    fn is_from_cilium(self) -> bool {
+        let mut keys = annotations::FOREIGN_KEYS.iter();
+        keys.any(|(key, owner, _)| *key == self.key && *owner == "Cilium")
+    }
+
+    /// Parses the value as a list of static IPs. An empty `families` allows both families.
+    fn parse_ips(self, families: &[Family]) -> Result<Vec<IpAddr>, Refusal> {
+        let Self { key, value } = self;
+        parse_pinned(Some(value), families, |text| Refusal::InvalidForeignAddress {
+            key,
+            text,
+        })
+    }
 }
 
 /// Returns the Service's MetalLB and Cilium counterparts of the Bellwether annotation `equivalent`, in order of
@@ -66,9 +91,20 @@ fn lists(pins: &[IpAddr], ip: IpAddr) -> bool {
     pins.contains(&ip) || pins.contains(&host_part(ip))
 }
 
+/// Whether `addresses` has the static IP `pin`, which may be an IPv6 host part.
+fn has_pin(addresses: &[IpAddr], pin: IpAddr) -> bool {
+    addresses.iter().any(|ip| lists(&[pin], *ip))
+}
+
 /// Whether `pins` has static IPs in the same family as `ip`, but doesn't include `ip`.
 fn excludes(pins: &[IpAddr], ip: IpAddr) -> bool {
     pins.iter().any(|pin| Family::of(*pin) == Family::of(ip)) && !lists(pins, ip)
+}
+
+/// Removes the former addresses that a static IP in their family, or a re-evaluation, overrides.
+fn drop_overridden_former(request: &mut AddressRequest) {
+    let is_pinned = |ip: &IpAddr| request.pinned.iter().any(|pin| Family::of(*pin) == Family::of(*ip));
+    request.former.retain(|ip| !request.re_evaluate && !is_pinned(ip));
 }
 
 /// A Service's MetalLB and Cilium annotations. All are `None` if the installation is configured to ignore them.
@@ -100,29 +136,51 @@ impl<'a> ForeignRequest<'a> {
         let mut settings = SharingSettings::read(self.service);
         settings.addresses = settings.addresses.or(self.addresses.map(|foreign| foreign.value));
         settings.namespaces = settings.namespaces.or(self.namespaces.map(|foreign| foreign.value));
-        if settings.key.is_none() && self.has_sharing_key() {
-            settings.key = self.sharing_key.map(|foreign| foreign.value);
+        if settings.key.is_none()
+            && let Some(foreign) = foreign_annotations(self.service, ALLOW_SHARED_IP).next()
+            && (self.has_sharing_key() || self.is_assigned_by_other())
+        {
+            settings.key = Some(foreign.value);
             settings.is_permissive = true;
         }
         settings.to_claim(self.service)
     }
 
-    /// Whether the Service has both a MetalLB or Cilium sharing key and a static IP. Without a static IP, the key is
-    /// ignored. The IP isn't validated, so that a typo or a group change can't split up Services that share an address.
+    /// Whether the allocator didn't assign the addresses in the Service's status. The load balancer that did may have
+    /// shared them by its own key, so that key counts even if the allocator would otherwise ignore it.
+    fn is_assigned_by_other(&self) -> bool {
+        ingress_entries(self.service).next().is_some() && Granted::read(self.service).is_none()
+    }
+
+    /// Whether the Service has a MetalLB or Cilium sharing key that is in effect. The key takes effect together with a
+    /// static IP, and then stays in effect without it. The IP isn't validated, so that a typo or a group change can't
+    /// split up Services that share an address.
     pub(crate) fn has_sharing_key(&self) -> bool {
-        self.sharing_key.is_some() && self.has_static_ip()
+        let was_in_effect = || RequestRecord::read(self.service).is_some_and(|record| record.sharing);
+        self.sharing_key.is_some() && (self.has_static_ip() || was_in_effect())
     }
 
     fn has_static_ip(&self) -> bool {
         self.addresses.is_some() || requested_addresses(self.service).is_some()
     }
 
-    /// Parses the static IPs in the foreign annotation, even if another setting overrides them.
+    fn families(&self) -> Vec<Family> {
+        self.service.spec.as_ref().map(parse_families).unwrap_or_default()
+    }
+
+    /// Parses the static IPs in the foreign annotation, even if another setting overrides them. An IP in a family that
+    /// the Service lacks is an error for MetalLB. Cilium accepts such a list, so the IP is skipped.
     fn parse_addresses(&self) -> Option<Result<Vec<IpAddr>, Refusal>> {
-        let ForeignAnnotation { key, value } = self.addresses?;
-        let families = parse_families(self.service.spec.as_ref()?);
-        let to_refusal = |text| Refusal::InvalidForeignAddress { key, text };
-        Some(parse_pinned(Some(value), &families, to_refusal))
+        let foreign = self.addresses?;
+        let families = self.families();
+        if families.is_empty() || !foreign.is_from_cilium() {
+            return Some(foreign.parse_ips(&families));
+        }
+
+        Some(foreign.parse_ips(&[]).map(|mut pins| {
+            pins.retain(|pin| families.contains(&Family::of(*pin)));
+            pins
+        }))
     }
 
     /// The static IPs in the foreign annotation. Empty if one of Bellwether's own settings overrides them.
@@ -191,23 +249,68 @@ impl<'a> ForeignRequest<'a> {
         }
 
         let held = self.ledger.addresses_of(&request.service);
-        if request.re_evaluate {
+        let has_new_ips = self.is_edited(ADDRESSES) && self.static_ips().is_ok_and(|pins| !pins.is_empty());
+        let has_new_pool = self.is_edited(SERVICE_GROUP) && self.group().is_some() && !self.is_in_pool(held);
+        if request.re_evaluate || has_new_ips || has_new_pool {
+            request.re_evaluate |= has_new_pool;
             self.add_choice(request, self.static_ips()?, self.group());
+            drop_overridden_former(request);
         } else if held.is_empty() {
             self.choose_new_addresses(request)?;
+        } else if let Some(moved) = self.request_for_forced_move(request, held) {
+            *request = moved;
         } else {
             self.keep_addresses(request, held);
         }
         Ok(())
     }
 
+    /// Whether there are `addresses`, and all of them come from the group that the foreign pool annotation names.
+    fn is_in_pool(&self, addresses: &[IpAddr]) -> bool {
+        let Some(pool) = self.existing_pool() else { return false };
+        !addresses.is_empty() && addresses.iter().all(|ip| self.origin_of(*ip).as_deref() == Some(pool))
+    }
+
     fn add_choice(&self, request: &mut AddressRequest, pins: Vec<IpAddr>, group: Option<&str>) {
         request.groups.extend(group.map(ToOwned::to_owned));
+        if group.is_some() && group == self.group() {
+            request.group_source = self.pool.map(|foreign| foreign.key);
+        }
         if !pins.is_empty() {
             request.former.retain(|ip| !lists(&pins, *ip));
             request.pinned = pins;
             request.pin_source = self.addresses.map(|foreign| foreign.key);
         }
+    }
+
+    /// If the Service has to release an address, returns a request for what its annotations name, even if they weren't
+    /// edited. Returns `None` if that request would fail and leave the Service without a working address.
+    fn request_for_forced_move(&self, request: &AddressRequest, held: &[IpAddr]) -> Option<AddressRequest> {
+        let contested = self.ledger.contested_addresses(&request.service, &request.claim);
+        let is_moving = |pin: IpAddr| contested.keys().any(|ip| Family::of(*ip) == Family::of(pin));
+        let mut pins = self.static_ips().unwrap_or_default();
+        pins.retain(|pin| is_moving(*pin) || has_pin(held, *pin));
+        if contested.is_empty() || (pins.is_empty() && self.group().is_none()) {
+            return None;
+        }
+
+        let mut moved = request.clone();
+        self.add_choice(&mut moved, pins, self.group());
+        let mut current = held.to_vec();
+        current.retain(|ip| !contested.contains_key(ip));
+        let result = decide_addresses(self.ledger, &moved, &current);
+
+        let refusal = result.as_ref().map_or_else(Some, |grant| grant.shortfall.as_ref());
+        let awaits_provider = refusal.is_some_and(|refusal| !refusal.awaited_groups().is_empty());
+        let is_replaced = |old: &IpAddr| {
+            let mut granted = result.iter().flat_map(|grant| &grant.addresses);
+            granted.any(|ip| Family::of(*ip) == Family::of(*old))
+        };
+        let still_works = |conflict: &HolderConflict| {
+            conflict.is_tolerable && !matches!(conflict.refusal, Refusal::ForeignHost { .. })
+        };
+        let can_wait = result.is_err() && contested.values().all(still_works) && !self.is_assigned_by_other();
+        (contested.keys().all(is_replaced) || awaits_provider || can_wait).then_some(moved)
     }
 
     /// Applies the foreign annotations to a Service that has no address yet. If the Service was restored from a backup
@@ -273,7 +376,7 @@ impl<'a> ForeignRequest<'a> {
         let is_compatible = |pin: &IpAddr| {
             let is_in_family = |ip: &&IpAddr| Family::of(**ip) == Family::of(*pin);
             let mut known = held.iter().chain(&request.former).filter(is_in_family);
-            let is_held = held.iter().any(|ip| lists(&[*pin], *ip));
+            let is_held = has_pin(held, *pin);
             let adds_family = !is_stale && !held.iter().any(|ip| is_in_family(&ip));
             // Don't treat an address in an old IPv6 prefix as a static IP, because the Service would then not be
             // renumbered into the new prefix.
@@ -283,9 +386,9 @@ impl<'a> ForeignRequest<'a> {
         let pins: Vec<IpAddr> = listed.iter().copied().filter(is_compatible).collect();
         let is_in = |group: &str| held.iter().all(|ip| self.origin_of(*ip).as_deref() == Some(group));
 
-        // If an annotation was edited and no longer matches the Service's addresses, the Service must not gain extra
+        // If an annotation is stale and doesn't match the Service's addresses, the Service must not gain extra
         // addresses, either from the default pool or through multi-pool.
-        let has_unmet_pin = is_invalid || listed.iter().any(|pin| !held.iter().any(|ip| lists(&[*pin], *ip)));
+        let has_unmet_pin = is_invalid || listed.iter().any(|pin| !has_pin(held, *pin));
         let has_several_ranges = held.len() > request.families.len().max(1);
         if has_unmet_pin && !has_several_ranges {
             request.multi_pool.get_or_insert(false);

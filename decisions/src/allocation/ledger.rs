@@ -716,8 +716,11 @@ impl Ledger {
         let is_local = self.is_in_local_group(ip);
 
         self.holders_of(ip).filter_map(move |other| {
-            let keeps_sharing = held_at_startup && other.held_at_startup && claim.may_keep_sharing(&other.claim);
-            if other.service == *service || keeps_sharing {
+            // During a migration, the Services on an address are adopted one at a time. Until the last one is, they
+            // share it under the other load balancer's rules.
+            let is_migrating = holder.is_some() && (other.claim.is_foreign || claim.is_foreign);
+            let is_exempt = is_migrating || (held_at_startup && other.held_at_startup);
+            if other.service == *service || (is_exempt && claim.may_keep_sharing(&other.claim)) {
                 return None;
             }
             let obstacle = claim.sharing_obstacle(service, &other.claim, &other.service, is_local)?;
@@ -749,7 +752,8 @@ impl Ledger {
             .any(|selector| selector.split([',', '=', '!', ' ']).any(|word| word == label))
     }
 
-    /// Checks that `service` may hold `ip`, because the address is free, already assigned to it, or shareable.
+    /// Checks that `service` may hold `ip`, because the address is free, already assigned to it, or shareable. An
+    /// address of another load balancer's Service is never shareable.
     ///
     /// # Errors
     /// Returns why the claim is refused. The message names only Services in the same namespace as `service`.
@@ -765,12 +769,27 @@ impl Ledger {
         }
 
         for occupied in std::iter::once(ip).chain(self.old_prefix_aliases(ip)) {
+            self.check_not_served_by_other(occupied, service)?;
             let obstacles: Vec<_> = self.sharing_obstacles(occupied, service, claim).collect();
             if let Some(refusal) = self.refusal_for_obstacles(occupied, service, claim, &obstacles) {
                 return Err(refusal);
             }
         }
         Ok(())
+    }
+
+    /// Fails if another load balancer serves a Service on `ip`, unless `service` already has the address too.
+    fn check_not_served_by_other(&self, ip: IpAddr, service: &ServiceKey) -> Result<(), Refusal> {
+        let foreign = || self.holders_of(ip).filter(|holder| holder.claim.is_foreign);
+        if foreign().next().is_none() || self.addresses_of(service).contains(&ip) {
+            return Ok(());
+        }
+
+        Err(Refusal::ServedByOther {
+            service: service.clone(),
+            ip,
+            holders: RedactedServices::visible_to(service, foreign().map(|holder| &holder.service)),
+        })
     }
 
     /// Builds the error for a Service that can't share `ip`. Only one obstacle is reported. A sharing key mismatch has
@@ -927,6 +946,11 @@ impl Ledger {
             space.exclude(ip);
         }
         Ok(())
+    }
+
+    pub fn has_quarantined_address(&self, service: &ServiceKey) -> bool {
+        let quarantined = self.foreign_hosts.by_address();
+        self.addresses_of(service).iter().any(|ip| quarantined.contains_key(ip))
     }
 
     /// Records that a restored Service got its former address `ip` back.

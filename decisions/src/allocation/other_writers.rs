@@ -1,7 +1,7 @@
 //! Builds the warning event that is emitted when another client keeps reverting the allocator's changes to a Service.
 //!
-//! The API server doesn't record who removes a field. The event therefore lists the likely culprits: the controller
-//! that owns the Service, and the Service's other field managers.
+//! The API server doesn't record who removes a field. The event therefore lists the likely culprits: another load
+//! balancer, the controller that owns the Service, and the Service's other field managers.
 
 use std::cmp::Reverse;
 
@@ -10,6 +10,7 @@ use crds::slim_service::parse_truncated;
 use serde::Deserialize;
 
 use crate::allocation::message_parts::join_all;
+use crate::allocation::other_balancers::OtherBalancer;
 use crate::lists::unique;
 
 /// These three limits are needed because users control how many owners and field managers a Service has, and how long
@@ -59,7 +60,15 @@ struct OwnerObject {
 }
 
 impl OtherWriters {
-    pub fn to_event(&self, part: UndonePart) -> Notice {
+    /// `balancer` is named only for the status, because other load balancers leave the other parts alone.
+    pub fn to_event(&self, part: UndonePart, balancer: Option<&OtherBalancer>) -> Notice {
+        let suspect = match balancer {
+            Some(OtherBalancer { name, .. }) if part == UndonePart::Status => format!(
+                "If {name} is still running, it is the likely cause, because it clears addresses that it didn't \
+                 assign: remove it, or restore its pools. "
+            ),
+            _ => String::new(),
+        };
         let (part, effect) = match part {
             UndonePart::Annotations => (
                 "annotations of purelb.io",
@@ -74,8 +83,8 @@ impl OtherWriters {
         };
         let message = format!(
             "Another client keeps reverting the {part} of this Service, so the allocator restores them at most once a \
-             minute. {effect}. {}Configure that client to leave the {part} alone. If it is none of these, look for a \
-             mutating webhook, or in the audit log",
+             minute. {effect}. {suspect}{}Configure that client to leave the {part} alone. If it is none of these, look \
+             for a mutating webhook, or in the audit log",
             self.describe()
         );
         Notice::warning(Reason::WriteUndone, message)
@@ -113,7 +122,7 @@ mod tests {
 
     fn message_for(metadata: &Value) -> String {
         let writers: OtherWriters = serde_json::from_value(json!({"metadata": metadata})).unwrap();
-        writers.to_event(UndonePart::Annotations).message
+        writers.to_event(UndonePart::Annotations, None).message
     }
 
     #[test]

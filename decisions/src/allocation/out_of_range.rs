@@ -57,7 +57,7 @@ impl OutOfRangeTracker {
         };
         Some(format!(
             "{subject} addresses outside of its ranges: {}. They stay assigned. To move a Service into the \
-             ranges: kubectl annotate service NAME purelb.io/re-evaluate=true; or put the range back",
+             ranges, run this once: kubectl annotate service NAME purelb.io/re-evaluate=true; or put the range back",
             message_parts::join_limited(&ips, ", ")
         ))
     }

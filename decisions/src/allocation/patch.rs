@@ -15,6 +15,7 @@ use serde_json::{Map, Value, json};
 use crate::allocation::announcements::announcement_reports;
 use crate::allocation::condition::{self, AllocatedCondition};
 use crate::allocation::decide::AddressGrant;
+use crate::allocation::foreign_request::ForeignRequest;
 use crate::allocation::ingress_ownership::foreign_entries;
 use crate::allocation::last_addresses;
 use crate::allocation::ledger::Ledger;
@@ -55,6 +56,7 @@ pub fn status_patch(
     re_evaluated: bool,
     ctx: PatchContext<'_>,
 ) -> Option<Value> {
+    let foreign_request = ForeignRequest::new(service, ctx.ledger).record_condition(&grant.addresses, ctx.now);
     let mut updates = vec![
         (condition::CONDITION_TYPE, Some(text.to_condition(service, ctx.now))),
         (class::SERVED, class::condition(service, ctx.namespace, ctx.now)),
@@ -79,6 +81,7 @@ pub fn status_patch(
             changes.extend(reports.annotations(granted.announce == Announce::Auto));
         }
     }
+    updates.push((record::FOREIGN_REQUEST, foreign_request));
 
     if re_evaluated {
         changes.insert(annotations::RE_EVALUATE, None);
@@ -183,7 +186,8 @@ pub fn load_balancer_status(addresses: &[IpAddr]) -> Value {
 /// wrote, and keeps other controllers' entries. Returns `None` if there is nothing to remove.
 pub fn cleanup_patch(service: &Service, classes: &Classes) -> Option<Value> {
     let mut removals = AnnotationChanges::from(annotations::MANAGED_KEYS.map(|key| (key, None)));
-    let managed_types = [&ADDRESS_CONDITIONS[..], &[condition::CONDITION_TYPE, class::SERVED]].concat();
+    let other_types = [condition::CONDITION_TYPE, class::SERVED, record::FOREIGN_REQUEST];
+    let managed_types = [&ADDRESS_CONDITIONS[..], &other_types].concat();
     let conditions = condition::merge_conditions(service, Vec::new(), &managed_types);
 
     // Keep `last-addresses` if the Service was restored from a backup and has a class that this installation doesn't

@@ -5,6 +5,7 @@
 
 use std::net::IpAddr;
 
+use crds::annotations::FOREIGN_KEYS;
 use crds::event::truncate;
 use crds::{Family, ServiceKey};
 
@@ -130,6 +131,18 @@ pub enum Refusal {
         /// Whether the Service or a holder has a sharing key.
         has_key: bool,
     },
+    /// Another load balancer serves a Service that holds the address. Sharing it would take that Service down, because
+    /// the port filter only opens the ports of Bellwether's Services.
+    #[error(
+        "can't assign {ip} to \"{service}\", address also in use by {holders}, which another load balancer serves: \
+         move that Service first (kubectl purelb move {}), or request another address",
+        holders.named().first().map_or_else(|| "NAMESPACE/NAME".to_owned(), ToString::to_string)
+    )]
+    ServedByOther {
+        service: ServiceKey,
+        ip: IpAddr,
+        holders: RedactedServices,
+    },
     /// The Services that hold the requested address are themselves waiting for an address that this Service holds,
     /// either directly or through other Services.
     #[error(
@@ -242,6 +255,15 @@ pub enum Refusal {
         /// The ranges that are full, as they are written in the ServiceGroup.
         ranges: Vec<String>,
     },
+    /// A refusal of what MetalLB's or Cilium's annotation `key` requests.
+    #[error("{refusal} (requested by {key})")]
+    Requested { key: &'static str, refusal: Box<Self> },
+}
+
+/// The annotation that the message of a [`Refusal::Requested`] names. `None` for any other message.
+pub fn requesting_annotation(message: &str) -> Option<&'static str> {
+    let (_, named) = message.strip_suffix(')')?.rsplit_once(" (requested by ")?;
+    FOREIGN_KEYS.iter().map(|(key, ..)| *key).find(|key| *key == named)
 }
 
 /// The message prefix for [`Refusal::Exhausted`].
@@ -316,6 +338,34 @@ pub enum AmbiguousDefaultGroup {
 }
 
 impl Refusal {
+    /// Names the MetalLB or Cilium annotation that made the request, if there is one and the message lacks it.
+    #[must_use]
+    pub(crate) fn requested_by(self, key: Option<&'static str>) -> Self {
+        match key {
+            Some(key) if self.annotation().is_none() => Self::Requested {
+                key,
+                refusal: self.into(),
+            },
+            _ => self,
+        }
+    }
+
+    /// The MetalLB or Cilium annotation that made the refused request, if any.
+    pub const fn annotation(&self) -> Option<&'static str> {
+        match self {
+            Self::Requested { key, .. } | Self::InvalidForeignAddress { key, .. } => Some(*key),
+            _ => None,
+        }
+    }
+
+    /// The refusal without the annotation that made the request. Use it to match on the kind of refusal.
+    pub fn cause(&self) -> &Self {
+        match self {
+            Self::Requested { refusal, .. } => refusal,
+            other => other,
+        }
+    }
+
     /// The `reason` for the Service's `Allocated` condition.
     pub fn condition_reason(&self) -> &'static str {
         match self {
@@ -343,6 +393,7 @@ impl Refusal {
             | Self::InvalidLoadBalancerIp(_)
             | Self::FamilyNotRequested { .. } => "InvalidAddresses",
             Self::NotShared { .. }
+            | Self::ServedByOther { .. }
             | Self::KeyBoundElsewhere { .. }
             | Self::OtherNamespace { .. }
             | Self::Deadlock { .. }
@@ -353,13 +404,14 @@ impl Refusal {
             Self::GroupClosed { .. } | Self::NamespaceConfined { .. } => "NamespaceDenied",
             Self::Ambiguous(_) => "AmbiguousNamespaceDefault",
             Self::MultiPoolBalanced(_) | Self::MultiPoolShared => "MultiPoolRefused",
+            Self::Requested { refusal, .. } => refusal.condition_reason(),
         }
     }
 
     /// The fixed start of the message, which identifies the cause. A change in the rest of the message, such as the
     /// number of used addresses, doesn't cause a new event.
     pub fn message_prefix(&self) -> String {
-        match self {
+        match self.cause() {
             Self::UnknownGroup { group, .. } => format!("unknown pool \"{group}\""),
             Self::Exhausted {
                 group,
@@ -385,7 +437,7 @@ impl Refusal {
 
     /// The group that the refusal concerns, if any.
     pub fn group(&self) -> Option<&str> {
-        match self {
+        match self.cause() {
             Self::UnknownGroup { group, .. }
             | Self::Rejected { group, .. }
             | Self::Awaited { group }
@@ -406,7 +458,7 @@ impl Refusal {
 
     /// A short form of the message, for listing several groups' refusals together.
     pub fn summary(&self) -> String {
-        match self {
+        match self.cause() {
             Self::Exhausted { group, .. } => format!("\"{group}\" is full"),
             Self::NoFamily { group, family, .. } => format!("\"{group}\" has no {family} range"),
             Self::Disabled(group) => format!("\"{group}\" is disabled"),
@@ -417,7 +469,7 @@ impl Refusal {
 
     /// The external groups whose providers the Service is waiting for.
     pub fn awaited_groups(&self) -> Vec<&str> {
-        match self {
+        match self.cause() {
             Self::Awaited { group } | Self::Provider { group, .. } => vec![group],
             Self::AllGroupsFailed { refusals, .. } => refusals.iter().flat_map(Self::awaited_groups).collect(),
             _ => Vec::new(),
@@ -433,7 +485,7 @@ impl Refusal {
 
     /// The value of the `reason` label in the `purelb_address_pool_allocation_rejected_total` metric.
     pub fn metric_label(&self) -> &'static str {
-        match self {
+        match self.cause() {
             Self::UnknownGroup { .. } => "unknown_pool",
             Self::Exhausted { .. }
             | Self::RangesFull { .. }
@@ -448,6 +500,7 @@ impl Refusal {
             | Self::NoPrefix(_)
             | Self::NotSelected(_) => "no_usable_pool",
             Self::NotShared { .. }
+            | Self::ServedByOther { .. }
             | Self::KeyBoundElsewhere { .. }
             | Self::OtherNamespace { .. }
             | Self::Deadlock { .. }

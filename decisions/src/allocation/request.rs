@@ -25,6 +25,8 @@ pub struct AddressRequest {
     /// The groups that the Service names. The Service gets an address from each of them. If the list is empty, groups
     /// are selected by the Service's namespace and labels.
     pub groups: Vec<String>,
+    /// The MetalLB annotation that `groups` was read from, or `None` for `purelb.io/service-group`.
+    pub group_source: Option<&'static str>,
     pub labels: BTreeMap<String, String>,
     /// The static IPs that the Service requests.
     pub pinned: Vec<IpAddr>,
@@ -40,7 +42,8 @@ pub struct AddressRequest {
     pub may_degrade: bool,
     /// Overrides the group's `multiPool` setting, which assigns one address from each range.
     pub multi_pool: Option<bool>,
-    /// Whether the Service's current addresses are reconsidered instead of simply kept (`purelb.io/re-evaluate`).
+    /// Whether the Service's current addresses are reconsidered instead of simply kept. The cause is
+    /// `purelb.io/re-evaluate`, or an edit of MetalLB's pool annotation.
     pub re_evaluate: bool,
     pub claim: AddressClaim,
     /// Events about how the request is written, for example because it uses a deprecated field.
@@ -51,6 +54,16 @@ impl AddressRequest {
     /// Whether the Service requests `ip`, either in full or by its IPv6 host part.
     pub fn is_pinned(&self, ip: IpAddr) -> bool {
         self.pinned.contains(&ip) || self.pinned.contains(&crds::prefix::host_part(ip))
+    }
+
+    /// Adds the MetalLB or Cilium annotation to a refusal, if that annotation requests what was refused.
+    pub(crate) fn name_source(&self, refusal: Refusal) -> Refusal {
+        let source = match refusal {
+            Refusal::Awaited { .. } | Refusal::MultiPoolBalanced(_) | Refusal::MultiPoolShared => None,
+            _ if refusal.group().is_some() && !self.groups.is_empty() => self.group_source,
+            _ => self.pin_source.and_then(annotations::compatible_key),
+        };
+        refusal.requested_by(source)
     }
 
     /// Whether the Service accepts addresses in this IP family.
@@ -128,6 +141,7 @@ fn parse_request(service: &Service, spec: &ServiceSpec, key: ServiceKey) -> Resu
     let mut request = AddressRequest {
         service: key,
         groups,
+        group_source: None,
         labels: service.metadata.labels.clone().unwrap_or_default(),
         pinned: match annotated {
             Some(text) => parse_pinned(Some(text), &families, Refusal::InvalidAddress)?,
@@ -138,7 +152,7 @@ fn parse_request(service: &Service, spec: &ServiceSpec, key: ServiceKey) -> Resu
         families,
         may_degrade: spec.ip_family_policy.as_deref() == Some("PreferDualStack"),
         multi_pool: annotation(service, annotations::MULTI_POOL).map(|value| value == "true"),
-        re_evaluate: annotation(service, annotations::RE_EVALUATE) == Some("true"),
+        re_evaluate: requests_reevaluation(service),
         claim: parse_claim(service),
         events,
     };
@@ -152,6 +166,11 @@ fn parse_request(service: &Service, spec: &ServiceSpec, key: ServiceKey) -> Resu
         request.former = former;
     }
     Ok(request)
+}
+
+/// Whether the Service has `purelb.io/re-evaluate: "true"`.
+pub fn requests_reevaluation(service: &Service) -> bool {
+    annotation(service, annotations::RE_EVALUATE) == Some("true")
 }
 
 fn annotated_addresses(service: &Service) -> Option<&str> {

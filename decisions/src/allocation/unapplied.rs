@@ -40,7 +40,7 @@ impl UnappliedSettings {
             request,
             grant,
         };
-        let foreign = ForeignRequest::new(service, ledger).describe_unapplied(request, &grant.addresses);
+        let foreign = ForeignRequest::new(service, ledger).describe_unapplied(request, grant);
         // Skip these two checks if another load balancer's annotation hasn't been applied, because they don't take that
         // annotation into account.
         let implied = match foreign {
@@ -91,9 +91,9 @@ impl ComparedService<'_> {
     fn next_step(&self, ip: IpAddr) -> &'static str {
         if self.request.claim.sharing.is_some() && !self.ledger.is_in_unnamed_group(ip, self.request) {
             "give all Services that share it a new key in purelb.io/allow-shared-ip, together with \
-             purelb.io/re-evaluate=true"
+             purelb.io/re-evaluate=true. Set that annotation once, with kubectl"
         } else {
-            "set the annotation purelb.io/re-evaluate=true"
+            "set the annotation purelb.io/re-evaluate=true once, with kubectl"
         }
     }
 
@@ -103,6 +103,7 @@ impl ComparedService<'_> {
         let Self { ledger, request, .. } = self;
         let is_named = |group: &String| request.groups.contains(group);
         if request.groups.is_empty()
+            || request.group_source.is_some()
             || self
                 .grant
                 .origins
@@ -222,7 +223,7 @@ impl ComparedService<'_> {
         })?;
         Some(format!(
             "{ip} stays, although the Service would get only one address of ServiceGroup {group} today. To release \
-             it, set the annotation purelb.io/re-evaluate=true"
+             it, set the annotation purelb.io/re-evaluate=true once, with kubectl"
         ))
     }
 

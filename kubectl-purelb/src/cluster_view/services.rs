@@ -299,7 +299,7 @@ fn has_blocked_static_ip(ledger: &Ledger, request: &AddressRequest) -> bool {
     let is_being_vacated = |ip: &IpAddr| ledger.services_holding(*ip).any(|holder| unmet.is_leaving(holder, *ip));
     match decide_addresses(ledger, request, ledger.addresses_of(&request.service)) {
         Ok(_) => false,
-        Err(Refusal::Deadlock { .. }) => true,
+        Err(refusal) if matches!(refusal.cause(), Refusal::Deadlock { .. }) => true,
         Err(_) => !missing.pinned.iter().any(is_being_vacated),
     }
 }

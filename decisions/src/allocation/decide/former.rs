@@ -38,9 +38,7 @@ impl AllocationContext<'_> {
     /// outside the cluster are also numbered from the bottom, so after a conflict, the next address up is probably in
     /// use too.
     pub(super) fn search_order(&self) -> SearchOrder {
-        let quarantined = self.ledger.foreign_hosts().by_address();
-        let held = self.ledger.addresses_of(&self.request.service);
-        if !self.request.former.is_empty() || held.iter().any(|ip| quarantined.contains_key(ip)) {
+        if !self.request.former.is_empty() || self.ledger.has_quarantined_address(&self.request.service) {
             SearchOrder::HighestFirst
         } else {
             SearchOrder::LowestFirst

@@ -83,7 +83,9 @@ pub fn check_offer(
         return Err(refuse(IpamError::InOtherGroup(ip, other.to_owned())));
     }
     match ledger.check_claim(ip, service, claim) {
-        Err(Refusal::NotShared { holders, .. }) => Err(refuse(IpamError::UsedByService(ip, holders))),
+        Err(Refusal::NotShared { holders, .. } | Refusal::ServedByOther { holders, .. }) => {
+            Err(refuse(IpamError::UsedByService(ip, holders)))
+        }
         other => other,
     }
 }

@@ -11,12 +11,13 @@ use crds::annotations::{
 };
 use crds::service::annotation;
 
-use super::{ForeignAnnotation, ForeignRequest, foreign_annotations, lists};
-use crate::allocation::decide::{check_group, decide_addresses};
+use super::{ForeignAnnotation, ForeignRequest, foreign_annotations, has_pin, lists};
+use crate::allocation::decide::{AddressGrant, check_group, decide_addresses};
 use crate::allocation::message_parts::{join_limited, truncate_quoted};
 use crate::allocation::refusal::Refusal;
 use crate::allocation::request::{
-    AddressRequest, SharingSettings, load_balancer_ip, named_groups, requested_addresses, split_list,
+    AddressRequest, SharingSettings, load_balancer_ip, named_groups, requested_addresses, requests_reevaluation,
+    split_list,
 };
 use crate::lists::parse_valid;
 
@@ -30,12 +31,17 @@ impl ForeignAnnotation<'_> {
         format!("{} is {value:?} and has no effect, because {cause}", self.key)
     }
 
+    fn describe_mismatch(self, addresses: &[IpAddr]) -> String {
+        let (addresses, value) = (join_limited(addresses, " and "), truncate_quoted(self.value));
+        format!("The Service keeps {addresses}, although {} is {value:?}", self.key)
+    }
+
     /// The warning for an annotation that is overridden by the setting `winner`. `command`, if given, is a shell
     /// command that makes the annotation take effect.
     fn is_overridden_by(self, winner: &str, command: Option<String>) -> String {
         let start = self.has_no_effect(&format!("{winner} takes precedence"));
         match command {
-            Some(command) => format!("{start}. Remove it, or to use it, run: {command}"),
+            Some(command) => format!("{start}. Remove it, or to use it, run this once: {command}"),
             None => format!("{start}. Remove it"),
         }
     }
@@ -52,6 +58,7 @@ impl ForeignRequest<'_> {
 
         let warnings = [
             self.static_ip_warning(),
+            self.skipped_ip_warning(),
             self.pool_warning(),
             self.sharing_key_warning(),
             self.namespaces_warning(),
@@ -92,7 +99,7 @@ impl ForeignRequest<'_> {
             return is_outside.then(|| {
                 let start = foreign.has_no_effect(&format!("that is outside the ServiceGroups in {SERVICE_GROUP}"));
                 let command = self.reevaluate_command(&[SERVICE_GROUP]);
-                format!("{start}. Remove it, or to use it, run: {command}")
+                format!("{start}. Remove it, or to use it, run this once: {command}")
             });
         };
         let own: Vec<IpAddr> = parse_valid(split_list(own)).collect();
@@ -122,6 +129,16 @@ impl ForeignRequest<'_> {
             "spec.loadBalancerIP"
         };
         Some(foreign.is_overridden_by(winner, Some(command)))
+    }
+
+    fn skipped_ip_warning(&self) -> Option<String> {
+        let (foreign, used) = (self.addresses?, self.parse_addresses()?.ok()?);
+        let skipped = foreign.parse_ips(&[]).ok()?.into_iter().find(|ip| !used.contains(ip))?;
+        Some(format!(
+            "{} lists {skipped}, which is skipped because spec.ipFamilies has no {}: remove it, or add the family",
+            foreign.key,
+            Family::of(skipped)
+        ))
     }
 
     fn pool_warning(&self) -> Option<String> {
@@ -158,6 +175,10 @@ impl ForeignRequest<'_> {
                 let command = self.annotate_command(&format!("{ALLOW_SHARED_IP}-"));
                 Some(foreign.is_overridden_by(ALLOW_SHARED_IP, self.has_static_ip().then_some(command)))
             }
+            None if !self.has_static_ip() && self.has_sharing_key() => Some(format!(
+                "{key} will be ignored if the Service is recreated, because it is read only together with a static IP: \
+                 request one, or use {ALLOW_SHARED_IP}"
+            )),
             None if !self.has_static_ip() => Some(format!(
                 "{key} is read only together with a static IP: request one, or use {ALLOW_SHARED_IP}"
             )),
@@ -180,26 +201,38 @@ impl ForeignRequest<'_> {
         }
     }
 
-    /// If the Service keeps `addresses` even though its foreign annotations request others, returns a message that
+    /// If the Service keeps its addresses even though its foreign annotations request others, returns a message that
     /// explains how to apply the annotations.
-    pub(crate) fn describe_unapplied(&self, request: &AddressRequest, addresses: &[IpAddr]) -> Option<String> {
-        if request.re_evaluate || addresses.is_empty() {
+    pub(crate) fn describe_unapplied(&self, request: &AddressRequest, grant: &AddressGrant) -> Option<String> {
+        let addresses = &grant.addresses;
+        // The shortfall explains a blocked edit, which needs no re-evaluation.
+        let is_blocked = grant.shortfall.is_some() && (self.is_edited(ADDRESSES) || self.is_edited(SERVICE_GROUP));
+        if requests_reevaluation(self.service) || addresses.is_empty() || is_blocked {
             return None;
+        }
+
+        if let Some(foreign) = self.pool
+            && self.is_edited(SERVICE_GROUP)
+            && self.existing_pool().is_none()
+            && named_groups(self.service).is_empty()
+        {
+            let start = foreign.describe_mismatch(addresses);
+            return Some(format!(
+                "{start}, an unknown pool. It moves once a ServiceGroup has that name"
+            ));
         }
 
         let (foreign, obstacle) = self
             .unapplied_static_ip(request, addresses)
             .or_else(|| self.unapplied_pool(request, addresses))?;
-        let start = format!(
-            "The Service keeps {}, although {} is {:?}",
-            join_limited(addresses, " and "),
-            foreign.key,
-            truncate_quoted(foreign.value)
-        );
+        let start = foreign.describe_mismatch(addresses);
         let command = self.reevaluate_command(&[]);
         Some(match obstacle {
-            Some(refusal) => format!("{start}: {refusal}. Correct that, and then run: {command}"),
-            None => format!("{start}. To move it, run: {command}"),
+            Some(refusal) => format!(
+                "{start}: {}. Correct that, and then run this once: {command}",
+                refusal.cause()
+            ),
+            None => format!("{start}. To move it, run this once: {command}"),
         })
     }
 
@@ -214,7 +247,7 @@ impl ForeignRequest<'_> {
         // Skip static IPs in a family in which the Service has no address, because that problem has its own message.
         let is_replaced = |pin: &IpAddr| {
             let has_family = addresses.iter().any(|ip| Family::of(*ip) == Family::of(*pin));
-            has_family && !addresses.iter().any(|ip| lists(&[*pin], *ip))
+            has_family && !has_pin(addresses, *pin)
         };
         if !pins.iter().any(is_replaced) {
             return None;

@@ -28,14 +28,16 @@ const fn kind_if_naming_services(refusal: &Refusal) -> Option<&'static str> {
     match refusal {
         Refusal::Exhausted { .. } => Some("full"),
         Refusal::NotShared { .. } => Some("key"),
+        Refusal::ServedByOther { .. } => Some("foreign"),
         Refusal::Deadlock { .. } => Some("deadlock"),
         Refusal::OtherNamespace { .. } => Some("namespace"),
         Refusal::OtherEndpoints { .. } => Some("endpoints"),
         Refusal::PortInUse { .. } => Some("port"),
         Refusal::Reserved { .. } => Some("reserved"),
         Refusal::Provider { .. } => Some("provider"),
-        // `AllGroupsFailed` only wraps other refusals, which are tested individually.
+        // `AllGroupsFailed` and `Requested` only wrap other refusals, which are tested individually.
         Refusal::AllGroupsFailed { .. }
+        | Refusal::Requested { .. }
         | Refusal::Disabled(_)
         | Refusal::NoPrefix(_)
         | Refusal::NotSelected(_)
@@ -82,7 +84,13 @@ fn provoke_refusals(namespace: &str) -> Vec<Refusal> {
     };
     let pinning = |claim| request_with(Some("10.0.0.1"), "pool", claim);
 
+    let foreign = AddressClaim {
+        is_foreign: true,
+        ..unshared()
+    };
+
     let cases: Vec<RefusalCase> = vec![
+        (pinning(unshared()), "10.0.0.1", vec![(other, foreign)]),
         (pinning(unshared()), "10.0.0.1", vec![(other, unshared())]),
         (
             pinning(unshared()),
@@ -216,6 +224,7 @@ fn refusals_hide_names_of_other_namespaces() {
     let kinds = [
         "full",
         "key",
+        "foreign",
         "deadlock",
         "namespace",
         "endpoints",
