@@ -1,39 +1,43 @@
-//! The failure detector: a state machine on injected time.
+//! The failure detector, which uses heartbeats and probes to notice a failed node within about 0.1 s.
 //!
-//! A few nodes probe each node over each of its subnets (see `probe_assignment`). All other nodes check it after an
-//! alert. There is one monitor for each node, local link and remote address, however many VIPs they share: a node can
-//! lose IPv4 and keep IPv6, or lose one of several subnets. [`FailureDetector`] has no clock and no socket. Times are
-//! durations since some start, packets to send are returned, and only `thread` does I/O.
+//! In each of a node's subnets, a few other nodes probe it continuously (see `probe_assignment`). The remaining nodes
+//! only check it after an alert. A *target* is a combination of node, local link and remote address, regardless of how
+//! many VIPs depend on it. Targets are monitored separately because a node can lose IPv4 but keep IPv6, or lose only
+//! one of its subnets. [`FailureDetector`] is a state machine without a clock or sockets: callers pass in the time, and
+//! it returns the packets to send. Only `thread` does I/O.
 //!
 //! With [`ProbeMode::Continuous`]:
 //!
-//! - The target's agent sends a heartbeat every [`HEARTBEAT_INTERVAL`], or at the requested interval. Without a failure
-//!   the only other traffic is an occasional ARP request: see `arp_checks`.
-//! - If a heartbeat is late, the target is *suspect*, and its agent is probed every 10 ms. From the second probe on its
-//!   kernel is probed too, by ARP or neighbour solicitation. A kernel replies at once even if its CPUs are busy or the
-//!   agent was killed. Its VIPs work then, so nothing has to move.
-//! - A kernel gets at most three probes a second in each family, or eight while heartbeats get lost. Its reply counts
-//!   for a second.
-//! - A node may be checking its own IP for conflicts, so ARP probes from 0.0.0.0 only confirm its reply to an ordinary
-//!   request: see `arp_confirmation`.
-//! - Other packets of a suspect delay its timeout by up to a second: its heartbeats may wait in a full queue.
-//! - If neither replies within the timeout, the target is silent. The timeout is 100 ms. It grows with the mean, the
-//!   deviation and the worst of the gaps between replies, and by 50 ms while heartbeats get lost.
-//! - If this node lags because its CPUs are busy, it probes less often and decides later.
-//! - Time in which this node did not run is subtracted from every silence. It is measured against
-//!   [`FailureDetector::next_deadline`].
-//! - Only three replies from the agent in a row end a silence: the kernel of a rebooted node replies before the node
-//!   has any VIP.
+//! - The target's agent sends a heartbeat every [`HEARTBEAT_INTERVAL`], or at the requested interval. While nothing
+//!   fails, the only other traffic is the probes that request the heartbeats, and an occasional ARP request: see
+//!   `arp_checks`.
+//! - If a heartbeat is late, the target becomes *suspect*, and its agent is probed every 10 ms. Starting with the
+//!   second probe, its kernel is also probed with ARP or NDP. A kernel replies immediately even if its CPUs are busy or
+//!   its agent was killed. In that case its VIPs still work, so they don't have to move.
+//! - A kernel gets at most three probes per second in each IP family, or eight while heartbeats are being lost. Its
+//!   reply is valid for one second.
+//! - A node may be checking its own IP for conflicts, so an ARP probe from 0.0.0.0 is only used to confirm its reply to
+//!   an ordinary request: see `arp_confirmation`.
+//! - Any other packet from a suspect postpones its timeout by up to a second, because its heartbeats may be stuck in a
+//!   full queue.
+//! - If neither the agent nor the kernel replies within the timeout, the target is *silent*. The timeout is normally
+//!   100 ms. It grows with the mean, deviation and maximum of the gaps between replies, and by another 50 ms while
+//!   heartbeats are being lost.
+//! - If this node runs late because its CPUs are busy, it probes less often and waits longer.
+//! - Time in which this node was stalled doesn't count towards any target's timeout. A stall is measured as the delay
+//!   past [`FailureDetector::next_deadline`].
+//! - A silent target only recovers after three consecutive replies from its agent. Kernel replies don't count, because
+//!   a rebooted node's kernel replies before the node has any VIPs.
 //!
 //! With [`ProbeMode::OnAlert`]:
 //!
-//! - The agent is probed once at the start, and then only after an alert.
-//! - Nodes that probe a target continuously send an *alert* to all other members shortly before its timeout, and a
-//!   second one at the timeout.
-//! - Each receiver of an alert probes agent and kernel itself, at all addresses of the node. It waits for
-//!   30 ms, or longer if its own targets reply irregularly. Successors start at once, other nodes
-//!   after their [`ProbeConfig::alert_delay`].
-//! - While a node is silent at one address, it is probed slowly at its other addresses.
+//! - The target's agent is probed once at the start, and afterwards only in response to an alert.
+//! - A node that probes the target continuously sends an *alert* to all other members shortly before the target's
+//!   timeout, and another one at the timeout.
+//! - Each node that receives an alert probes the agent and the kernel itself, at all of the failing node's addresses.
+//!   It waits 30 ms for a reply, or longer if its own targets reply irregularly. A *successor*, which would take over
+//!   the node's VIPs, starts immediately. Other nodes start after their [`ProbeConfig::alert_delay`].
+//! - While a node is silent at one address, its other addresses are probed at a slow rate.
 
 mod adaptive_timeout;
 mod arp_checks;

@@ -1,27 +1,30 @@
-//! Timeouts that adapt to how regularly a target replies.
+//! Failure timeouts that adapt to how regularly a target's heartbeats arrive.
 
 use std::time::Duration;
 
-/// A heartbeat may be late by its interval divided by this, before the target is suspect.
+/// A heartbeat may be late by the heartbeat interval divided by this value before the target becomes suspect.
 const HEARTBEAT_SLACK_DIVISOR: u32 = 5;
-/// Time for five probes without a reply, counting the one before the suspicion.
+/// The time from when a target becomes suspect until it counts as silent. It allows for five unanswered probes,
+/// counting the one before the suspicion.
 const SUSPICION_TIME: Duration = Duration::from_millis(40);
-/// Limit for what irregular replies add to the timeout. Beyond that, gossip is as fast.
+/// The most that irregular heartbeats can add to the timeout. With a longer timeout, gossip would detect a failure just
+/// as quickly.
 pub(super) const MAX_EXTRA_TIMEOUT: Duration = Duration::from_millis(300);
-/// After a false alarm, the timeout stays at its limit until so many replies in a row were on time: a minute's worth. A
-/// full queue delays all replies alike, so the gaps alone would not show that the load lasts.
+/// After a false alarm, the timeout stays at its maximum until this many consecutive heartbeats have arrived on time,
+/// which takes a minute. A full queue delays all heartbeats equally, so their gaps alone wouldn't show that the
+/// congestion continues.
 const ANSWERS_AFTER_FALSE_ALARM: u32 = 1200;
 
-/// Statistics of the gaps between replies, in seconds.
+/// Statistics about the gaps between a target's replies, in seconds.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct AnswerGapStats {
     mean: f64,
     deviation: f64,
-    /// The largest, slowly forgotten.
+    /// The largest recent gap. It decays slowly.
     worst: f64,
-    /// The replies that must still be on time until a false alarm is forgotten.
+    /// How many more replies must arrive on time before the last false alarm is forgotten.
     answers_to_forget: u32,
-    /// Derived from the statistics above, like `timeout`.
+    /// The longest gap that is still normal. Like `timeout`, it is derived from the statistics above.
     usual_max: Duration,
     timeout: Duration,
 }
@@ -55,19 +58,20 @@ impl AnswerGapStats {
             };
         }
 
-        // RFC 6298 section 2.3, slower: a second's worth of replies rather than a window's.
+        // Smooth the values as in RFC 6298 section 2.3, but more slowly, so that they cover about a second of replies.
         self.deviation += ((gap - self.mean).abs() - self.deviation) / 32.0;
         self.mean += (gap - self.mean) / 32.0;
-        // Half is forgotten after some 350 replies, 18 s.
+        // The largest gap halves after about 350 replies, or 18 s.
         self.worst = gap.max(self.worst * (1.0 - 1.0 / 512.0));
 
-        // Read far more often than a reply comes in.
+        // Cache the derived durations, because they are read far more often than a reply arrives.
         let seconds = |seconds: f64| Duration::try_from_secs_f64(seconds).unwrap_or_default();
         self.usual_max = seconds(self.mean + 4.0 * self.deviation);
         self.timeout = seconds((self.mean + 6.0 * self.deviation).max(1.5 * self.worst));
     }
 
-    /// The silence after which the target is suspect: a little longer than its usual gaps.
+    /// How long a target may go without replying before it becomes suspect. This is slightly longer than its usual
+    /// gaps.
     pub(super) fn suspicion_delay(&self, interval: Duration) -> Duration {
         let latest = self.silence_timeout(interval).saturating_sub(SUSPICION_TIME);
         self.usual_max.clamp(min_suspicion_delay(interval), latest)

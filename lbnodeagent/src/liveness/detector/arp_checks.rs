@@ -1,9 +1,10 @@
 //! Learns which form of ARP request each peer answers, while that peer is alive.
 //!
 //! An *ordinary request* has this node's IP as its sender. A *probe* has 0.0.0.0 (RFC 5227). A host that is checking
-//! its own IP for conflicts, as NetworkManager does before it applies a profile, takes a probe for a conflict and gives
-//! the IP up. A peer therefore gets a probe only right after it has answered an ordinary request, which shows that its
-//! IP is in use. The exceptions are peers that ignore ordinary requests, for example because of strict `rp_filter`.
+//! its own IP for conflicts, as NetworkManager does before it applies a profile, mistakes a probe for a conflict and
+//! gives up the IP. A peer therefore gets a probe only right after it has answered an ordinary request, which shows
+//! that its IP is in use. The exceptions are peers that ignore ordinary requests, for example because of strict
+//! `rp_filter`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -15,10 +16,11 @@ use decisions::placement::peer_state::NeighborProbeParams;
 use super::arp_probe_check::{ArpProbeCheck, CHECK_INTERVAL, LinkProbe, MAX_MISSES};
 use crate::vips::neighbor::frame::Mac;
 
-/// The shortest time between routine requests to one peer. With many peers, the time grows so that the total rate
-/// doesn't.
+/// The minimum time between routine requests to one peer. With many peers, the interval grows so that the total rate
+/// stays constant.
 const MIN_RECHECK_INTERVAL: Duration = Duration::from_mins(1);
-/// How long a result is kept after its next check was due. It must outlast the time for which a peer has no IP.
+/// How long a peer's result is kept after its next check was due. This must be longer than a peer might be without its
+/// IP.
 const RESULT_MEMORY: Duration = Duration::from_hours(1);
 
 /// A link, and a peer's IP and MAC address on it.
@@ -109,7 +111,7 @@ impl ArpChecks {
         };
     }
 
-    /// The peer that has waited longest for a request. Peers without a result come first.
+    /// Returns the peer whose request is most overdue, if any. Peers that have never been checked come first.
     fn find_due_peer(&self, now: Uptime, alive: &[LinkProbe]) -> Option<LinkProbe> {
         let candidates = alive.iter().filter(|(_, probe)| !probe.own_ip.is_unspecified());
         let peer = candidates.min_by_key(|peer| self.result(peer).due_at)?;

@@ -1,8 +1,8 @@
-//! Confirms that the reply to an ordinary ARP request has come from the peer itself.
+//! Confirms that the reply to an ordinary ARP request came from the peer itself.
 //!
-//! A switch with ARP suppression answers ordinary requests even for a dead node, but passes probes from 0.0.0.0 on.
-//! Probes can't be sent first, because the peer may be [checking its IP for conflicts](super::arp_checks). So a probe
-//! follows the reply to an ordinary request, and only the reply to that probe shows that the peer is alive.
+//! A switch with ARP suppression answers ordinary requests even for a dead node, but forwards probes from 0.0.0.0. A
+//! probe can't be sent first, because the peer may be [checking its IP for conflicts](super::arp_checks). The reply to
+//! an ordinary request is therefore followed by a probe, and only the reply to that probe shows that the peer is alive.
 
 use std::time::Duration;
 
@@ -31,7 +31,8 @@ enum Stage {
 pub(super) enum RequestReply {
     /// The peer is alive.
     Trusted,
-    /// A probe must follow. The ordinary requests have taken this much of the peer's timeout.
+    /// A probe must confirm the reply. The duration is how much of the peer's timeout the ordinary requests have used
+    /// up.
     Unconfirmed(Duration),
     /// No request was waiting for a reply.
     Unexpected,
@@ -48,7 +49,8 @@ impl ArpConfirmation {
         matches!(self.stage, Stage::Answered(_))
     }
 
-    /// Records that the next ARP packet is sent. Returns true if it must be a probe instead of an ordinary request.
+    /// Records that another ARP packet is being sent. Returns true if it must be a probe rather than an ordinary
+    /// request.
     pub(super) fn begin_attempt(&mut self, now: Uptime) -> bool {
         self.stage = match self.stage {
             Stage::Answered(at) | Stage::Confirming(at) if now < at + CONFIRMATION_TIMEOUT => Stage::Confirming(at),
@@ -70,7 +72,8 @@ impl ArpConfirmation {
         RequestReply::Unconfirmed(now.saturating_duration_since(since).min(CONFIRMATION_TIMEOUT))
     }
 
-    /// Records a reply that shows that the peer's kernel is alive. It `is_confirmed` if it answers a probe.
+    /// Records a reply that shows that the peer's kernel is alive. `is_confirmed` says whether it was a reply to a
+    /// probe.
     pub(super) const fn finish(&mut self, is_confirmed: bool) {
         self.stage = Stage::Idle;
         self.trusted_replies = if is_confirmed {

@@ -1,9 +1,9 @@
-//! Finds out whether a link passes ARP probes, which are requests from 0.0.0.0 (RFC 5227).
+//! Finds out whether a link delivers ARP probes, which are ARP requests from 0.0.0.0 (RFC 5227).
 //!
-//! A switch with ARP suppression replies to ordinary requests from its cache, even for a dead node, but passes probes
-//! on. A switch with ARP inspection may drop probes. Once a peer's agent is silent, these two cases look alike. So
-//! probes are tried in advance on healthy peers, and repeatedly, because switches get reconfigured. Pure: time is a
-//! parameter.
+//! A switch with ARP suppression answers ordinary requests from its cache, even for a dead node, but forwards probes. A
+//! switch with ARP inspection may drop probes. Once a peer's agent has gone silent, the two kinds of switch can't be
+//! told apart. Probes are therefore tested in advance on healthy peers, and the test is repeated because switches can
+//! be reconfigured. This module doesn't read a clock: callers pass in the time.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,16 +14,16 @@ use decisions::placement::peer_state::NeighborProbeParams;
 
 use crate::vips::neighbor::frame::Mac;
 
-/// The wait for a reply, and so the minimum time between two probes.
+/// How long to wait for a reply, which is also the minimum time between two probes.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Average time between probes while they pass, for all links together.
+/// The average time between probes across all links, as long as they are answered.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Time between probes on a link that drops them. Its switch may log each one.
+/// The time between probes on a link that drops them. It is long because the switch may log each one.
 const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_mins(1);
-/// Consecutive probes without a reply after which a link counts as dropping them.
+/// A link counts as dropping probes after this many in a row go unanswered.
 pub(super) const MAX_MISSES: u32 = 2;
 
-/// A link, and a probe for a peer on it.
+/// A link index, and the parameters for probing a peer on that link.
 pub(super) type LinkProbe = (u32, NeighborProbeParams);
 
 #[derive(Clone, Debug, Default)]
@@ -35,7 +35,8 @@ pub(super) struct ArpProbeCheck {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct LinkResult {
-    /// Also selects the next peer. Ports may be configured differently, so a peer is probed until it replies.
+    /// The number of answered probes, which also selects the next peer. Switch ports can be configured differently, so
+    /// the same peer is probed until it replies.
     replies: usize,
     misses: u32,
     due_at: Uptime,
@@ -51,11 +52,11 @@ impl ArpProbeCheck {
         now >= self.next_poll_at
     }
 
-    /// Returns the probe to send now. `healthy` has a probe for each peer whose heartbeats arrive.
+    /// Returns the probe to send now, if any. `healthy` lists a probe for each peer whose heartbeats are arriving.
     pub(super) fn poll(&mut self, now: Uptime, healthy: &[LinkProbe]) -> Option<LinkProbe> {
         self.next_poll_at = now + REPLY_TIMEOUT;
 
-        // A peer that has failed in the meantime says nothing about the switch.
+        // Only count a miss if the peer is still healthy. If it has failed, that says nothing about the switch.
         if let Some((link, _)) = self.unanswered.take().filter(|probe| healthy.contains(probe)) {
             let result = self.links.entry(link).or_default();
             result.misses = result.misses.saturating_add(1);
@@ -76,14 +77,14 @@ impl ArpProbeCheck {
         self.unanswered
     }
 
-    /// Handles an ARP reply to 0.0.0.0.
+    /// Handles the reply to an ARP probe.
     pub(super) fn handle_reply(&mut self, now: Uptime, link: u32, ip: IpAddr, mac: Mac) {
         let is_answered = |(probed_link, probe): &mut LinkProbe| (*probed_link, probe.ip, probe.mac) == (link, ip, mac);
         if self.unanswered.take_if(is_answered).is_none() {
             return;
         }
 
-        // A link that is long overdue has no healthy peers, or no longer exists.
+        // Don't count links whose check is long overdue, because they have no healthy peers or no longer exist.
         let others = self
             .links
             .iter()

@@ -4,17 +4,18 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 
-/// Packets by kind, and false alarms. Cheap to clone.
+/// Counts the failure detector's packets by kind, and its false alarms. Clones share the counters.
 #[derive(Clone, Debug, Default)]
 pub struct DetectorCounters {
     packets: Family<[(&'static str, &'static str); 1], Counter>,
-    /// Silences that ended within a second: no real failure ends that fast.
+    /// How often a silent target replied again within a second. No real failure ends that quickly.
     pub false_alarms: Counter,
 }
 
 impl DetectorCounters {
-    /// Probes to agents, replies to theirs, probes to kernels, alerts about missing nodes, and dropped packets (bad
-    /// signature, unknown node or replay).
+    /// The label values for packet kinds. In order, they count probes to agents, replies to other agents' probes,
+    /// probes to kernels, alerts about unresponsive nodes, and packets that were dropped because of a bad signature, an
+    /// unknown node or a replay.
     const PACKET_KINDS: [&str; 5] = ["probe", "answer", "kernel", "call", "refused"];
 
     pub fn register(&self, registry: &mut Registry) {
@@ -27,7 +28,7 @@ impl DetectorCounters {
         }
     }
 
-    /// Returns the previous count.
+    /// Counts one packet, and returns the previous count.
     pub(super) fn count_packet(&self, kind: &'static str) -> u64 {
         self.packets.get_or_create(&[("kind", kind)]).inc()
     }

@@ -1,7 +1,8 @@
-//! Heartbeats that this node sends to nodes that probe it: one probe a second requests twenty replies.
+//! Sends heartbeats to the nodes that probe this one. A heartbeat is a repeated reply to a probe: one probe per second
+//! requests 20 heartbeats.
 //!
-//! Each reply has its own number, which the probe has reserved, so a replayed reply is worthless. If the next probe is
-//! late, the last reply is repeated for half a second: that probe may wait in a full queue.
+//! Each heartbeat has its own sequence number, which the probe has reserved, so replaying one has no effect. If the
+//! next probe is late, the last heartbeat is repeated for half a second, in case that probe is stuck in a full queue.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,21 +12,22 @@ use decisions::Uptime;
 use super::packet;
 pub use crate::liveness::timers::HEARTBEAT_INTERVAL;
 
-/// How long one probe gets replies.
+/// How long heartbeats are sent in response to one probe.
 const HEARTBEAT_LEASE: Duration = Duration::from_secs(1);
-/// A probe that would get fewer replies than this asks for one only.
+/// If a probe would get fewer heartbeats than this, it requests a single reply instead.
 const MIN_HEARTBEATS_PER_PROBE: u32 = 4;
-/// Several times the number of nodes that probe this one. Further probes get one reply.
+/// The maximum number of heartbeat subscriptions, which is several times the number of nodes that normally probe this
+/// one. Any further probe gets a single reply.
 const MAX_SUBSCRIPTIONS: usize = 64;
 
-/// Number of replies to a probe with this interval, and of the sequence numbers that it reserves; one if it gets a
-/// single reply.
+/// Returns how many replies a probe with this interval requests, which is also how many sequence numbers it reserves. A
+/// zero interval requests one reply.
 pub(super) fn answer_count(answer_interval: Duration) -> u32 {
     let answers = HEARTBEAT_LEASE.as_millis().checked_div(answer_interval.as_millis());
     answers.map_or(1, |answers| u32::try_from(answers).unwrap_or(1).max(1))
 }
 
-/// The reply interval to request for this heartbeat interval. Zero requests one reply.
+/// Converts a heartbeat interval to the reply interval to request in a probe. A result of zero requests a single reply.
 pub(super) fn requested_interval(interval: Duration) -> Duration {
     let answer_interval = packet::truncate_time(interval);
     if answer_count(answer_interval) < MIN_HEARTBEATS_PER_PROBE {
@@ -37,13 +39,13 @@ pub(super) fn requested_interval(interval: Duration) -> Duration {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct IncomingProbe {
-    /// Source of the probe, to which replies go.
+    /// The probe's source address, which the replies are sent to.
     pub source: SocketAddr,
-    /// The process that sent it.
+    /// The session ID of the agent that sent the probe.
     pub session: u64,
-    /// The number of the first reply.
+    /// The sequence number of the first reply.
     pub sequence: u64,
-    /// Interval of the replies; zero: one reply.
+    /// The time between replies. Zero requests a single reply.
     pub answer_interval: Duration,
 }
 
@@ -53,7 +55,7 @@ pub(super) struct HeartbeatSender(Vec<HeartbeatSubscription>);
 #[derive(Clone, Copy, Debug)]
 struct HeartbeatSubscription {
     probe: IncomingProbe,
-    /// The replies still to send, with the repeats of the last one.
+    /// The number of replies left to send, including the repeats of the last one.
     remaining: u32,
     repeats: u32,
     next_at: Uptime,
@@ -61,11 +63,12 @@ struct HeartbeatSubscription {
 
 impl HeartbeatSender {
     pub(super) fn subscribe(&mut self, now: Uptime, mut probe: IncomingProbe) {
-        // No agent requests a shorter interval.
+        // Enforce a minimum interval. No agent requests a shorter one.
         if !probe.answer_interval.is_zero() {
             probe.answer_interval = probe.answer_interval.max(HEARTBEAT_INTERVAL);
             for former in self.0.iter_mut().filter(|former| former.probe.source == probe.source) {
-                // A repeat that is due is still sent, since the new heartbeats begin with the next tick.
+                // Cancel the previous subscription's repeats. If one is due now, still send it, because the new
+                // heartbeats only start at the next tick.
                 let regular = former.remaining.saturating_sub(std::mem::take(&mut former.repeats));
                 former.remaining = regular.max(u32::from(former.next_at <= now));
             }
@@ -77,7 +80,7 @@ impl HeartbeatSender {
         } else {
             1
         };
-        // All heartbeats are sent at the same time, since waking up costs more than a reply.
+        // Align all heartbeats to the same tick, because waking the thread costs more than sending a reply.
         let next_at = if count > 1 {
             next_tick(now, probe.answer_interval)
         } else {
@@ -95,13 +98,13 @@ impl HeartbeatSender {
         self.0.iter().map(|subscription| subscription.next_at).min()
     }
 
-    /// Replies to send now: each probe with the sequence number of this reply.
+    /// Returns the replies to send now. Each is the original probe, with `sequence` set to the reply's number.
     pub(super) fn poll(&mut self, now: Uptime) -> Vec<IncomingProbe> {
         let mut answered = Vec::new();
         for subscription in self.0.iter_mut().filter(|subscription| subscription.next_at <= now) {
             answered.push(subscription.probe);
             subscription.remaining -= 1;
-            // The first sequence number may be `u64::MAX`.
+            // The sequence number is chosen by the peer and could be `u64::MAX`, so let it wrap.
             let step = u64::from(subscription.remaining > subscription.repeats);
             subscription.probe.sequence = subscription.probe.sequence.wrapping_add(step);
             subscription.next_at = next_tick(now, subscription.probe.answer_interval);
@@ -111,7 +114,7 @@ impl HeartbeatSender {
     }
 }
 
-/// The next moment that is a multiple of an interval.
+/// Returns the next time after `now` that is a multiple of `answer_interval`.
 fn next_tick(now: Uptime, answer_interval: Duration) -> Uptime {
     let past = now.since_start().as_nanos().checked_rem(answer_interval.as_nanos());
     now + answer_interval.saturating_sub(Duration::from_nanos_u128(past.unwrap_or_default()))

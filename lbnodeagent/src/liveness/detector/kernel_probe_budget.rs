@@ -1,4 +1,4 @@
-//! Limits the probes to the kernels of peers. They are ARP or neighbour discovery, which switches limit.
+//! Rate-limits the probes to peers' kernels. These are ARP or NDP packets, which many switches limit.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,32 +8,34 @@ use decisions::Uptime;
 
 use super::target_monitor::{KERNEL_ANSWER_TTL, SUSPECT_PROBE_INTERVAL};
 
-/// Probes in a second to one peer in one family, however many subnets it shares with this node.
+/// The maximum number of probes per second to one peer in one IP family, however many subnets it shares with this node.
 const MAX_PROBES: usize = 3;
-/// The same while the network loses packets. With a tenth of them lost, eight probes all fail twice in a million times.
+/// The higher limit that applies while the network is losing packets. With 10% loss in each direction, the chance that
+/// eight probes all fail is about two in a million.
 const MAX_PROBES_WITH_LOSS: usize = 8;
 /// How long the network counts as lossy after a lost heartbeat.
 const LOSS_MEMORY: Duration = Duration::from_secs(20);
 
-/// A node, in one family.
+/// A node name and an IP family.
 pub(super) type Peer = (String, Family);
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct KernelProbeBudget {
-    /// Whether all peers share [`MAX_PROBES`], also with loss. Detection then takes longer.
+    /// Whether all peers in an IP family share one budget of [`MAX_PROBES`], even on a lossy network. This makes
+    /// failure detection slower.
     pub(super) is_paced: bool,
     pub(super) loss_seen_at: Option<Uptime>,
     recent: VecDeque<(Uptime, Peer)>,
 }
 
 impl KernelProbeBudget {
-    /// The probes without a reply that are enough evidence of a failure.
+    /// How many probes must go unanswered before the peer may be considered dead.
     pub(super) fn probes_needed(&self, now: Uptime) -> usize {
         let is_lossy = self.loss_seen_at.is_some_and(|at| now < at + LOSS_MEMORY);
         if is_lossy { MAX_PROBES_WITH_LOSS } else { MAX_PROBES }
     }
 
-    /// The time that the probes beyond [`MAX_PROBES`] take.
+    /// The extra time that is needed to send the probes beyond [`MAX_PROBES`] on a lossy network.
     pub(super) fn loss_margin(&self, now: Uptime) -> Duration {
         SUSPECT_PROBE_INTERVAL * u32::try_from(self.probes_needed(now) - MAX_PROBES).unwrap_or(0)
     }
@@ -49,7 +51,8 @@ impl KernelProbeBudget {
         self.recent.iter().filter(counts).count() >= limit
     }
 
-    /// Takes back the peer's last probe, so that its confirmation can follow at once. A paced budget is a hard limit.
+    /// Removes the peer's last probe from the budget, so that its confirmation can follow immediately. A paced budget
+    /// is a hard limit, so it gives no refunds.
     pub(super) fn refund(&mut self, peer: &Peer) {
         let last = self.recent.iter().rposition(|(_, other)| other == peer);
         if let Some(index) = last
@@ -59,7 +62,8 @@ impl KernelProbeBudget {
         }
     }
 
-    /// Records a probe, unless the peer has got one a moment ago. Returns whether to send it.
+    /// Returns whether a probe may be sent now, and records it if so. It may not if the same peer was probed a moment
+    /// ago.
     pub(super) fn try_spend(&mut self, now: Uptime, peer: Peer) -> bool {
         let is_too_soon = |(at, other): &(Uptime, Peer)| *other == peer && now < *at + SUSPECT_PROBE_INTERVAL * 4 / 5;
         let is_allowed = !self.recent.iter().any(is_too_soon);

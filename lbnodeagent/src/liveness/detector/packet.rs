@@ -1,8 +1,9 @@
-//! Packets of the failure detector: 52 bytes over UDP, authenticated with the gossip keys.
+//! The failure detector's packet format: 52 bytes over UDP, authenticated with keys that are derived from the gossip
+//! keys.
 //!
-//! This module owns the encoding and its keys, without sockets and time. Without a key nobody can create a packet, and
-//! a captured one is worthless: a reply counts only for a pending probe of this very process, and a probe or an alert
-//! is accepted once.
+//! This module only handles encoding and keys, and uses no sockets or clocks. Packets can't be forged without a key,
+//! and replaying one has no effect: a reply only counts for a pending probe from the same process, and a probe or alert
+//! is only accepted once.
 
 use std::time::Duration;
 
@@ -14,27 +15,32 @@ use crate::liveness::members::GossipKeys;
 /// The UDP port on which agents receive these packets.
 pub const DETECTOR_PORT: u16 = 7935;
 
-/// Length of a packet in bytes.
+/// The length of a packet in bytes. Padding may follow. The fields are, with sizes in bytes and integers in big endian:
 ///
-/// Version (1), kind (1), flags (1, bit 0: has taken over), the time of a probe or an alert in `TIME_UNIT` or the
-/// penalty of a reply (1), session (8), sequence (8), the probed or missing node as the first 16 bytes of its name's
-/// SHA-256, and the first 16 bytes of the HMAC-SHA-256 of all that. Integers are big endian. Padding may follow.
+/// - the version (1)
+/// - the kind (1)
+/// - the flags (1), in which bit 0 means that the sender has taken over the recipient's VIPs
+/// - a probe's interval or an alert's silence in `TIME_UNIT`s, or a reply's penalty (1)
+/// - the session ID (8)
+/// - the sequence number (8)
+/// - the probed or unresponsive node, as a truncated SHA-256 hash of its name (16)
+/// - a truncated HMAC-SHA-256 of all preceding fields (16)
 pub const PACKET_LEN: usize = 52;
 const BODY_LEN: usize = 36;
 pub(crate) const TAG_LEN: usize = 16;
 const VERSION: u8 = 1;
 const TIME_UNIT: Duration = Duration::from_millis(10);
 const FLAG_TAKEN_OVER: u8 = 1;
-/// Purpose of the derived key, which differs from the one that encrypts gossip.
+/// The label for deriving the packet key, so that it differs from the key that encrypts gossip.
 const KEY_DERIVATION_LABEL: &[u8] = b"purelb.io standby watch 1";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PacketKind {
-    /// A probe, and the interval of its replies; zero: one reply. See [`truncate_time`].
+    /// A probe, with the requested interval between replies. Zero requests a single reply. See [`truncate_time`].
     Probe(Duration),
-    /// A reply, with the sender's penalty in the subnet.
+    /// A reply, with the sender's health penalty in this subnet.
     Answer(u8),
-    /// An alert: a node has not replied for this long. See [`truncate_time`].
+    /// An alert that a node hasn't replied for this long. See [`truncate_time`].
     Alert(Duration),
 }
 
@@ -62,7 +68,7 @@ fn to_time_units(time: Duration) -> u8 {
     u8::try_from(time.as_millis() / TIME_UNIT.as_millis()).unwrap_or(u8::MAX)
 }
 
-/// A time as packets encode it: up to 2.55 s, in hundredths of a second.
+/// Rounds a duration down to what a packet can encode: a multiple of 10 ms, up to 2.55 s.
 pub fn truncate_time(time: Duration) -> Duration {
     TIME_UNIT * u32::from(to_time_units(time))
 }
@@ -71,22 +77,22 @@ pub fn truncate_time(time: Duration) -> Duration {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DetectorPacket {
     pub kind: PacketKind,
-    /// The sender of the probe has announced VIPs of the other node.
+    /// Set in a probe if its sender has announced some of the recipient's VIPs.
     pub has_taken_over: bool,
     /// A random number that the probing process chooses when it starts.
     pub session: u64,
-    /// Sequence number of the probe or alert.
+    /// The sequence number of the probe, reply or alert.
     pub sequence: u64,
-    /// The probed or missing node, see [`node_id`].
+    /// The node that is being probed or reported as unresponsive: see [`node_id`].
     pub node: [u8; 16],
 }
 
-/// A node name in a packet.
+/// Hashes a node name to the fixed-size ID that packets use.
 pub fn node_id(name: &str) -> [u8; 16] {
     first_bytes(&Sha256::digest(name))
 }
 
-/// Keys of the packets: the first one signs, all verify.
+/// The keys for authenticating packets. The first is used for signing, and all are accepted when verifying.
 #[derive(Clone)]
 pub struct PacketKeys(Vec<Hmac<Sha256>>);
 
@@ -97,7 +103,7 @@ impl std::fmt::Debug for PacketKeys {
 }
 
 impl PacketKeys {
-    /// Derives them from the gossip keys.
+    /// Derives the packet keys from the gossip keys.
     pub fn new(keys: &GossipKeys) -> Self {
         Self(keys.raw_keys().filter_map(derive_key).collect())
     }
@@ -132,7 +138,8 @@ impl DetectorPacket {
         first_bytes(&body)
     }
 
-    /// Decodes a received packet; `None` if none of the keys has signed it, or its kind is unknown.
+    /// Decodes a received packet. Returns `None` if its signature doesn't match any key, or if its version or kind is
+    /// unknown.
     pub fn decode(bytes: &[u8], keys: &PacketKeys) -> Option<Self> {
         let (body, tag) = bytes.split_first_chunk::<BODY_LEN>()?;
         if !keys.verify(body, tag) {
@@ -154,7 +161,7 @@ impl DetectorPacket {
     }
 }
 
-/// All zeros if there are fewer than `N` bytes.
+/// Returns the first `N` bytes, or all zeros if `bytes` is shorter than that.
 fn first_bytes<const N: usize>(bytes: &[u8]) -> [u8; N] {
     bytes.first_chunk().copied().unwrap_or([0; N])
 }

@@ -1,33 +1,34 @@
-//! Replay protection: each probe gets one reply.
+//! Replay protection, which makes sure that each probe is only answered once.
 //!
-//! A process numbers its probes upwards. For each process this module keeps the highest number and which of the
-//! [`WINDOW_SIZE`] numbers below it have arrived, so that packets may overtake each other, as over two links (like RFC
-//! 4303 section 3.4.3).
+//! Each sending process has a session ID, and gives its probes increasing sequence numbers. For each session, this
+//! module stores the highest number seen, and which of the [`WINDOW_SIZE`] numbers up to it have arrived, as in RFC
+//! 4303 section 3.4.3. The window allows for reordering, for example when packets take different links.
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// More than there are nodes, each of which has one session. They take 160 KiB.
+/// The maximum number of sessions to remember. Each node has one, so this is more than any cluster needs. They use
+/// about 160 KiB in total.
 const MAX_SESSIONS: usize = 4096;
-/// Numbers below the highest that may still come.
+/// How far a sequence number may lag behind the highest one before it is rejected.
 const WINDOW_SIZE: u64 = 64;
 
-/// Probes that have arrived, by the processes that sent them.
+/// Records which probes have been received from each session.
 #[derive(Debug, Default)]
 pub(crate) struct ReplayWindow {
     sessions: BTreeMap<u64, SessionWindow>,
-    /// The sessions by age. A forgotten one starts again at the end.
+    /// The sessions, oldest first. If an evicted session appears again, it is added at the end.
     order: VecDeque<u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct SessionWindow {
     highest: u64,
-    /// Bit n: the number n below the highest has arrived.
+    /// Bit n is set if the sequence number `highest - n` has been received.
     received: u64,
 }
 
 impl ReplayWindow {
-    /// Returns whether this probe arrives for the first time.
+    /// Records a probe, and returns false if it is a replay or too old.
     pub(crate) fn check_and_record(&mut self, session: u64, sequence: u64) -> bool {
         if !self.sessions.contains_key(&session) {
             if self.order.len() >= MAX_SESSIONS

@@ -1,4 +1,5 @@
-//! The monitors of all targets, the intervals that they share, and the heartbeats for other nodes.
+//! The failure detector's state machine. It holds the monitors for all targets, the intervals that they share, and the
+//! heartbeats that this node sends to others.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr};
@@ -22,41 +23,42 @@ use super::target_monitor::{
 };
 use crate::vips::neighbor::frame::Mac;
 
-/// Limit per family for all targets together, except suspect ones. With more than twenty targets the intervals grow and
-/// detection becomes slower, but the traffic does not grow.
+/// The maximum rate of replies per IP family, across all targets except suspect ones. With more than 20 targets, the
+/// intervals grow. Detection then gets slower, but the traffic stays constant.
 const MAX_ANSWERS_PER_SECOND: u32 = 400;
-/// Least time for a node to reply after an alert: enough for three probes of either kind.
+/// The minimum time that a node gets to reply after an alert about it. This is enough for three probes to its agent and
+/// three to its kernel.
 const ALERT_CHECK_TIMEOUT: Duration = Duration::from_millis(30);
-/// Interval of probes to nodes with [`ProbeMode::Slow`].
+/// The interval between probes to targets in [`ProbeMode::Slow`].
 const SLOW_PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// Smaller lags are the timer's granularity.
+/// A delay shorter than this is normal timer inaccuracy, and doesn't count as lag.
 const TIMER_SLACK: Duration = Duration::from_millis(5);
-/// If the detector lags because this node's CPUs are busy, heartbeats become rarer: their interval is this many times
-/// the lag, up to [`MAX_LAG_INTERVAL`].
+/// If the detector lags because this node's CPUs are busy, it requests fewer heartbeats. Their interval becomes this
+/// multiple of the average lag, up to [`MAX_LAG_INTERVAL`].
 const LAG_INTERVAL_FACTOR: u32 = 8;
 const MAX_LAG_INTERVAL: Duration = Duration::from_millis(400);
 
 #[derive(Clone, Debug, Default)]
 pub struct FailureDetector {
-    /// Sorted by target. Indexes are valid until the next [`FailureDetector::set_targets`].
+    /// Sorted by target. An index into this list is valid until the next call to [`FailureDetector::set_targets`].
     monitors: Vec<(ProbeTarget, TargetMonitor)>,
-    /// Indexes of monitors with pending work. Nearly always few.
+    /// The indexes of the monitors that have pending work. There are usually only a few.
     active: BTreeSet<usize>,
-    /// By the node's id in packets.
+    /// The indexes of each node's monitors, keyed by the node ID that packets use.
     indexes_by_node: HashMap<[u8; 16], Vec<usize>>,
-    /// By sequence number: the index of the monitor, and when the reply is due.
+    /// The expected replies by sequence number, each with its monitor's index and the time at which it is due.
     pending_answers: BTreeMap<u64, (usize, Uptime)>,
-    /// Heartbeats for nodes that probe this one.
+    /// The heartbeats that this node sends to the nodes that probe it.
     heartbeats: HeartbeatSender,
-    /// The penalties of this node. Heartbeats carry them, so that peers know them without gossip.
+    /// This node's health penalty in each subnet. Heartbeats include it, so that peers know it even without gossip.
     own_penalties: BTreeMap<IpNet, u8>,
     kernel_probes: KernelProbeBudget,
     pub(super) arp_checks: ArpChecks,
-    /// Sequence number of the last requested reply.
+    /// The sequence number of the most recently requested reply.
     sequence: u64,
     /// When [`FailureDetector::poll`] should be called next.
     poll_deadline: Option<Uptime>,
-    /// The greatest delay behind `poll_deadline` since the last poll.
+    /// The most that this node has run late, relative to `poll_deadline`, since the last poll.
     lag: Duration,
     mean_lag: Duration,
     timing: ProbeIntervals,
@@ -65,7 +67,7 @@ pub struct FailureDetector {
 }
 
 impl FailureDetector {
-    /// `is_paced` avoids all bursts of kernel probes, and of their replies.
+    /// If `is_paced` is set, kernel probes are spread out, so that neither they nor their replies come in bursts.
     pub fn new(is_paced: bool) -> Self {
         let mut detector = Self::default();
         detector.kernel_probes.is_paced = is_paced;
@@ -76,7 +78,7 @@ impl FailureDetector {
         self.own_penalties = penalties;
     }
 
-    /// The penalty for a reply to a peer at this address.
+    /// Returns the penalty to report to `peer`, which is this node's penalty in the peer's subnet.
     pub fn own_penalty(&self, peer: IpAddr) -> u8 {
         self.own_penalties
             .iter()
@@ -84,7 +86,7 @@ impl FailureDetector {
             .map_or(0, |(_, penalty)| *penalty)
     }
 
-    /// Monitors of targets that stay keep their state.
+    /// Replaces the probe targets. A target that was already being probed keeps its state.
     pub fn set_targets(&mut self, now: Uptime, assignment: &ProbeAssignment) {
         self.revision += 1;
         let count = |targets: usize| u32::try_from(targets).unwrap_or(u32::MAX);
@@ -104,7 +106,7 @@ impl FailureDetector {
             .map(|(index, (target, monitor))| (target, (index, monitor)))
             .collect();
         let added = assignment.keys().filter(|target| !previous.contains_key(target));
-        // First probes are spread over the interval, or over a longer time if there are very many.
+        // Spread the first probes over one interval, or over a longer time if there are many new targets.
         let spacing = answer_spacing.max(self.timing.interval / count(added.count()).max(1));
         let mut start_times = (0..).map(|position| now + spacing * position);
 
@@ -141,7 +143,7 @@ impl FailureDetector {
         self.update_alert_timeout();
     }
 
-    /// Extends the timeout after alerts if the continuous targets reply irregularly.
+    /// Lengthens the timeout for checks after an alert if the continuously probed targets reply irregularly.
     fn update_alert_timeout(&mut self) {
         let answering = self
             .active
@@ -157,7 +159,7 @@ impl FailureDetector {
         self.monitors.binary_search_by(|(other, _)| other.cmp(target)).ok()
     }
 
-    /// Drops the state of a target. For silences that a fault of this node has caused.
+    /// Discards a target's state. Use this if it only went silent because of a fault on this node.
     pub fn reset_target(&mut self, now: Uptime, target: &ProbeTarget) {
         if let Some(index) = self.index_of(target)
             && let Some((_, monitor)) = self.monitors.get_mut(index)
@@ -167,7 +169,7 @@ impl FailureDetector {
         }
     }
 
-    /// Handles an authenticated alert: a node has not replied to the sender for this long.
+    /// Handles an authenticated alert, which says that `node` hasn't replied to the alert's sender for `silence`.
     pub fn handle_alert(&mut self, now: Uptime, node: &[u8; 16], silence: Duration) {
         self.discount_lag(now);
         self.update_alert_timeout();
@@ -187,16 +189,17 @@ impl FailureDetector {
         }
     }
 
-    /// Handles an authenticated probe of another agent. The next poll replies to it, and later ones send the requested
-    /// heartbeats.
+    /// Handles an authenticated probe from another agent. The next poll replies to it, and later polls send the
+    /// requested heartbeats.
     pub fn handle_probe(&mut self, now: Uptime, probe: IncomingProbe) {
         self.heartbeats.subscribe(now, probe);
     }
 
-    /// Handles an authenticated reply to a probe of this process.
+    /// Handles an authenticated reply to one of this process's probes.
     pub fn handle_agent_answer(&mut self, now: Uptime, sequence: u64, penalty: u8) {
         self.discount_lag(now);
-        // Each reply counts once, except the last heartbeat while the next ones are outstanding.
+        // Each reply is only accepted once. The exception is a probe's last heartbeat, which may be repeated until the
+        // next probe's heartbeats arrive.
         let pending = self.pending_answers.remove(&sequence);
         let Some((index, at)) = pending.or_else(|| self.find_repeated_heartbeat(sequence)) else {
             return;
@@ -205,7 +208,8 @@ impl FailureDetector {
         if now.saturating_duration_since(at) < MAX_ANSWER_AGE
             && let Some((_, monitor)) = self.monitors.get_mut(index)
         {
-            // A heartbeat is lost if the second one after it has come. Several in a row are an outage.
+            // A heartbeat counts as lost if the next two have arrived without it. Several missing in a row are an
+            // outage, not packet loss.
             let is_missing = |steps: u32| {
                 let earlier = self.pending_answers.get(&sequence.wrapping_sub(steps.into()));
                 earlier.is_some_and(|it| it.0 == index && it.1 + steps * HEARTBEAT_INTERVAL == at)
@@ -218,14 +222,16 @@ impl FailureDetector {
             monitor.handle_agent_answer(now, self.timing.interval);
             self.revision += u64::from(std::mem::replace(&mut monitor.penalty, penalty) != penalty);
             if sequence == monitor.last_heartbeat {
-                // The next probe is sent before another reply would be due, so that there is no gap.
+                // Send the next probe before the next heartbeat would be due, so that the heartbeats continue without a
+                // gap.
                 monitor.next_probe_at = monitor.next_probe_at.min(now + self.timing.interval / 2);
             }
         }
         self.postpone_deadline();
     }
 
-    /// The index of the monitor whose target may repeat this heartbeat, and since when.
+    /// Finds the monitor whose target may be repeating the heartbeat with this sequence number. Returns its index, and
+    /// when the repeats were first allowed.
     fn find_repeated_heartbeat(&self, sequence: u64) -> Option<(usize, Uptime)> {
         self.active.iter().find_map(|index| {
             let (repeated, since) = self.monitors.get(*index)?.1.repeated_heartbeat?;
@@ -263,7 +269,7 @@ impl FailureDetector {
         self.postpone_deadline();
     }
 
-    /// Gives the confirmation the time and the attempts that the answered request has used up.
+    /// Gives back the time and the probe budget that the answered request used, so that its confirmation can use them.
     fn await_confirmation(&mut self, now: Uptime, answered: &ProbeTarget, delay: Duration) {
         self.kernel_probes.refund(&(answered.node.clone(), Family::V4));
         for (target, monitor) in self.monitors_of(Some(answered)) {
@@ -293,8 +299,8 @@ impl FailureDetector {
         }
     }
 
-    /// Handles any other packet of a node whose kernel was probed. It only delays the timeout, because a node that
-    /// receives nothing still sends.
+    /// Handles any other IP packet from a node whose kernel has been probed. This only postpones the timeout. It
+    /// doesn't prove that the node works, because a node that can't receive packets can still send them.
     pub fn handle_peer_traffic(&mut self, now: Uptime, link: u32, family: Family, mac: Mac) {
         self.discount_lag(now);
         let sender = self.find_probed(now, link, mac, |probed_ip| Family::of(probed_ip) == family);
@@ -312,7 +318,7 @@ impl FailureDetector {
         self.postpone_deadline();
     }
 
-    /// The target at this Ethernet address whose kernel was probed a moment ago.
+    /// Finds the target with this link and MAC address whose kernel was probed recently, at an IP that `matches`.
     fn find_probed(&self, now: Uptime, link: u32, mac: Mac, matches: impl Fn(IpAddr) -> bool) -> Option<ProbeTarget> {
         let (target, _) =
             self.active
@@ -327,7 +333,7 @@ impl FailureDetector {
         Some(target.clone())
     }
 
-    /// The monitors of a target's node.
+    /// Returns all monitors for the same node as `target`.
     fn monitors_of(&mut self, target: Option<&ProbeTarget>) -> impl Iterator<Item = &mut (ProbeTarget, TargetMonitor)> {
         let first = target.map(|target| self.monitors.partition_point(|(other, _)| other.node < target.node));
         self.monitors
@@ -336,19 +342,20 @@ impl FailureDetector {
             .take_while(move |(other, _)| target.is_some_and(|target| target.node == other.node))
     }
 
-    /// A reply moves the next deadline back. It never moves forward: lag would then be discounted again for each
-    /// packet, and a flood of packets would keep a dead node alive.
+    /// Postpones the poll deadline after a reply. The deadline must never move earlier here. Otherwise the same lag
+    /// would be discounted again for every packet, and a packet flood could keep a dead node alive.
     fn postpone_deadline(&mut self) {
         self.poll_deadline = self.poll_deadline.max(self.next_deadline());
     }
 
-    /// Probes less often while this node is short of CPU time.
+    /// Lengthens the heartbeat interval while this node is short of CPU.
     fn adapt_interval_to_lag(&mut self) {
         let lag_interval = (LAG_INTERVAL_FACTOR * self.mean_lag).min(MAX_LAG_INTERVAL);
         self.timing.interval = self.timing.base_interval.max(lag_interval);
     }
 
-    /// Subtracts the time in which this node did not run from every silence.
+    /// If this node is running late, subtracts the delay from every target's silence, so that a local stall isn't
+    /// blamed on the peers.
     fn discount_lag(&mut self, now: Uptime) {
         let Some(due) = self.poll_deadline else { return };
         let lag = now.saturating_duration_since(due);
@@ -363,12 +370,12 @@ impl FailureDetector {
         }
     }
 
-    /// Returns the messages to send now. Pass all received packets in first, or unread replies count as silence.
+    /// Returns the messages to send now. Pass in all received packets first, or unread replies will count as silence.
     pub fn poll(&mut self, now: Uptime) -> Vec<OutgoingMessage> {
         let is_due = self.poll_deadline.is_some_and(|at| at <= now);
         self.discount_lag(now);
         if is_due {
-            // Capped, so that one long pause does not dominate the mean.
+            // Cap the sample, so that one long pause doesn't dominate the mean.
             let lag = std::mem::take(&mut self.lag).min(MAX_LAG_INTERVAL / LAG_INTERVAL_FACTOR);
             self.mean_lag = (31 * self.mean_lag + lag) / 32;
             self.adapt_interval_to_lag();
@@ -407,8 +414,8 @@ impl FailureDetector {
         messages
     }
 
-    /// Updates the states of the active monitors, and adds their due probes to `messages`. Returns the nodes about
-    /// which an alert is due, each with its silence.
+    /// Updates the state of each active monitor, and adds any probes that are due to `messages`. Returns the nodes to
+    /// send an alert about, each with how long it has been unresponsive.
     fn poll_monitors(
         &mut self,
         now: Uptime,
@@ -526,7 +533,7 @@ impl FailureDetector {
                 && target.address.is_ipv4()
                 && monitor.state.is_answering()
             {
-                // The configured address may be a VIP that the peer does not hold yet.
+                // Use the peer's node IP, because the configured address may be a VIP that it doesn't hold yet.
                 probe.ip = target.address;
                 alive.push((target.link, probe));
                 healthy.extend(monitor.is_healthy().then_some((target.link, probe)));
@@ -535,8 +542,8 @@ impl FailureDetector {
         self.arp_checks.poll(now, &alive, &healthy)
     }
 
-    /// While a node is silent at one of its addresses, it is probed at the others too. If it is unresponsive at more
-    /// than two of a family, these take turns.
+    /// While a node is silent at one address, its other addresses are probed too. If more than two of its addresses in
+    /// one IP family are unresponsive, they are probed in turn.
     fn probe_other_addresses(&mut self, now: Uptime, node: &[u8; 16]) {
         let Some(indexes) = self.indexes_by_node.get(node) else {
             return;
@@ -571,8 +578,8 @@ impl FailureDetector {
         }
     }
 
-    /// When to call [`FailureDetector::poll`] next if no packet arrives. `None` while there is nothing to probe or
-    /// reply to.
+    /// Returns when to call [`FailureDetector::poll`] next if no packet arrives. Returns `None` if there are no probes
+    /// or heartbeats to send.
     pub fn next_deadline(&self) -> Option<Uptime> {
         self.active
             .iter()
@@ -582,12 +589,13 @@ impl FailureDetector {
             .min()
     }
 
-    /// Grows with every change of a state, so that callers need not compare the states.
+    /// A counter that increases whenever a target's state changes, so that callers don't have to compare all states.
     pub const fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Without an alert, the states of targets with [`ProbeMode::OnAlert`] may be old.
+    /// Returns each target's state. Targets in [`ProbeMode::OnAlert`] aren't checked regularly, so their states may be
+    /// out of date.
     pub fn peer_states(&self) -> PeerStates {
         self.monitors
             .iter()
@@ -595,7 +603,7 @@ impl FailureDetector {
             .collect()
     }
 
-    /// The penalties that targets have sent with their last replies. Those of 0 are left out.
+    /// Returns the health penalty from each target's latest reply. Targets without a current penalty are omitted.
     pub fn peer_penalties(&self) -> BTreeMap<ProbeTarget, u8> {
         let demoted = self
             .monitors
@@ -606,7 +614,7 @@ impl FailureDetector {
             .collect()
     }
 
-    /// Last replies of silent nodes.
+    /// Returns when each silent target last replied.
     pub fn last_seen(&self) -> impl Iterator<Item = (ProbeTarget, Uptime)> {
         let silent = self
             .monitors
@@ -615,7 +623,7 @@ impl FailureDetector {
         silent.map(|(target, monitor)| (target.clone(), monitor.silent_since))
     }
 
-    /// The start of each monitor, and its timeout.
+    /// Returns each target with the time at which monitoring started, and its current timeout.
     pub(crate) fn timings(&self) -> impl Iterator<Item = (ProbeTarget, Uptime, Duration)> {
         self.monitors.iter().map(|(target, monitor)| {
             let timeout = match monitor.config.mode {
@@ -626,7 +634,7 @@ impl FailureDetector {
         })
     }
 
-    /// The number of false alarms since the last call.
+    /// Returns the number of false alarms since the previous call.
     pub(crate) const fn take_false_alarms(&mut self) -> u64 {
         std::mem::replace(&mut self.false_alarms, 0)
     }

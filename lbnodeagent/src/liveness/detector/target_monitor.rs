@@ -1,4 +1,4 @@
-//! The state of one probe target: when to probe it, and what its replies mean.
+//! Monitors one probe target: decides when to probe it, and derives its state from its replies.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -14,34 +14,36 @@ use crate::liveness::timers::SILENT_PROBE_INTERVAL;
 pub(super) use crate::liveness::timers::{KERNEL_ANSWER_TTL, TAKEOVER_NOTICE_PERIOD};
 
 pub(super) const SUSPECT_PROBE_INTERVAL: Duration = Duration::from_millis(10);
-/// Time from the first alert until the target counts as silent.
+/// The first alert is sent this long before the target's timeout.
 const ALERT_LEAD_TIME: Duration = Duration::from_millis(25);
-/// Delay between neighbours in the ring when they check a node after an alert, unless they take over VIPs of it. A
-/// thousand simultaneous probes to a dead node would go to every port of a switch, and delay the takeover.
+/// After an alert, each node in the ring waits this much longer than the previous one before it checks the target,
+/// unless it is taking over the target's VIPs. A thousand simultaneous probes to a dead node would be flooded to every
+/// switch port, and delay the takeover.
 pub const ALERT_STAGGER: Duration = Duration::from_millis(5);
-/// Least time between a reply and the next alert.
+/// After a target has replied to a check, further alerts about it are ignored for this long.
 const ALERT_COOLDOWN: Duration = Duration::from_millis(100);
-/// If the gossip drops a node within this time after an alert that got no reply, its kernel is probed at once.
+/// If gossip drops a node within this time after an alert that it never answered, its kernel is probed immediately.
 const ALERT_MEMORY: Duration = Duration::from_secs(5);
-/// Interval at which a recovered node is notified that its VIPs were taken over.
+/// How often a recovered node is notified that its VIPs were taken over.
 const TAKEOVER_NOTICE_INTERVAL: Duration = Duration::from_millis(100);
-/// Replies in a row that end a silence.
+/// How many consecutive replies a silent target must send before it counts as alive again.
 const RECOVERY_ANSWERS: u32 = 3;
-/// A silence that ends within this time was a false alarm: no real failure ends that fast.
+/// If a silent target replies again within this time, it was a false alarm. No real failure ends that quickly.
 pub(super) const FALSE_ALARM_WINDOW: Duration = Duration::from_secs(1);
-/// Replies to older probes are ignored.
+/// A reply is ignored if it arrives later than this.
 pub(super) const MAX_ANSWER_AGE: Duration = Duration::from_secs(1);
-/// The other nodes probe a kernel one after the other, at this distance. It has to reply to all of them.
+/// When many nodes probe the same kernel, each one starts this long after the previous one, because the kernel has to
+/// answer all of them.
 pub(super) const KERNEL_PROBE_STAGGER: Duration = Duration::from_millis(400);
 
-/// How often a node is probed.
+/// When a target is probed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProbeMode {
-    /// After an alert.
+    /// Only after another node has sent an alert about it.
     OnAlert,
-    /// Periodically as well, since gossip considers the node dead.
+    /// After an alert, and also at a slow rate, because gossip considers the node dead.
     Slow,
-    /// All the time, on behalf of the other nodes.
+    /// Continuously. This node alerts the other nodes if the target fails.
     #[default]
     Continuous,
 }
@@ -50,10 +52,10 @@ pub enum ProbeMode {
 pub struct ProbeConfig {
     pub neighbor_probe: Option<NeighborProbeParams>,
     pub mode: ProbeMode,
-    /// This node takes over VIPs of the target, and notifies it when it recovers.
+    /// Whether this node would take over some of the target's VIPs. If so, it notifies the target when that recovers.
     pub is_successor: bool,
-    /// Delay before this node checks the target after an alert, unless it is a successor. It is a multiple of
-    /// [`ALERT_STAGGER`].
+    /// How long this node waits after an alert before it checks the target, unless it is a successor. This is a
+    /// multiple of [`ALERT_STAGGER`].
     pub alert_delay: Duration,
 }
 
@@ -62,96 +64,99 @@ pub type ProbeAssignment = BTreeMap<ProbeTarget, ProbeConfig>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OutgoingMessage {
-    /// To the agent.
+    /// A UDP probe to a peer's agent.
     Probe {
-        /// Name of the node; others ignore the probe.
+        /// The probed node's name. Any other node ignores the probe.
         node: String,
         address: IpAddr,
-        /// Sequence number of the reply; each further reply has the next one.
+        /// The sequence number for the first reply. Further replies use the numbers after it.
         sequence: u64,
-        /// Interval of the replies; zero: one reply.
+        /// The time between replies. Zero requests a single reply.
         answer_interval: Duration,
-        /// This node has announced VIPs of the other one meanwhile.
+        /// Whether this node announced some of the peer's VIPs while the peer was silent.
         has_taken_over: bool,
     },
-    /// To the kernel.
+    /// An ARP or NDP request to a peer's kernel.
     KernelProbe {
         link: u32,
         neighbor_probe: NeighborProbeParams,
     },
-    /// To an agent that has probed this one.
+    /// A reply or heartbeat to an agent that has probed this node.
     Answer {
         to: SocketAddr,
-        /// The process that sent the probe.
+        /// The session ID of the agent that sent the probe.
         session: u64,
         sequence: u64,
     },
-    /// Alert to all other members: a node does not reply.
+    /// An alert to all other members that a node has stopped replying.
     Alert {
         node: String,
         sequence: u64,
-        /// Time since its last reply.
+        /// The time since the node's last reply.
         silence: Duration,
     },
 }
 
-/// Intervals that all monitors use.
+/// The intervals that all monitors share.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ProbeIntervals {
-    /// Time between heartbeats without lag.
+    /// The time between heartbeats, before it is adjusted for lag.
     pub(super) base_interval: Duration,
     pub(super) interval: Duration,
     pub(super) slow_interval: Duration,
-    /// Time that a target has to reply after an alert.
+    /// How long a target has to reply after an alert.
     pub(super) alert_timeout: Duration,
-    /// Time for the further probes that a lossy network needs.
+    /// Added to the timeout on a lossy network, to allow for extra probes.
     pub(super) loss_margin: Duration,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct TargetMonitor {
     pub(super) config: ProbeConfig,
-    /// The node is silent at another of its addresses.
+    /// Whether the same node is silent at another address.
     pub(super) is_partly_silent: bool,
-    /// The target replied before its mode became continuous.
+    /// Whether the target had replied before it was switched to continuous probing.
     has_answered_before: bool,
-    /// Start of the check after an alert, until the target replies or times out. May be in the future.
+    /// If a check after an alert is pending, when it starts or started. This is cleared when the target replies or
+    /// times out.
     check_started_at: Option<Uptime>,
-    /// How long the target had been silent for the alert's sender by then.
+    /// How long the target had already been unresponsive when the check started, according to the alert.
     silence_at_check: Duration,
-    /// When the target last replied after an alert.
+    /// When the target last replied to a check after an alert.
     alert_refuted_at: Option<Uptime>,
-    /// The last alert about the target, unless its agent or kernel has replied since.
+    /// When the last alert about the target arrived, unless its agent or kernel has replied since.
     pub(super) unanswered_alert_at: Option<Uptime>,
-    /// Alerts sent since the target's last reply.
+    /// The number of alerts sent since the target's last reply.
     alerts_sent: u8,
     pub(super) kernel_probed_at: Option<Uptime>,
-    /// Probes to its kernel, at any address of the family, since its last reply.
+    /// The number of probes sent to the node's kernel since its last reply, counting all of its addresses in this IP
+    /// family.
     pub(super) unanswered_kernel_probes: usize,
     pub(super) arp_confirmation: ArpConfirmation,
-    /// The penalty in the target's last reply.
+    /// The health penalty that the target reported in its last reply.
     pub(super) penalty: u8,
-    /// If the node is unresponsive at many addresses, they are probed in turns: the position of this one, and their number.
+    /// If the node is unresponsive at many addresses, they are probed in turn. This holds this address's position, and
+    /// the number of addresses.
     pub(super) turn: Option<(u64, u64)>,
     pub(super) state: PeerState,
-    /// The state at the last poll.
+    /// The state at the previous poll.
     pub(super) reported_state: PeerState,
-    /// This and the next two times move forward by the time in which this node did not run.
+    /// When monitoring started. This time and the next two are shifted forward whenever this node stalls.
     pub(super) started_at: Uptime,
     agent_seen_at: Option<Uptime>,
-    /// In the future while a reply from the kernel counts.
+    /// When the kernel last replied, plus the time for which that reply stays valid. It can therefore be in the future.
     pub(super) kernel_seen_at: Option<Uptime>,
     probed_at: Option<Uptime>,
-    /// Sequence number of the last requested heartbeat.
+    /// The sequence number of the last heartbeat that the latest probe requested.
     pub(super) last_heartbeat: u64,
-    /// The same for the request before, and the time of the new one, until a newer reply comes. The target repeats that
-    /// heartbeat while the new request is delayed.
+    /// The previous probe's last sequence number, and when the latest probe was sent. The target repeats that heartbeat
+    /// until the latest probe reaches it. This is cleared when a newer reply arrives.
     pub(super) repeated_heartbeat: Option<(u64, Uptime)>,
     pub(super) next_probe_at: Uptime,
     pub(super) gaps: AnswerGapStats,
     answer_streak: u32,
     takeover_notice_until: Uptime,
-    /// The last reply before the target became silent.
+    /// When the target last replied before it went silent.
     pub(super) silent_since: Uptime,
 }
 
@@ -201,12 +206,12 @@ impl TargetMonitor {
             self.next_probe_at = now;
         }
 
-        // Replies from before the change of mode are outdated.
+        // When the target switches to continuous probing, its earlier replies are too old to base a timeout on.
         let is_answering = self.state.is_answering();
         if previous_mode != ProbeMode::Continuous && config.mode == ProbeMode::Continuous && is_answering {
             if previous_mode == ProbeMode::OnAlert && !self.is_partly_silent {
-                // The target counts as alive only after a reply. Otherwise an isolated node would count one peer
-                // after the other as alive.
+                // Don't assume that the target is alive until it replies. Otherwise an isolated node would keep seeing
+                // live peers, as it switched from one to the next.
                 self.reset(now);
                 self.has_answered_before = true;
             } else {
@@ -217,8 +222,9 @@ impl TargetMonitor {
             }
         }
         if previous_mode == ProbeMode::OnAlert && config.mode == ProbeMode::Slow && is_answering {
-            // A node that hasn't replied since an alert is probably dead. It still counts as alive if the check ran
-            // out of kernel probes, or if the alert came during the cooldown.
+            // If the node hasn't replied since a recent alert, it is probably dead, so probe its kernel without waiting
+            // for a turn. It can still be marked as alive if the earlier check ran out of kernel probes, or if the
+            // alert arrived during the cooldown.
             if is_paced || !is_recent(self.unanswered_alert_at, now, ALERT_MEMORY) {
                 self.await_turn(now);
             }
@@ -226,12 +232,13 @@ impl TargetMonitor {
         }
     }
 
-    /// A target that is probed only after alerts may have recovered long ago.
+    /// Whether the target has a penalty that is known to be current. A target that is only probed after alerts may have
+    /// recovered long ago.
     pub(super) fn has_current_penalty(&self) -> bool {
         self.penalty > 0 && self.config.mode != ProbeMode::OnAlert
     }
 
-    /// Has the kernel count as alive until it is this node's turn to probe it.
+    /// Treats the target's kernel as alive until it is this node's turn to probe it.
     pub(super) fn await_turn(&mut self, now: Uptime) {
         let position = self.config.alert_delay.div_duration_f64(ALERT_STAGGER);
         if position > 0.0 {
@@ -239,7 +246,7 @@ impl TargetMonitor {
         }
     }
 
-    /// Drops the state and the times of all replies.
+    /// Resets the state to `Unknown`, and forgets all earlier replies.
     pub(super) fn reset(&mut self, now: Uptime) {
         self.state = PeerState::Unknown;
         self.has_answered_before = false;
@@ -258,7 +265,8 @@ impl TargetMonitor {
         self.state == PeerState::Unknown
     }
 
-    /// Whether its state follows from regular probes.
+    /// Whether the target is currently probed at the heartbeat rate. That also applies to a new target, until its state
+    /// is known.
     fn is_continuous(&self) -> bool {
         self.config.mode == ProbeMode::Continuous || self.is_unknown()
     }
@@ -267,7 +275,7 @@ impl TargetMonitor {
         self.config.mode != ProbeMode::OnAlert || self.is_partly_silent || self.state != PeerState::Agent
     }
 
-    /// Whether it needs probes or a decision.
+    /// Whether the monitor has any probes to send or a timeout to check.
     pub(super) fn is_active(&self, now: Uptime) -> bool {
         self.is_probed_without_alert() || self.check_started_at.is_some() || now < self.takeover_notice_until
     }
@@ -280,7 +288,8 @@ impl TargetMonitor {
         }
     }
 
-    /// Schedules a check after an alert, at once for a successor. Returns false if the alert is ignored.
+    /// Schedules a check of the target after an alert. A successor starts it immediately, and other nodes after
+    /// `delay`. Returns false if the alert is ignored.
     pub(super) fn start_alert_check(&mut self, now: Uptime, silence: Duration, delay: Duration) -> bool {
         let is_refuted = is_recent(self.alert_refuted_at, now, ALERT_COOLDOWN);
         if self.is_continuous() || self.is_unresponsive() || self.check_started_at.is_some() || is_refuted {
@@ -298,7 +307,7 @@ impl TargetMonitor {
         true
     }
 
-    /// Returns the silence of a continuous target, if an alert about it is due.
+    /// If an alert about a continuously probed target is due, returns how long the target has been unresponsive.
     pub(super) fn take_due_alert(&mut self, now: Uptime, timing: ProbeIntervals) -> Option<Duration> {
         if self.config.mode != ProbeMode::Continuous || matches!(self.state, PeerState::Unknown | PeerState::Unheard) {
             return None;
@@ -306,13 +315,13 @@ impl TargetMonitor {
 
         let silence = self.silence_since(now, self.agent_seen_at.max(self.kernel_seen_at));
         let alerts_due = if self.state == PeerState::Silent {
-            // For members that the first alert has not reached.
+            // Send a second alert, in case the first one didn't reach all members.
             2
         } else {
             u8::from(silence + ALERT_LEAD_TIME >= self.timeout(timing))
         };
 
-        // Each alert is sent once until the target replies, even if discounted lag shortens the silence.
+        // Send each alert only once until the target replies, even if discounting lag makes the silence shorter again.
         let is_due = alerts_due > self.alerts_sent;
         self.alerts_sent = self.alerts_sent.max(alerts_due);
         is_due.then_some(silence)
@@ -321,13 +330,15 @@ impl TargetMonitor {
     pub(super) fn handle_agent_answer(&mut self, now: Uptime, interval: Duration) {
         let is_unresponsive = self.is_unresponsive();
         let gap = self.agent_seen_at.map(|at| now.saturating_duration_since(at));
-        // The gap of a false alarm counts too, and extends the timeout. Replies between two heartbeats do not count.
+        // Record the gap, even if it caused a false alarm, so that the timeout grows. Ignore the short gaps caused by
+        // extra replies between heartbeats.
         let samples = interval * 3 / 4..FALSE_ALARM_WINDOW;
         if let Some(gap) = gap.filter(|gap| self.config.mode == ProbeMode::Continuous && samples.contains(gap)) {
-            // If the kernel replied meanwhile, the timeout was long enough. The agent may just have been restarted.
+            // If the kernel replied during the gap, the timeout was long enough, so cap the sample. The agent may
+            // simply have restarted.
             let limit = (self.state == PeerState::Node).then(|| self.gaps.silence_timeout(interval));
             self.gaps.record(gap.min(limit.unwrap_or(gap)));
-            // The longest timeout would not have prevented an alarm after a longer gap.
+            // Only adapt to a false alarm if the maximum timeout would have prevented it.
             if self.state == PeerState::Silent && now < self.silent_since + min_timeout(interval) + MAX_EXTRA_TIMEOUT {
                 self.gaps.record_false_alarm();
             }
@@ -357,7 +368,7 @@ impl TargetMonitor {
         }
     }
 
-    /// Whether the kernel is to be probed. The agent is probed first, because that needs no ARP.
+    /// Whether to probe the target's kernel. The agent is always probed first, because that causes no ARP traffic.
     pub(super) fn needs_kernel_probe(&self, now: Uptime, timing: ProbeIntervals) -> bool {
         let suspect_at = match self.check_started_at {
             Some(started_at) => Some(started_at).filter(|at| self.kernel_seen_at < Some(*at)),
@@ -368,18 +379,19 @@ impl TargetMonitor {
         self.config.neighbor_probe.is_some() && suspect_at.is_some_and(|at| now >= at + SUSPECT_PROBE_INTERVAL / 2)
     }
 
-    /// Whether the last probe of the kernel is recent, and has no reply yet.
+    /// Whether a recent kernel probe is still unanswered.
     pub(super) fn awaits_kernel(&self, now: Uptime) -> bool {
         is_recent(self.kernel_probed_at, now, MAX_ANSWER_AGE) && self.kernel_probed_at >= self.kernel_seen_at
     }
 
-    /// Whether the agent has fallen silent only a moment ago, and the kernel has been probed since.
+    /// Whether the target's heartbeats may just be delayed: its agent replied recently, and its kernel has been probed
+    /// since then.
     pub(super) fn may_be_delayed(&self, now: Uptime, probed_at: Option<Uptime>) -> bool {
         let is_recent = self.state == PeerState::Agent || is_recent(self.agent_seen_at, now, FALSE_ALARM_WINDOW);
         is_recent && probed_at > self.agent_seen_at
     }
 
-    /// Has the kernel count as seen until then.
+    /// Treats the kernel as alive until `until`, unless the target is already unresponsive.
     pub(super) fn extend_kernel_life(&mut self, until: Uptime) {
         if !self.is_unresponsive() {
             self.kernel_seen_at = self.kernel_seen_at.max(Some(until));
@@ -387,7 +399,7 @@ impl TargetMonitor {
         }
     }
 
-    /// Discounts time in which this node did not run.
+    /// Shifts the target's timestamps forward by `lag`, the time for which this node was stalled.
     pub(super) fn discount_lag(&mut self, now: Uptime, lag: Duration) {
         let shift = |at: Uptime| (at + lag).min(now);
         self.started_at = shift(self.started_at);
@@ -437,7 +449,7 @@ impl TargetMonitor {
         };
     }
 
-    /// Ends the check after an alert, once it has timed out.
+    /// Decides the target's state if the check after an alert has timed out without a reply from its agent.
     fn finish_alert_check(&mut self, now: Uptime, timing: ProbeIntervals) {
         let timeout = timing.alert_timeout;
         let Some(check_started_at) = self
@@ -456,12 +468,13 @@ impl TargetMonitor {
         };
     }
 
-    /// Whether it is probed continuously, and replies.
+    /// Whether the target is probed continuously and its agent is replying.
     pub(super) fn is_healthy(&self) -> bool {
         self.is_continuous() && self.check_started_at.is_none() && self.state == PeerState::Agent
     }
 
-    /// The time from which the silence of a continuous target counts. `None` for other and for unresponsive targets.
+    /// Returns the time from which the target's silence is measured. Returns `None` if the target isn't probed
+    /// continuously, or is already unresponsive.
     fn silence_start(&self) -> Option<Uptime> {
         let seen_at = match self.state {
             PeerState::Agent | PeerState::Unknown => self.agent_seen_at,
@@ -479,8 +492,9 @@ impl TargetMonitor {
         silence.is_some_and(|silence| silence >= self.gaps.suspicion_delay(timing.interval))
     }
 
-    /// Returns whether to probe now, and brings the next probe forward if so. A poll at its deadline (`is_wakeup`) also
-    /// probes healthy targets that are due soon, since waking up costs more than a probe.
+    /// Returns whether to probe the target now, moving its next probe earlier if needed. When the thread has woken for
+    /// a deadline (`is_wakeup`), healthy targets that are due soon are probed too, because a wakeup costs more than a
+    /// probe.
     pub(super) fn check_probe_due(&mut self, now: Uptime, timing: ProbeIntervals, is_wakeup: bool) -> bool {
         if self.is_suspect(now, timing) {
             let last_probe_at = self.probed_at.unwrap_or(now);
@@ -492,8 +506,8 @@ impl TargetMonitor {
         self.next_probe_at <= now
     }
 
-    /// Adds the probe of the agent to `messages`, and schedules the next one. Returns the interval of the requested
-    /// replies.
+    /// Adds a probe for the target's agent to `messages`, and schedules the next one. Returns the reply interval that
+    /// the probe requests.
     pub(super) fn send_probe(
         &mut self,
         now: Uptime,
@@ -502,7 +516,7 @@ impl TargetMonitor {
         target: &ProbeTarget,
         messages: &mut Vec<OutgoingMessage>,
     ) -> Duration {
-        // A slow probe without a reply starts a check, like an alert.
+        // If the previous slow probe went unanswered, start a check, just as after an alert.
         let seen_at = match self.state {
             PeerState::Agent => self.agent_seen_at,
             _ => self.kernel_seen_at,
@@ -520,7 +534,7 @@ impl TargetMonitor {
         };
 
         let wait = if !answer_interval.is_zero() {
-            // The last heartbeat brings the next probe forward.
+            // This is only a fallback. Receiving the last heartbeat triggers the next probe earlier.
             answer_interval * (answer_count(answer_interval) + 1)
         } else if is_suspect {
             SUSPECT_PROBE_INTERVAL
@@ -528,13 +542,14 @@ impl TargetMonitor {
             && self.answer_streak == 0
             && self.silence_since(now, self.agent_seen_at) >= FALSE_ALARM_WINDOW
         {
-            // After a probe, this node's kernel sends ARP for that address for three seconds.
+            // Probe a long-silent target slowly, and its addresses in turn, because each probe makes this node's kernel
+            // send ARP requests for three seconds.
             self.turn
                 .map_or(SILENT_PROBE_INTERVAL.max(timing.interval), |(position, count)| {
                     Duration::from_secs(count - (now.since_start().as_secs() + position) % count)
                 })
         } else if self.is_unresponsive() {
-            // Ends a false alarm sooner.
+            // Probe quickly at first, so that a false alarm ends sooner.
             timing.interval / 2
         } else if self.is_continuous() {
             timing.interval
@@ -544,7 +559,7 @@ impl TargetMonitor {
             timing.slow_interval
         };
 
-        // Counted from when the probe was due, so that the rate is constant, unless that is long ago.
+        // Schedule from when this probe was due, to keep the rate constant, unless it is long overdue.
         self.next_probe_at = (self.next_probe_at + wait).max(now + wait / 2);
         if let Some(check_started_at) = self.check_started_at.filter(|at| *at > now) {
             self.next_probe_at = self.next_probe_at.min(check_started_at);
@@ -569,10 +584,10 @@ impl TargetMonitor {
             return self.next_probe_at;
         };
 
-        // The times of suspicion, alert and timeout matter if they are before the next probe.
+        // Wake up before the next probe if the target becomes suspect, needs an alert or times out earlier.
         let suspect_at = last + self.gaps.suspicion_delay(timing.interval);
         let is_suspected = self.probed_at.is_some_and(|at| at >= suspect_at);
-        // A suspect target is probed again, but not right after the previous probe.
+        // A suspect target is probed again, but not immediately after the previous probe.
         let earliest_probe_at = self.probed_at.map_or(Uptime::ZERO, |at| at + SUSPECT_PROBE_INTERVAL);
         let suspect_at = suspect_at.max(earliest_probe_at);
 
@@ -591,7 +606,7 @@ impl TargetMonitor {
     }
 }
 
-/// Whether something has happened `at` a time less than `window` ago.
+/// Whether `at` is set and is less than `window` before `now`.
 fn is_recent(at: Option<Uptime>, now: Uptime, window: Duration) -> bool {
     at.is_some_and(|at| now.saturating_duration_since(at) < window)
 }

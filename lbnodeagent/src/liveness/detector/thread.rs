@@ -1,5 +1,5 @@
-//! The failure detector with real time and sockets. It has its own thread, so that other work in this process cannot
-//! delay its probes and replies.
+//! Runs the failure detector with a real clock and sockets. It has its own thread, so that other work in the process
+//! can't delay its probes and replies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
@@ -37,12 +37,13 @@ use crate::vips::neighbor::frame::{Mac, arp_probe, arp_request, dad_solicitation
 /// The packet sockets for kernel probes are closed this long after the last probe.
 const PACKET_SOCKET_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A node that probes this one does so several times within this window, even if it considers this one dead.
+/// A node that monitors this one probes it several times within this window, even if it considers this node dead.
 const RECENT_PROBE_WINDOW: Duration = Duration::from_secs(3);
 
-/// Per socket, so that a flood of datagrams does not stop the detector.
+/// The maximum number of packets to read from each socket per poll, so that a flood can't stall the detector.
 const MAX_READS_PER_POLL: usize = 1024;
-/// Queues with bands send such packets first (`linux/pkt_sched.h`).
+/// The socket priority for control traffic (`linux/pkt_sched.h`). Queueing disciplines with priority bands send these
+/// packets first.
 const TC_PRIO_CONTROL: u32 = 7;
 
 #[derive(Clone, Debug)]
@@ -50,19 +51,19 @@ pub struct DetectorConfig {
     pub node: String,
     pub keys: GossipKeys,
     pub counters: DetectorCounters,
-    /// Addresses that get replies.
+    /// The source addresses from which probes and alerts are accepted.
     pub allowlist: PeerAllowlist,
     pub sources: SourceSelector,
-    /// Addresses to listen on. IPv6 ones are left out if the kernel has no IPv6.
+    /// The addresses to listen on. IPv6 addresses are skipped if the kernel doesn't support IPv6.
     pub bind: Vec<SocketAddr>,
-    /// Whether probes get no reply until [`DetectorHandle::unmute`].
+    /// If set, probes aren't answered until [`DetectorHandle::unmute`] is called.
     pub is_muted: bool,
     /// See [`FailureDetector::new`].
     pub is_paced: bool,
 }
 
 impl DetectorConfig {
-    /// Listens on [`DETECTOR_PORT`] at every address of the node.
+    /// Creates a configuration that listens on [`DETECTOR_PORT`] on all of the node's addresses.
     pub fn new(node: impl Into<String>, keys: GossipKeys) -> Self {
         Self {
             node: node.into(),
@@ -80,49 +81,49 @@ impl DetectorConfig {
 /// The failure detector could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum DetectorError {
-    /// A port is taken.
+    /// The port couldn't be bound, usually because it is in use.
     #[error("cannot listen on UDP {bind} for the failure detector")]
     Bind { bind: SocketAddr, source: io::Error },
-    /// The thread or its random session number could not be created.
+    /// The thread couldn't be started, or its random session ID couldn't be generated.
     #[error("cannot start the failure detector")]
     Start(#[source] io::Error),
 }
 
-/// Controls the detector's thread. Dropping it ends the thread.
+/// Controls the detector's thread. Dropping the handle stops the thread.
 #[derive(Debug)]
 pub struct DetectorHandle {
     commands: mpsc::Sender<DetectorCommand>,
-    /// Wakes the thread for a command. It must be dropped after `commands`: that wakes the thread, which finds the
-    /// channel closed and ends.
+    /// Wakes the thread when a command is sent. This field must be declared after `commands`, so that it is dropped
+    /// last. Closing it wakes the thread, which then finds the channel closed and exits.
     waker: UnixStream,
     peer_states: watch::Receiver<PeerStates>,
     findings: Arc<DetectorFindings>,
 }
 
-/// Takeover notices, penalties and packet times that the thread shares with the agent.
+/// The takeover notices, penalties and timestamps that the detector's thread shares with the agent.
 #[derive(Debug, Default)]
 struct DetectorFindings {
     taken_over: Notify,
     last_seen: watch::Sender<BTreeMap<ProbeTarget, Instant>>,
     penalties: watch::Sender<BTreeMap<ProbeTarget, u8>>,
-    /// When this node was last probed, for each family.
+    /// When another node last probed this one, for each IP family.
     last_probed: watch::Sender<BTreeMap<Family, Instant>>,
 }
 
-/// Runs on the detector's thread, and gets the time on the detector's clock.
+/// A closure that runs on the detector's thread, and receives the current time on the detector's clock.
 type DetectorCommand = Box<dyn FnOnce(&mut DetectorThread, Uptime) + Send>;
 
-/// By node and address: since when a target is probed, and the silence after which it counts as silent.
+/// For each node name and address, when monitoring started and the current failure timeout.
 pub type TargetTimings = BTreeMap<(String, IpAddr), (Instant, Duration)>;
 
 impl DetectorHandle {
-    /// Opens the sockets, in the network namespace of the calling thread, and starts to reply.
+    /// Opens the sockets in the calling thread's network namespace, and starts the detector's thread.
     pub fn start(config: &DetectorConfig) -> Result<Self, DetectorError> {
         let mut udp_sockets = Vec::new();
         for bind in &config.bind {
             match listen_sockets::bind(*bind, Type::DGRAM) {
                 Ok(socket) => {
-                    // Without the priority, heartbeats only wait longer.
+                    // Ignore errors. Without the priority, heartbeats may just be queued for longer.
                     let _ = socket.set_priority(TC_PRIO_CONTROL);
                     udp_sockets.push((Family::of(bind.ip()), socket.into()));
                 }
@@ -133,7 +134,8 @@ impl DetectorHandle {
         Self::start_with_sockets(config, udp_sockets)
     }
 
-    /// Starts on non-blocking sockets of the caller, instead of [`DetectorConfig::bind`]. Peers must use the same port.
+    /// Starts the detector on the caller's non-blocking sockets, ignoring [`DetectorConfig::bind`]. All peers must use
+    /// the same port.
     pub(crate) fn start_with_sockets(
         config: &DetectorConfig,
         udp_sockets: Vec<(Family, UdpSocket)>,
@@ -179,7 +181,7 @@ impl DetectorHandle {
 
     fn send_command(&self, command: impl FnOnce(&mut DetectorThread, Uptime) + Send + 'static) {
         let _ = self.commands.send(Box::new(command));
-        // If the socket is full, the thread has a wakeup pending.
+        // If the socket is full, the thread already has a wakeup pending.
         let _ = (&self.waker).write(&[0]);
     }
 
@@ -187,7 +189,7 @@ impl DetectorHandle {
         self.send_command(move |thread, now| thread.detector.set_targets(now, &assignment));
     }
 
-    /// Sets the addresses that get an alert if a node does not reply: those of all other members.
+    /// Sets the addresses to alert when a target stops replying. These should be the addresses of all other members.
     pub fn set_alert_recipients(&self, members: Vec<IpAddr>) {
         self.send_command(|thread, _| thread.alert_recipients = members);
     }
@@ -196,7 +198,7 @@ impl DetectorHandle {
         self.send_command(|thread, _| thread.detector.set_own_penalties(penalties));
     }
 
-    /// A change also wakes [`Self::peer_states`].
+    /// Returns the penalties that the targets report. A change also notifies the receivers from [`Self::peer_states`].
     pub(crate) fn peer_penalties(&self) -> BTreeMap<ProbeTarget, u8> {
         self.findings.penalties.borrow().clone()
     }
@@ -224,31 +226,32 @@ impl DetectorHandle {
         reply_rx
     }
 
-    /// The receiver wakes on every change.
+    /// Returns a receiver that is notified whenever a target's state changes.
     pub fn peer_states(&self) -> watch::Receiver<PeerStates> {
         self.peer_states.clone()
     }
 
-    /// Resolves when another node reports that it has announced this node's VIPs. Cancel-safe; for one waiter.
+    /// Waits until another node reports that it has announced this node's VIPs. This method is cancel-safe, and only
+    /// one task should wait on it.
     pub async fn wait_for_takeover_notice(&self) {
         self.findings.taken_over.notified().await;
     }
 
-    /// The families in which other nodes have probed this one in the last seconds.
+    /// Returns the IP families in which another node has probed this one in the last few seconds.
     pub(crate) fn probed_families(&self) -> BTreeSet<Family> {
         let last_probed = self.findings.last_probed.borrow();
         let recent = last_probed.iter().filter(|(_, at)| at.elapsed() < RECENT_PROBE_WINDOW);
         recent.map(|(family, _)| *family).collect()
     }
 
-    /// The last reply of a target that is silent now.
+    /// If a target is currently silent, returns when it last replied.
     pub(crate) fn last_seen_at(&self, target: &ProbeTarget) -> Option<Instant> {
         self.findings.last_seen.borrow().get(target).copied()
     }
 }
 
-/// The last full second of this node's clock. All nodes align their heartbeats to it. If their clocks agree, each wakes
-/// up once for sending and receiving, not once per heartbeat.
+/// Returns the instant at which the current wall clock second began. All nodes align their heartbeats to this. If their
+/// clocks agree, each node wakes up once to both send and receive heartbeats, instead of once per heartbeat.
 fn last_full_second() -> Instant {
     let past = UNIX_EPOCH.elapsed().unwrap_or_default().subsec_nanos();
     let now = Instant::now();
@@ -276,7 +279,8 @@ impl DetectorThread {
         Uptime::ZERO + self.started.elapsed()
     }
 
-    /// Uses plain system calls, since tokio needs twice as many. This loop is most of an idle agent's work.
+    /// The thread's main loop. It calls `ppoll` directly, because Tokio would need twice as many system calls, and this
+    /// loop is most of an idle agent's work.
     fn run(mut self, command_rx: &mpsc::Receiver<DetectorCommand>, mut wake_rx: &UnixStream) {
         let mut published_revision = 0;
         loop {
@@ -292,7 +296,7 @@ impl DetectorThread {
                 let _ = wake_rx.read(&mut [0; 64]);
             }
 
-            // Handle all input before any target can time out.
+            // Process all pending input before checking whether any target has timed out.
             loop {
                 match command_rx.try_recv() {
                     Ok(command) => {
@@ -338,7 +342,8 @@ impl DetectorThread {
         }
     }
 
-    /// The listener for the ARP checks, while a reply is due. Other programs' ARP replies arrive there too.
+    /// Returns the listener for the ARP checks, but only while a reply is expected, because it also receives the ARP
+    /// replies for other programs.
     fn awaited_check_replies(&self) -> Option<&ClaimListener> {
         let listener = self.kernel_prober.check_replies.as_ref()?;
         self.detector.arp_checks.awaits_reply().then_some(listener)
@@ -384,7 +389,7 @@ impl DetectorThread {
     }
 
     fn read_packets(&mut self, socket_index: usize) {
-        // The kernel cuts the padding of long probes off.
+        // The kernel truncates a long probe to this buffer's size, which discards its padding.
         let mut buffer = [0; PACKET_LEN];
         for _ in 0..MAX_READS_PER_POLL {
             let Some((_, socket)) = self.sockets.get(socket_index) else {
@@ -403,18 +408,18 @@ impl DetectorThread {
                     }
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
-                // A delayed error of an earlier send.
+                // This is a delayed error from an earlier send, so it can be ignored.
                 Err(_) => {}
             }
         }
     }
 
-    /// Passes an authenticated packet to the detector. Returns false if the packet is refused.
+    /// Passes an authenticated packet to the detector. Returns false if the packet is rejected.
     fn accept_packet(&mut self, packet: &DetectorPacket, from: SocketAddr) -> bool {
         let now = self.now();
         let session = packet.session;
         let sequence = packet.sequence;
-        // Anybody can replay a captured packet.
+        // A valid signature isn't enough, because anyone can replay a captured packet.
         let allowlist = &self.config.allowlist;
         let mut admit = || allowlist.allows_subnet(from.ip()) && self.replay_window.check_and_record(session, sequence);
 
@@ -484,7 +489,7 @@ impl DetectorThread {
                     members,
                     "node does not answer: alerting the other members"
                 );
-                // Signed once for all members, since each of them waits for it.
+                // Sign the alert only once, to minimise the delay until all members have it.
                 let bytes = new_packet(PacketKind::Alert(silence), sequence, node_id(&node)).encode(&self.keys);
                 for member in &self.alert_recipients {
                     self.send_packet(&bytes, (*member, self.port).into(), "call");
@@ -497,7 +502,8 @@ impl DetectorThread {
         }
     }
 
-    /// Sends at once or not at all: a packet that cannot be sent counts as lost, and the next one follows soon.
+    /// Sends a packet without blocking or retrying. A send error is treated like packet loss, because the next packet
+    /// follows soon.
     fn send_packet(&self, bytes: &[u8], to: SocketAddr, kind_label: &'static str) {
         if let Some(socket) = self.socket_for(to) {
             let _ = self.config.sources.send_to(socket, bytes, to);
@@ -505,7 +511,7 @@ impl DetectorThread {
         self.config.counters.count_packet(kind_label);
     }
 
-    /// Peers accept a reply from any address, by its session.
+    /// Sends a reply. The source IP doesn't matter, because peers recognise replies by their session ID.
     fn send_answer(&self, bytes: &[u8], to: SocketAddr) {
         if let Some(socket) = self.socket_for(to) {
             let _ = socket.send_to(bytes, to);
@@ -519,13 +525,15 @@ impl DetectorThread {
     }
 }
 
-/// Waits until a socket is readable or has an error, or until the timeout. Returns for each socket whether to read it.
+/// Waits until a socket is readable or has an error, or until `timeout` expires. Returns, for each socket, whether it
+/// should be read.
 fn wait_readable<'a>(sockets: impl Iterator<Item = BorrowedFd<'a>>, timeout: Option<Duration>) -> Vec<bool> {
     let mut sockets: Vec<PollFd> = sockets.map(|socket| PollFd::new(socket, PollFlags::POLLIN)).collect();
     match ppoll(&mut sockets, timeout.map(Into::into), None) {
-        // Interrupted by a signal that is not for this thread.
+        // `EINTR` only means that a signal for the process interrupted the call.
         Ok(_) | Err(Errno::EINTR) => sockets.iter().map(|socket| socket.any() == Some(true)).collect(),
-        // For example, if the kernel is out of memory. Any socket may be readable then.
+        // `ppoll` can fail, for example if the kernel is out of memory. Fall back to sleeping, and then reading every
+        // socket.
         Err(errno) => {
             static LOGGED: Once = Once::new();
             LOGGED.call_once(|| {
@@ -564,12 +572,12 @@ fn log_state_changes(before: &PeerStates, current: &PeerStates, port: u16) {
     }
 }
 
-/// Probes kernels by ARP and neighbour discovery. Most of its sockets are open only while a target is suspect.
+/// Probes peers' kernels with ARP and NDP. Most of its sockets are only open while a target is suspect.
 #[derive(Default)]
 struct ArpNdProber {
     announcer: Option<NeighborAnnouncer>,
     listeners: BTreeMap<Family, ClaimListener>,
-    /// Listeners for all packets of the node that was probed last. They wake no thread.
+    /// Listeners for any IP packet from the most recently probed node. They are only polled, and never wake the thread.
     traffic: BTreeMap<Family, (ClaimListener, Mac)>,
     last_used: Uptime,
     /// Receives the replies to [`Self::send_check`]. It stays open.
@@ -582,7 +590,8 @@ impl ArpNdProber {
         let is_v4 = probe.ip.is_ipv4();
         let family = Family::of(probe.ip);
         if !self.listeners.contains_key(&family) {
-            // An ARP request has its sender's address too, but a node that receives nothing still sends those.
+            // For IPv4, only listen for replies. An ARP request also shows its sender's address, but a node that can't
+            // receive packets still sends requests.
             let listener = if is_v4 {
                 ClaimListener::open_answers(is_v4)
             } else {
@@ -627,7 +636,7 @@ impl ArpNdProber {
             self.announcer = NeighborAnnouncer::open().ok();
         }
         if let Some(announcer) = &self.announcer {
-            // Frames that cannot be sent are as good as lost, and will be sent again.
+            // A send error is treated like packet loss, because the probe will be repeated.
             let _ = announcer.try_send(link, &frame);
         }
     }
@@ -635,7 +644,8 @@ impl ArpNdProber {
     fn close_when_idle(&mut self, now: Uptime) {
         if now.saturating_duration_since(self.last_used) > PACKET_SOCKET_IDLE_TIMEOUT {
             let closed = (std::mem::take(&mut self.listeners), std::mem::take(&mut self.traffic));
-            // Closing a packet socket is slow, and must not delay this node's heartbeats.
+            // Close the sockets on another thread, because closing a packet socket is slow and would delay this node's
+            // heartbeats.
             if !closed.0.is_empty() {
                 let _ = std::thread::Builder::new().spawn(move || drop(closed));
             }

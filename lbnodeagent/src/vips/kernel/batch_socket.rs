@@ -1,4 +1,4 @@
-//! The socket for all requests of rtnetlink: single ones, many in one system call, and dumps.
+//! The rtnetlink socket, which supports single requests, dumps, and batches of requests in one system call.
 
 use std::io;
 use std::net::IpAddr;
@@ -12,12 +12,14 @@ use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::sys::protocols::NETLINK_ROUTE;
 use rtnetlink::sys::{Socket, SocketAddr};
 
-/// The errors for this many requests fit a socket's default buffer of 208 KiB.
+/// The maximum number of requests per system call. Even if they all fail, the errors fit in the default socket buffer
+/// of 208 KiB.
 const MAX_BATCH_SIZE: usize = 64;
-/// The kernel puts no more into one datagram of a dump.
+/// The kernel never sends a dump datagram that is larger than this.
 const DUMP_BUFFER_BYTES: usize = 64 << 10;
 
-/// A socket and its next sequence number. The kernel responds within the system call that sends a request.
+/// A netlink socket and its next sequence number. The kernel queues its response before the `send` call returns, so
+/// reads never have to wait.
 #[derive(Debug)]
 pub(crate) struct BatchSocket(Mutex<(Socket, u32)>);
 
@@ -26,19 +28,19 @@ impl BatchSocket {
     pub(crate) fn open() -> io::Result<Self> {
         let socket = connect_netlink(NETLINK_ROUTE)?;
         socket.set_non_blocking(true)?;
-        // Only for speed: the kernel then dumps only the table that was requested.
+        // This is only an optimisation, which makes the kernel dump just the requested routing table.
         let _ = socket.set_netlink_get_strict_chk(true);
         Ok(Self(Mutex::new((socket, 1))))
     }
 
-    /// Sends one request, and returns the entry that it asks for, if any.
+    /// Sends one request, and returns the entry in its response, if any.
     pub(crate) fn request(&self, flags: u16, request: RouteNetlinkMessage) -> io::Result<Option<RouteNetlinkMessage>> {
         let mut found = None;
         self.exchange(flags | NLM_F_ACK, request, |entry| found = Some(entry))?;
         Ok(found)
     }
 
-    /// Does what `ip route get` does.
+    /// Looks up the route to `ip`, like `ip route get`.
     pub(crate) fn query_route(&self, ip: IpAddr, flags: RouteFlags) -> Option<RouteMessage> {
         let mut request = RouteMessage::default();
         (request.header.address_family, request.header.destination_prefix_length) = match ip {
@@ -54,7 +56,8 @@ impl BatchSocket {
         }
     }
 
-    /// Sends requests, which the kernel executes in order even if some fail. Returns the result of each.
+    /// Sends a list of requests, and returns the result of each. The kernel executes them in order, and continues after
+    /// a failure.
     pub(super) fn send_batched(
         &self,
         flags: u16,
@@ -78,7 +81,7 @@ impl BatchSocket {
             let sent = send_and_receive(socket, &bytes, |response| {
                 let response =
                     NetlinkMessage::<RouteNetlinkMessage>::deserialize(response).map_err(io::Error::other)?;
-                // A response to an earlier call has a sequence number out of range.
+                // A leftover response to an earlier call has a sequence number outside this range, and is ignored.
                 let index = usize::try_from(response.header.sequence_number.wrapping_sub(first_sequence)).ok();
                 if let (NetlinkPayload::Error(error), Some(index)) = (response.payload, index)
                     && let Some(result) = results.get_mut(index)
@@ -89,7 +92,8 @@ impl BatchSocket {
             });
 
             if let Err(error) = sent {
-                // Whether the kernel did any of these is not known: they are tried again.
+                // It is unknown whether the kernel executed these requests, so report them as failed. They will be
+                // retried.
                 for result in results.iter_mut().skip(batch_start).filter(|result| result.is_ok()) {
                     *result = Err(clone_error(&error));
                 }
@@ -98,10 +102,11 @@ impl BatchSocket {
         results
     }
 
-    /// Sends a request that ends with an acknowledgement, or a dump. Passes each entry of the response to `on_entry`, and
-    /// returns whether a change has interrupted the dump.
+    /// Sends a dump request, or a request that asks for an acknowledgement. Passes each entry in the response to
+    /// `on_entry`, and returns whether a concurrent change interrupted the dump.
     ///
-    /// The kernel fills the next datagram when the previous one is read, so only one is in memory.
+    /// The kernel only generates the next datagram after the previous one has been read, so only one is in memory at a
+    /// time.
     pub(crate) fn exchange(
         &self,
         flags: u16,
@@ -146,8 +151,8 @@ pub(crate) fn connect_netlink(protocol: isize) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Sends requests through a non-blocking socket and reads the responses. The kernel has queued all of them when `send`
-/// returns.
+/// Sends requests on a non-blocking socket, and reads the responses. The kernel has queued all responses by the time
+/// that `send` returns.
 pub(crate) fn send_and_receive(
     socket: &Socket,
     requests: &[u8],

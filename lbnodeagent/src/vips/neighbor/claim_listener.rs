@@ -1,4 +1,4 @@
-//! Detects which hosts claim which addresses by ARP and neighbour discovery, through packet sockets (`packet(7)`).
+//! Listens on packet sockets (`packet(7)`) for *claims*: ARP and NDP packets that show that a host is using an address.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -14,20 +14,21 @@ const ETHERTYPE_IPV4: u16 = 0x0800;
 const ETHERTYPE_ARP: u16 = 0x0806;
 const ETHERTYPE_IPV6: u16 = 0x86dd;
 
-// Classic BPF (`linux/filter.h`), so that the kernel drops other frames without waking the process.
+// Classic BPF opcodes (`linux/filter.h`). The filters let the kernel drop irrelevant frames without waking the process.
 const BPF_LOAD_BYTE: u16 = 0x30;
 const BPF_JEQ_K: u16 = 0x15;
 const BPF_RET: u16 = 0x06;
-/// `SKF_AD_OFF + SKF_AD_PKTTYPE`: the kind of the frame's destination.
+/// `SKF_AD_OFF + SKF_AD_PKTTYPE`, which loads the packet type: whether the frame is for this host, broadcast, and so
+/// on.
 const PKTTYPE_OFFSET: u32 = 0u32.wrapping_sub(0x1000) + 4;
-/// From `linux/if_packet.h`. A switch floods frames for a host that it does not know, and all nodes probe a dead node
-/// at once.
+/// The packet type of a frame that is addressed to another host (`linux/if_packet.h`). These frames can be frequent,
+/// because all nodes probe a dead node at once, and a switch floods frames for an unknown host.
 const PACKET_OTHERHOST: u32 = 3;
 const ACCEPT_FRAME: u32 = 0x4_0000;
-/// More than the smallest buffer of a socket holds.
+/// This is more frames than the smallest possible socket buffer can hold, so one read empties it.
 const MAX_SENDER_FRAMES: usize = 16;
 
-/// ARP that is not for another host.
+/// Accepts all ARP packets, except those addressed to another host.
 const ARP_FILTER: [SockFilter; 4] = [
     SockFilter::new(BPF_LOAD_BYTE, 0, 0, PKTTYPE_OFFSET),
     SockFilter::new(BPF_JEQ_K, 1, 0, PACKET_OTHERHOST),
@@ -35,7 +36,8 @@ const ARP_FILTER: [SockFilter; 4] = [
     SockFilter::new(BPF_RET, 0, 0, 0),
 ];
 
-/// `IPv6` frames that are not for another host, with an `ICMPv6` message of type 135 or 136 right behind the header.
+/// Accepts neighbour solicitations and advertisements (`ICMPv6` types 135 and 136) without extension headers, except
+/// those addressed to another host.
 const NEIGHBOR_DISCOVERY_FILTER: [SockFilter; 9] = [
     SockFilter::new(BPF_LOAD_BYTE, 0, 0, PKTTYPE_OFFSET),
     SockFilter::new(BPF_JEQ_K, 6, 0, PACKET_OTHERHOST),
@@ -53,7 +55,7 @@ const BPF_TAX: u16 = 0x07;
 const BPF_JEQ_X: u16 = 0x1d;
 const BPF_JSET_K: u16 = 0x45;
 
-/// Gratuitous ARP: the sender's address is the one it is about.
+/// Accepts gratuitous ARP, in which the sender IP and the target IP are equal.
 const GRATUITOUS_ARP_FILTER: [SockFilter; 8] = [
     SockFilter::new(BPF_LOAD_BYTE, 0, 0, PKTTYPE_OFFSET),
     SockFilter::new(BPF_JEQ_K, 5, 0, PACKET_OTHERHOST),
@@ -65,7 +67,7 @@ const GRATUITOUS_ARP_FILTER: [SockFilter; 8] = [
     SockFilter::new(BPF_RET, 0, 0, 0),
 ];
 
-/// Neighbour advertisements without the flag S (RFC 4861 section 4.4).
+/// Accepts neighbour advertisements that don't have the Solicited flag (RFC 4861 section 4.4).
 const UNSOLICITED_NA_FILTER: [SockFilter; 10] = [
     SockFilter::new(BPF_LOAD_BYTE, 0, 0, PKTTYPE_OFFSET),
     SockFilter::new(BPF_JEQ_K, 7, 0, PACKET_OTHERHOST),
@@ -79,11 +81,12 @@ const UNSOLICITED_NA_FILTER: [SockFilter; 10] = [
     SockFilter::new(BPF_RET, 0, 0, 0),
 ];
 
-/// Nodes without an address on a link show their presence by ARP probes for this address, which no host has (RFC 7600).
+/// The target of *beacons*, which are ARP probes that a node sends to show that it is present on a link where it has no
+/// IP. This is the IPv4 dummy address, which no host uses (RFC 7600).
 pub const BEACON_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 const PACKET_HOST: u32 = 0;
 
-/// Requests for [`BEACON_ADDRESS`], and ARP replies to this host.
+/// Accepts ARP requests for [`BEACON_ADDRESS`], and ARP replies to this host.
 const ARP_ANSWER_FILTER: [SockFilter; 8] = [
     SockFilter::new(BPF_LOAD_WORD, 0, 0, 14 + 24),
     SockFilter::new(BPF_JEQ_K, 4, 0, BEACON_ADDRESS.to_bits()),
@@ -95,7 +98,8 @@ const ARP_ANSWER_FILTER: [SockFilter; 8] = [
     SockFilter::new(BPF_RET, 0, 0, 0),
 ];
 
-/// Neighbour advertisements to this host. Only those from the link have the hop limit 255.
+/// Accepts neighbour advertisements to this host. The hop limit must be 255, which proves that the sender is on the
+/// link.
 const SOLICITED_NA_FILTER: [SockFilter; 10] = [
     SockFilter::new(BPF_LOAD_BYTE, 0, 0, 14 + 6),
     SockFilter::new(BPF_JEQ_K, 0, 7, 58),
@@ -119,16 +123,17 @@ pub(crate) struct NeighborReply {
     pub(crate) is_to_arp_request: bool,
 }
 
-/// Receives claims to addresses of one family, on all links of its network namespace. A listener for all claims should
-/// exist only during a probe, so that few frames wake an idle process.
+/// Receives address claims in one IP family, on all links in its network namespace. Only keep a listener for all claims
+/// open during a probe, because it would frequently wake an idle process.
 #[derive(Debug)]
 pub struct ClaimListener(Socket);
 
 impl ClaimListener {
-    /// Begins to listen for IPv4, or for IPv6.
+    /// Starts listening for all ARP packets if `is_v4` is set, or else for all neighbour solicitations and
+    /// advertisements.
     ///
     /// # Errors
-    /// Without `NET_RAW`.
+    /// Fails without the `NET_RAW` capability.
     pub fn open(is_v4: bool) -> io::Result<Self> {
         Self::with_filters(is_v4, &ARP_FILTER, &NEIGHBOR_DISCOVERY_FILTER)
     }
@@ -136,7 +141,7 @@ impl ClaimListener {
     /// Listens only for gratuitous ARP or unsolicited neighbour advertisements.
     ///
     /// # Errors
-    /// Without `NET_RAW`.
+    /// Fails without the `NET_RAW` capability.
     pub(crate) fn open_unsolicited(is_v4: bool) -> io::Result<Self> {
         Self::with_filters(is_v4, &GRATUITOUS_ARP_FILTER, &UNSOLICITED_NA_FILTER)
     }
@@ -146,7 +151,8 @@ impl ClaimListener {
         Self::with_filters(is_v4, &ARP_ANSWER_FILTER, &SOLICITED_NA_FILTER)
     }
 
-    /// Listens for all IP packets of one host. The kernel keeps only a few.
+    /// Listens for any IP packet from the host with this MAC address. The receive buffer is minimal, so the kernel only
+    /// keeps a few.
     pub(crate) fn open_sender(is_v4: bool, mac: Mac) -> io::Result<Self> {
         let ethertype = if is_v4 { ETHERTYPE_IPV4 } else { ETHERTYPE_IPV6 };
         let listener = Self::with_ethertype(ethertype, &sender_filter(mac))?;
@@ -167,14 +173,14 @@ impl ClaimListener {
     }
 
     fn with_ethertype(ethertype: u16, filter: &[SockFilter]) -> io::Result<Self> {
-        // `packet(7)` wants it in network byte order.
+        // `packet(7)` expects the protocol in network byte order.
         let protocol = Protocol::from(i32::from(ethertype.to_be()));
         let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), Some(protocol))?;
         socket.attach_filter(filter)?;
         Ok(Self(socket))
     }
 
-    /// Reads up to `max_frames` waiting frames. Yields the link, the address and the MAC of each claim among them.
+    /// Reads up to `max_frames` pending frames, and yields the link index, IP and MAC address of each claim among them.
     pub fn read_claims(&self, max_frames: usize) -> impl Iterator<Item = (u32, IpAddr, Mac)> {
         let claims = self.read_frames(max_frames, parse_address_claim);
         claims.map(|(link, (ip, mac))| (link, ip, mac))
@@ -195,7 +201,8 @@ impl ClaimListener {
         })
     }
 
-    /// Reads the waiting frames of [`Self::open_sender`]. Yields the link and the sender of each.
+    /// Reads the pending frames from a listener created by [`Self::open_sender`], and yields each frame's link index
+    /// and source MAC address.
     pub(crate) fn read_senders(&self) -> impl Iterator<Item = (u32, Mac)> {
         self.read_frames(MAX_SENDER_FRAMES, |frame| frame.get(6..12)?.try_into().ok())
     }
@@ -211,7 +218,7 @@ impl ClaimListener {
     }
 }
 
-/// Frames from an Ethernet address.
+/// Builds a filter that accepts frames from one MAC address.
 fn sender_filter(mac: Mac) -> [SockFilter; 6] {
     let ([head @ .., _, _], [_, _, tail @ ..]) = (mac, mac);
     [

@@ -1,4 +1,4 @@
-//! The state machine with time driven by hand.
+//! Tests of the state machine, with a simulated clock.
 
 use decisions::placement::peer_state::NeighborProbeParams;
 
@@ -51,7 +51,7 @@ fn to_incoming_probe(message: &OutgoingMessage) -> Option<IncomingProbe> {
     }
 }
 
-/// The probed agents, without network delay. Their addresses distinguish them.
+/// Simulates the probed agents, without any network delay. They are distinguished by their addresses.
 #[derive(Default)]
 struct FakeAgents(FailureDetector);
 
@@ -86,13 +86,13 @@ struct ContinuousFixture {
     detector: FailureDetector,
     agent: FakeAgents,
     now: Uptime,
-    /// Delay of each poll behind its deadline.
+    /// How late each poll runs after its deadline.
     lag: Duration,
     agent_answers: bool,
     kernel_answers: bool,
-    /// Probes of the kernel from this address do not arrive.
+    /// Kernel probes with this sender IP are dropped.
     dropped_sender: Option<IpAddr>,
-    /// How long messages wait in the detector's queue, and those that wait, each with its time of arrival.
+    /// How long outgoing messages are delayed, and the delayed messages with their arrival times.
     queue_delay: Duration,
     queue: Vec<(Uptime, OutgoingMessage)>,
     sent: Vec<(Uptime, OutgoingMessage)>,
@@ -124,7 +124,7 @@ impl ContinuousFixture {
         }
     }
 
-    /// Runs for this time, or until the target has this state. Returns how long that took.
+    /// Runs for `time`, or until the target reaches the state `until`. Returns the elapsed time.
     fn run(&mut self, time: Duration, until: Option<PeerState>) -> Duration {
         let start = self.now;
         while self.now < start + time {
@@ -144,8 +144,8 @@ impl ContinuousFixture {
                             .handle_kernel_answer(self.now, *link, neighbor_probe.ip, neighbor_probe.mac);
                     }
                     OutgoingMessage::KernelProbe { link, neighbor_probe } => {
-                        // A foreign host claims the address, and the target replies for another address and on another
-                        // link.
+                        // None of these replies may count: one from a foreign host, one for a different address, and
+                        // one on a different link.
                         let NeighborProbeParams { ip, mac, own_ip, .. } = *neighbor_probe;
                         for (link, ip, mac) in [(*link, ip, [6; 6]), (*link, own_ip, mac), (link + 1, ip, mac)] {
                             self.detector.handle_kernel_answer(self.now, link, ip, mac);
@@ -182,7 +182,7 @@ impl ContinuousFixture {
 }
 
 impl FailureDetector {
-    /// The current timeout of a continuous target.
+    /// The current timeout for a continuously probed target.
     fn silence_timeout(&self, target: &ProbeTarget) -> Option<Duration> {
         let (_, set_mode) = self.monitors.get(self.index_of(target)?)?;
         Some(set_mode.gaps.silence_timeout(self.timing.interval))
@@ -406,7 +406,7 @@ fn local_pause_does_not_count_as_silence() {
 
     for pause in [50, 100, 150, 300, 1000, 5000] {
         fixture.now += pause * MS;
-        // Packets that came in meanwhile wait to be read; here there are none.
+        // Normally, packets that arrived during the pause would be read first. Here there are none.
         fixture.detector.poll(fixture.now);
         assert_eq!(fixture.state(), PeerState::Agent, "{pause} ms");
         fixture.run(Duration::from_secs(1), None);
@@ -439,7 +439,7 @@ fn foreign_arp_flood_does_not_hide_dead_peer() {
 #[test]
 fn lag_lowers_heartbeat_rate_temporarily() {
     let mut fixture = ContinuousFixture::new();
-    // The node notices by its own heartbeats that it is late.
+    // The node notices its lag because its own heartbeats are sent late.
     fixture.is_mutual = true;
 
     // The mean lag adapts within half a minute.
@@ -658,7 +658,7 @@ fn families_fail_independently() {
                 detector.handle_agent_answer(now, sequence, 0);
             }
         }
-        // A reply without a probe.
+        // An unsolicited reply must not count.
         detector.handle_kernel_answer(now, 2, v6_probe.ip, v6_probe.mac);
         now = agents.next_deadline(&detector);
     }
@@ -697,7 +697,8 @@ fn answer_budget_is_per_family() {
     assert_eq!(detector.timing.interval, HEARTBEAT_INTERVAL);
 }
 
-/// A detector that probes the owner at two addresses on alert, and another peer continuously, without network delay.
+/// A detector that probes the owner's two addresses only after an alert, and another peer continuously. There is no
+/// network delay.
 struct OnAlertFixture {
     detector: FailureDetector,
     agents: FakeAgents,
@@ -705,7 +706,7 @@ struct OnAlertFixture {
     /// Whether the agent and the kernel reply at each address.
     answers: BTreeMap<IpAddr, (bool, bool)>,
     sent: Vec<(Uptime, OutgoingMessage)>,
-    /// `None` for a successor.
+    /// `None` if this node is the owner's successor.
     alert_delay: Option<Duration>,
 }
 
@@ -834,7 +835,7 @@ fn non_successor_delays_alert_check() {
         let alerted_at = fixture.now;
         fixture.alert();
         if let Some(until) = successor_after {
-            // This node becomes the successor of one of its VIPs meanwhile.
+            // During the delay, this node becomes the successor for one of the owner's VIPs.
             fixture.run(until);
             fixture.alert_delay = None;
             fixture.set_mode(ProbeMode::OnAlert);
@@ -1005,7 +1006,7 @@ fn slow_mode_detects_failure_without_alert() {
         (PeerState::Silent, PeerState::Agent)
     );
 
-    // A node that is dead already when gossip removes it.
+    // In this case, the node is already dead when gossip removes it.
     let mut fixture = OnAlertFixture::new(ProbeMode::OnAlert);
     fixture.set_answering(&[OWNER_V4, OWNER_V6], (false, false));
     fixture.set_mode(ProbeMode::Slow);
@@ -1055,7 +1056,7 @@ fn alerts_are_sent_before_and_at_timeout() {
     assert!(first <= 76 * MS && silence >= 75 * MS, "{alerts:?}");
     assert!(second > first && second <= 101 * MS, "{alerts:?}");
 
-    // A node whose agent was killed causes no alert.
+    // If only a node's agent was killed, no alert is sent.
     let mut fixture = ContinuousFixture::new();
     fixture.run(Duration::from_secs(5), None);
     fixture.agent_answers = false;
@@ -1071,7 +1072,7 @@ fn alerts_are_sent_before_and_at_timeout() {
 #[test]
 fn jitter_extends_alert_timeout() {
     let mut fixture = OnAlertFixture::new(ProbeMode::OnAlert);
-    // The continuous target sometimes replies late.
+    // The continuously probed target sometimes replies late.
     for _ in 0..200 {
         fixture.set_answering(&[CONTINUOUS_PEER], (false, true));
         fixture.run(90 * MS);
@@ -1087,8 +1088,9 @@ fn jitter_extends_alert_timeout() {
     assert_eq!(fixture.state(OWNER_V4), PeerState::Silent);
 }
 
-/// Suspicion starts as long after the last reply as that came after its probe. A wakeup before the next probe is
-/// allowed would find nothing to do, and would count as lag.
+/// Network latency delays a reply relative to its probe, and so also delays the start of the suspicion. The detector
+/// must not wake up before the next probe is allowed, because it would have nothing to do, and the wakeup would count
+/// as lag.
 #[test]
 fn latency_causes_no_delay_or_idle_polls() {
     let addresses = [(OWNER_V4, 0_u32), (OWNER_V6, 7)];
