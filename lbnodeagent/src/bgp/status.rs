@@ -1,8 +1,9 @@
-//! Whether routed addresses are advertised, according to the routing daemon of this node.
+//! Determines whether this node's routing daemon advertises the routed VIPs.
 //!
-//! An address on the dummy interface is useless while no router learns it. The daemon's control socket shows its
-//! sessions and the prefixes that it exports. This module decides which addresses are missing, why, and when to report
-//! that. It is pure; `report::bgp_monitor` runs the queries. It cannot see what routers do with the prefixes.
+//! A VIP on the dummy interface is unreachable until a router learns a route to it. The daemon's control socket shows
+//! its sessions and the prefixes that it exports. From those, this module decides which VIPs aren't advertised, why,
+//! and when to report that. It does no I/O: `report::bgp_monitor` runs the queries. It can't tell whether the routers
+//! accept the prefixes.
 
 pub mod bfd;
 pub(super) mod bird;
@@ -22,33 +23,33 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use strum::{EnumString, IntoStaticStr, VariantNames};
 
-/// How long a cause must last, or be gone, before that is reported. A restarted daemon, as in an upgrade, has its
-/// sessions back within this time.
+/// How long a problem must persist before it is reported, or be gone before the report is cleared. A restarted daemon,
+/// for example in an upgrade, normally re-establishes its sessions within this time.
 pub const REPORT_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
 #[strum(serialize_all = "UPPERCASE")]
 pub enum DaemonKind {
-    /// BIRD 2 and 3, at its control socket.
+    /// BIRD 2 or 3, which is queried through its control socket.
     Bird,
-    /// FRR, at bgpd's socket for vtysh.
+    /// FRR, which is queried through bgpd's vtysh socket.
     Frr,
 }
 
-/// The routing daemon of this node, written `bird=SOCKET` or `frr=SOCKET`.
+/// This node's routing daemon and its socket, specified as `bird=SOCKET` or `frr=SOCKET`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DaemonSocket {
     pub kind: DaemonKind,
     pub socket: PathBuf,
 }
 
-/// File in which `lbnodeagent bgp` reports configuration problems of the daemon with this socket. Its directory belongs
-/// to root, unlike FRR's own.
+/// Returns the file in which the `lbnodeagent bgp` sidecar reports configuration problems for the daemon with this
+/// socket. It is in a subdirectory that is owned by root, unlike FRR's own directory.
 pub(crate) fn problem_file(socket: &Path) -> PathBuf {
     socket.with_file_name("expected").join("problem")
 }
 
-/// Error in the setting that names a daemon.
+/// A routing daemon setting that can't be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{0:?} does not specify a routing daemon: use bird=PATH with the path of BIRD's control socket, or frr=PATH with \
@@ -69,7 +70,7 @@ impl FromStr for DaemonSocket {
     }
 }
 
-/// The states of BGP (RFC 4271 section 8.2.2).
+/// The states of a BGP session (RFC 4271 section 8.2.2).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, EnumString, IntoStaticStr, VariantNames)]
 #[strum(serialize_all = "lowercase", ascii_case_insensitive)]
 pub enum BgpState {
@@ -79,54 +80,54 @@ pub enum BgpState {
     OpenSent,
     OpenConfirm,
     Established,
-    /// A state that only this daemon has, such as BIRD's `Passive` or FRR's `Clearing`.
+    /// A daemon-specific state, such as BIRD's `Passive` or FRR's `Clearing`.
     #[default]
     Other,
 }
 
-/// One address family of a BGP session.
+/// The state of one address family in a BGP session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionState {
-    /// The other end: an address, or an interface's name.
+    /// The neighbor's address, or the interface name for an unnumbered session.
     pub neighbor: String,
     pub family: Family,
     pub state: BgpState,
-    /// The last error is that one end has rejected the AS number of the other.
+    /// Whether the last error was that one side rejected the other's AS number.
     pub has_wrong_as: bool,
-    /// The exported prefixes, or the daemon's text for a state other than established.
+    /// The exported prefixes, or the daemon's description of the state if the session isn't established.
     pub exported: Result<BTreeSet<IpNet>, String>,
-    /// Time of the last change of its state.
+    /// When the session last changed its state.
     pub since: Option<Timestamp>,
-    /// The daemon's text for the last error.
+    /// The daemon's description of the last error.
     pub error: Option<String>,
-    /// `None` if the session has no BFD.
+    /// `None` if the session doesn't use BFD.
     pub is_bfd_up: Option<bool>,
 }
 
-/// The state text of a family that an established session does not carry.
+/// The state that is shown for an address family that an established session doesn't carry.
 pub(super) const FAMILY_NOT_NEGOTIATED: &str = "the neighbor has not enabled this address family";
 
 fn is_down(state: &str) -> bool {
     ![ESTABLISHED, FAMILY_NOT_NEGOTIATED].contains(&state)
 }
 
-/// The sessions of a daemon, or why it did not return them.
+/// A daemon's sessions, or the reason why they couldn't be read.
 pub type SessionQueryResult = Result<Vec<SessionState>, String>;
-/// The number of prefixes sent to each neighbor; `None` while it has no established session.
+/// The number of prefixes sent to each neighbor, or `None` if it has no established session.
 pub type SentPrefixCounts = BTreeMap<String, Option<usize>>;
 
-/// Removes the sessions that are down and would carry none of `vips`. `address: gateway` tries both families, also if
-/// the router and the pools have only one.
+/// Removes the sessions that are down and aren't needed for any of `vips`. With `address: gateway`, the node tries both
+/// IP families, even if the router and the pools only use one.
 pub(crate) fn without_unneeded_sessions(mut sessions: Vec<SessionState>, vips: &BTreeSet<IpAddr>) -> Vec<SessionState> {
     sessions.retain(|session| session.exported.is_ok() || vips.iter().any(|ip| Family::of(*ip) == session.family));
     sessions
 }
 
-/// Times that differ by less are the same: some are computed from the daemon's clock.
+/// Timestamps that differ by less than this are treated as equal, because some are calculated from the daemon's clock.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
 
-/// The status of a neighbor from the sessions of its families. A session that is still down keeps its state text from
-/// `previous`, since that text changes all the time.
+/// Combines a neighbor's address families into one status. A session that is still down keeps its state from
+/// `previous`, because the daemon keeps cycling through states while it retries.
 fn neighbor_status(
     sessions: &[SessionState],
     neighbor: &str,
@@ -155,7 +156,7 @@ fn neighbor_status(
     }
 }
 
-/// Status of a daemon and its sessions. A problem that lasts keeps its text from `previous`.
+/// Builds the status of a daemon and its sessions. An ongoing problem keeps its message from `previous`.
 pub fn daemon_status(kind: DaemonKind, result: &SessionQueryResult, previous: Option<&RoutingDaemon>) -> RoutingDaemon {
     let mut status = RoutingDaemon {
         name: kind.to_string(),
@@ -183,7 +184,7 @@ pub fn daemon_status(kind: DaemonKind, result: &SessionQueryResult, previous: Op
     status
 }
 
-/// The state of each neighbor. It is established if any of its families is.
+/// Returns each neighbor's state. A neighbor counts as established if any of its address families is.
 fn neighbor_states(sessions: &[SessionState]) -> BTreeMap<&str, &str> {
     let mut states: BTreeMap<&str, &str> = BTreeMap::new();
     for session in sessions {
@@ -196,7 +197,7 @@ fn neighbor_states(sessions: &[SessionState]) -> BTreeMap<&str, &str> {
     states
 }
 
-/// The number of neighbors in each state. A neighbor is established if any of its families is.
+/// Counts the neighbors in each state. A neighbor counts as established if any of its address families is.
 pub fn count_peers_by_state(sessions: &[SessionState]) -> BTreeMap<&'static str, usize> {
     let mut states = BTreeMap::new();
     for session in sessions {
@@ -225,25 +226,26 @@ pub(crate) fn count_prefixes_sent(sessions: &[SessionState]) -> SentPrefixCounts
     counts
 }
 
-/// Why no route to an address is advertised.
+/// Why a routed VIP isn't advertised.
 #[derive(Clone, Debug, PartialEq, Eq, IntoStaticStr, VariantNames)]
 #[strum(serialize_all = "kebab-case")]
 pub enum UnadvertisedCause {
-    /// The daemon does not respond, for this reason.
+    /// The daemon doesn't respond. The string is the error.
     NoAnswer(String),
-    /// No session for the address's family is established. Holds the state of each neighbor.
+    /// No session is established for the VIP's IP family. The map has each neighbor's state.
     NoSession(BTreeMap<String, String>),
-    /// There are sessions to these neighbors, and none sends a prefix with the address.
+    /// Sessions with these neighbors are established, but none of them exports a prefix that covers the VIP.
     NotExported(BTreeSet<String>),
 }
 
 impl UnadvertisedCause {
-    /// As a label's value.
+    /// The cause's name, as used in metric labels.
     pub fn name(&self) -> &'static str {
         self.into()
     }
 
-    /// A Service gets another event when this changes. A restarted daemon has no neighbors until it is configured.
+    /// The key for deduplicating events: a Service gets a new event when it changes. Having no neighbors gets its own
+    /// key, because that is how a restarted daemon looks until it is configured.
     pub(crate) fn event_key(&self) -> &'static str {
         match self {
             Self::NoSession(sessions) if sessions.is_empty() => "no-neighbor",
@@ -251,7 +253,7 @@ impl UnadvertisedCause {
         }
     }
 
-    /// As a reason in the LBNode.
+    /// The reason to report in the LBNode status.
     pub(crate) const fn reason(&self) -> UnadvertisedReason {
         match self {
             Self::NoAnswer(_) => UnadvertisedReason::NoAnswer,
@@ -260,7 +262,7 @@ impl UnadvertisedCause {
         }
     }
 
-    /// Whether at most the states and errors of sessions that are down differ.
+    /// Whether two causes are the same, ignoring error messages and the exact states of sessions that are down.
     fn is_like(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::NoAnswer(_), Self::NoAnswer(_)) => true,
@@ -275,7 +277,7 @@ impl UnadvertisedCause {
         }
     }
 
-    /// Explains to users why an address is unreachable.
+    /// Builds a message for users that explains why a VIP isn't advertised.
     pub fn message(&self, daemon: &DaemonSocket, ip: IpAddr) -> String {
         let kind = daemon.kind;
         let family = Family::of(ip);
@@ -295,7 +297,7 @@ impl UnadvertisedCause {
     }
 }
 
-/// The first few, so that an event of a node with many neighbors stays readable.
+/// Joins only the first few items, so that the event stays readable on a node with many neighbors.
 fn join_truncated(mut items: impl Iterator<Item = String>) -> String {
     const MAX_LISTED: usize = 4;
     let listed = items.by_ref().take(MAX_LISTED).collect::<Vec<_>>().join(", ");
@@ -305,7 +307,8 @@ fn join_truncated(mut items: impl Iterator<Item = String>) -> String {
     }
 }
 
-/// Why each address is not advertised; `None` if an exported prefix covers it. A default route does not count.
+/// Maps each VIP to the reason why it isn't advertised, or to `None` if an exported prefix covers it. A default route
+/// doesn't count.
 pub fn unadvertised_causes(
     vips: &BTreeSet<IpAddr>,
     result: &SessionQueryResult,
@@ -337,24 +340,25 @@ fn unadvertised_cause(ip: IpAddr, result: &SessionQueryResult) -> Option<Unadver
 }
 
 fn has_covering_prefix(prefixes: &BTreeSet<IpNet>, ip: IpAddr) -> bool {
-    // A lookup per length, not one per prefix: there may be ten thousand of each.
+    // Do one lookup per prefix length rather than scanning the prefixes, because there can be 10,000 VIPs and as many
+    // prefixes.
     let mut supernets = (1..=Family::of(ip).bits())
         .rev()
         .filter_map(|length| IpNet::new(ip, length).ok());
     supernets.any(|net| prefixes.contains(&net.trunc()))
 }
 
-/// Causes that have lasted for [`REPORT_DELAY`].
+/// Tracks why VIPs aren't advertised, but only reports a change after it has lasted for [`REPORT_DELAY`].
 #[derive(Debug, Default)]
 pub struct UnadvertisedDebouncer {
     causes: BTreeMap<IpAddr, UnadvertisedCause>,
-    /// Changed causes, each with the time of the change.
+    /// The changes that haven't been reported yet, each with the new cause's name and the time of the change.
     pending: BTreeMap<IpAddr, (Option<&'static str>, Uptime)>,
 }
 
 impl UnadvertisedDebouncer {
-    /// Records the current causes, and returns the reported ones if they have changed. A cause keeps the details of its
-    /// first report while the same sessions are down, since they cycle through their states.
+    /// Records the current causes, and returns the reported causes if they have changed. While the same sessions stay
+    /// down, a cause keeps the details from its first report, because those sessions keep cycling through states.
     pub fn update(
         &mut self,
         now: Uptime,
@@ -392,7 +396,7 @@ impl UnadvertisedDebouncer {
         has_changed.then_some(&self.causes)
     }
 
-    /// How many addresses each cause keeps from being advertised.
+    /// Counts the unadvertised VIPs by cause.
     pub fn counts(&self) -> BTreeMap<&'static str, usize> {
         let mut counts: BTreeMap<_, _> = UnadvertisedCause::VARIANTS.iter().map(|name| (*name, 0)).collect();
         for cause in self.causes.values() {
@@ -505,7 +509,7 @@ mod tests {
         let up = |since| (Some(since), Some(3), "Hold timer expired".to_owned());
         let down = (None, None, "Socket: Connection refused".to_owned());
         assert_eq!(summarize(&first), [up(100), down.clone()]);
-        // A small error in reading the daemon's clock changes nothing.
+        // A small error in reading the daemon's clock must not change the status.
         assert_eq!(daemon_status(DaemonKind::Bird, &sessions(101), Some(&first)), first);
         assert_eq!(
             summarize(&daemon_status(DaemonKind::Bird, &sessions(110), Some(&first))),
@@ -620,7 +624,7 @@ mod tests {
         for (second, current, expected) in [
             (0, None, None),
             (1, silent(), None),
-            // The daemon is back, its sessions are not: another cause, which has to last, too.
+            // The daemon is back but its sessions aren't. This is a new cause, so the delay starts again.
             (5, idle("Idle"), None),
             (10, None, None),
             (20, idle("Idle"), None),

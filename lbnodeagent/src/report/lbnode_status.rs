@@ -1,6 +1,6 @@
-//! Status of this node's LBNode: a pure function of the agent's state, and the request that writes it.
+//! Builds this node's LBNode status from the agent's state, and writes it to the API server.
 //!
-//! The allocator and users read it. No announcement waits for it.
+//! The status is for the allocator and for users. Announcing a VIP never waits for it to be written.
 
 mod write;
 
@@ -35,7 +35,8 @@ use crate::report::event_messages;
 use crate::vips::kernel::{IPVS_INTERFACE, KernelAddress, KernelSnapshot};
 use crate::vips::neighbor::frame;
 
-/// Facts of an LBNode that the kernel does not have: times and moves.
+/// When each VIP was first announced, and which VIPs recently moved here. The LBNode reports both, and the kernel
+/// records neither.
 #[derive(Debug, Default)]
 pub struct AnnouncementHistory {
     since: BTreeMap<IpAddr, Timestamp>,
@@ -43,7 +44,7 @@ pub struct AnnouncementHistory {
 }
 
 impl AnnouncementHistory {
-    /// Records the local addresses that this node announces now.
+    /// Records the local VIPs that this node currently announces.
     pub fn set_announced(&mut self, now: Timestamp, ips: &BTreeSet<IpAddr>) {
         self.since.retain(|ip, _| ips.contains(ip));
         for ip in ips {
@@ -55,12 +56,12 @@ impl AnnouncementHistory {
         self.since.get(&ip).copied()
     }
 
-    /// The last moves to this node, the latest first.
+    /// The recent VIP moves to this node, newest first.
     pub const fn moves(&self) -> &VecDeque<VipMove> {
         &self.moves
     }
 
-    /// Records that an address moved here. `silence` is how long its previous owner was silent, if that is known.
+    /// Records that a VIP moved to this node. `silence` is how long its previous owner had been silent, if known.
     pub fn record_move(&mut self, now: Timestamp, ip: IpAddr, from: &str, cause: &str, silence: Option<Duration>) {
         self.moves.truncate(MAX_HISTORY_ENTRIES.saturating_sub(1));
         self.moves.push_front(VipMove {
@@ -73,62 +74,62 @@ impl AnnouncementHistory {
     }
 }
 
-/// State of an agent at the end of a step.
+/// The agent state that the LBNode status is built from.
 #[derive(Debug)]
 pub struct StatusInput<'a> {
     pub node: &'a str,
     /// The live members, including this node.
     pub members: BTreeSet<&'a str>,
     pub dead_nodes: Vec<&'a str>,
-    /// The LBNodeAgent in use.
+    /// The name of the LBNodeAgent in use.
     pub configuration: Option<&'a str>,
-    /// Problem of the configuration.
+    /// The problem with this node's configuration, if any.
     pub problem: Option<String>,
-    /// The node carries no addresses.
+    /// Whether this node is excluded from holding VIPs.
     pub is_withdrawn: bool,
-    /// The problem of its kube-proxy, which is probed on this port.
+    /// The fault of this node's kube-proxy, if any, and the health port that was probed.
     pub proxy_fault: Option<(KubeProxyFault, u16)>,
-    /// The program behind that port.
+    /// The program that implements Services on this node.
     pub proxy: ServiceProxy,
-    /// The node can pass connections on to Pods. If not, it announces nothing.
+    /// Whether this node can deliver connections to Pods. If it can't, it announces no VIPs.
     pub is_serving: bool,
-    /// Why it cannot, once that has lasted long enough to report.
+    /// Why this node can't deliver connections to Pods, once that has lasted long enough to report.
     pub not_ready_problem: Option<(ProblemReason, String)>,
-    /// Which program has taken a VIP for the node's own address.
+    /// Describes a program that has mistaken a VIP for the node IP.
     pub identity_problem: Option<(ProblemReason, String)>,
-    /// The failed checks of its health.
+    /// Describes the health checks that this node fails.
     pub health_problem: Option<String>,
-    /// Names members that reply to gossip but not to the failure detector.
+    /// Lists the members that respond to gossip but not to the failure detector.
     pub closed_port_problem: Option<String>,
-    /// Why VIPs open ports of the node.
+    /// Explains why the port filter isn't working, which exposes the node's own ports on its VIPs.
     pub open_ports_problem: Option<String>,
-    /// Why replies do not leave by the link or the gateway of a range.
+    /// Explains why replies don't use the interface or gateway that a ServiceGroup specifies.
     pub reply_routing_problem: Option<String>,
     /// Why the cached Services or EndpointSlices may be outdated.
     pub watch_problem: Option<String>,
-    /// The kernel replies to ARP on each interface for the addresses of all others (`arp_ignore` is 0).
+    /// Whether the kernel answers ARP requests for the addresses of other interfaces (`arp_ignore` is 0).
     pub answers_arp_for_all: bool,
-    /// How it announces; `None` where no LBNodeAgent applies.
+    /// This node's configuration, or `None` if no LBNodeAgent applies.
     pub config: Option<&'a NodeConfig>,
     pub kernel: &'a KernelSnapshot,
-    /// The decisions of the step.
+    /// The current placement of every VIP.
     pub plan: &'a VipPlan,
     /// The Services that the plan is based on.
     pub services: &'a ServiceIndex,
     pub groups: &'a GroupIndex,
-    /// The other hosts that have announced VIPs too.
+    /// The MAC address of each host that also uses one of this node's announced VIPs.
     pub duplicates: &'a BTreeMap<LinkAddress, frame::Mac>,
-    /// Addresses that the kernel refused, with the error.
+    /// The VIPs that the kernel rejected, each with its error.
     pub failed: &'a BTreeMap<IpAddr, String>,
-    /// Routed addresses that no route is advertised to.
+    /// The routed VIPs that the routing daemon doesn't advertise, each with the cause.
     pub unadvertised: &'a BTreeMap<IpAddr, UnadvertisedCause>,
     pub daemon: Option<&'a DaemonSocket>,
-    /// Sessions of the routing daemon.
+    /// The state of the routing daemon and its sessions.
     pub routing: Option<&'a RoutingDaemon>,
     pub history: &'a AnnouncementHistory,
 }
 
-/// Builds the status of the LBNode, without the time of the write.
+/// Builds the LBNode status, except for the renewal time, which is set when it is written.
 pub fn build_status(input: &StatusInput<'_>) -> LBNodeStatus {
     let problems = collect_problems(input);
     let config = input.config.filter(|_| input.is_serving);
@@ -165,7 +166,8 @@ pub fn build_status(input: &StatusInput<'_>) -> LBNodeStatus {
     status
 }
 
-/// The gateways that a pool could contain. Link-local IPv6 addresses are never assigned anyway.
+/// Returns the gateway IPs, which must not be assigned as VIPs. IPv6 link-local gateways are omitted, because those
+/// addresses are never assigned anyway.
 fn list_gateways(kernel: &KernelSnapshot) -> BTreeSet<IpAddr> {
     let default = kernel.default_routes.iter().filter_map(|route| route.gateway);
     let configured = kernel.group_ranges.iter().filter_map(|range| range.gateway);
@@ -173,7 +175,8 @@ fn list_gateways(kernel: &KernelSnapshot) -> BTreeSet<IpAddr> {
     default.chain(configured).filter(|ip| !is_link_local(ip)).collect()
 }
 
-/// The interfaces with these addresses of the node, and those with unnumbered subnets.
+/// Lists the interfaces in `numbered`, which maps names to node addresses, together with the interfaces that have
+/// unnumbered subnets.
 fn list_interfaces(input: &StatusInput<'_>, mut numbered: BTreeMap<String, BTreeSet<IpNet>>) -> Vec<Interface> {
     let mut unnumbered = plan::unnumbered_subnets(input.kernel);
     unnumbered.retain(|_, _| input.is_serving);
@@ -192,7 +195,8 @@ fn list_interfaces(input: &StatusInput<'_>, mut numbered: BTreeMap<String, BTree
     interfaces.collect()
 }
 
-/// The API address, if this node holds it. `addresses` lists it too, for allocators and CRDs without this field.
+/// Returns the control-plane VIP if this node holds it. It is also listed in `addresses`, for older allocators and CRDs
+/// that don't have this field.
 fn held_api_address(input: &StatusInput<'_>) -> Option<AnnouncingInterface> {
     let link = input.kernel.link(input.kernel.api_addresses().next()?.link)?;
     let addresses = input.kernel.api_addresses().map(|address| AnnouncedAddress {
@@ -205,7 +209,7 @@ fn held_api_address(input: &StatusInput<'_>) -> Option<AnnouncingInterface> {
     })
 }
 
-/// Counts the VIPs, and lists each one by its placement.
+/// Counts the VIPs, and adds each one to the status list that matches its placement.
 fn add_vips(status: &mut LBNodeStatus, input: &StatusInput<'_>) {
     let mut announced: BTreeMap<&str, Vec<AnnouncedAddress>> = BTreeMap::new();
     let mut listed = 0;
@@ -273,7 +277,8 @@ fn to_strings(items: impl IntoIterator<Item = impl ToString>) -> Vec<String> {
 }
 
 fn collect_problems(input: &StatusInput<'_>) -> Vec<NodeProblem> {
-    // A node that withholds its local VIPs only seems to lack interfaces.
+    // If local VIPs are withheld because of a node IP mix-up, the interfaces only appear to be missing, so don't report
+    // that.
     let missing_interface = missing_interface_problem(input).filter(|_| input.identity_problem.is_none());
     let local = input.problem.clone().or(missing_interface);
     let bgp = input.routing.and_then(|daemon| daemon.configuration_problem.clone());
@@ -299,8 +304,8 @@ fn collect_problems(input: &StatusInput<'_>) -> Vec<NodeProblem> {
     present.collect()
 }
 
-/// Why no node announces an address, if this node has to report it. Only the winner of the election reports a
-/// cluster-wide reason, so that a thousand nodes do not repeat it.
+/// Explains why a VIP isn't announced, if this node is the one that should report it. A cluster-wide reason is only
+/// reported by one elected node, so that a thousand nodes don't all repeat it.
 fn explain_unannounced(input: &StatusInput<'_>, ip: IpAddr, reason: UnannouncedReason) -> Option<UnannouncedAddress> {
     let (key, service) = input.services.services_with_vip(ip).next()?;
     let node = input.node;
@@ -344,7 +349,7 @@ fn explain_unannounced(input: &StatusInput<'_>, ip: IpAddr, reason: UnannouncedR
             AnnouncementProblem::InUse,
             event_messages::address_in_use(ip, user).message,
         ),
-        // Other nodes announce it, or this node cannot report it.
+        // In these cases, another node announces the VIP, or this node doesn't know enough to report a problem.
         UnannouncedReason::EndpointElsewhere
         | UnannouncedReason::Withdrawn
         | UnannouncedReason::NotAdvertised
@@ -360,7 +365,7 @@ fn explain_unannounced(input: &StatusInput<'_>, ip: IpAddr, reason: UnannouncedR
     is_reporter.then(|| unannounced_entry(ip, cause.as_str(), &message))
 }
 
-/// Why no node has the subnet of a local VIP, with the fix.
+/// Explains why no node is in a local VIP's subnet, and how to fix that.
 fn explain_missing_subnet(input: &StatusInput<'_>, ip: IpAddr, service: &ManagedService) -> String {
     let has_subnet = input
         .kernel
@@ -387,7 +392,7 @@ fn explain_missing_subnet(input: &StatusInput<'_>, ip: IpAddr, service: &Managed
         );
     }
     if !plan::is_ungrouped(input.groups, service, ip) {
-        // This node doesn't know the subnets of the other excluded nodes.
+        // This node doesn't know which subnets the other excluded nodes are in.
         let exclusion = if input.is_withdrawn {
             ". If a node in that subnet is excluded, remove its label \
              node.kubernetes.io/exclude-from-external-load-balancers"
@@ -401,7 +406,7 @@ fn explain_missing_subnet(input: &StatusInput<'_>, ip: IpAddr, service: &Managed
         );
     }
 
-    // A re-evaluation leaves a Service with its sharing partners.
+    // Re-evaluating a Service doesn't separate it from the Services that share its VIP.
     let step = if input.services.services_with_vip(ip).nth(1).is_some() {
         "give all Services that share it a new key in purelb.io/allow-shared-ip, together with"
     } else {
@@ -413,7 +418,7 @@ fn explain_missing_subnet(input: &StatusInput<'_>, ip: IpAddr, service: &Managed
     )
 }
 
-/// Why a node with a configuration has no interface for local addresses.
+/// If this node has a configuration but no interface for local VIPs, explains why.
 fn missing_interface_problem(input: &StatusInput<'_>) -> Option<String> {
     let config = input.config?;
     if !plan::subnets_by_interface(input.kernel, config).is_empty() || !input.kernel.group_ranges.is_empty() {
@@ -442,7 +447,7 @@ fn missing_interface_problem(input: &StatusInput<'_>) -> Option<String> {
     })
 }
 
-/// Why this node replies for addresses that other nodes announce.
+/// If IPVS mode makes this node answer ARP requests for other nodes' VIPs, explains how to fix that.
 fn ipvs_arp_problem(input: &StatusInput<'_>) -> Option<String> {
     let is_ipvs = input.kernel.link_by_name(IPVS_INTERFACE).is_some();
     (is_ipvs && input.answers_arp_for_all).then(|| {
@@ -454,7 +459,8 @@ fn ipvs_arp_problem(input: &StatusInput<'_>) -> Option<String> {
     })
 }
 
-/// Why connections to addresses that this node announces may fail; `None` for a node that announces none.
+/// Describes a kube-proxy fault that may break connections to this node's VIPs. Returns `None` if the node is excluded
+/// from holding VIPs.
 fn kube_proxy_problem(input: &StatusInput<'_>) -> Option<String> {
     let (fault, port) = input.proxy_fault.filter(|_| !input.is_withdrawn)?;
     Some(fault.message(input.proxy, input.node, port))
@@ -483,7 +489,7 @@ mod tests {
         text.parse().unwrap()
     }
 
-    /// eth0 with the default route, eth1, and the dummy.
+    /// A kernel with eth0, which has the default route, eth1 and the dummy interface.
     fn kernel() -> KernelSnapshot {
         let link = |index, name: &str| Link {
             index,
@@ -526,7 +532,7 @@ mod tests {
         }
     }
 
-    /// The status of node "a" among the members a and b. Each address belongs to its own Service.
+    /// Builds the status of node "a" in a cluster with members "a" and "b". Each VIP belongs to a separate Service.
     fn status_for(
         config: Option<&NodeConfig>,
         placements: &[(&str, Placement)],
@@ -535,7 +541,7 @@ mod tests {
         status_on_kernel(&kernel(), true, config, placements, failed)
     }
 
-    /// The same on a node with this kernel, which may reply to ARP for the addresses of all interfaces.
+    /// Like `status_for`, but with a custom kernel and ARP setting.
     fn status_on_kernel(
         kernel: &KernelSnapshot,
         answers_arp_for_all: bool,
@@ -546,7 +552,7 @@ mod tests {
         status_with(kernel, answers_arp_for_all, config, placements, failed, |_| ())
     }
 
-    /// The same after a change of the input.
+    /// Like `status_on_kernel`, but applies `change` to the input first.
     fn status_with(
         kernel: &KernelSnapshot,
         answers_arp_for_all: bool,
@@ -761,7 +767,7 @@ mod tests {
             ("10.1.0", false, "Correct the pool"),
             ("10.1.0", true, "Correct the pool"),
             ("10.0.0", true, "Node a is excluded"),
-            // The group's pool no longer has these.
+            // These addresses are no longer in the ServiceGroup's pool.
             ("192.168.1", false, "purelb.io/re-evaluate=true"),
             ("192.168.1", true, "purelb.io/re-evaluate=true"),
         ] {
@@ -867,14 +873,14 @@ mod tests {
             kernel.addresses.push(address);
         };
 
-        // Only keepalived's address is listed: the others belong to Services, or cannot be VIPs.
+        // Of these, only keepalived's address is listed. The others are either VIPs already, or can never be VIPs.
         add(&mut kernel, 2, "10.0.0.100", |address| address.is_secondary = true);
         add(&mut kernel, 2, "10.0.0.200", |address| address.is_managed = true);
         add(&mut kernel, 10, "10.0.0.201", |_| {});
         add(&mut kernel, 1, "127.0.0.1", |_| {});
         add(&mut kernel, 2, "169.254.20.10", |_| {});
         add(&mut kernel, 2, "fe80::1", |_| {});
-        // Privacy extensions make another one every day.
+        // IPv6 privacy extensions create a new temporary address every day.
         add(&mut kernel, 2, "fd00::abcd", |address| address.is_secondary = true);
 
         let addresses = status_on_kernel(&kernel, false, None, &[], &[]).addresses;
@@ -924,7 +930,7 @@ mod tests {
             status.problem.unwrap_or_default()
         };
 
-        // Programs of earlier releases find the same reasons in the messages.
+        // Older releases must be able to derive the same reasons from the message text.
         let status = status_with(&kernel(), false, Some(&config), &[], &[], |input| {
             input.proxy_fault = Some((KubeProxyFault::Unhealthy, 10256));
         });

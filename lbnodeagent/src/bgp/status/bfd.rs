@@ -1,4 +1,5 @@
-//! The state of BFD with each BGP neighbor. A session works without it, so nothing else shows that BFD is down.
+//! Tracks the BFD state of each BGP neighbor. A BGP session works without BFD, so nothing else would show that BFD is
+//! down.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use super::{BgpState, SessionState};
 #[derive(Clone, Copy, Debug)]
 struct BfdState {
     is_up: bool,
-    /// Since when BFD has been down on an established session.
+    /// If BFD is down although the BGP session is established, when that started.
     down_since: Option<Uptime>,
 }
 
@@ -20,7 +21,7 @@ pub struct BfdTracker {
 }
 
 impl BfdTracker {
-    /// Returns the neighbors that no longer have BFD.
+    /// Records the current sessions, and returns the neighbors that no longer use BFD.
     pub fn record_sessions(&mut self, now: Uptime, sessions: &[SessionState]) -> Vec<String> {
         let mut previous = std::mem::take(&mut self.neighbors);
         for session in sessions {

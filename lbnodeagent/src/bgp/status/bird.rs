@@ -1,8 +1,8 @@
-//! Replies of BIRD's control socket (BIRD 2.0 user's guide, "Remote control"; the replies' codes are in its
-//! `doc/reply_codes`).
+//! Parses replies from BIRD's control socket. The protocol is described under "Remote control" in the BIRD 2.0 user's
+//! guide, and the reply codes are in BIRD's `doc/reply_codes`.
 //!
-//! A line begins with a code of four digits and `-`, or with a space if it has the code of the previous line. The last
-//! line of a reply has a space after its code. Codes from 8000 on are errors.
+//! Each line starts with a four-digit code and `-`, or with a space if it continues the previous line's code. In the
+//! last line of a reply, the code is followed by a space instead. Codes of 8000 and above are errors.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -15,18 +15,19 @@ use k8s_openapi::jiff::civil::{DateTime, Time};
 
 use super::BgpState;
 
-/// Makes BIRD reject all further commands of this connection that could change it.
+/// Makes the connection read-only, so that BIRD rejects any later command that would change its state.
 pub(crate) const RESTRICT_COMMAND: &str = "restrict";
 
-/// All protocols with their channels.
+/// Lists all protocols with their channels.
 pub(crate) const SHOW_PROTOCOLS: &str = "show protocols all";
 
-/// Command that lists the routes sent over a session.
+/// Returns the command that lists the routes exported to a session.
 pub(crate) fn show_export_command(protocol: &str) -> String {
     format!("show route export '{protocol}'")
 }
 
-/// Whether a line is the last one of a reply, and if so what the reply's error is.
+/// Returns `None` unless `line` is the last line of a reply. Otherwise returns whether the reply is a success or an
+/// error.
 pub(crate) fn parse_reply_end(line: &str) -> Option<Result<(), String>> {
     let code = line.get(..4)?;
     let text = line.get(4..)?;
@@ -39,15 +40,15 @@ pub(crate) fn parse_reply_end(line: &str) -> Option<Result<(), String>> {
 pub(crate) struct ProtocolStatus {
     pub(crate) name: String,
     pub(crate) neighbor: String,
-    /// Set for a listener, which spawns a protocol for each neighbor in this range that connects.
+    /// Set if this protocol is a listener, which spawns a new protocol for each neighbor that connects from this range.
     range: Option<IpNet>,
     pub(crate) state: BgpState,
-    /// BIRD's name of the state, with the last error if it is not established.
+    /// BIRD's name for the state, followed by the last error if the session isn't established.
     pub(crate) state_text: String,
     pub(crate) has_wrong_as: bool,
-    /// Its address families, and whether each channel is up.
+    /// The protocol's address families, and whether each one's channel is up.
     pub(crate) channels: Vec<(Family, bool)>,
-    /// When its state changed last, as BIRD writes it.
+    /// When the state last changed, in BIRD's time format.
     pub(crate) since: String,
     pub(crate) error: Option<String>,
 }
@@ -55,7 +56,8 @@ pub(crate) struct ProtocolStatus {
 impl ProtocolStatus {
     fn has_spawned(&self, other: &Self) -> bool {
         let Some(range) = self.range else { return false };
-        // The chart's listeners, one for each interface, all have the same range. They pass on their names.
+        // The chart creates one listener per interface, all with the same range, so match by name instead. A spawned
+        // protocol has its listener's name followed by a number.
         if self.name.ends_with('-') {
             let suffix = other.name.strip_prefix(&self.name);
             return suffix.is_some_and(|number| number.parse::<u32>().is_ok());
@@ -66,18 +68,18 @@ impl ProtocolStatus {
     }
 }
 
-/// Shows BIRD's clock, among other things.
+/// Shows BIRD's status, which includes its current time.
 pub(crate) const SHOW_STATUS: &str = "show status";
 
-/// The time on BIRD's clock in a reply to [`SHOW_STATUS`].
+/// Extracts BIRD's current time from a reply to [`SHOW_STATUS`].
 pub(crate) fn parse_server_time(reply: &str) -> Option<DateTime> {
     reply
         .lines()
         .find_map(|line| line.split_once("Current server time is ")?.1.trim().parse().ok())
 }
 
-/// The age of a time that BIRD shows: with or without a date, or a date alone. The formats are those of its option
-/// `timeformat`.
+/// Returns how long before `clock` the timestamp `since` is. Depending on its `timeformat` option, BIRD shows a date, a
+/// time or both.
 pub(crate) fn parse_age(clock: DateTime, since: &str) -> Option<Duration> {
     let time: DateTime = if let Ok(time) = since.parse() {
         time
@@ -89,8 +91,8 @@ pub(crate) fn parse_age(clock: DateTime, since: &str) -> Option<Duration> {
     Duration::try_from(clock.duration_since(time)).ok()
 }
 
-/// The BGP sessions in a reply to [`SHOW_PROTOCOLS`]. A listener counts as a session that is down until it has spawned
-/// one.
+/// Parses the BGP sessions in a reply to [`SHOW_PROTOCOLS`]. A listener counts as a session that is down until it has
+/// spawned a real one.
 pub(crate) fn parse_protocols(reply: &str) -> Vec<ProtocolStatus> {
     let protocols = parse_all_protocols(reply);
     let is_session = |protocol: &&ProtocolStatus| !protocols.iter().any(|other| protocol.has_spawned(other));
@@ -106,7 +108,7 @@ fn parse_all_protocols(reply: &str) -> Vec<ProtocolStatus> {
             let name = words.next();
             let kind = words.next();
             is_bgp = kind == Some("BGP");
-            // The table and the state are followed by a time of one or two words.
+            // Skip the table and state columns. The timestamp after them can be one or two words.
             let is_time = |word: &&str| word.starts_with(|first: char| first.is_ascii_digit());
             let since: Vec<&str> = words.skip(2).take_while(is_time).collect();
             if let Some(name) = name.filter(|_| is_bgp) {
@@ -126,7 +128,7 @@ fn parse_all_protocols(reply: &str) -> Vec<ProtocolStatus> {
         match (text.split_once(':'), text.strip_prefix("Channel ")) {
             (_, Some("ipv4")) => protocol.channels.push((Family::V4, false)),
             (_, Some("ipv6")) => protocol.channels.push((Family::V6, false)),
-            // A channel of another table, such as flow4. Its state does not matter here.
+            // Ignore other channel types, such as flow4, and the lines that follow them.
             (_, Some(_)) => is_bgp = false,
             (Some(("Neighbor address", address)), None) => address.trim().clone_into(&mut protocol.neighbor),
             (Some(("Neighbor range", range)), None) => protocol.range = range.trim().parse().ok(),
@@ -153,12 +155,12 @@ fn parse_all_protocols(reply: &str) -> Vec<ProtocolStatus> {
     protocols
 }
 
-/// BIRD replies with an error if it runs no BFD.
+/// Lists the BFD sessions. BIRD replies with an error if it isn't running BFD.
 pub(crate) const SHOW_BFD_SESSIONS: &str = "show bfd sessions";
 
-/// Whether BFD is up with a neighbor, by a reply to [`SHOW_BFD_SESSIONS`]. `None` if the reply doesn't list it.
+/// Reads a neighbor's BFD state from a reply to [`SHOW_BFD_SESSIONS`]. Returns `None` if the neighbor isn't listed.
 pub(crate) fn parse_bfd_state(reply: &str, neighbor: &str) -> Option<bool> {
-    // All routers may have the same link-local address.
+    // Match the interface too, because routers on different links can have the same link-local address.
     let (address, link) = neighbor.split_once('%').unwrap_or((neighbor, ""));
     let states = reply.lines().filter_map(|line| {
         let mut words = line.strip_prefix("1020-").unwrap_or(line).split_whitespace();
@@ -168,7 +170,7 @@ pub(crate) fn parse_bfd_state(reply: &str, neighbor: &str) -> Option<bool> {
     states.max()
 }
 
-/// The prefixes in a reply to [`show_export_command`].
+/// Extracts the prefixes from a reply to [`show_export_command`].
 pub(crate) fn parse_prefixes(reply: &str) -> BTreeSet<IpNet> {
     let first_words = reply.lines().filter_map(|line| line.split_whitespace().next());
     first_words.filter_map(|word| word.parse().ok()).collect()

@@ -1,7 +1,7 @@
-//! Replies of FRR's bgpd at its socket for vtysh, in JSON.
+//! Parses the JSON replies from the vtysh socket of FRR's bgpd.
 //!
-//! A command ends with a zero byte, and a reply with three of them and the command's result. A connection starts in the
-//! view node, where nothing can be changed.
+//! A command ends with a NUL byte, and a reply ends with three NUL bytes and a status byte. A new connection starts in
+//! FRR's view mode, which is read-only.
 
 use std::collections::BTreeSet;
 
@@ -21,21 +21,22 @@ pub(crate) const fn family_keyword(family: Family) -> &'static str {
     }
 }
 
-/// Command that lists the routes sent to a neighbor.
+/// Returns the command that lists the routes advertised to a neighbor.
 pub(crate) fn show_advertised_command(family: Family, neighbor: &str) -> String {
     let family = family_keyword(family);
     format!("show bgp {family} unicast neighbors {neighbor} advertised-routes json")
 }
 
-/// Reasons of a reset that are no errors: the session has not been up yet.
+/// These reset reasons aren't errors. They only mean that the session has never been up.
 const INITIAL_RESET_REASONS: [&str; 2] = ["Waiting for peer OPEN", "No AFI/SAFI activated for peer"];
-/// Code and subcode of the notification "Bad Peer AS" (RFC 4271 section 4.5).
+/// The error code and subcode of the "Bad Peer AS" notification (RFC 4271 section 4.5).
 const BAD_PEER_AS: &str = "0202";
 
-/// The sessions in a reply to [`SHOW_NEIGHBORS`], one for each family of a neighbor. The reply lists no prefixes.
+/// Parses a reply to [`SHOW_NEIGHBORS`] into one entry per neighbor and address family. The reply doesn't include the
+/// exported prefixes.
 ///
 /// # Errors
-/// With bgpd's text, if the reply is not JSON.
+/// If the reply isn't JSON, returns an error that quotes it.
 pub(crate) fn parse_neighbors(reply: &str) -> SessionQueryResult {
     let reply = parse_json(reply)?;
     let mut sessions = Vec::new();
@@ -87,10 +88,10 @@ fn lacks_family(neighbor: &Value, family_key: &str) -> bool {
     families.values().any(is_negotiated) && !families.get(family_key).is_some_and(is_negotiated)
 }
 
-/// The prefixes in a reply to [`show_advertised_command`].
+/// Extracts the prefixes from a reply to [`show_advertised_command`].
 ///
 /// # Errors
-/// With bgpd's text, if the reply is not JSON.
+/// If the reply isn't JSON, returns an error that quotes it.
 pub(crate) fn parse_prefixes(reply: &str) -> Result<BTreeSet<IpNet>, String> {
     let reply = parse_json(reply)?;
     let routes = reply.get("advertisedRoutes").and_then(Value::as_object);
