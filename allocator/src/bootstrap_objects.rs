@@ -1,7 +1,8 @@
-//! Objects that an installation needs besides its manifest, created once.
+//! Creates the objects that an installation needs but its manifest can't contain: the gossip key and the default
+//! LBNodeAgent.
 //!
-//! `kubectl apply` cannot create an object of a kind whose CRD is in the same file, and a manifest cannot
-//! hold a random key. So the allocator makes both where they are missing, and one apply is enough.
+//! `kubectl apply` can't create an object whose CRD is in the same file, and a manifest can't contain a random key. The
+//! allocator creates both objects if they are missing, so that a single apply is enough.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,18 +20,21 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 const GOSSIP_SECRET_NAME: &str = "purelb-memberlist";
-/// The entry of the Secret that holds the gossip key: 32 characters, so that it can be an environment variable.
+/// The Secret entry that holds the gossip key. The key is 32 printable characters, so that it can be passed in an
+/// environment variable.
 const GOSSIP_SECRET_KEY: &str = "secretkey";
-/// Only `Retry-After` can exceed it. A few allocators are no burden, and new Services wait for them.
+/// The maximum delay between attempts, unless `Retry-After` asks for more. It is short because new Services are
+/// waiting, and a few allocators put little load on the server.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// How long rejections are retried after an outage. A starting API server may not have read its roles and CRDs yet.
+/// How long to keep retrying rejected requests after an outage. A starting API server may not have loaded its RBAC
+/// roles and CRDs yet.
 const SERVER_STARTUP_TIME: Duration = Duration::from_secs(10);
 
-/// Creates the missing objects, and waits for the API server as long as it is unavailable. The client must not retry by
+/// Creates the missing objects, retrying for as long as the API server is unavailable. `client` must not retry by
 /// itself.
 ///
 /// # Errors
-/// When the API server rejects a request, for example for lack of a permission.
+/// Fails if the API server rejects a request, for example because a permission is missing.
 pub async fn ensure_objects(client: &Client, namespace: &str, with_lbnodeagent: bool) -> anyhow::Result<()> {
     ensure_gossip_secret(client, namespace)
         .await
@@ -70,13 +74,14 @@ async fn retry_while_unavailable<T>(send: impl AsyncFn() -> Result<T, ApiError>)
     }
 }
 
-/// Returns whether the object was missing.
+/// Creates an object, and returns false if it already existed.
 async fn create_if_missing(client: &Client, requests: &Request, object: &impl Serialize) -> anyhow::Result<bool> {
     let body = serde_json::to_vec(object)?;
     let create = async || {
         let request = requests.create(&PostParams::default(), body.clone());
         match daemon::send_request::<IgnoredAny>(client, request).await {
-            // A concurrent update of the namespace's quota is a conflict too.
+            // A 409 usually means that the object exists, but a concurrent update of the namespace's resource quota
+            // causes one too.
             Err(ApiError::Rejected { code: 409, message, .. }) if !message.contains("resourcequotas") => Ok(false),
             result => result.map(|_| true),
         }
@@ -84,8 +89,8 @@ async fn create_if_missing(client: &Client, requests: &Request, object: &impl Se
     Ok(retry_while_unavailable(create).await?)
 }
 
-/// Creates the Secret with the gossip key if it is missing. The allocator may not read Secrets, so it relies on
-/// `AlreadyExists`.
+/// Creates the Secret with the gossip key if it is missing. The allocator has no permission to read Secrets, so it
+/// always tries to create it, and ignores `AlreadyExists`.
 async fn ensure_gossip_secret(client: &Client, namespace: &str) -> anyhow::Result<()> {
     let secret = Secret {
         metadata: ObjectMeta {
@@ -103,7 +108,7 @@ async fn ensure_gossip_secret(client: &Client, namespace: &str) -> anyhow::Resul
     Ok(())
 }
 
-/// 32 letters and digits from the kernel's random numbers: 190 bits.
+/// Generates 32 random letters and digits, which gives 190 bits of entropy.
 fn random_key() -> anyhow::Result<String> {
     const ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
 
@@ -111,7 +116,7 @@ fn random_key() -> anyhow::Result<String> {
     while key.len() < 32 {
         let mut byte = [0];
         getrandom::fill(&mut byte)?;
-        // Skip bytes beyond the last multiple of the alphabet's length, which would bias the key.
+        // To avoid modulo bias, skip the bytes that are beyond the last full multiple of the alphabet's length.
         let [byte] = byte;
         if usize::from(byte) < 256 / ALPHABET.len() * ALPHABET.len()
             && let Some(letter) = ALPHABET.get(usize::from(byte) % ALPHABET.len())
@@ -122,7 +127,8 @@ fn random_key() -> anyhow::Result<String> {
     Ok(key)
 }
 
-/// Creates the LBNodeAgent `default` if the namespace has none, or only some that set nothing but `bgp`.
+/// Creates the LBNodeAgent `default`, unless the namespace already has an LBNodeAgent. Those that only configure `bgp`
+/// don't count.
 async fn ensure_default_lbnodeagent(client: &Client, namespace: &str) -> anyhow::Result<()> {
     let requests = Request::new(LBNodeAgent::url_path(&(), Some(namespace)));
     let list = async || daemon::send_request(client, requests.list(&ListParams::default())).await;
@@ -132,7 +138,7 @@ async fn ensure_default_lbnodeagent(client: &Client, namespace: &str) -> anyhow:
         return Ok(());
     }
 
-    // Create it as v1, so that it has the fields that users of v1 know: localint and extlbint with their defaults.
+    // Create it through the v1 API, so that it gets the default `localint` and `extlbint` fields that v1 users expect.
     let v1 = ApiResource {
         version: "v1".into(),
         api_version: format!("{}/v1", crds::API_GROUP),

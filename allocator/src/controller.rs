@@ -1,12 +1,15 @@
-//! The allocator as a state machine: inputs go in, and effects come out. It knows no API server, clock or channel.
+//! The allocator's state machine, which turns inputs into effects. It has no access to the API server, clocks or
+//! channels.
 //!
-//! [`Controller::step`] has the order of a step, and `Controller::reconcile` the path of a Service to its write. Each
-//! part owns its state, and gets everything else as parameters. [`crate::runtime`] carries out the effects, many at
-//! once, and returns their results as inputs.
+//! [`Controller::step`] defines the order of work in a step, and `Controller::reconcile` takes one Service from
+//! observation to write. Each component owns its state, and receives everything else as parameters. [`crate::runtime`]
+//! executes the effects concurrently, and feeds their results back as inputs.
 //!
-//! One PATCH of `services/status` carries the addresses and their record, guarded by the resourceVersion that the
-//! decision used. So nothing is ever half written, and after a crash the Services themselves show who holds what. An
-//! event about a refusal precedes its PATCH. An event about a new address follows the response to its PATCH.
+//! A Service's addresses are written together with their *record*, a condition that says which addresses the allocator
+//! assigned. This is a single PATCH of `services/status`, conditional on the resourceVersion that the decision was
+//! based on. Nothing is ever half written, so after a crash, the Services themselves show who holds which address. An
+//! event about a refusal is emitted before its PATCH. An event about a new address is only emitted after its PATCH has
+//! succeeded.
 
 mod assigner;
 mod context;
@@ -80,7 +83,8 @@ pub use self::state_report::standby_state;
 use self::timer_key::{ProviderMethod, TimerKey};
 use crate::metrics::{AllocatorMetrics, gauge_value};
 
-/// The kind of address that a Service waits for, in the order in which Services are served.
+/// The kind of address that a Service is waiting for: a static IP, its former address, or any address. Services are
+/// served in this order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum ServingClass {
     Fixed,
@@ -91,21 +95,21 @@ enum ServingClass {
 #[derive(Default)]
 pub struct Controller {
     ctx: Context,
-    // The cluster.
+    // The cached state of the cluster.
     reserved: ReservedAddressSources,
     groups: GroupCatalog,
     nodes: NodeTracker,
     services: ServiceCache,
     /// The other load balancer whose mark was most recently seen on a Service.
     other_balancer: Option<&'static OtherBalancer>,
-    // The path of a Service.
+    // The stages of reconciling a Service.
     foreign_hosts: ForeignHostTracker,
     assigner: AddressAssigner,
     providers: ProviderReconciler,
     writer: ServiceWriter,
     events: ServiceEventEmitter,
     faults: ServiceFaultCounter,
-    // Reports about other objects.
+    // Status and events for other kinds of object.
     group_status: GroupStatusWriter,
     agent_status: AgentStatusWriter,
     node_health: NodeHealthMonitor,
@@ -127,7 +131,7 @@ impl Controller {
         controller
     }
 
-    /// Applies the inputs and the expired timers. Returns the effects, in the order in which they were decided.
+    /// Processes the inputs and the expired timers, and returns the resulting effects in order.
     pub fn step(&mut self, now: Now, inputs: impl IntoIterator<Item = Input>) -> Vec<Effect> {
         self.ctx.now = now;
         for input in inputs {
@@ -147,7 +151,7 @@ impl Controller {
         }
         self.events.is_starting &= self.writer.has_queued();
 
-        // The statuses come last, because they show the usage after all decisions.
+        // Write the statuses last, so that they show the pool usage after all of this step's decisions.
         if expired.contains(&TimerKey::WriteStatuses) {
             self.write_statuses();
         }
@@ -156,7 +160,7 @@ impl Controller {
         std::mem::take(&mut self.ctx.effects)
     }
 
-    /// The uptime at which the next step is due if no input arrives.
+    /// Returns when the next step is due, unless an input arrives earlier.
     pub fn next_deadline(&self) -> Option<Uptime> {
         self.ctx.timers.next_deadline()
     }
@@ -176,7 +180,7 @@ impl Controller {
         &self.ctx.ledger
     }
 
-    /// Whether no part has state or a timer for any Service. Tests use it to find leaks.
+    /// Whether no component has any state or timer left for a Service. Tests use this to detect leaks.
     pub fn is_idle(&self) -> bool {
         self.services.is_idle()
             && self.foreign_hosts.is_idle()
@@ -285,12 +289,12 @@ impl Controller {
             TimerKey::MarkDeadNodes => self.node_health.mark_dead_nodes(ctx, &self.nodes),
             TimerKey::ReadHistory => ctx.effects.push(Effect::ReadHistory),
             TimerKey::WriteHistory => self.history.write_unsaved(ctx),
-            // Handled at the end of the step.
+            // This timer is handled at the end of the step.
             TimerKey::WriteStatuses => {}
         }
     }
 
-    // ---- The path of a Service ----
+    // ---- Reconciling a Service ----
 
     fn apply_service_event(&mut self, event: watcher::Event<SlimService>) {
         self.ctx.metrics.client.updates.inc();
@@ -311,7 +315,8 @@ impl Controller {
         }
     }
 
-    /// Records the addresses that a Service shows and those that it requests. Returns the conflicting Services.
+    /// Records a Service's current and requested addresses in the ledger. Returns the other Services that conflict with
+    /// it.
     fn adopt_service(&mut self, key: &ServiceKey) -> Vec<ServiceKey> {
         let Some(service) = self.services.get(key) else {
             return Vec::new();
@@ -331,7 +336,7 @@ impl Controller {
         conflicting
     }
 
-    /// Keeps other Services away from the addresses that this one waits for.
+    /// Records the addresses that a Service requests, so that they aren't given to other Services while it waits.
     fn record_request(&mut self, service: &KeyedService) {
         let ctx = &mut self.ctx;
         let request = match read_service(service, &ctx.config.classes, &ctx.ledger) {
@@ -355,8 +360,8 @@ impl Controller {
             return self.assigner.leave_to_other_installation(ctx, service);
         }
 
-        // Observe. The allocations of providers come first: they determine the group of an address, and the other
-        // checks depend on that.
+        // Observe the current state. Start with allocations from IPAM providers, because they determine each address's
+        // group, which the other checks depend on.
         let is_foreign = self.assigner.foreign_services().contains(key);
         self.providers.adopt_allocations(ctx, service, is_foreign);
         if self.group_status.track_out_of_range(ctx, key, Some(service)) {
@@ -371,7 +376,8 @@ impl Controller {
             self.foreign_hosts
                 .apply_reports(ctx, &self.groups, service, request, reports);
             self.providers.clear_errors_if_changed(ctx, request);
-            // What foreign annotations request depends on whether the Service has to move.
+            // Reread the request, because the effect of another load balancer's annotations depends on whether the
+            // Service's address is quarantined.
             if was_quarantined || ctx.ledger.has_quarantined_address(key) {
                 parsed = read_service(service, &ctx.config.classes, &ctx.ledger);
             }
@@ -382,7 +388,7 @@ impl Controller {
         let is_waiting = self.assigner.waiting_services().contains(key);
         let decision = decide_service(ctx, service, &parsed, is_foreign, is_waiting);
 
-        // Apply. At most one of the two patches exists.
+        // Apply the decision. It produces a status patch or a finalizer patch, but never both.
         let patch = self.assigner.apply_decision(ctx, events, reports, service, &decision);
         self.writer.write(ctx, service, PatchTarget::Status, patch);
         self.providers.set_awaited_groups(key, &decision.awaited_groups());
@@ -400,12 +406,13 @@ impl Controller {
         events.schedule_repeat(ctx, service);
         self.reconcile_provider_accounts(key);
         if !self.writer.is_in_flight(key) {
-            // Nothing is left to write.
+            // There is nothing left to write, so any earlier rejection no longer applies.
             self.faults.set_write_rejected(&mut self.ctx, key, false);
         }
     }
 
-    /// Releases what providers hold for a Service without need, and updates its finalizers.
+    /// Releases the addresses that IPAM providers hold for a Service but that it no longer needs, and updates its
+    /// finalizers.
     fn reconcile_provider_accounts(&mut self, key: &ServiceKey) {
         let ctx = &mut self.ctx;
         let events = &mut self.events;
@@ -431,8 +438,8 @@ impl Controller {
         };
 
         match result {
-            // Another Service of the same name was created meanwhile. Until the watch reports it, a write would
-            // only fail again.
+            // The Service was deleted and recreated with the same name. Wait for the watch to deliver the new one,
+            // because another write would just fail again.
             Ok(ServiceWriteOutcome::Applied(service) | ServiceWriteOutcome::Conflict(service))
                 if service.0.metadata.uid != cached.metadata.uid =>
             {
@@ -494,7 +501,7 @@ impl Controller {
 
     // ---- Other reasons to reconcile Services ----
 
-    /// Sorts Services by their class. Each class has the oldest first.
+    /// Sorts Services by [`ServingClass`], and from oldest to newest within each class.
     fn in_serving_order(&self, keys: impl Iterator<Item = ServiceKey>) -> Vec<ServiceKey> {
         let mut keys = self.services.oldest_first(keys);
         keys.sort_by_cached_key(|key| self.serving_class(key));
@@ -540,7 +547,7 @@ impl Controller {
         }
     }
 
-    /// Once all watches are synced: fills the ledger from all Services, and then reconciles them.
+    /// If all watches have synced, fills the ledger from the existing Services, and then reconciles them all.
     fn try_finish_initial_sync(&mut self) {
         let is_listed = self.services.is_synced() && self.groups.store().is_synced() && self.reserved.is_synced();
         if !is_listed || self.nodes.is_awaiting_lbnodes(&self.ctx) {
@@ -570,7 +577,7 @@ impl Controller {
         self.ctx.set_timer(TimerKey::FetchProviderStats, Duration::ZERO);
     }
 
-    /// `keys` are all Services, the oldest first.
+    /// Records every Service's addresses in the ledger. `keys` must list all Services, oldest first.
     fn adopt_all_services(&mut self, keys: &[ServiceKey]) {
         self.services.find_stale_records(&self.ctx.ledger, keys);
         let mut by_priority = keys.to_vec();
@@ -596,7 +603,7 @@ impl Controller {
         }
     }
 
-    /// Reserves the other addresses of a Service, such as its cluster IPs.
+    /// Reserves the addresses in a Service's spec, such as its cluster IPs, so that they aren't assigned as VIPs.
     fn reserve_service_addresses(&mut self, key: &ServiceKey, addresses: ServiceSpecAddresses) {
         self.faults
             .set_external_ips(&mut self.ctx, key, &addresses.external_ips);
@@ -621,7 +628,7 @@ impl Controller {
         self.apply_reservations();
     }
 
-    /// After the reserved addresses have changed, the Services that hold one get another.
+    /// Call this when the reserved addresses change. Any Service whose VIP is now reserved gets a new one.
     fn reconcile_holders_of_reserved(&mut self) {
         self.ctx.free_addresses_changed();
         self.reconcile_each(self.ctx.ledger.holders_of_reserved());
@@ -633,7 +640,8 @@ impl Controller {
         self.ctx.metrics.client.updates.inc();
         for change in self.groups.apply_event(&self.ctx, event) {
             match change {
-                // The allocator's own status writes arrive here too. Validation is cheap, and finds no change.
+                // The allocator's own status writes trigger this too. That is harmless, because validation is cheap and
+                // finds no change.
                 StoreChange::Set(..) => self.reconcile_groups(),
                 StoreChange::Deleted(key, _) => {
                     self.group_status.writes.forget(&key);
@@ -649,16 +657,17 @@ impl Controller {
             return;
         }
         match self.validate_groups() {
-            // Validation does not cover the routes, which may have changed.
+            // Validation ignores `routes`, so a change to them still needs a status update.
             GroupChangeScope::None => self.ctx.schedule_status_writes(),
-            // A waiting Service may name one of them.
+            // A waiting Service may name one of these groups, so its message may need to change.
             GroupChangeScope::OutOfScope => self.ctx.free_addresses_changed(),
             GroupChangeScope::InScope => {
-                // Addresses that were in no group may be in one now. Their Services are then adopted.
+                // An address that wasn't in any group may be in one now, in which case its Service is adopted.
                 for key in self.assigner.foreign_services().clone() {
                     self.adopt_service(&key);
                 }
-                // Whether a foreign static IP counts depends on the groups.
+                // Whether a static IP in another load balancer's annotation applies depends on the groups, so reread
+                // the requests.
                 for key in self.assigner.waiting_services().clone() {
                     if let Some(service) = self.services.get(&key) {
                         self.record_request(&service);
@@ -668,7 +677,8 @@ impl Controller {
                 if self.ctx.ledger.unmet_requests().has_former() {
                     self.ctx.set_timer(TimerKey::EndGroupWait, GROUP_WAIT);
                 }
-                // Not only waiting Services: with multi-pool, a new range means one more address.
+                // Reconcile every Service, not only the waiting ones, because a multi-pool Service gets an extra
+                // address from a new range.
                 self.reconcile_all();
             }
         }
@@ -715,7 +725,8 @@ impl Controller {
     fn apply_lbnode_event(&mut self, event: NamedWatchEvent<NodeReport>) {
         for (node, report) in self.nodes.lbnodes.apply_event(event) {
             if let Some(report) = &report {
-                // The allocator's own write is no sign of life.
+                // Ignore the update in which the allocator marked this agent as down, because it doesn't show that the
+                // agent is alive.
                 if !(report.presence().is_marked_down() && self.nodes.reports.is_synced()) {
                     self.node_health.apply_report(&self.ctx, &self.nodes, &node, report);
                 }

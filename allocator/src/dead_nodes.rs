@@ -1,11 +1,12 @@
-//! Finds the nodes that most agents report dead, so that their Pods can be marked not ready.
+//! Finds the nodes that a majority of agents report as dead, so that their Pods can be marked as not ready.
 //!
-//! Each agent decides alone which nodes are dead, and bypasses their Pods in its own kernel. A write to the API server
-//! affects all nodes. So it needs more than half of all agents, including those of dead nodes. In a partition the
-//! smaller part marks nothing, and of two nodes neither marks the other.
+//! Each agent decides for itself which nodes are dead, and bypasses their Pods in its own kernel. Marking the Pods
+//! affects the whole cluster, so it requires more than half of all agents, counting those on dead nodes. In a network
+//! partition, the smaller side therefore can't mark anything, and in a two-node cluster, neither node can mark the
+//! other.
 //!
-//! A node is marked once for each failure. If its kubelet is alive, it restores the Pods within ten seconds, and they
-//! are not marked again.
+//! A node's Pods are only marked once per failure. If its kubelet is alive after all, it marks them as ready again
+//! within ten seconds, and they stay ready.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,7 +15,7 @@ use crds::lbnode::RENEW_SECONDS;
 use daemon::{ApiError, WriteLimiter, WriteReadiness};
 use decisions::Uptime;
 
-/// Agents renew their reports more often than this.
+/// A report that is older than this is ignored. Running agents renew their reports more often.
 const REPORT_TTL: Duration = Duration::from_secs(RENEW_SECONDS * 5 / 2);
 
 #[derive(Debug, Default)]
@@ -23,27 +24,27 @@ struct DeadPeersReport {
     received_at: Uptime,
 }
 
-/// A node that most agents report dead.
+/// A node that a majority of agents report as dead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeadNode {
     pub node: String,
-    /// Number of agents that report it dead.
+    /// The number of agents that report the node as dead.
     pub votes: usize,
-    /// Number of all agents.
+    /// The total number of agents.
     pub agents: usize,
 }
 
-/// Reports of agents about dead nodes. Times are uptimes.
+/// Collects the agents' reports about dead nodes, and decides when to mark their Pods.
 #[derive(Debug, Default)]
 pub struct DeadNodeTracker {
     reports: BTreeMap<String, DeadPeersReport>,
-    /// Dead nodes whose Pods are marked, or are being marked.
+    /// The dead nodes whose Pods have been marked or are being marked.
     marked: BTreeSet<String>,
     limiter: WriteLimiter<String>,
 }
 
 impl DeadNodeTracker {
-    /// Records which nodes the agent of `node` reports dead. A report about itself is ignored.
+    /// Records the nodes that the agent on `node` reports as dead. An agent can't vote against its own node.
     pub fn record_report(&mut self, now: Uptime, node: &str, dead: impl IntoIterator<Item = String>) {
         let dead = dead.into_iter().filter(|name| name != node).collect();
         self.reports
@@ -54,9 +55,9 @@ impl DeadNodeTracker {
         self.reports.remove(node);
     }
 
-    /// The nodes whose Pods are to be marked now, and when to call again. Each is returned once, unless
-    /// [`DeadNodeTracker::finish_marking`] gets a failure. `is_node` checks that a Node exists, since an agent can
-    /// report any name.
+    /// Returns the nodes whose Pods should be marked now, and how soon to call this again. A node is only returned
+    /// once, unless a failure is passed to [`DeadNodeTracker::finish_marking`]. `is_node` must check that a Node
+    /// exists, because an agent can report any name.
     pub fn nodes_to_mark(&mut self, now: Uptime, is_node: impl Fn(&str) -> bool) -> (Vec<DeadNode>, Option<Duration>) {
         let mut tally: BTreeMap<&String, usize> = BTreeMap::new();
         let is_current = |report: &&DeadPeersReport| report.received_at + REPORT_TTL > now;
@@ -86,8 +87,8 @@ impl DeadNodeTracker {
         (dead_nodes, delays.into_iter().min())
     }
 
-    /// Records the result of marking a node's Pods. A failure is retried with backoff. Returns whether it should be
-    /// logged.
+    /// Records the result of marking a node's Pods. A failure is retried with backoff. Returns whether the failure
+    /// should be logged.
     pub fn finish_marking(&mut self, now: Uptime, node: &String, failure: Option<&ApiError>) -> bool {
         if failure.is_some() {
             self.marked.remove(node);
@@ -140,7 +141,7 @@ mod tests {
             (&["a", "b", "z"], &["a", "b"], true),
             (&["a", "b", "c", "z"], &["a", "b"], false),
             (&["a", "b", "c", "z"], &["a", "b", "c"], true),
-            // Ignore reports of a node about itself.
+            // A node's report about itself is ignored.
             (&["a", "b", "z"], &["a", "z"], false),
             // A node without an agent can be dead as well.
             (&["a", "b", "c"], &["a", "b"], true),
@@ -248,7 +249,7 @@ mod tests {
             Vec::<&str>::new()
         );
 
-        // An agent whose Node is gone does not count.
+        // Once an agent's Node is deleted, it no longer counts towards the total.
         report_dead(&mut tracker, secs(200), &["a"], &["z"]);
         assert_eq!(node_names(&nodes_to_mark(&mut tracker, secs(200))), Vec::<&str>::new());
         tracker.remove_agent("b");

@@ -1,4 +1,4 @@
-//! Clients of external IPAM providers: [`grpc`] and [`netbox`].
+//! Clients for the two kinds of external IPAM provider: [`grpc`] and [`netbox`].
 
 pub mod grpc;
 pub mod netbox;
@@ -10,10 +10,10 @@ pub use netbox::NetboxCredentials;
 pub use provider::IpamProvider;
 pub use rpc_metrics::RpcMetrics;
 
-// The protocol states the limit by which responses are checked.
+// The limit that responses are checked against must match the one in the protocol's definition.
 const _: () = assert!(MAX_RESPONSE_ADDRESSES == ::ipam::MOST_ADDRESSES);
 
-/// The message of the innermost source of an error.
+/// Returns the sanitized message of an error's innermost source.
 fn root_cause(mut error: &dyn std::error::Error) -> String {
     while let Some(source) = error.source() {
         error = source;

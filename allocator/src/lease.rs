@@ -1,19 +1,18 @@
-//! Leader election: only the allocator that holds the Lease makes decisions.
+//! Leader election, which makes sure that only the allocator that holds the Lease makes decisions.
 //!
-//! As in client-go, only the local clock counts: a Lease is free when this process has seen no change for its duration.
-//! The timestamps in it are for people, and for allocators of earlier releases.
+//! As in client-go, only the local clock is used: the Lease is free once this process has seen no change to it for its
+//! whole duration. The timestamps in the Lease are only for users, and for allocators from earlier releases.
 //!
-//! - The leader renews the Lease five times in its duration. Each write names the resourceVersion that it follows, so
-//!   that of two candidates one gets the Lease, and a leader that has lost it finds out with its next renewal.
-//! - A leader that cannot renew stops by itself, `LeaseTiming::safety_margin` before the Lease runs out. The rest is
-//!   for its requests in flight.
-//! - Other candidates watch the Lease, so that one takes over within milliseconds if the leader releases it. If the
-//!   watch is silent for the duration, a candidate reads the Lease: perhaps only the watch is dead.
-//! - All requests have a time limit (`LeaseTiming::request_timeout`). A connection whose other end has vanished costs
-//!   one of them.
+//! - The leader renews the Lease five times per duration. Each write is conditional on the resourceVersion, so only one
+//!   of two competing candidates succeeds, and a leader that has lost the Lease finds out at its next renewal.
+//! - A leader that can't renew the Lease steps down `LeaseTiming::safety_margin` before it expires, which leaves time
+//!   for its requests in flight to finish.
+//! - The other candidates watch the Lease, so that one takes over within milliseconds if the leader releases it. If the
+//!   watch is silent for a whole duration, a candidate first rereads the Lease, in case only the watch has failed.
+//! - Every request has a timeout (`LeaseTiming::request_timeout`), so a dead connection only costs one timeout.
 //!
-//! Leadership has a thread and connections of its own. Otherwise a leader that reads thousands of Services on a busy
-//! machine renews too late, starts again when it next leads, and never finishes.
+//! The election has its own thread and connections. Otherwise a leader that is loading thousands of Services on a busy
+//! machine could renew too late. It would then start over each time it became leader, and never finish.
 
 use std::time::Duration;
 
@@ -30,13 +29,14 @@ use serde_json::{Value, json};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-/// Caps the duration of another holder's Lease. Anybody with write access could set it to a year.
+/// The maximum duration that is accepted from another holder's Lease. Anyone with write access could otherwise set it
+/// to a year.
 const MAX_LEASE_DURATION: Duration = Duration::from_mins(5);
 
-/// The intervals that derive from the Lease's duration.
+/// The Lease's duration, and the intervals that are derived from it.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaseTiming {
-    /// Time without renewal after which the Lease is free.
+    /// The Lease expires if it isn't renewed for this long.
     pub duration: Duration,
 }
 
@@ -45,7 +45,7 @@ impl LeaseTiming {
         self.duration / 5
     }
 
-    /// Leaves the leader time for another request.
+    /// The timeout is short enough that the leader can retry before the Lease expires.
     fn request_timeout(self) -> Duration {
         (self.duration / 4).max(Duration::from_secs(1))
     }
@@ -54,7 +54,7 @@ impl LeaseTiming {
         self.duration / 20
     }
 
-    /// How long before the Lease runs out the leader stops by itself.
+    /// How long before the Lease expires a leader steps down if it hasn't been able to renew it.
     fn safety_margin(self) -> Duration {
         (self.duration / 5).max(Duration::from_secs(1))
     }
@@ -67,18 +67,18 @@ enum Leadership {
     LeadingUntil(Instant),
 }
 
-/// Handle of the thread that competes for the Lease.
+/// A handle to the thread that competes for the Lease.
 pub struct LeaderElector {
     leadership: watch::Receiver<Leadership>,
     resign_tx: oneshot::Sender<()>,
 }
 
 impl LeaderElector {
-    /// Competes for the Lease as `identity`, the Pod's name, so a restarted container leads again at once.
-    /// `make_client` creates a client for the election alone.
+    /// Starts competing for the Lease. `identity` should be the Pod's name, so that a restarted container regains
+    /// leadership immediately. `make_client` creates the client that only the election uses.
     ///
     /// # Errors
-    /// When no thread can be started.
+    /// Fails if the thread can't be started.
     pub fn new(
         make_client: impl FnOnce() -> anyhow::Result<Client> + Send + 'static,
         namespace: &str,
@@ -111,10 +111,11 @@ impl LeaderElector {
         Ok(Self { leadership, resign_tx })
     }
 
-    /// Waits until this process leads. Reports ready while another one is known to lead.
+    /// Waits until this process is the leader. In the meantime, it reports the process as ready while another allocator
+    /// is known to be leading.
     ///
     /// # Errors
-    /// When the election thread has ended, which it does not by itself.
+    /// Fails if the election thread has exited unexpectedly.
     pub async fn wait_until_leading(&mut self, readiness: &Readiness) -> anyhow::Result<()> {
         loop {
             match *self.leadership.borrow_and_update() {
@@ -135,14 +136,14 @@ impl LeaderElector {
                 _ => return,
             };
             tokio::select! {
-                // A process that was busy may find the Lease renewed meanwhile.
+                // Check again after the deadline, because the Lease may have been renewed while this thread was busy.
                 () = sleep_until(until) => {}
                 changed = self.leadership.changed() => if changed.is_err() { return },
             }
         }
     }
 
-    /// Releases the Lease, so that another candidate need not wait until it expires.
+    /// Releases the Lease, so that another candidate doesn't have to wait for it to expire.
     pub async fn resign(mut self) {
         let _ = self.resign_tx.send(());
         // The election loop drops its sender when it is done.
@@ -157,7 +158,7 @@ impl LeaderElector {
 struct ObservedLease {
     version: Option<String>,
     spec: LeaseSpec,
-    /// When this process saw its last change.
+    /// When this process last saw the Lease change.
     changed_at: Instant,
 }
 
@@ -170,7 +171,7 @@ impl ObservedLease {
         self.version = lease.metadata.resource_version;
     }
 
-    /// client-go writes an empty string for no holder.
+    /// Returns the current holder. client-go writes an empty string if there is none.
     fn holder(&self) -> Option<&str> {
         self.spec.holder_identity.as_deref().filter(|holder| !holder.is_empty())
     }
@@ -201,7 +202,7 @@ impl ElectionLoop {
                     return;
                 };
 
-                // One line per cause. After a conflict the next round finds out who has the Lease.
+                // Warn only once per cause. A conflict is normal, and the next round finds out who holds the Lease.
                 let cause = daemon::describe_causes(&*error);
                 if logged_cause.as_ref() == Some(&cause) || is_conflict(&error) {
                     tracing::debug!(error = %cause, lease = LEASE, "Lease request failed again");
@@ -225,7 +226,7 @@ impl ElectionLoop {
         }
     }
 
-    /// Reads the Lease. Then renews it, takes it, or waits until there is a reason to read it again.
+    /// Reads the Lease, and then either renews it, acquires it, or waits until it might be free.
     async fn acquire_or_renew(&self, observed: &mut Option<ObservedLease>) -> anyhow::Result<()> {
         let Some(lease) = self.with_timeout(self.api.get_opt(LEASE)).await? else {
             let object = Lease {
@@ -258,7 +259,7 @@ impl ElectionLoop {
         self.watch_until_free(observed).await
     }
 
-    /// Fails with a conflict if the Lease has another resourceVersion.
+    /// Patches the Lease's spec. This fails with a conflict if its resourceVersion is no longer `version`.
     async fn patch_spec(&self, version: Option<&str>, spec: &Value) -> kube::Result<Parsed<Lease>> {
         let patch = Patch::Merge(json!({"metadata": {"resourceVersion": version}, "spec": spec}));
         self.api.patch(LEASE, &PatchParams::default(), &patch).await
@@ -269,7 +270,7 @@ impl ElectionLoop {
         Ok(result.context("the API server does not answer")??)
     }
 
-    /// The Lease with this process as its holder. Fields that do not change are absent.
+    /// Builds the spec that makes this process the holder. Fields that don't change are omitted.
     fn claimed_spec(&self, current: &LeaseSpec) -> LeaseSpec {
         let now = MicroTime(Timestamp::now());
         let is_new = current.holder_identity.as_ref() != Some(&self.identity);
@@ -284,8 +285,8 @@ impl ElectionLoop {
         }
     }
 
-    /// Writes the Lease as its holder, and waits until it has to be renewed. The term counts from before the request,
-    /// so it ends before any other candidate sees it expire.
+    /// Writes the Lease as its holder, and then waits until the next renewal is due. The term is measured from before
+    /// the request was sent, so it ends before any other candidate sees the Lease expire.
     async fn write_and_lead(&self, write: impl Future<Output = kube::Result<Parsed<Lease>>>) -> anyhow::Result<()> {
         let started_at = Instant::now();
         self.with_timeout(write).await?;
@@ -317,7 +318,7 @@ impl ElectionLoop {
         Ok(())
     }
 
-    /// Frees the Lease, in the way that earlier releases understand.
+    /// Releases the Lease by clearing its fields, which allocators from earlier releases also understand.
     async fn release_lease(&self) -> anyhow::Result<()> {
         let spec = json!({
             "holderIdentity": null, "leaseDurationSeconds": null, "renewTime": null, "acquireTime": null,
@@ -330,7 +331,7 @@ impl ElectionLoop {
 
             let version = lease.metadata.resource_version.as_deref();
             match self.with_timeout(self.patch_spec(version, &spec)).await {
-                // A renewal was still in flight.
+                // A renewal was still in flight and changed the Lease, so try again.
                 Err(error) if is_conflict(&error) => {}
                 result => return result.map(drop),
             }
@@ -368,13 +369,13 @@ mod tests {
         duration: Duration::from_secs(4),
     };
 
-    /// An API server that has one Lease.
+    /// A fake API server that stores a single Lease.
     struct FakeLeaseServer {
         lease: watch::Sender<(u32, Value)>,
-        /// Every nth request hangs, as on a connection whose peer has vanished. With 0 none does.
+        /// Every nth request hangs, as it would on a dead connection. 0 disables this.
         hang_every: u32,
         requests: AtomicU32,
-        /// Watches begin and stay silent.
+        /// If set, watches are accepted but never deliver an event.
         has_silent_watches: bool,
     }
 
@@ -392,7 +393,7 @@ mod tests {
             }
         }
 
-        /// Writes as another allocator.
+        /// Updates the Lease as another allocator would.
         fn write(&self, spec: &Value) {
             self.lease.send_modify(|(version, current)| {
                 *version += 1;
@@ -467,7 +468,7 @@ mod tests {
             Client::new(service_fn(handler), "purelb")
         }
 
-        /// A candidate in the test's own runtime.
+        /// Starts a candidate on the test's own runtime instead of a separate thread.
         fn spawn_elector(self: &Arc<Self>, identity: &str) -> LeaderElector {
             self.spawn_elector_with(identity, TIMING)
         }
@@ -486,7 +487,7 @@ mod tests {
         }
     }
 
-    /// The Lease as another allocator writes it, whose clock is `clock_skew` seconds ahead.
+    /// Returns the Lease spec that another allocator would write if its clock were `clock_skew` seconds ahead.
     fn foreign_renewal(clock_skew: i64) -> Value {
         let time = Timestamp::now() + clock_skew.seconds();
         json!({

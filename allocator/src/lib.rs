@@ -1,7 +1,7 @@
-//! The allocator: gives each Service its addresses.
+//! The allocator, which assigns IP addresses to LoadBalancer Services.
 //!
-//! The path of a Service: [`runtime`] (watch) → [`controller`] → [`decisions::allocation`] → [`controller`] →
-//! [`runtime`] (one write).
+//! A change to a Service flows through these modules: [`runtime`] (watch) → [`controller`] → [`decisions::allocation`]
+//! → [`controller`] → [`runtime`] (one write).
 
 pub mod bootstrap_objects;
 pub mod controller;

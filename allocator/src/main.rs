@@ -1,4 +1,4 @@
-//! The allocator's process: flags, wiring, shutdown.
+//! The allocator's entry point, which parses the flags, runs leader election and handles shutdown.
 
 use std::time::Duration;
 
@@ -65,7 +65,8 @@ struct AllocatorFlags {
     command: Option<AllocatorCommand>,
 }
 
-// One thread besides that of the Lease. Decisions take microseconds, and another thread would cost memory.
+// Apart from the Lease's thread, one thread is enough. Decisions take microseconds, and more threads would only use
+// more memory.
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
     let flags = AllocatorFlags::parse();
@@ -142,7 +143,7 @@ async fn main() -> anyhow::Result<()> {
         tracing::info!(instance = config.instance, "leading");
         readiness.set(Err("reading Services and ServiceGroups"));
         metrics.leading.set(1);
-        // Each term starts with a new controller, since the state of an earlier term is stale.
+        // Create a new controller for each term as leader, because any state from an earlier term is stale.
         let term = runtime::run(
             watch_client.clone(),
             config.clone(),

@@ -1,4 +1,4 @@
-//! Metrics of the allocator, with PureLB's names if PureLB has them.
+//! The allocator's Prometheus metrics. Those that also exist in PureLB have the same names.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,15 +17,15 @@ use prometheus_client::registry::Registry;
 
 use crate::ipam::RpcMetrics;
 
-/// A gauge for numbers beyond 2^63: an IPv6 pool has more addresses.
+/// A floating-point gauge, because an IPv6 pool can have more than 2^63 addresses.
 type FloatGauge = Gauge<f64, std::sync::atomic::AtomicU64>;
 
-/// Names and values of the labels of a series.
+/// The name and value of each label in a time series.
 type Labels<const N: usize> = [(&'static str, String); N];
 
 const MAX_OUT_OF_SCOPE_SERIES: usize = 100;
 
-/// The values of [`Refusal::metric_label`] for a group that exists.
+/// The values that [`Refusal::metric_label`] can return for a ServiceGroup that exists.
 const REJECTION_REASONS: [&str; 8] = [
     "exhausted",
     "no_usable_pool",
@@ -37,12 +37,12 @@ const REJECTION_REASONS: [&str; 8] = [
     "other",
 ];
 
-/// Gauges that have a series only while its fault lasts.
+/// A family of gauges in which a series only exists while its fault does.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FaultGauges<const N: usize>(Family<Labels<N>, Gauge>);
 
 impl<const N: usize> FaultGauges<N> {
-    /// Replaces all series. Each counts the faults with its labels.
+    /// Replaces all series. Each new series counts the `faults` that have its labels.
     pub(crate) fn set_counts(&self, faults: impl IntoIterator<Item = Labels<N>>) {
         self.0.clear();
         for labels in faults {
@@ -51,16 +51,17 @@ impl<const N: usize> FaultGauges<N> {
     }
 }
 
-/// Cheap to clone. The metrics outlive a term of leadership, so the leader's gauges are cleared when it ends.
+/// The allocator's metrics. Clones share their values. The metrics outlive a term as leader, so the gauges that only
+/// the leader sets are cleared when a term ends.
 #[derive(Clone, Debug, Default)]
 pub struct AllocatorMetrics {
-    /// Metrics that both programs have.
+    /// The metrics that the allocator and the agent have in common.
     pub client: ApiClientMetrics,
-    /// 1 while this allocator leads.
+    /// 1 while this allocator is the leader.
     pub leading: Gauge,
-    /// Services that wait for an address and have none.
+    /// The number of Services that are waiting for their first address.
     pub waiting: Gauge,
-    /// Pods of dead nodes that were marked not ready.
+    /// Counts the Pods on dead nodes that were marked as not ready.
     pub pods_marked: Counter,
     pub(crate) unannounced: FaultGauges<1>,
     pub(crate) service_problems: FaultGauges<1>,
@@ -77,11 +78,11 @@ pub struct AllocatorMetrics {
     multi_pool: Family<Labels<1>, Counter>,
     multi_pool_partial: Family<Labels<1>, Counter>,
     balanced: Family<Labels<1>, Counter>,
-    /// The groups whose counters were created at zero.
+    /// The ServiceGroups whose counters have been initialised to 0.
     counted_groups: Arc<Mutex<BTreeSet<String>>>,
     out_of_scope: Family<Labels<3>, Gauge>,
     status_writes: Family<[(&'static str, &'static str); 1], Counter>,
-    /// Calls to external IPAM providers.
+    /// The metrics for calls to gRPC IPAM providers.
     pub rpc: RpcMetrics,
 }
 
@@ -121,7 +122,8 @@ impl AllocatorMetrics {
         registry
     }
 
-    /// Prometheus's `increase()` misses the event that creates a series.
+    /// Creates the series with a value of 0 up front, because Prometheus's `increase()` misses the increment that
+    /// creates a series.
     fn create_known_series(&self) {
         for outcome in ["success", "conflict", "forbidden", "other"] {
             drop(self.status_writes.get_or_create(&[("outcome", outcome)]));
@@ -135,7 +137,7 @@ impl AllocatorMetrics {
         );
     }
 
-    /// Creates the counters of new groups at zero, and removes those of groups that are gone.
+    /// Initialises the counters of new ServiceGroups to 0, and removes the counters of deleted ones.
     pub(crate) fn set_counted_groups(&self, groups: BTreeSet<String>) {
         let mut previous = self.counted_groups.lock().unwrap_or_else(PoisonError::into_inner);
         for name in groups.symmetric_difference(&previous) {
@@ -181,7 +183,7 @@ impl AllocatorMetrics {
             let usage = ledger.usage(name, family);
             let used = to_f64(usage.used);
             let free = to_f64(usage.free);
-            // Only the provider knows the size of its pools.
+            // An external pool's size is only known if its provider reports it.
             if has_range || ledger.offers().stats(name).is_some_and(|stats| stats.size.is_some()) {
                 size += used + free;
             }
@@ -197,7 +199,8 @@ impl AllocatorMetrics {
         self.size.get_or_create(&labels).set(size);
     }
 
-    /// Clears the gauges of all groups, and sets those of groups in other namespaces, each given with its type.
+    /// Clears the gauges of all ServiceGroups, and then sets the gauge for each group outside the installation
+    /// namespace. `out_of_scope` lists those groups with their types.
     pub fn reset_groups<'a>(&self, out_of_scope: impl Iterator<Item = (&'a GroupKey, &'static str)>) {
         self.clear_group_gauges();
         for ((namespace, name), type_) in out_of_scope.take(MAX_OUT_OF_SCOPE_SERIES) {
@@ -232,7 +235,8 @@ impl AllocatorMetrics {
         self.api_address_holders.set(0);
     }
 
-    /// Counts a new rejection. `requested_group` must exist, so that authors of Services cannot create series.
+    /// Counts a newly rejected request. Only pass a `requested_group` that exists, so that users can't create new time
+    /// series by naming groups in Services.
     pub fn record_rejection(&self, refusal: &Refusal, requested_group: Option<&str>) {
         let pool = match refusal.cause() {
             Refusal::UnknownGroup { .. } => "<unknown>",
@@ -242,7 +246,8 @@ impl AllocatorMetrics {
         self.rejected.get_or_create(&labels).inc();
     }
 
-    /// Counts new addresses of a Service. `is_balanced`: each is from the emptiest range.
+    /// Counts an assignment of new addresses to a Service. `is_balanced` says whether they were taken from the least
+    /// used range.
     pub fn record_grant(&self, grant: &AddressGrant, is_balanced: bool) {
         let Some(pool) = grant.groups.first() else { return };
         let labels = [("pool", pool.clone())];

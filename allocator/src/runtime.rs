@@ -1,7 +1,8 @@
-//! Connects the controller to the API server, the IPAM providers, tokio and the clocks.
+//! Connects the controller to the API server, the IPAM providers, Tokio and the clocks.
 //!
-//! Nothing is decided here. Watch events and the results of earlier effects go into [`Controller::step`]. Its effects
-//! start in their order: events go into one queue, and everything else runs in background tasks.
+//! This module makes no decisions. It feeds watch events and the results of earlier effects to [`Controller::step`],
+//! and starts the returned effects in order. Kubernetes events go into a queue, and other requests run in background
+//! tasks.
 
 mod dead_node_pods;
 mod down_agents;
@@ -33,10 +34,11 @@ use crate::controller::{AllocatorConfig, Controller, Effect, Input, Now, PatchTa
 use crate::ipam::{IpamProvider, NetboxCredentials, RpcMetrics, is_same_provider};
 use crate::metrics::AllocatorMetrics;
 
-/// Runs the controller. Dropping the future cancels its writes. `readiness` is set after the initial sync.
+/// Runs the controller. Dropping the future cancels its pending writes. `readiness` is set once the initial sync is
+/// complete.
 ///
 /// # Errors
-/// When the input streams end.
+/// Fails if the input streams end unexpectedly.
 pub async fn run(
     client: Client,
     config: AllocatorConfig,
@@ -86,13 +88,13 @@ pub async fn run(
 
 struct EffectRunner {
     client: Client,
-    /// The install namespace.
+    /// The installation namespace.
     namespace: String,
     recorder: EventRecorder,
     readiness: Readiness,
     netbox: NetboxCredentials,
     rpc_metrics: RpcMetrics,
-    /// The provider of each group, with its source.
+    /// Each ServiceGroup's IPAM provider, with the configuration that it was created from.
     providers: HashMap<String, (Source, Arc<IpamProvider>)>,
     input_tx: mpsc::UnboundedSender<Input>,
     /// Cancels the background tasks when this value is dropped.
@@ -172,14 +174,15 @@ impl EffectRunner {
         }
     }
 
-    /// Runs a background task until this value is dropped. Its result is an input of a later step.
+    /// Runs `work` in a background task, and passes its result to a later step as an input. The task is cancelled if
+    /// the runner is dropped.
     fn spawn(&self, work: impl Future<Output = Input> + Send + 'static) {
         let input_tx = self.input_tx.clone();
         let work = async move { _ = input_tx.send(work.await) };
         tokio::spawn(self.cancel.token().clone().run_until_cancelled_owned(work));
     }
 
-    /// Groups with the same source share one provider, and so its concurrency limit.
+    /// ServiceGroups with the same provider configuration share one client, and therefore one concurrency limit.
     fn set_provider(&mut self, group: String, source: Source) {
         let shared = self
             .providers
@@ -223,7 +226,7 @@ async fn write_service(
 
     match daemon::send_request::<Parsed<SlimService>>(client, request).await {
         Ok(service) => Ok(ServiceWriteOutcome::Applied(Box::new(service.object))),
-        // The controller decides again with the current object.
+        // After a conflict, fetch the current Service so that the controller can decide again.
         Err(error) if error.code() == Some(409) => {
             let request = requests.get(&key.name, &GetParams::default());
             let current: Parsed<SlimService> = daemon::send_request(client, request).await?;
@@ -233,8 +236,8 @@ async fn write_service(
     }
 }
 
-/// Writes an object's status with server-side apply, so that fields that became absent go away. Fields that an
-/// older CRD lacks are left out.
+/// Writes an object's status with server-side apply, so that fields that are no longer set get removed. Fields that the
+/// installed CRD doesn't define are omitted.
 async fn write_status<K: Resource<DynamicType = ()>>(
     client: &Client,
     key: &ObjectKey,

@@ -1,4 +1,4 @@
-//! One-shot commands of the allocator, run by Helm or `kubectl purelb`.
+//! The allocator's one-shot subcommands, which Helm and `kubectl purelb` run.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use kube::{Client, ResourceExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Field manager of the definitions.
+/// The field manager for applying the CRDs.
 const FIELD_MANAGER: &str = "purelb";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_CONCURRENT_CONNECTS: usize = 100;
@@ -46,10 +46,10 @@ pub enum AllocatorCommand {
 }
 
 impl AllocatorCommand {
-    /// Runs the command if it needs no API server.
+    /// Runs the command if it doesn't need the API server, and otherwise returns `None`.
     ///
     /// # Errors
-    /// When an address does not respond.
+    /// Fails if any address doesn't respond.
     pub async fn run_without_api_server(&self) -> Option<anyhow::Result<()>> {
         match self {
             Self::Connect { to } => Some(probe_addresses(to).await),
@@ -69,7 +69,8 @@ impl AllocatorCommand {
     }
 }
 
-/// Connects to all targets, and prints the failures at the end, since the kubelet keeps only the last lines.
+/// Connects to all targets. Failures are printed together at the end, because the kubelet only keeps the last lines of
+/// output.
 async fn probe_addresses(targets: &[SocketAddr]) -> anyhow::Result<()> {
     let failures: Vec<(SocketAddr, String)> = stream::iter(targets.iter().copied())
         .map(try_connect)
@@ -87,7 +88,7 @@ async fn probe_addresses(targets: &[SocketAddr]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the target and the reason if no connection is made.
+/// Tries to connect to `target`. If that fails, returns the target and the reason.
 async fn try_connect(target: SocketAddr) -> Option<(SocketAddr, String)> {
     match timeout(CONNECT_TIMEOUT, TcpStream::connect(target)).await {
         Ok(result) => Some((target, result.err()?.to_string())),
@@ -95,10 +96,10 @@ async fn try_connect(target: SocketAddr) -> Option<(SocketAddr, String)> {
     }
 }
 
-/// Uses server-side apply. It needs the right to patch the definitions, and to create new ones.
+/// Updates the CRDs with server-side apply. This needs permission to patch them, and to create new ones.
 async fn upgrade_crds(client: Client) -> anyhow::Result<()> {
     let api: Api<Parsed<CustomResourceDefinition>> = Api::all(client);
-    // Take over the fields that Helm or kubectl own.
+    // Force the apply, to take over the fields that Helm or kubectl owns.
     let params = PatchParams::apply(FIELD_MANAGER).force();
     for (_, definition) in crds::manifest::definitions() {
         let name = definition.name_any();
@@ -144,7 +145,7 @@ async fn wait_until_reachable(api: &Api<Parsed<Service>>, name: &str, max_wait: 
     }
 }
 
-/// Why a Service has no address, from its conditions.
+/// Explains why a Service has no address, based on its conditions.
 fn pending_reason(service: &Service) -> String {
     let Some(condition) = condition::allocated_condition(service) else {
         return UNHANDLED_SERVICE_MESSAGE.to_owned();

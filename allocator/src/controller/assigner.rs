@@ -1,4 +1,4 @@
-//! Applies decisions about Services to the ledger, and builds the patches of their status.
+//! Applies the decision for each Service to the ledger, and builds the Service's status patch.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -29,13 +29,14 @@ use super::service_events::ServiceEventEmitter;
 
 #[derive(Debug, Default)]
 pub(super) struct AddressAssigner {
-    /// Services whose request is not fully met.
+    /// The Services that don't have all the addresses that they request.
     waiting: BTreeSet<ServiceKey>,
     /// The waiting Services that have no address at all.
     without_address: BTreeSet<ServiceKey>,
-    /// Services into whose status another controller writes.
+    /// The Services whose status is written by another controller.
     foreign: BTreeSet<ServiceKey>,
-    /// Services with a setting that their addresses do not follow. The cause can depend on other Services.
+    /// The Services whose current addresses don't match one of their settings. They are retried when other Services
+    /// change, because that may remove the cause.
     unapplied: BTreeSet<ServiceKey>,
 }
 
@@ -44,7 +45,7 @@ impl AddressAssigner {
         &self.waiting
     }
 
-    /// The Services to reconcile when addresses or claims of others have changed.
+    /// Returns the Services to reconcile after other Services' addresses or claims have changed.
     pub(super) fn services_to_retry(&self) -> impl Iterator<Item = &ServiceKey> {
         self.waiting.union(&self.unapplied)
     }
@@ -57,12 +58,13 @@ impl AddressAssigner {
         self.without_address.len()
     }
 
-    /// Enters the addresses of a Service's status into the ledger, also those of another controller. Returns the
-    /// Services that hold one of them too, though they may not share it.
+    /// Records the addresses in a Service's status in the ledger, even if another controller assigned them. Returns the
+    /// other Services that hold one of these addresses but aren't allowed to share it.
     pub(super) fn adopt_addresses(&mut self, ctx: &mut Context, service: &KeyedService) -> Vec<ServiceKey> {
         let key = &service.key;
         let ownership = ownership_of(ctx, service);
-        // If the allocator has assigned the addresses itself, another client has only removed the record.
+        // Don't mark addresses as adopted if this allocator assigned them, and another client has only removed the
+        // record.
         if let IngressOwnership::Adopted(addresses) = &ownership
             && (self.foreign.contains(key) || ctx.ledger.addresses_of(key) != addresses)
         {
@@ -77,7 +79,8 @@ impl AddressAssigner {
         };
         let is_foreign = ownership.has_foreign_entries();
         let was_foreign = set_membership(&mut self.foreign, key, is_foreign);
-        // An address that is gone from record and status stays in the ledger, and is written again.
+        // If an address has disappeared from both the record and the status, keep it in the ledger so that it is
+        // written back.
         if ownership == IngressOwnership::NoAddress && !was_foreign && !ctx.config.classes.excludes(service) {
             return Vec::new();
         }
@@ -99,8 +102,8 @@ impl AddressAssigner {
         conflicting
     }
 
-    /// Whether the `entries` of a status are the addresses that the allocator assigned, and another client has removed
-    /// the record and the annotations.
+    /// Whether the status `entries` only look foreign because another client removed the allocator's record and
+    /// annotations. That is the case if they match the addresses in the ledger.
     fn has_lost_record(&self, ctx: &Context, service: &KeyedService, entries: &[String]) -> bool {
         let assigned = ctx.ledger.addresses_of(&service.key);
         !self.foreign.contains(&service.key)
@@ -109,7 +112,8 @@ impl AddressAssigner {
             && ingress(service) == assigned
     }
 
-    /// Leaves a Service to the installation that serves it. Its addresses are in use as long as it is a load balancer.
+    /// Stops handling a Service that another installation serves. Its addresses stay marked as in use for as long as
+    /// its type is LoadBalancer.
     pub(super) fn leave_to_other_installation(&mut self, ctx: &mut Context, service: &KeyedService) {
         self.set_waiting(ctx, &service.key, false);
         self.unapplied.remove(&service.key);
@@ -118,7 +122,8 @@ impl AddressAssigner {
         }
     }
 
-    /// Updates the ledger and emits the events of a decision. Returns the patch of the status, unless that is current.
+    /// Updates the ledger and emits the events for a decision. Returns the status patch, or `None` if the status is up
+    /// to date.
     pub(super) fn apply_decision(
         &mut self,
         ctx: &mut Context,
@@ -142,8 +147,8 @@ impl AddressAssigner {
                 self.foreign.remove(&service.key);
                 (false, update.release(notice))
             }
-            // Writing against another controller would never end. So only the condition is set, and only if the
-            // allocator's own addresses were overwritten.
+            // Don't fight another controller over the status, because that would never end. Only set a condition, and
+            // only if that controller overwrote the allocator's addresses.
             ServiceDecision::YieldToForeign => match ownership_of(update.ctx, service) {
                 IngressOwnership::Overwritten { managed, foreign } => {
                     (true, update.report_overwritten(managed, &foreign))
@@ -188,7 +193,7 @@ impl AddressAssigner {
     }
 }
 
-/// The update of one Service's status. Methods that return a patch return `None` if the status is current.
+/// Builds the status patch for one Service. The methods that return a patch return `None` if the status is up to date.
 struct StatusPatchBuilder<'a> {
     ctx: &'a mut Context,
     unapplied: &'a mut BTreeSet<ServiceKey>,
@@ -226,7 +231,7 @@ impl StatusPatchBuilder<'_> {
         };
         self.report_grant_warnings(request, grant, &condition);
 
-        // No event if a value is restored or a write is repeated.
+        // Only count and report new addresses, and not a restored status or a repeated write.
         if is_changed {
             let group = grant.groups.first().and_then(|name| self.ctx.ledger.group(name));
             let is_balanced = group.is_some_and(|group| group.balance_pools) && request.claim.sharing.is_none();
@@ -243,10 +248,12 @@ impl StatusPatchBuilder<'_> {
         Some(patch)
     }
 
-    /// Reports the settings that a grant does not follow. Returns the condition for the grant.
+    /// Reports the Service's settings that the granted addresses don't match. Returns the condition to set for the
+    /// grant.
     fn report_unapplied(&mut self, request: &AddressRequest, grant: &AddressGrant) -> AllocatedCondition {
         let service = self.service;
-        // Partners on other addresses are reported once the last partner has left this Service's address.
+        // If this Service's sharing partners are on other addresses, keep retrying it. The mismatch is only reported
+        // once no partner is left on this Service's address.
         let ledger = &self.ctx.ledger;
         if request.pinned.is_empty()
             && ledger
@@ -284,7 +291,8 @@ impl StatusPatchBuilder<'_> {
             events.report_reverted_ip_mode(ctx, service, notices::ip_mode_changed(&unserved));
         }
 
-        // The named groups were not ignored if the static IPs are in them, or if a provider assigned these.
+        // Skip the warning that the named groups were ignored if the static IPs are in those groups, or if an IPAM
+        // provider assigned them.
         let is_in_named_groups = BTreeSet::from_iter(&grant.groups) == BTreeSet::from_iter(&request.groups);
         let is_external = grant
             .groups
@@ -304,7 +312,7 @@ impl StatusPatchBuilder<'_> {
         }
     }
 
-    /// Reports contested addresses. `replacements` are the addresses that the Service has from now on.
+    /// Emits an event for each contested address. `replacements` are the Service's new addresses.
     fn report_contested(&mut self, assignment: &AssignmentResult<'_>, replacements: &[IpAddr]) {
         let conflicts: Vec<_> = assignment
             .contested
@@ -314,11 +322,12 @@ impl StatusPatchBuilder<'_> {
         self.events.emit_each_once(self.ctx, self.service, &conflicts);
     }
 
-    /// No other address is available. The Service keeps a contested one only if that harms no other Service.
+    /// Handles a refused request. With no replacement available, the Service keeps a contested address only if that
+    /// doesn't harm another Service.
     fn refuse_assignment(&mut self, assignment: &AssignmentResult<'_>, refusal: &Refusal) -> Option<Value> {
         self.report_contested(assignment, &[]);
 
-        // A Service without a record does not adopt an address that another one has recorded.
+        // A Service without a record must not adopt an address that another Service has recorded.
         let is_recorded = Granted::read(self.service).is_some();
         let AssignmentResult { request, contested, .. } = assignment;
         let mut retained = self.held_addresses();
@@ -332,7 +341,7 @@ impl StatusPatchBuilder<'_> {
         self.apply_refusal(refusal, retained)
     }
 
-    /// Reports why a Service waits, unless its condition has that reason already.
+    /// Reports why a Service is waiting, unless its condition already says so.
     fn apply_refusal(&mut self, refusal: &Refusal, retained: Vec<IpAddr>) -> Option<Value> {
         let condition = AllocatedCondition::refused(refusal);
         if !condition.is_set_on(self.service) {
@@ -362,7 +371,8 @@ impl StatusPatchBuilder<'_> {
         status_patch(self.service, &retained, text, false, self.patch_context())
     }
 
-    /// Cleans up a Service of another class. The addresses from its own controller stay in use.
+    /// Removes the allocator's annotations and conditions from a Service of another class. Addresses that its own
+    /// controller assigned stay marked as in use.
     fn disown(&mut self) -> Option<Value> {
         let patch = cleanup_patch(self.service, &self.ctx.config.classes)?;
         tracing::info!(service = %self.service.key, "removed annotations from a Service of another class");
@@ -406,8 +416,8 @@ impl StatusPatchBuilder<'_> {
     }
 }
 
-/// After the addresses or the claim of a Service have changed, retries the waiting Services and its sharing partners on
-/// other addresses.
+/// Call this when a Service's addresses or claim change. It schedules a retry of the waiting Services, and of the
+/// Services that have the same sharing key but are on other addresses.
 fn retry_partners(ctx: &mut Context, retried: &mut BTreeSet<ServiceKey>, key: &ServiceKey, claim: &AddressClaim) {
     let partners = ctx.ledger.partners_elsewhere(key, claim, ctx.ledger.addresses_of(key));
     retried.extend(partners.map(|(_, partner)| partner.clone()));
@@ -420,7 +430,7 @@ fn ownership_of(ctx: &Context, service: &KeyedService) -> IngressOwnership {
     IngressOwnership::for_service(service, &ctx.ledger, classes, is_served)
 }
 
-/// Inserts or removes a key. Returns whether the set had it before.
+/// Inserts or removes a key, and returns whether it was in the set before.
 fn set_membership(set: &mut BTreeSet<ServiceKey>, key: &ServiceKey, is_member: bool) -> bool {
     if is_member {
         !set.insert(key.clone())

@@ -1,4 +1,4 @@
-//! State that all parts of the controller share: configuration, time, ledger, timers and effects.
+//! The state that all of the controller's components share: configuration, time, ledger, timers and effects.
 
 use std::time::Duration;
 
@@ -20,18 +20,18 @@ pub(super) const STATUS_WRITE_DELAY: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Debug, Default)]
 pub struct AllocatorConfig {
-    /// The install namespace. Only its ServiceGroups assign addresses.
+    /// The installation namespace. Only ServiceGroups in this namespace assign addresses.
     pub namespace: String,
     /// The load-balancer classes to serve.
     pub classes: Classes,
-    /// Name of this instance, for events.
+    /// This allocator's name, for use in events.
     pub instance: String,
     pub netbox: NetboxCredentials,
-    /// Whether node agents run, and report what they announce.
+    /// Whether the installation has node agents, which report the VIPs that they announce.
     pub has_agents: bool,
-    /// Whether Pods of dead nodes are marked not ready.
+    /// Whether to mark the Pods of dead nodes as not ready.
     pub marks_dead_pods: bool,
-    /// Whether MetalLB's and Cilium's annotations only cause a warning.
+    /// Whether MetalLB's and Cilium's annotations are ignored, apart from a warning.
     pub ignores_foreign_annotations: bool,
 }
 
@@ -43,12 +43,12 @@ pub(super) struct Context {
     pub(super) now: Now,
     pub(super) ledger: Ledger,
     pub(super) timers: Timers<TimerKey, Uptime>,
-    /// The effects of the current step, in the order in which they were decided.
+    /// The effects of the current step, in order.
     pub(super) effects: Vec<Effect>,
-    /// The ledger has the addresses of all Services. No address is assigned before.
+    /// Whether the ledger contains the addresses of all existing Services. No address is assigned until it does.
     pub(super) is_synced: bool,
-    /// Waiting Services are reconciled at the end of the step. Once a step is enough: otherwise each of a thousand
-    /// deletions would reconcile a thousand waiting Services.
+    /// Whether to reconcile the waiting Services at the end of the step. Doing that once per step keeps a thousand
+    /// deletions from each reconciling a thousand waiting Services.
     pub(super) should_retry_waiting: bool,
 }
 
@@ -73,18 +73,21 @@ impl Context {
         }
     }
 
-    /// The timer may be set already for a later retry, which must not delay this change.
+    /// Schedules a write of the ServiceGroup and LBNodeAgent statuses. If the timer is already set for a later retry,
+    /// it is brought forward.
     pub(super) fn schedule_status_writes(&mut self) {
         self.set_timer_if_earlier(TimerKey::WriteStatuses, STATUS_WRITE_DELAY);
     }
 
-    /// Records that other addresses are free now, which affects the statuses of groups and the waiting Services.
+    /// Call this when the set of free addresses changes. It updates the ServiceGroups' statuses, and retries the
+    /// waiting Services.
     pub(super) fn free_addresses_changed(&mut self) {
         self.schedule_status_writes();
         self.should_retry_waiting = true;
     }
 
-    /// The unreadable field in the spec of an object. Objects of other namespaces are ignored as a whole.
+    /// Describes the unreadable field in an object's spec, if it has one. Objects outside the installation namespace
+    /// are ignored anyway, so they return `None`.
     pub(super) fn spec_fault<K: Resource<DynamicType = ()>>(
         &self,
         store: &Store<K>,

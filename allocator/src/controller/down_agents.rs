@@ -1,4 +1,5 @@
-//! Reports the agents that [`decisions::allocation::agent_presence`] finds down: in their LBNodes, and in metrics.
+//! Reports the agents that [`decisions::allocation::agent_presence`] considers down, both in their LBNodes and in the
+//! metrics.
 
 use std::time::Duration;
 
@@ -15,12 +16,13 @@ use crate::metrics::gauge_value;
 
 #[derive(Debug, Default)]
 pub(super) struct DownAgentReporter {
-    /// The time of the report that was marked, for each LBNode.
+    /// For each LBNode, the renewal time of the status that was marked as down.
     writes: StatusWriteTracker<Timestamp>,
 }
 
 impl DownAgentReporter {
-    /// Returns when to try again for the writes that have to wait.
+    /// Updates the metrics, and marks the LBNodes of agents that are down. If any write has to wait, returns how soon
+    /// to try again.
     pub(super) fn report(&mut self, ctx: &mut Context, presence: &mut AgentPresence) -> Option<Duration> {
         if let Some(deadline) = presence.expire(ctx.now.uptime) {
             ctx.timers.set(TimerKey::ExpireAgents, deadline);

@@ -1,4 +1,4 @@
-//! Inputs and effects of a step of the controller.
+//! The inputs and effects of a controller step.
 
 use std::net::IpAddr;
 
@@ -30,21 +30,21 @@ pub enum Input {
     Service(watcher::Event<SlimService>),
     ServiceGroup(watcher::Event<ServiceGroup>),
     Node(NamedWatchEvent<(NodeAddresses, NodeLabels)>),
-    /// The API server's own EndpointSlices.
+    /// A change to the EndpointSlice that lists the API servers' addresses.
     ApiServerEndpoints(NamedWatchEvent<Vec<IpAddr>>),
     ServiceCidr(NamedWatchEvent<Vec<IpNet>>),
     ServiceCidrsUnsupported,
     LBNode(NamedWatchEvent<NodeReport>),
     LBNodeAgent(watcher::Event<LBNodeAgent>),
     ServiceWritten(ServiceKey, Result<ServiceWriteOutcome, ApiError>),
-    /// Empty if the Service could not be read.
+    /// The other field managers of a Service. The list is empty if the Service couldn't be read.
     WritersRead(ServiceKey, UndonePart, OtherWriters),
     GroupStatusWritten(GroupKey, Result<(), ApiError>),
     AgentStatusWritten(ObjectKey, Result<(), ApiError>),
     AgentMarkedDown(ObjectKey, Result<(), ApiError>),
-    /// With the number of Pods that were ready before.
+    /// The result holds the number of ready Pods that were marked as not ready.
     PodsMarked(DeadNode, Result<usize, ApiError>),
-    /// For a Service and a group.
+    /// An IPAM provider's response for a Service. The string is the ServiceGroup's name.
     Allocated(ServiceKey, String, Result<IpamResponse, IpamError>),
     Released(ServiceKey, String, ReleaseTarget, Result<(), IpamError>),
     StatsFetched(String, Result<Option<IpamStats>, IpamError>),
@@ -52,62 +52,66 @@ pub enum Input {
     HistoryWritten(Vec<SegmentWriteResult>),
 }
 
-/// The new resourceVersion of a segment of the address history, or the error.
+/// The result of writing one segment of the address history: its new resourceVersion, or an error.
 pub(super) type SegmentWriteResult = (SegmentIndex, Result<Option<String>, ApiError>);
 
 #[derive(Debug)]
 pub enum ServiceWriteOutcome {
-    /// The Service as it was written.
+    /// The write succeeded, and this is the resulting Service.
     Applied(Box<SlimService>),
-    /// Another client had changed the Service. This is its current version.
+    /// The write failed because another client had changed the Service. This is its current version.
     Conflict(Box<SlimService>),
 }
 
 /// The part of a Service that a write changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PatchTarget {
-    /// Addresses, conditions and annotations, by a merge patch (RFC 7386).
+    /// The addresses, conditions and annotations. They are written with a JSON merge patch (RFC 7386).
     Status,
-    /// The allocator's finalizers. A strategic merge patch names no others, so those need not be cached.
+    /// The allocator's finalizers. They are written with a strategic merge patch, which leaves other finalizers alone,
+    /// so those don't need to be cached.
     Finalizers,
 }
 
-/// Work for the runtime. Its result, if it has one, is an [`Input`] of a later step.
+/// An action for the runtime to execute. If it has a result, that arrives as an [`Input`] in a later step.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// Patch a Service, guarded by its resourceVersion. After a conflict, read it.
+    /// Patch a Service, conditional on its resourceVersion. After a conflict, read the current Service.
     WriteService {
         service: ServiceKey,
         target: PatchTarget,
         patch: Value,
     },
-    /// Read who else writes a Service. The cache has no managed fields.
+    /// Find out which other clients write a Service. This needs a request, because the cache doesn't store managed
+    /// fields.
     ReadWriters(ServiceKey, UndonePart),
     WriteGroupStatus(GroupKey, Box<ServiceGroupStatus>),
     WriteAgentStatus(ObjectKey, Box<LBNodeAgentStatus>),
-    /// Add a problem to an LBNode, if its last report is still of this time.
+    /// Mark an LBNode's agent as down, unless its status has been renewed since this time.
     MarkAgentDown(ObjectKey, Timestamp),
-    /// Has no result.
+    /// Emit a Kubernetes event. This effect has no result.
     EmitEvent(Box<ObjectReference>, Notice),
     MarkPodsNotReady(DeadNode),
     ReadHistory,
     WriteHistory(Vec<SegmentWrite>),
-    /// Use this IPAM provider for a group from now on. Has no result.
+    /// Use this IPAM provider for a ServiceGroup from now on. This effect has no result.
     SetProvider(String, Box<Source>),
-    /// Request addresses from the provider of a group.
+    /// Request addresses from a ServiceGroup's IPAM provider.
     Allocate {
         query: Box<IpamQuery>,
-        /// Addresses that the Service has from this provider already. They stay even if the response is invalid.
+        /// The addresses that the Service already has from this provider. They aren't released even if the response is
+        /// invalid.
         in_use: Vec<IpAddr>,
     },
-    /// Return addresses to the provider of a group.
+    /// Return addresses to a ServiceGroup's IPAM provider.
     Release {
         service: ServiceKey,
         group: String,
         scope: ReleaseTarget,
     },
-    /// Fetch the usage of a group from its provider.
+    /// Fetch a ServiceGroup's usage statistics from its IPAM provider.
     FetchStats(String),
-    /// The initial sync is complete, and the first decisions are made. Has no result.
+    /// Report the allocator as ready, because the initial sync and the first decisions are complete. This effect has no
+    /// result.
     SetReady,
 }

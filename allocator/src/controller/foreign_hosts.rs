@@ -1,8 +1,10 @@
-//! Quarantines addresses that foreign hosts use. [`decisions::allocation::foreign_hosts`] has the limits.
+//! Quarantines the addresses that hosts outside the cluster are using. [`decisions::allocation::foreign_hosts`] defines
+//! the limits.
 //!
-//! A node that detects such a host reports it, and does not announce the address. Within the limits, the Service gets
-//! another address in one PATCH, also from a provider (see [`crate::ipam`]). The quarantine ends after a while, since
-//! the host may be gone. If it is not, a node detects it again. An address that has served is never replaced: see
+//! If a node detects a foreign host on a VIP, it reports the conflict instead of announcing the VIP. Unless a limit has
+//! been reached, the Service then gets a replacement address in a single PATCH. This also works with an IPAM provider
+//! (see [`crate::ipam`]). The quarantine expires after a while, because the host may have gone. If it hasn't, a node
+//! will detect it again. A VIP that has already been serving traffic is never replaced: see
 //! [`decisions::allocation::first_checks`].
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +27,7 @@ use super::timer_key::TimerKey;
 /// How often an unresolved conflict is checked again.
 const RECHECK_INTERVAL: Duration = Duration::from_mins(1);
 
-/// An address that a Service keeps though a foreign host uses it, because the limit of quarantines is reached.
+/// An address that a Service keeps although a foreign host uses it, because a quarantine limit has been reached.
 #[derive(Debug)]
 struct UnresolvedConflict {
     group: String,
@@ -39,9 +41,9 @@ pub(super) struct ForeignHostTracker {
 }
 
 impl ForeignHostTracker {
-    /// Quarantines the new addresses of a Service that have a conflict, and ends the quarantine of the others.
-    /// Addresses that are pinned or have served stay, because only the Service's author can choose. So do most
-    /// shared ones.
+    /// Quarantines each of a Service's new addresses that has a conflict, and ends the quarantine of its other
+    /// addresses. A static IP or an address that has already served traffic is never replaced, because only the
+    /// Service's owner can make that choice. Most shared addresses aren't replaced either.
     pub(super) fn apply_reports(
         &mut self,
         ctx: &mut Context,
@@ -83,7 +85,7 @@ impl ForeignHostTracker {
         }
     }
 
-    /// The ServiceGroup gets one event for each host.
+    /// Records a conflict that couldn't be resolved. The ServiceGroup gets one event per foreign host.
     fn record_unresolved(
         &mut self,
         ctx: &mut Context,
@@ -110,7 +112,7 @@ impl ForeignHostTracker {
         self.unresolved.values().filter(move |conflict| conflict.group == group)
     }
 
-    /// Lists the unresolved conflicts of a group, for its status.
+    /// Builds the status warning that lists a ServiceGroup's unresolved conflicts.
     pub(super) fn group_warning(&self, group: &str) -> Option<String> {
         let hosts: BTreeSet<String> = self
             .unresolved_in(group)
@@ -124,7 +126,7 @@ impl ForeignHostTracker {
         self.unresolved.contains_key(key)
     }
 
-    /// Returns the address of the Service's unresolved conflict, if it had one.
+    /// Forgets a Service's unresolved conflict, and returns its address if there was one.
     pub(super) fn forget(&mut self, key: &ServiceKey) -> Option<IpAddr> {
         self.unresolved.remove(key).map(|conflict| conflict.ip)
     }
@@ -134,14 +136,15 @@ impl ForeignHostTracker {
     }
 }
 
-/// Quarantines an address if the Service can get another. Returns the conflict and its event if a limit prevents that.
+/// Quarantines an address if it can be replaced. If a quarantine limit prevents that, returns the conflict and its
+/// event.
 fn try_quarantine(
     ctx: &mut Context,
     key: &ServiceKey,
     ip: IpAddr,
     conflict: &Conflict,
 ) -> Option<(UnresolvedConflict, Notice)> {
-    // An address whose group is gone stays, since no other could replace it.
+    // Keep an address whose ServiceGroup is gone, because nothing could replace it.
     let group = ctx.ledger.source_group(ip)?.to_owned();
     let mac = conflict.mac;
     let node = conflict.node.as_str();

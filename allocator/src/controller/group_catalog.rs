@@ -1,4 +1,4 @@
-//! Watches and validates ServiceGroups, and gives the valid ones to the ledger.
+//! Caches and validates the ServiceGroups, and passes the valid ones to the ledger.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,13 +16,14 @@ use super::packed_service::strip_metadata;
 
 type ValidityByGroup = BTreeMap<GroupKey, GroupValidity>;
 
-/// Which groups a validation found changed.
+/// Which ServiceGroups have changed since the previous validation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum GroupChangeScope {
     None,
-    /// Only groups of other namespaces. These assign nothing, and users may create any number of them.
+    /// Only groups outside the installation namespace changed. These assign no addresses, and users may create any
+    /// number of them.
     OutOfScope,
-    /// Groups of the install namespace.
+    /// At least one group in the installation namespace changed.
     InScope,
 }
 
@@ -54,7 +55,7 @@ impl GroupCatalog {
         })
     }
 
-    /// Whether the install namespace has a group of this name that is invalid or overlaps another.
+    /// Whether the installation namespace has a ServiceGroup with this name that is invalid or overlaps another one.
     pub(super) fn is_rejected(&self, ctx: &Context, name: &str) -> bool {
         let validity = self.validity.get(&(ctx.config.namespace.as_str().into(), name.into()));
         matches!(
@@ -76,7 +77,8 @@ impl GroupCatalog {
         }))
     }
 
-    /// Validates all groups, reports the results that changed, and updates the ledger and the metrics.
+    /// Validates all ServiceGroups, emits events for the results that have changed, and updates the ledger and the
+    /// metrics.
     pub(super) fn validate(&mut self, ctx: &mut Context) -> GroupChangeScope {
         let check_netbox = |url: &str| ctx.config.netbox.validate_for_url(url);
         let validity = validate_groups(self.store.objects(), &ctx.config.namespace, check_netbox);
@@ -104,7 +106,7 @@ impl GroupCatalog {
 
     fn emit_validity_events(&self, ctx: &mut Context, previous: &ValidityByGroup) {
         for (key, object, validity) in self.iter() {
-            // After a restart, a valid group needs no event if its status shows that it was parsed.
+            // After a restart, don't repeat the event for a valid group whose status shows that it was already parsed.
             let was_parsed = object.status.as_ref().is_some_and(|status| status.ipam.is_some());
             let is_reported = match previous.get(key) {
                 Some(previous) => previous == validity,
@@ -125,8 +127,8 @@ impl GroupCatalog {
     }
 }
 
-/// Keeps only what the event and the status of a group in another namespace need. Its author controls the number and
-/// the size of such groups.
+/// Reduces a ServiceGroup outside the installation namespace to the fields that its event and status need. This limits
+/// memory usage, because any user can create many large groups.
 fn strip_out_of_scope(group: &mut ServiceGroup) {
     let spec = std::mem::take(&mut group.spec);
     group.spec = ServiceGroupSpec {
@@ -144,7 +146,8 @@ fn strip_out_of_scope(group: &mut ServiceGroup) {
     });
 }
 
-/// Why groups assign nothing, by name. A group of the install namespace takes precedence over its namesakes.
+/// Maps the name of each unusable ServiceGroup to the reason. If several groups have the same name, the one in the
+/// installation namespace takes precedence.
 fn rejection_reasons(groups: &ValidityByGroup) -> BTreeMap<String, String> {
     groups
         .iter()
@@ -153,7 +156,7 @@ fn rejection_reasons(groups: &ValidityByGroup) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// The groups of the install namespace.
+/// Returns the ServiceGroups in the installation namespace.
 fn in_scope(groups: &ValidityByGroup) -> impl Iterator<Item = (&GroupKey, &GroupValidity)> {
     groups.iter().filter(|(_, validity)| !is_out_of_scope(validity))
 }

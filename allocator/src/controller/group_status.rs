@@ -1,4 +1,4 @@
-//! Writes the status of ServiceGroups: usage, detected subnets and warnings. New warnings also get an event.
+//! Writes each ServiceGroup's status: its usage, detected subnets and warnings. A new warning also causes an event.
 
 use std::time::Duration;
 
@@ -29,19 +29,20 @@ use super::timer_key::TimerKey;
 #[derive(Default)]
 pub(super) struct GroupStatusWriter {
     pub(super) writes: StatusWriteTracker<ServiceGroupStatus>,
-    /// Groups with routed addresses for which no node reports a routing daemon.
+    /// Debounces the warning for ServiceGroups that have routed VIPs although no node reports a routing daemon.
     no_routing_daemon: AbsenceDebouncer<GroupKey>,
     out_of_range: OutOfRangeTracker,
 }
 
 impl GroupStatusWriter {
-    /// Tracks the addresses of a Service outside its group's ranges. Returns whether that changes a status.
+    /// Tracks which of a Service's addresses are outside its ServiceGroup's ranges. Returns whether that affects any
+    /// group's status.
     pub(super) fn track_out_of_range(&mut self, ctx: &Context, key: &ServiceKey, service: Option<&Service>) -> bool {
         let granted = service.and_then(Granted::read);
         self.out_of_range.update_service(key, granted.as_ref(), &ctx.ledger)
     }
 
-    /// Writes the statuses that have changed. Returns when to try again for those that have to wait.
+    /// Writes the statuses that have changed. If any write has to wait, returns how soon to try again.
     pub(super) fn write_if_changed(
         &mut self,
         ctx: &mut Context,
@@ -95,7 +96,7 @@ impl GroupStatusWriter {
         let last_detected = previous.and_then(|status| status.detected.as_ref()).or(stored);
         let detected = update_detected_subnets(ctx, nodes, key, group, last_detected);
 
-        // Until the nodes' reports are complete, these warnings stay as they are.
+        // Keep the previous values of these warnings until all LBNodes have been read.
         let mut remote_in_subnet = condition_message(previous, REMOTE_IN_SUBNET).map(ToOwned::to_owned);
         let mut no_routing_daemon = condition_message(previous, NO_ROUTING_DAEMON).map(ToOwned::to_owned);
         if !ctx.config.has_agents || nodes.reports.is_synced() {
@@ -108,7 +109,7 @@ impl GroupStatusWriter {
         GroupWarnings {
             lacks_agents: has_reports && subnets.is_none(),
             no_subnet: subnets.and_then(|subnets| no_subnet_warning(group, &subnets)),
-            // A prefix that is about to be stored is no problem.
+            // Don't report a missing prefix if a newly detected one is about to be written to the status.
             no_prefix: group.prefix_problem(stored).filter(|_| detected.as_ref() == stored),
             detected,
             no_node_selected: nodes.no_node_selected_warning(group),
@@ -119,7 +120,8 @@ impl GroupStatusWriter {
         }
     }
 
-    /// The warning for a group in use that lacks a routing daemon. It is debounced, unless the status has it already.
+    /// Returns the warning for a ServiceGroup that is in use but has no routing daemon. The warning is debounced,
+    /// unless it is already in the status.
     fn check_routing_daemon(
         &mut self,
         ctx: &Context,
@@ -175,7 +177,8 @@ impl GroupStatusWriter {
     }
 }
 
-/// The subnets and prefixes for the status of a group whose pools name none.
+/// Detects the subnets and IPv6 prefixes for a ServiceGroup whose pools don't specify them. The result is stored in its
+/// status.
 fn update_detected_subnets(
     ctx: &mut Context,
     nodes: &NodeTracker,
@@ -201,7 +204,7 @@ fn update_detected_subnets(
     (detected != empty).then_some(detected)
 }
 
-/// The message of a condition, unless the `old` status has the same one.
+/// Returns a condition's message in the `new` status, unless it is unchanged from the `old` one.
 fn changed_message<'a>(old: Option<&ServiceGroupStatus>, new: &'a ServiceGroupStatus, type_: &str) -> Option<&'a str> {
     condition_message(Some(new), type_).filter(|message| condition_message(old, type_) != Some(*message))
 }

@@ -1,4 +1,4 @@
-//! Decides when the address history of [`decisions::allocation::history`] is read and written.
+//! Decides when to read and write the address history (see [`decisions::allocation::history`]).
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(30);
 #[derive(Default)]
 pub(super) struct HistoryRecorder {
     pub(super) entries: AddressHistory,
-    /// Segments that were read before the initial sync.
+    /// Segments that have been read, but can't be loaded until the initial sync is complete.
     unloaded: Option<Vec<StoredSegment>>,
     is_writing: bool,
     is_failure_logged: bool,
@@ -40,7 +40,7 @@ impl HistoryRecorder {
         }
     }
 
-    /// Loads the segments that were read, once the addresses of all Services are known.
+    /// Loads the segments that have been read, provided that the addresses of all Services are known.
     pub(super) fn load_if_synced(&mut self, ctx: &mut Context) {
         if let Some(segments) = self.unloaded.take_if(|_| ctx.is_synced)
             && self.entries.load(segments, ctx.now.wall_clock)
@@ -49,7 +49,7 @@ impl HistoryRecorder {
         }
     }
 
-    /// Records the addresses in a Service's record. `service` is `None` for a deleted Service.
+    /// Adds any changes in a Service's assigned addresses to the history. `service` is `None` if it was deleted.
     pub(super) fn record_addresses(&mut self, ctx: &mut Context, key: &ServiceKey, service: Option<&Service>) {
         let granted = service.and_then(Granted::read);
         let addresses = granted.map(|granted| granted.addresses).unwrap_or_default();
@@ -93,7 +93,8 @@ impl HistoryRecorder {
                     schedule_write(ctx);
                 }
             }
-            // Another allocator wrote the segment, or it was deleted. Loading it again adds what it lacks.
+            // Another allocator changed the segment, or it was deleted. Reload the history, which merges in the missing
+            // entries.
             Some(error) if matches!(error.code(), Some(404 | 409)) => {
                 ctx.set_timer_if_earlier(TimerKey::ReadHistory, WRITE_DELAY);
             }

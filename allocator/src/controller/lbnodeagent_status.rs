@@ -19,14 +19,14 @@ use super::node_tracker::NodeTracker;
 use super::packed_service::strip_metadata;
 use super::status_writes::StatusWriteTracker;
 
-/// Time for the nodes to report a problem with a new generation, before it counts as ready.
+/// How long the nodes get to report a problem with a new LBNodeAgent generation before it counts as ready.
 const REPORT_WAIT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(super) struct AgentStatusWriter {
     store: Store<LBNodeAgent>,
     writes: StatusWriteTracker<LBNodeAgentStatus>,
-    /// The latest generation of each object, and the end of its [`REPORT_WAIT`].
+    /// Each LBNodeAgent's latest generation, and when its [`REPORT_WAIT`] ends.
     generations: BTreeMap<ObjectKey, (Option<i64>, Uptime)>,
 }
 
@@ -34,7 +34,8 @@ impl AgentStatusWriter {
     pub(super) fn apply_event(&mut self, ctx: &mut Context, event: watcher::Event<LBNodeAgent>) {
         let event = event.modify(|agent| {
             strip_metadata(&mut agent.metadata);
-            // An LBNodeAgent in another namespace gets an event, whatever it contains.
+            // An LBNodeAgent outside the installation namespace only gets a warning, so its spec doesn't need to be
+            // cached.
             if agent.metadata.namespace.as_ref() != Some(&ctx.config.namespace) {
                 agent.spec = LBNodeAgentSpec::default();
                 agent.status = agent.status.take().map(|status| LBNodeAgentStatus {
@@ -55,7 +56,7 @@ impl AgentStatusWriter {
         ctx.schedule_status_writes();
     }
 
-    /// Writes the statuses that have changed. Returns when to try again for those that have to wait.
+    /// Writes the statuses that have changed. If any write has to wait, returns how soon to try again.
     pub(super) fn write_if_changed(&mut self, ctx: &mut Context, nodes: &NodeTracker) -> Option<Duration> {
         if !self.store.is_synced() || !nodes.reports.is_synced() {
             return None;
@@ -122,7 +123,8 @@ impl AgentStatusWriter {
         }
     }
 
-    /// The rest of [`REPORT_WAIT`]. There is none for a generation that an earlier allocator has found ready.
+    /// Returns how much of [`REPORT_WAIT`] is left. There is no wait if an earlier allocator has already marked this
+    /// generation as ready.
     fn remaining_wait(&mut self, now: Uptime, key: &ObjectKey, agent: &LBNodeAgent) -> Duration {
         let generation = agent.metadata.generation;
         if let Some((_, end)) = self.generations.get(key).filter(|(known, _)| *known == generation) {

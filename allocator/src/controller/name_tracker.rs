@@ -1,11 +1,11 @@
-//! Watch events of objects that are not cached: only their names and a few fields are needed.
+//! Handles watch events for objects that aren't cached, because only their names and a few fields are needed.
 
 use std::collections::BTreeSet;
 
 use kube::ResourceExt;
 use kube::runtime::watcher::Event;
 
-/// A watch event with the name of the object and the part of it that is needed.
+/// A watch event that only carries the object's name and the data that was extracted from it.
 pub type NamedWatchEvent<T> = Event<(String, T)>;
 
 pub fn to_named_event<K: ResourceExt, T>(event: Event<K>, extract: fn(&K) -> T) -> NamedWatchEvent<T> {
@@ -19,18 +19,18 @@ pub fn to_named_event<K: ResourceExt, T>(event: Event<K>, extract: fn(&K) -> T) 
     }
 }
 
-/// The names of the objects of a kind, to detect those that were deleted while the watch was down.
+/// Tracks the names of all objects of one kind, to detect the ones that were deleted while the watch was down.
 #[derive(Debug, Default)]
 pub(super) struct ObjectNameTracker {
     names: BTreeSet<String>,
-    /// Names from a listing that is in progress.
+    /// The names seen so far in the current relist, if one is in progress.
     listed: Option<BTreeSet<String>>,
-    /// The first listing is complete.
+    /// Whether the initial list is complete.
     pub(super) is_synced: bool,
 }
 
 impl ObjectNameTracker {
-    /// Returns the changed objects by name, with `None` for deleted ones.
+    /// Returns the name and data of each object that the event changes. The data is `None` if the object was deleted.
     pub(super) fn apply_event<T>(&mut self, event: NamedWatchEvent<T>) -> Vec<(String, Option<T>)> {
         match event {
             Event::Init => {

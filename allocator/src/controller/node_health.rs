@@ -1,5 +1,5 @@
-//! Reports problems of whole nodes ([`decisions::allocation::node_health`]), and marks the Pods of dead nodes not ready
-//! ([`crate::dead_nodes`]).
+//! Emits events about node problems ([`decisions::allocation::node_health`]), and marks the Pods of dead nodes as not
+//! ready ([`crate::dead_nodes`]).
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use crate::dead_nodes::{DeadNode, DeadNodeTracker};
 pub(super) struct NodeHealthMonitor {
     health: NodeProblemTracker,
     dead_nodes: DeadNodeTracker,
-    /// For the references in events.
+    /// Each node's LBNode UID, which events need for their object reference.
     lbnode_uids: BTreeMap<String, String>,
 }
 
@@ -46,7 +46,7 @@ impl NodeHealthMonitor {
         self.health.finish_initial_sync(ctx.now.uptime);
     }
 
-    /// Emits events for problems that have lasted, and for those that have ended.
+    /// Emits events for the problems that have persisted long enough to report, and for those that have ended.
     pub(super) fn report_health(&mut self, ctx: &mut Context, nodes: &NodeTracker) {
         if !nodes.reports.is_synced() {
             return;

@@ -1,4 +1,4 @@
-//! The labels of Nodes, and what their agents report in LBNodes: announcements, subnets and configuration.
+//! Tracks each Node's labels, and what its agent reports in its LBNode: announced VIPs, subnets and configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,15 +17,17 @@ use super::context::Context;
 use super::name_tracker::ObjectNameTracker;
 use super::timer_key::TimerKey;
 
-/// Limits how often changed subnets reconcile all Services. A node may report other subnets at any rate.
+/// The minimum time between reconciles of all Services that are caused by subnet changes. Nothing limits how often a
+/// node can report different subnets.
 const MIN_RECONCILE_ALL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a starting allocator waits for the LBNodes, which reserve addresses. It also works if it cannot list them.
+/// How long a starting allocator waits for the LBNodes, which list addresses that must be reserved. After that, it
+/// continues without them, so that it also works if it can't list them.
 pub(super) const LBNODE_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a cluster without LBNodes counts as a new installation. Its nodes may have to pull the image.
+/// How long a cluster without any LBNodes is treated as a new installation, whose nodes may still be pulling the image.
 const FIRST_AGENT_TIMEOUT: Duration = Duration::from_mins(5);
-/// How long the other agents of a new installation may take after the first one.
+/// In a new installation, how long to wait for the remaining agents after the first one has reported.
 const OTHER_AGENTS_TIMEOUT: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
@@ -33,12 +35,12 @@ pub(super) struct NodeTracker {
     pub(super) lbnodes: ObjectNameTracker,
     pub(super) reports: NodeReports,
     pub(super) presence: AgentPresence,
-    /// Has an entry for each Node.
+    /// The labels of every Node.
     pub(super) labels: BTreeMap<String, NodeLabels>,
     pub(super) agent_usage: BTreeMap<String, AgentConfigReport>,
     subnet_votes: NodeSubnetReports,
     reconcile_all_not_before: Uptime,
-    /// Until when the agents of a new installation may be starting.
+    /// In a new installation, the time until which agents may still be starting.
     agents_due_at: Uptime,
 }
 
@@ -50,7 +52,8 @@ impl NodeTracker {
         }
     }
 
-    /// Returns the Services to reconcile. `report` is `None` for a deleted LBNode.
+    /// Applies a node's LBNode, and returns the Services that must be reconciled. `report` is `None` if the LBNode was
+    /// deleted.
     pub(super) fn apply_report(
         &mut self,
         ctx: &mut Context,
@@ -83,7 +86,8 @@ impl NodeTracker {
         let gateways = report.as_ref().map(NodeReport::gateways).unwrap_or_default();
         ctx.ledger.reserved_mut().set_gateways(node, gateways.to_vec());
         for ip in report.iter().flat_map(NodeReport::api_addresses) {
-            // Its Service may have it from a provider, and then no pool changes.
+            // If a Service holds the control-plane VIP, reconcile explicitly. The address may have come from an IPAM
+            // provider, in which case reserving it doesn't change any pool.
             if ctx.ledger.reserved_mut().add_api_address(node, *ip) && ctx.ledger.holder_count(*ip) > 0 {
                 ctx.timers.set_if_earlier(TimerKey::ReconcileAll, now);
             }
@@ -107,12 +111,13 @@ impl NodeTracker {
         self.reconcile_all_not_before = ctx.now.uptime + MIN_RECONCILE_ALL_INTERVAL;
     }
 
-    /// Whether the first assignment has to wait for the LBNodes.
+    /// Whether the allocator must keep waiting for the LBNodes before it assigns any address.
     pub(super) fn is_awaiting_lbnodes(&self, ctx: &Context) -> bool {
         ctx.config.has_agents && !self.lbnodes.is_synced && ctx.now.uptime.since_start() < LBNODE_SYNC_TIMEOUT
     }
 
-    /// Starts to use the reports once all LBNodes and the addresses of all Services are known. Returns `true` once.
+    /// Starts using the nodes' reports once all LBNodes and all Services' addresses are known. Returns true only in the
+    /// call that makes this transition.
     pub(super) fn try_finish_initial_sync(&mut self, ctx: &Context) -> bool {
         let is_due = ctx.is_synced && self.lbnodes.is_synced && !self.reports.is_synced();
         if is_due {
@@ -124,7 +129,8 @@ impl NodeTracker {
         is_due
     }
 
-    /// How much longer the agents of a new installation may take to report; `None` if none is awaited.
+    /// In a new installation, returns how much longer to wait for agents to report. Returns `None` if there is nothing
+    /// to wait for.
     pub(super) fn wait_for_first_reports(&self, ctx: &Context) -> Option<Duration> {
         let remaining = self.agents_due_at.saturating_duration_since(ctx.now.uptime);
         let is_awaited = !remaining.is_zero()
@@ -132,8 +138,8 @@ impl NodeTracker {
         is_awaited.then_some(remaining)
     }
 
-    /// The subnets of the nodes that may announce a group's addresses. None before the initial sync, because a part of
-    /// the LBNodes is no majority.
+    /// Counts the subnets of the nodes that may announce a ServiceGroup's VIPs. There are no votes before the initial
+    /// sync, because a partial list of LBNodes could give the wrong majority.
     pub(super) fn subnet_votes(&self, ctx: &Context, group: &Group) -> SubnetVotes {
         let is_selected = |labels| group.nodes.selector.iter().all(|selector| selector.matches(labels));
         self.subnet_votes.votes(group, ctx.ledger.reserved(), |node| {
@@ -141,7 +147,8 @@ impl NodeTracker {
         })
     }
 
-    /// The subnets of the running nodes that may announce a group's addresses; `None` if there is no such node.
+    /// Returns the subnets of the running nodes that may announce a ServiceGroup's VIPs, or `None` if there are no such
+    /// nodes.
     pub(super) fn announcing_subnets(&self, group: &Group) -> Option<BTreeSet<IpNet>> {
         let is_selected = |node: &str| {
             let selector = group.nodes.selector.as_ref();

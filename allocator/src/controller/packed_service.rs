@@ -1,5 +1,5 @@
-//! Compact storage of watched objects. With ten thousand Services, structs with all fields of the API would take most
-//! of the memory.
+//! Stores watched objects compactly. With 10,000 Services, the full API structs would account for most of the
+//! allocator's memory.
 
 use std::sync::Arc;
 
@@ -11,8 +11,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
-/// Keeps only the identity and age of an object. Nothing else is read from the metadata of ServiceGroups and
-/// LBNodeAgents.
+/// Reduces an object's metadata to its identity, version and creation time. The allocator needs nothing else from
+/// ServiceGroups and LBNodeAgents.
 pub(super) fn strip_metadata(metadata: &mut ObjectMeta) {
     crds::parsed::clear_annotations(metadata);
     *metadata = ObjectMeta {
@@ -27,13 +27,13 @@ pub(super) fn strip_metadata(metadata: &mut ObjectMeta) {
     };
 }
 
-/// A Service stored as JSON, which takes a third of the memory and some microseconds to parse.
+/// A Service stored as JSON, which uses a third as much memory as the struct, and takes a few microseconds to parse.
 #[derive(Clone, Debug)]
 pub(super) struct PackedService {
     json: Arc<[u8]>,
     resource_version: u64,
     uid_hash: u64,
-    /// Stored separately, for sorting.
+    /// Stored separately, so that Services can be sorted without unpacking them.
     pub(super) created_at: Option<Timestamp>,
 }
 
@@ -43,17 +43,17 @@ impl PackedService {
     }
 }
 
-/// Growth of a Service when it gets its address: annotations, conditions, the address.
+/// Roughly how many bytes a Service's JSON grows by when it gets its address, annotations and conditions.
 const GROWTH_RESERVE_BYTES: usize = 640;
-/// Lengths are multiples of this, so that freed blocks can be reused.
+/// Sizes are rounded up to a multiple of this, so that the memory allocator can reuse freed blocks.
 const SIZE_CLASS_BYTES: usize = 256;
 
 impl From<SlimService> for PackedService {
     fn from(slim: SlimService) -> Self {
-        // Serializing cannot fail: the value was read from JSON.
+        // Serialization can't fail, because the value was parsed from JSON.
         let mut json = serde_json::to_vec(&slim.0).unwrap_or_default();
-        // Pad with blanks, which JSON allows. Otherwise growing Services leave ten thousand holes that are too small to
-        // reuse.
+        // Pad the JSON with spaces to its expected final size. Otherwise each Service that grows would leave behind a
+        // free block that is too small to reuse.
         let has_address = !ingress(&slim.0).is_empty();
         let reserve = if has_address { 0 } else { GROWTH_RESERVE_BYTES };
         json.resize((json.len() + reserve).next_multiple_of(SIZE_CLASS_BYTES), b' ');

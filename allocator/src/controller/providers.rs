@@ -1,14 +1,14 @@
-//! Decides when to call the IPAM providers of groups. Each call is an effect, and its response an input of a later
-//! step.
+//! Decides when to call the ServiceGroups' external IPAM providers. Each call is an effect, and its response is an
+//! input to a later step. The ledger keeps an *account* of what each provider has allocated to each Service.
 //!
-//! These rules keep either side from holding an address that the other has forgotten:
+//! These rules make sure that neither side keeps an address that the other has forgotten:
 //!
-//! - A Service gets a finalizer that names the group *before* the provider is called. It loses the finalizer when the
-//!   provider has confirmed that nothing is left. So allocations are known after a restart, and a deleted Service
-//!   stays until its addresses are released.
-//! - An address is released only when the Service no longer shows it. It is not used again before the provider has
-//!   responded.
-//! - A Service has one call to a provider in flight at a time.
+//! - A Service gets a finalizer with the group's name *before* the provider is called. The finalizer is only removed
+//!   once the provider has confirmed that the Service has no addresses left. This way, allocations survive an allocator
+//!   restart, and a deleted Service stays until its addresses are released.
+//! - An address is only released after it has been removed from the Service's status, and it isn't reused until the
+//!   provider has responded.
+//! - Each Service has at most one call in flight per group.
 
 mod allocation_accounts;
 mod backoff;
@@ -40,20 +40,22 @@ use super::timer_key::ProviderMethod::{Allocate, Release};
 use super::timer_key::{ProviderCallKey, TimerKey};
 use crate::ipam::{self, IpamError, IpamQuery, IpamResponse, IpamStats, ReleaseTarget, RequestedAddresses};
 
-/// Stats are also fetched after each successful call.
+/// How often usage statistics are fetched. They are also fetched after each successful call.
 const STATS_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(super) struct ProviderReconciler {
-    /// The provider of each group. Those of deleted groups stay, so that their addresses can be released.
+    /// Each ServiceGroup's provider. Entries for deleted groups are kept, so that their addresses can still be
+    /// released.
     sources: HashMap<String, Source>,
-    /// Groups whose stats are to be fetched.
+    /// The ServiceGroups whose statistics need to be fetched.
     stale_stats: BTreeSet<String>,
-    /// The groups that each Service waits for.
+    /// The ServiceGroups whose providers each Service is waiting for.
     awaited: HashMap<ServiceKey, Vec<String>>,
-    /// The request of each Service at its last call.
+    /// Each Service's request at the time of its last provider call.
     last_requests: HashMap<ServiceKey, AddressRequest>,
-    /// By Service and group. Calls and backoffs outlive a Service until its addresses are released.
+    /// The calls in flight, by Service and group name. Calls and backoffs continue after a Service is deleted, until
+    /// its addresses are released.
     in_flight: HashSet<(ServiceKey, String)>,
     backoffs: ProviderBackoffs,
 }
@@ -71,7 +73,7 @@ impl ProviderReconciler {
         }
     }
 
-    /// Enters into the ledger what providers have allocated to a Service, by its finalizers and its status.
+    /// Records in the ledger what providers have allocated to a Service, based on its finalizers and its status.
     pub(super) fn adopt_allocations(&self, ctx: &mut Context, service: &KeyedService, is_foreign: bool) {
         for group in reservation_groups(service) {
             ctx.ledger.offers_mut().reservation_mut(&service.key, group);
@@ -81,7 +83,8 @@ impl ProviderReconciler {
         }
     }
 
-    /// A changed request is not held up by the errors of the previous one.
+    /// If a Service's request has changed, clears the errors from its previous request, so that they don't delay the
+    /// new one.
     pub(super) fn clear_errors_if_changed(&mut self, ctx: &mut Context, request: &AddressRequest) {
         let key = &request.service;
         if self.last_requests.get(key).is_some_and(|last| last != request) {
@@ -101,7 +104,8 @@ impl ProviderReconciler {
         }
     }
 
-    /// Requests addresses from a provider. If the group's finalizer is missing, returns its patch instead.
+    /// Requests addresses from a provider. If the Service doesn't have the group's finalizer yet, this returns a patch
+    /// to add it instead.
     pub(super) fn allocate(
         &mut self,
         ctx: &mut Context,
@@ -134,7 +138,8 @@ impl ProviderReconciler {
         None
     }
 
-    /// Requests the very addresses that a Service has from a provider already.
+    /// Asks the provider for exactly the addresses that a Service already has from it, to make sure that they are
+    /// reserved there.
     fn confirm_addresses(&mut self, ctx: &mut Context, service: &KeyedService, group: &str) {
         let key = &service.key;
         if self.backoffs.is_delayed(ctx, &Allocate.call_for(key, group)) || !self.sources.contains_key(group) {
@@ -191,7 +196,8 @@ impl ProviderReconciler {
         self.backoffs.record_failure(ctx, call, error);
     }
 
-    /// Enters the addresses of a response into the account. Returns why one cannot be used, or why one is missing.
+    /// Adds the addresses in a response to the Service's account. If one of them can't be used, or one is missing,
+    /// returns the reason.
     fn accept_response(
         &self,
         ctx: &mut Context,
@@ -221,8 +227,8 @@ impl ProviderReconciler {
         unusable.or_else(|| Some(self.provider_refusal(group, response.missing?)))
     }
 
-    /// Releases the addresses that a Service does not need, and confirms adopted ones. Returns the patch of its
-    /// finalizers, if these have to change. `service` is `None` for a deleted Service.
+    /// Releases the addresses that a Service no longer needs, and confirms adopted ones with their provider. Returns a
+    /// patch if the Service's finalizers must change. `service` is `None` if it was deleted.
     pub(super) fn reconcile_accounts(
         &mut self,
         ctx: &mut Context,
@@ -340,7 +346,7 @@ impl ProviderReconciler {
         }
     }
 
-    /// Forgets a deleted Service, except for its calls.
+    /// Forgets a deleted Service, but keeps its calls and backoffs.
     pub(super) fn forget(&mut self, key: &ServiceKey) {
         self.awaited.remove(key);
         self.last_requests.remove(key);
@@ -363,7 +369,7 @@ pub(super) fn apply_provider_stats(ctx: &mut Context, group: &str, result: Resul
     }
 }
 
-/// Clears the error of a failed allocation at the end of its backoff, so that the next reconcile calls again.
+/// Clears a failed allocation's error when its backoff ends, so that the next reconcile calls the provider again.
 pub(super) fn clear_call_error(ctx: &mut Context, call: &ProviderCallKey) {
     let offers = ctx.ledger.offers_mut();
     if call.method == Allocate && offers.reservation(&call.service, &call.group).is_some() {
@@ -371,8 +377,8 @@ pub(super) fn clear_call_error(ctx: &mut Context, call: &ProviderCallKey) {
     }
 }
 
-/// Reports that the group of an account has no provider. The account is given up, unless the group is only rejected
-/// and may become valid again.
+/// Reports that addresses can't be released because their ServiceGroup has no provider. The addresses are abandoned,
+/// unless the group still exists and is only invalid, since it may be fixed.
 fn release_without_provider(
     ctx: &mut Context,
     events: &mut ServiceEventEmitter,
@@ -392,7 +398,7 @@ fn release_without_provider(
     }
 }
 
-/// The groups with which a Service has an account.
+/// Returns the ServiceGroups whose providers have an account for this Service.
 fn account_groups(ctx: &Context, key: &ServiceKey) -> Vec<String> {
     ctx.ledger.offers().groups(key).map(ToOwned::to_owned).collect()
 }
@@ -401,7 +407,7 @@ fn finalizer_name(group: &str) -> String {
     format!("{IPAM_FINALIZER_PREFIX}{group}")
 }
 
-/// Returns `None` if nothing changes.
+/// Builds a patch that adds and removes finalizers. Returns `None` if both lists are empty.
 fn finalizer_patch(service: &KeyedService, added: &[String], removed: &[String]) -> Option<Value> {
     let version = &service.metadata.resource_version;
     (!added.is_empty() || !removed.is_empty()).then(|| {

@@ -1,8 +1,8 @@
-//! Backoff for Services whose annotations, status or finalizers another client changes back after each write.
+//! Rate-limits writes to Services whose annotations, status or finalizers another client keeps reverting.
 //!
-//! A *repair* is a write with the same result as the last one, or one that restores the same record. Once repairs
-//! wait, so does the report that follows a record restored without an announcement. All other writes have news, and
-//! never wait.
+//! A *repair* is a write that has the same result as the previous one, or that restores the same address record.
+//! Restoring a record makes the agents announce the VIP again, which leads to another write. Once repairs are being
+//! delayed, that write is delayed too. Any other write contains new information, and is never delayed.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -21,28 +21,29 @@ use super::service_cache::KeyedService;
 use super::service_events::REPEAT_INTERVAL;
 use super::timer_key::TimerKey;
 
-/// Repairs of a series that do not wait, as for a script that edits a Service several times.
+/// How many repairs in a series are made without delay. This allows for a script that edits a Service several times.
 const IMMEDIATE_REPAIRS: usize = 12;
-/// The time before each further repair. The last one applies to all others.
+/// The delay before each further repair. The last value applies from then on.
 const REPAIR_DELAY_SECONDS: [u64; 4] = [1, 4, 16, 60];
-/// A series ends if no repair was needed for this long.
+/// A series of repairs ends if none has been needed for this long.
 const SERIES_TIMEOUT: Duration = Duration::from_mins(3);
 const TARGETS: [PatchTarget; 2] = [PatchTarget::Status, PatchTarget::Finalizers];
 
 #[derive(Debug, Default)]
 pub(super) struct RepairLimiter {
-    /// The digest of the last successful write, by [`slot_of`]. Every Service has an entry, so it is small.
+    /// A digest of each last successful write, keyed by [`slot_of`]. Every Service has an entry, so entries must be
+    /// small.
     written: HashMap<u64, WriteDigest>,
     in_flight: HashMap<ServiceKey, PendingWrite>,
     series: HashMap<ServiceKey, RepairSeries>,
 }
 
-/// The result of a write.
+/// Hashes of the state that a write leaves a Service in.
 #[derive(Debug)]
 struct WriteDigest {
-    /// Covers addresses, finalizers, and the conditions that the allocator decides.
+    /// A hash of the addresses, the finalizers, and the conditions that the allocator decides itself.
     decision: u64,
-    /// Covers the conditions that repeat the agents' reports.
+    /// A hash of the conditions that are derived from the agents' reports.
     reports: u64,
 }
 
@@ -51,7 +52,8 @@ struct PendingWrite {
     slot: u64,
     digest: WriteDigest,
     is_repair: bool,
-    /// The write restores the record of addresses that the agents have withdrawn, and will announce again.
+    /// Whether the write restores the record of VIPs that the agents have withdrawn, which will make them announce the
+    /// VIPs again.
     causes_report: bool,
 }
 
@@ -60,12 +62,14 @@ struct RepairSeries {
     count: usize,
     next_repair_at: Uptime,
     next_report_at: Uptime,
-    /// The agents' next report results from the last repair, and counts as one.
+    /// Whether the agents' next report will be a result of the last repair. Writing that report then counts as a repair
+    /// too.
     expects_report: bool,
 }
 
 impl RepairLimiter {
-    /// Returns the patch, unless it is a repair that has to wait. The Service is then reconciled again in time.
+    /// Returns the patch if it may be written now. If it is a repair that has to wait, returns `None` and schedules
+    /// another reconcile.
     pub(super) fn admit_patch(
         &mut self,
         ctx: &mut Context,
@@ -83,7 +87,8 @@ impl RepairLimiter {
             },
         };
 
-        // Agents withdraw an address that has lost its record. Their reports are then no news.
+        // Agents withdraw a VIP that has lost its record, so a change in their reports isn't new information in that
+        // case.
         let has_record = record::condition(service, record::GRANTED).is_some();
         let last = self.written.get(&slot).filter(|last| last.decision == digest.decision);
         let expects_report = self.series.get(key).is_some_and(|series| series.expects_report);
@@ -112,7 +117,7 @@ impl RepairLimiter {
         None
     }
 
-    /// Records the result of a write. Only a successful one counts.
+    /// Records the result of a write. Failed writes are ignored.
     pub(super) fn finish_write(&mut self, ctx: &mut Context, key: &ServiceKey, is_applied: bool) {
         let Some(write) = self.in_flight.remove(key).filter(|_| is_applied) else {
             return;
@@ -147,7 +152,7 @@ impl RepairLimiter {
         }
     }
 
-    /// Whether it knows only the last writes of `services`.
+    /// Whether the limiter's only state is the last write to each of `services`.
     pub(super) fn is_idle(&self, services: impl Iterator<Item = ServiceKey>) -> bool {
         let slots = services.flat_map(|key| TARGETS.map(|target| slot_of(&key, target)));
         let known = slots.filter(|slot| self.written.contains_key(slot));
@@ -165,7 +170,8 @@ fn slot_of(key: &ServiceKey, target: PatchTarget) -> u64 {
     digest_of((key, target == PatchTarget::Status))
 }
 
-/// A digest of the addresses and the allocator's conditions after a patch. Annotations only repeat these.
+/// Hashes the addresses and the allocator's conditions as they will be after `patch`. Annotations are left out, because
+/// they only repeat the same information.
 fn status_digest(service: &Service, patch: &Value) -> WriteDigest {
     let patched = patch.pointer("/status/conditions").and_then(Value::as_array);
     let conditions: Vec<[&str; 3]> = if let Some(patched) = patched {
@@ -187,7 +193,7 @@ fn status_digest(service: &Service, patch: &Value) -> WriteDigest {
             .collect(),
     };
 
-    // The other client may have changed the order of the conditions.
+    // Combine the hashes with XOR, because the other client may have reordered the conditions.
     let mut digest = WriteDigest {
         decision: digest_of(addresses),
         reports: 0,
@@ -202,7 +208,7 @@ fn status_digest(service: &Service, patch: &Value) -> WriteDigest {
     digest
 }
 
-/// Whether a Service does not count as announced after a patch.
+/// Whether the Service won't have a true `Announced` condition after `patch`.
 fn is_unannounced(service: &Service, patch: &Value) -> bool {
     let Some(conditions) = patch.pointer("/status/conditions").and_then(Value::as_array) else {
         return record::condition(service, record::ANNOUNCED).is_none_or(|condition| condition.status != "True");

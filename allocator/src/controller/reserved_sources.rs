@@ -1,5 +1,5 @@
-//! Feeds the ledger with addresses that no Service may get: those of nodes, of the API server and of `ServiceCIDR`s.
-//! [`decisions::allocation::reserved`] has the rules.
+//! Tells the ledger which addresses must never be assigned to a Service: node IPs, API server IPs and `ServiceCIDR`
+//! ranges. The rules are in [`decisions::allocation::reserved`].
 
 use std::net::IpAddr;
 
@@ -50,7 +50,7 @@ impl ReservedAddressSources {
         }
     }
 
-    /// Stops waiting for `ServiceCIDR`s, which this API server does not have.
+    /// Stops waiting for `ServiceCIDR`s. Call this if the API server doesn't support them.
     pub(super) const fn skip_service_cidrs(&mut self) {
         self.service_cidrs.is_synced = true;
     }

@@ -31,8 +31,8 @@ impl Deref for KeyedService {
 #[derive(Default)]
 pub(super) struct ServiceCache {
     store: Store<SlimService, PackedService>,
-    /// The times of address records that are older than their Service's status. Such a record is ignored until another
-    /// is written.
+    /// The timestamp of each address record that is older than its Service's status. A stale record is ignored until a
+    /// new one is written.
     stale_records: HashMap<ServiceKey, Time>,
 }
 
@@ -45,7 +45,7 @@ impl ServiceCache {
         self.store.apply_event(event)
     }
 
-    /// Stores the response to a write. Returns `false` if the watch has delivered a newer version already.
+    /// Stores the Service that a write returned. Returns `false` if the watch has already delivered a newer version.
     pub(super) fn record_write(&mut self, service: SlimService) -> bool {
         self.store.record_write(service).is_some()
     }
@@ -54,7 +54,7 @@ impl ServiceCache {
         self.store.get(&(key.namespace.clone(), key.name.clone()))
     }
 
-    /// Unpacks a Service, without its record if that is stale.
+    /// Unpacks a Service. If its address record is stale, the record is hidden.
     pub(super) fn get(&self, key: &ServiceKey) -> Option<KeyedService> {
         let mut object = self.get_packed(key)?.unpack()?;
         let key = key.clone();
@@ -82,7 +82,8 @@ impl ServiceCache {
         keys
     }
 
-    /// Finds the records that a rollback to a release without records has left behind.
+    /// Finds the address records that are stale because the cluster was rolled back to a release that doesn't update
+    /// them.
     pub(super) fn find_stale_records(&mut self, ledger: &Ledger, keys: &[ServiceKey]) {
         for key in keys {
             if let Some(time) = self.get(key).and_then(|service| stale_record_time(&service, ledger)) {
@@ -95,7 +96,7 @@ impl ServiceCache {
         }
     }
 
-    /// Forgets a stale record if the Service has a new one.
+    /// Stops treating a Service's record as stale once a new one has been written.
     pub(super) fn clear_stale_record(&mut self, service: &KeyedService) {
         if self.stale_records.contains_key(&service.key) && Granted::read(service).is_some() {
             self.forget(&service.key);

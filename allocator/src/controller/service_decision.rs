@@ -1,4 +1,4 @@
-//! Decides what to do with one Service. Changes nothing.
+//! Decides what to do with one Service. This module has no side effects.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,28 +19,28 @@ use super::context::Context;
 use super::service_cache::KeyedService;
 use super::timer_key::TimerKey;
 
-/// A restore creates the groups one by one. After each, waiting Services give the group of their former address this
-/// long to arrive.
+/// Restoring a backup creates the ServiceGroups one at a time. After each one, a waiting Service waits this long for
+/// the group that contains its former address.
 pub(super) const GROUP_WAIT: Duration = Duration::from_secs(5);
 
 pub(super) enum ServiceDecision<'a> {
-    /// This allocator does not serve it.
+    /// This allocator doesn't serve the Service.
     Ignore,
-    /// Another controller serves its class: remove everything that the allocator wrote.
+    /// Another controller serves the Service's class, so remove everything that the allocator wrote.
     Disown,
-    /// Release its addresses, with this event.
+    /// Release the Service's addresses, and emit this event.
     Release(Notice),
-    /// Another controller writes into its status.
+    /// Another controller writes the Service's status, so leave it alone.
     YieldToForeign,
-    /// Its request is invalid. It keeps its addresses.
+    /// The Service's request is invalid. It keeps its current addresses.
     RefuseInvalid(&'a Refusal),
-    /// It keeps waiting for [`GROUP_WAIT`], though a group could serve it.
+    /// The Service could get an address now, but waits until [`GROUP_WAIT`] ends in case it can get its former one.
     AwaitGroups,
     CallProvider(ProviderRequest<'a>),
     Assign(Box<AssignmentResult<'a>>),
 }
 
-/// A request that the provider of a group has to respond to first.
+/// A request that can't be decided until a ServiceGroup's IPAM provider has responded.
 pub(super) struct ProviderRequest<'a> {
     pub(super) request: &'a AddressRequest,
     pub(super) group: String,
@@ -51,13 +51,13 @@ pub(super) struct ProviderRequest<'a> {
 /// The result of a valid request.
 pub(super) struct AssignmentResult<'a> {
     pub(super) request: &'a AddressRequest,
-    /// The addresses that the Service should give up: reserved ones, and those of other Services.
+    /// The addresses that the Service should give up, because they are reserved or belong to other Services.
     pub(super) contested: BTreeMap<IpAddr, HolderConflict>,
     pub(super) result: Result<AddressGrant, Refusal>,
 }
 
 impl ServiceDecision<'_> {
-    /// The groups with a provider that the Service waits for.
+    /// Returns the ServiceGroups whose IPAM providers the Service is waiting for.
     pub(super) fn awaited_groups(&self) -> Vec<&str> {
         match self {
             Self::CallProvider(call) => vec![&call.group],
@@ -71,7 +71,8 @@ impl ServiceDecision<'_> {
     }
 }
 
-/// `is_foreign`: another controller writes into the Service's status. `is_waiting`: its last decision left it waiting.
+/// `is_foreign` says whether another controller writes the Service's status, and `is_waiting` whether the previous
+/// decision left the Service waiting.
 pub(super) fn decide_service<'a>(
     ctx: &Context,
     service: &KeyedService,
@@ -81,7 +82,7 @@ pub(super) fn decide_service<'a>(
 ) -> ServiceDecision<'a> {
     match parsed {
         _ if is_finalizing(service) => ServiceDecision::Release(events::service_deleted()),
-        // A Service keeps its addresses if its class, or its lack of one, was served before the configuration changed.
+        // If the Service was served before the configured classes changed, let it keep its addresses.
         ParsedService::Unmanaged if class::serving_namespace(service).is_some() => ServiceDecision::Ignore,
         ParsedService::Unmanaged if ctx.config.classes.excludes(service) => ServiceDecision::Disown,
         ParsedService::Unmanaged => ServiceDecision::Ignore,
@@ -95,10 +96,11 @@ pub(super) fn decide_service<'a>(
     }
 }
 
-/// Whether a decision takes a new address, though a group may yet arrive that has the Service's former one.
+/// Whether to postpone a decision that would assign a new address, because the ServiceGroup with the Service's former
+/// address may still be created.
 ///
-/// A Service that names its groups waits for them anyway. One with a reservation at a provider must not pause, because
-/// that would release the reservation.
+/// This doesn't apply to a Service that names its groups, since it waits for them anyway. It also doesn't apply to a
+/// Service with a reservation at an IPAM provider, because waiting would release that reservation.
 fn awaits_groups(ctx: &Context, service: &Service, request: &AddressRequest, decision: &ServiceDecision<'_>) -> bool {
     let ledger = &ctx.ledger;
     let is_new = |ip| !ledger.addresses_of(&request.service).contains(ip);
@@ -123,7 +125,8 @@ pub(super) fn regains_former_address(ctx: &Context, service: &Service) -> bool {
     grant.is_ok_and(|grant| request.former.iter().any(|ip| grant.addresses.contains(ip)))
 }
 
-/// Replaces contested addresses in the same PATCH, so that the Service is never without one.
+/// Decides the addresses for a valid request. A contested address is replaced in a single PATCH, so that the Service is
+/// never left without an address.
 fn decide_request<'a>(ctx: &Context, request: &'a AddressRequest) -> ServiceDecision<'a> {
     let contested = ctx.ledger.contested_addresses(&request.service, &request.claim);
     let mut current = ctx.ledger.addresses_of(&request.service).to_vec();
@@ -143,12 +146,14 @@ fn decide_request<'a>(ctx: &Context, request: &'a AddressRequest) -> ServiceDeci
     }
 }
 
-/// Whether a Service is being deleted, and stays until its addresses are returned to their provider.
+/// Whether a Service is being deleted, but its finalizers keep it until its addresses have been returned to their IPAM
+/// provider.
 pub(super) fn is_finalizing(service: &Service) -> bool {
     service.metadata.deletion_timestamp.is_some() && reservation_groups(service).next().is_some()
 }
 
-/// Whether the status names another installation in this cluster, and this one does not serve the Service's class.
+/// Whether the Service belongs to another installation in this cluster. Its status must name that installation, and
+/// this one must not serve its class.
 pub(super) fn is_of_other_installation(ctx: &Context, service: &Service) -> bool {
     let is_served = is_load_balancer(service) && ctx.config.classes.serves(class::of(service));
     !is_served && class::serving_namespace(service).is_some_and(|namespace| namespace != ctx.config.namespace)

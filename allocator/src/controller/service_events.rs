@@ -1,7 +1,9 @@
-//! Events of Services: each is emitted once for its cause, and repeated while the cause lasts.
+//! Emits events for Services. Each event is emitted once when its cause appears, and is then repeated for as long as
+//! the cause lasts.
 //!
-//! The API server deletes events after an hour, and `kubectl describe` shows no other reason why a Service waits. The
-//! times of repetitions derive from the Service's condition, so neither a restart nor a new leader causes a gap.
+//! Repetition is needed because the API server deletes events after an hour, and they are the only place where
+//! `kubectl describe` shows why a Service is pending. The repeat times are derived from the Service's condition, so a
+//! restart or a change of leader doesn't leave a gap.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -25,26 +27,27 @@ use super::context::Context;
 use super::service_cache::KeyedService;
 use super::timer_key::TimerKey;
 
-/// Events are kept for an hour, unless the API server has another `--event-ttl`.
+/// This is shorter than the API server's default `--event-ttl` of one hour.
 pub(super) const REPEAT_INTERVAL: Duration = Duration::from_mins(45);
-/// How long an address is unannounced before that is reported. A move to another node takes less.
+/// How long a VIP must be unannounced before that is reported. A normal move to another node is faster than this.
 const UNANNOUNCED_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(super) struct ServiceEventEmitter {
-    /// The first reconcile of all Services is in progress. The previous allocator has reported what it finds.
+    /// Whether the initial reconcile of all Services is still running. The previous allocator has already reported the
+    /// problems that it finds.
     pub(super) is_starting: bool,
-    /// The last events of each reason.
+    /// For each Service, the most recent events with each reason.
     emitted: HashMap<ServiceKey, Vec<Notice>>,
-    /// New addresses that are being written, and the events that follow the write.
+    /// The new addresses that are being written to each Service, and the events to emit once the write succeeds.
     pending_grants: HashMap<ServiceKey, (Vec<IpAddr>, Vec<Notice>)>,
-    /// Time of the last event about a reverted `ipMode`.
+    /// When each Service last got an event about a reverted `ipMode`.
     reverted_at: HashMap<ServiceKey, Uptime>,
     unannounced_since: HashMap<ServiceKey, Uptime>,
 }
 
 impl ServiceEventEmitter {
-    /// Emits an event, unless it is the last one of its reason.
+    /// Emits an event, unless it is identical to the Service's last event with the same reason.
     pub(super) fn emit_once(&mut self, ctx: &mut Context, service: &KeyedService, notice: Notice) {
         self.emit_each_once(ctx, service, &[notice]);
     }
@@ -56,7 +59,8 @@ impl ServiceEventEmitter {
         }
     }
 
-    /// With `is_known`, only records the event, so that it is repeated later.
+    /// Like [`Self::emit_once`], but if `is_known` is set, the event is only recorded, so that it can be repeated
+    /// later.
     pub(super) fn emit_unless_known(
         &mut self,
         is_known: bool,
@@ -71,7 +75,7 @@ impl ServiceEventEmitter {
         }
     }
 
-    /// Replaces the recorded events of the same reasons. Returns those of `notices` that are new.
+    /// Records `notices`, replacing any earlier events with the same reasons. Returns the ones that are new.
     fn record_emitted(&mut self, key: &ServiceKey, notices: &[Notice]) -> Vec<Notice> {
         let mut new = notices.to_vec();
         new.retain(|notice| self.emitted.get(key).is_none_or(|emitted| !emitted.contains(notice)));
@@ -83,7 +87,7 @@ impl ServiceEventEmitter {
         new
     }
 
-    /// Lets the events of a reason be emitted again.
+    /// Forgets a Service's events with this reason, so that they can be emitted again.
     pub(super) fn reset_reason(&mut self, key: &ServiceKey, reason: Reason) {
         if let Some(emitted) = self.emitted.get_mut(key) {
             emitted.retain(|notice| notice.reason != reason);
@@ -97,7 +101,7 @@ impl ServiceEventEmitter {
         self.emitted.remove(key);
     }
 
-    /// Reports mistakes in the annotations or the class. Returns whether one is a misspelt name.
+    /// Reports mistakes in a Service's annotations or class. Returns whether any of them is a misspelt name.
     pub(super) fn report_lints(&mut self, ctx: &mut Context, service: &KeyedService, parsed: &ParsedService) -> bool {
         let notice = match parsed {
             ParsedService::Request(_) | ParsedService::Invalid(..) => lint::lint_metadata(service, &ctx.ledger),
@@ -118,8 +122,8 @@ impl ServiceEventEmitter {
             || unread.any(|unread| matches!(unread, IgnoredAnnotation::Misspelt { .. }))
     }
 
-    /// Reports that a foreign `ipMode` is reverted. Another controller may set it again every second, so this is
-    /// emitted once in the lifetime of an event.
+    /// Reports that the allocator has reverted an `ipMode` that another controller set. That controller may set it
+    /// again every second, so this is emitted at most once per `REPEAT_INTERVAL`.
     pub(super) fn report_reverted_ip_mode(&mut self, ctx: &mut Context, service: &KeyedService, notice: Notice) {
         let last = self.reverted_at.get(&service.key);
         if last.is_none_or(|last| ctx.now.uptime >= *last + REPEAT_INTERVAL) {
@@ -128,13 +132,14 @@ impl ServiceEventEmitter {
         }
     }
 
-    /// Holds the events about new addresses back until these are written.
+    /// Holds back the events about new addresses until those addresses have been written.
     pub(super) fn defer_until_written(&mut self, key: &ServiceKey, grant: &AddressGrant, notices: Vec<Notice>) {
         let pending = (grant.addresses.clone(), notices);
         self.pending_grants.insert(key.clone(), pending);
     }
 
-    /// Emits the deferred events after a successful write, if the Service has their addresses now.
+    /// Emits the deferred events after a successful write, provided that the Service now has the addresses that they
+    /// refer to.
     pub(super) fn report_written(&mut self, ctx: &mut Context, key: &ServiceKey, service: &Service) {
         self.reset_reason(key, Reason::NotWritten);
         let Some((addresses, notices)) = self.pending_grants.remove(key) else {
@@ -149,11 +154,13 @@ impl ServiceEventEmitter {
         for notice in notices {
             ctx.emit_event(service, notice);
         }
-        // A later refusal is reported again. A part of the request that is still missing is not.
+        // Allow a later refusal to be reported again. If the request is only partly met, its condition prevents a
+        // duplicate event.
         self.reset_reason(key, Reason::AllocationFailed);
     }
 
-    /// Reports addresses that no node has announced for [`UNANNOUNCED_DELAY`], unless the nodes report that themselves.
+    /// Reports the VIPs that no node has announced for [`UNANNOUNCED_DELAY`], unless the agents report the cause
+    /// themselves.
     pub(super) fn report_unannounced(
         &mut self,
         ctx: &mut Context,
@@ -170,7 +177,7 @@ impl ServiceEventEmitter {
             return self.reset_reason(key, Reason::NotAnnounced);
         }
 
-        // If the condition is old, the previous allocator has emitted the event.
+        // If the condition has been false for a while, the previous allocator has already emitted the event.
         let notice = events::not_announced(&unannounced);
         let age = age_of(condition_false_since(service, record::ANNOUNCED), ctx.now.wall_clock);
         if !self.unannounced_since.contains_key(key) && age > 2 * UNANNOUNCED_DELAY {
@@ -186,7 +193,7 @@ impl ServiceEventEmitter {
         }
     }
 
-    /// Reports that routers send packets to nodes that drop them.
+    /// Emits a warning if routers send a Service's traffic to nodes that drop it.
     pub(super) fn report_misrouted(
         &mut self,
         ctx: &mut Context,
@@ -199,7 +206,7 @@ impl ServiceEventEmitter {
         }
     }
 
-    /// The emitted events whose cause persists.
+    /// Returns the previously emitted events whose cause still applies.
     fn ongoing_events(&self, service: &KeyedService) -> impl Iterator<Item = &Notice> {
         let is_waiting = condition_false_since(service, record::ALLOCATED).is_some();
         self.emitted
@@ -255,7 +262,7 @@ pub(super) fn log_and_emit(ctx: &mut Context, service: &KeyedService, notice: No
     ctx.emit_event(&service.object, notice);
 }
 
-/// Since when a condition of a Service is `False`.
+/// If a Service's condition is `False`, returns when it became so.
 fn condition_false_since(service: &Service, type_: &str) -> Option<Timestamp> {
     let condition = record::condition(service, type_).filter(|condition| condition.status == "False")?;
     Some(condition.last_transition_time.0)

@@ -1,4 +1,5 @@
-//! Counts the faults of Services for the metrics. Labels are reasons, so authors of Services cannot create series.
+//! Counts Service problems for the metrics. The only label is the reason, so users can't create new time series by
+//! creating Services.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,13 +14,13 @@ use super::service_decision::ServiceDecision;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 struct ServiceFaults {
-    /// Addresses that make the condition `Announced` false, with their reasons.
+    /// The VIPs that make the `Announced` condition false, each with the reason.
     unannounced: Vec<(IpAddr, &'static str)>,
-    /// Why the Service has other addresses than it requests.
+    /// Why the Service's addresses differ from the ones that it requests.
     refusal: Option<&'static str>,
 }
 
-/// The maps have no entries for Services with default values.
+/// To save memory, these maps have no entry for a Service whose value is the default.
 #[derive(Debug, Default)]
 pub(super) struct ServiceFaultCounter {
     faults: BTreeMap<ServiceKey, ServiceFaults>,
@@ -39,11 +40,11 @@ impl ServiceFaultCounter {
         let refusal = match decision {
             ServiceDecision::RefuseInvalid(refusal) => Some(refusal.condition_reason()),
             ServiceDecision::Assign(assignment) => assignment.result.as_ref().err().map(Refusal::condition_reason),
-            // The last refusal holds while the call is repeated.
+            // Keep the previous refusal while the provider call is being retried.
             ServiceDecision::CallProvider(_) => self.faults.get(key).and_then(|faults| faults.refusal),
             _ => None,
         };
-        // A Service without any address counts as waiting.
+        // A Service with no address at all is counted as waiting instead.
         let refusal = refusal.filter(|_| !ctx.ledger.addresses_of(key).is_empty());
         let unannounced = reports.unannounced().map(|(ip, reason, _)| (ip, reason)).collect();
         set_entry(ctx, &mut self.faults, key, ServiceFaults { unannounced, refusal });
@@ -61,7 +62,7 @@ impl ServiceFaultCounter {
         set_entry(ctx, &mut self.external_ips, key, ips.to_vec());
     }
 
-    /// Forgets the faults of a Service that is deleted, or belongs to another installation.
+    /// Forgets the problems of a Service that was deleted or belongs to another installation.
     pub(super) fn clear_faults(&mut self, ctx: &mut Context, key: &ServiceKey) {
         set_entry(ctx, &mut self.faults, key, ServiceFaults::default());
         self.set_write_rejected(ctx, key, false);
@@ -71,7 +72,7 @@ impl ServiceFaultCounter {
     pub(super) fn update_metrics(&self, ctx: &Context, presence: &AgentPresence) {
         let to_labels = |reason: &str| [("reason", reason.to_owned())];
 
-        // A shared address counts once.
+        // Count a shared VIP only once.
         let unannounced: BTreeSet<_> = self.faults.values().flat_map(|faults| &faults.unannounced).collect();
         let unannounced = unannounced.into_iter().map(|(_, reason)| to_labels(reason));
         ctx.metrics.unannounced.set_counts(unannounced);
@@ -97,7 +98,7 @@ impl ServiceFaultCounter {
     }
 }
 
-/// Sets a value. After a change, the metrics are updated together with the statuses.
+/// Sets a Service's value. If it has changed, this schedules a status write, which also updates the metrics.
 fn set_entry<V: Default + PartialEq>(ctx: &mut Context, map: &mut BTreeMap<ServiceKey, V>, key: &ServiceKey, value: V) {
     if map.remove(key).unwrap_or_default() != value {
         ctx.schedule_status_writes();

@@ -1,4 +1,5 @@
-//! Writes Services: one PATCH at a time for each, many at once, and with backoff after failures and repairs.
+//! Schedules writes to Services. Many Services can be written concurrently, but each has at most one PATCH in flight.
+//! Failed writes and repeated repairs are retried with backoff.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -16,9 +17,9 @@ use super::timer_key::TimerKey;
 pub(super) struct ServiceWriter {
     limiter: WriteLimiter<ServiceKey>,
     pub(super) repairs: RepairLimiter,
-    /// Services to reconcile again when their write has finished.
+    /// The Services to reconcile again once their current write has finished.
     deferred: HashSet<ServiceKey>,
-    /// Services that wait for a free write slot, by their position.
+    /// The Services that are waiting for a free write slot, keyed by their position in the queue.
     queue: BTreeMap<u64, ServiceKey>,
     positions: HashMap<ServiceKey, u64>,
     next_position: u64,
@@ -29,8 +30,8 @@ impl ServiceWriter {
         self.limiter.is_in_flight(key)
     }
 
-    /// Returns `true` if a Service cannot be written now, and schedules another attempt. Such a Service is not
-    /// reconciled, because thousands of pending patches would take too much memory.
+    /// If a Service can't be written now, schedules another attempt and returns `true`. The caller then skips the
+    /// reconcile, because queueing thousands of patches would use too much memory.
     pub(super) fn defer_if_blocked(&mut self, ctx: &mut Context, key: &ServiceKey) -> bool {
         match self.limiter.readiness(key, ctx.now.uptime) {
             WriteReadiness::Ready => return false,
@@ -46,7 +47,7 @@ impl ServiceWriter {
         true
     }
 
-    /// Takes the first Service from the queue, unless it still has to wait for the writes of others.
+    /// Removes and returns the first Service in the queue, unless all write slots are still busy.
     pub(super) fn pop_unblocked(&mut self, ctx: &Context) -> Option<ServiceKey> {
         let (_, key) = self.queue.first_key_value()?;
         if !self.is_in_flight(key) && self.limiter.readiness(key, ctx.now.uptime) == WriteReadiness::Busy {
@@ -60,7 +61,7 @@ impl ServiceWriter {
         !self.queue.is_empty()
     }
 
-    /// Starts a write, if there is a patch and it need not wait.
+    /// Starts writing `patch`, unless it is `None` or is a repair that has to wait.
     pub(super) fn write(
         &mut self,
         ctx: &mut Context,
@@ -75,9 +76,9 @@ impl ServiceWriter {
         }
     }
 
-    /// Records the result of a write. Returns whether a reconcile was deferred meanwhile.
+    /// Records the result of a write. Returns whether a reconcile was deferred while the write was in flight.
     pub(super) fn finish_write(&mut self, ctx: &Context, key: &ServiceKey, error: Option<&ApiError>) -> bool {
-        // A deleted Service is no failure. The watch reports it.
+        // A 404 isn't a failure, because the watch will report that the Service was deleted.
         let error = error.filter(|error| !error.is_not_found());
         let should_log = self.limiter.finish(key, error, ctx.now.uptime);
         if let Some(error) = error {

@@ -1,4 +1,4 @@
-//! The allocator's state for `/state`, built on request.
+//! Builds the allocator's response for the `/state` endpoint.
 
 use crds::event::truncate;
 use crds::lbnode::MAX_TEXT_BYTES;
@@ -20,7 +20,7 @@ use super::group_catalog::GroupCatalog;
 use super::group_status::GroupStatusWriter;
 use super::service_cache::KeyedService;
 
-/// State of an allocator that does not lead.
+/// Builds the state of an allocator that isn't the leader.
 pub fn standby_state(instance: &str, now: Timestamp) -> AllocatorState {
     AllocatorState {
         version: VERSION,

@@ -1,4 +1,5 @@
-//! Writes of the status of one kind of object: only changes, with limits and backoff.
+//! Tracks the status writes for one kind of object, so that only changes are written, with concurrency limits and
+//! backoff.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use super::context::{Context, STATUS_WRITE_DELAY};
 
 #[derive(Debug, Default)]
 pub(super) struct StatusWriteTracker<Status> {
-    /// The statuses that this process has written, or is writing. The watch may not have delivered them yet.
+    /// The statuses that this process has written or is writing. The watch may not have delivered them yet.
     written: BTreeMap<ObjectKey, Status>,
     limiter: WriteLimiter<ObjectKey>,
     retry_after: Option<Duration>,
@@ -21,7 +22,8 @@ impl<Status: Clone> StatusWriteTracker<Status> {
         self.written.get(key)
     }
 
-    /// Records the start of a write and returns `true`, or requests a retry if the limiter does not allow it yet.
+    /// Records the start of a write and returns `true`. If the limiter doesn't allow the write yet, it requests a retry
+    /// and returns `false`.
     pub(super) fn try_begin(&mut self, ctx: &Context, key: &ObjectKey, status: &Status) -> bool {
         match self.limiter.readiness(key, ctx.now.uptime) {
             WriteReadiness::After(delay) => self.request_retry(delay),
@@ -39,7 +41,7 @@ impl<Status: Clone> StatusWriteTracker<Status> {
         self.retry_after = Some(self.retry_after.map_or(delay, |earlier| earlier.min(delay)));
     }
 
-    /// The shortest delay that was requested since the last call.
+    /// Returns the shortest retry delay that was requested since the previous call.
     pub(super) const fn take_retry(&mut self) -> Option<Duration> {
         self.retry_after.take()
     }

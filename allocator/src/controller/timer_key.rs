@@ -1,4 +1,4 @@
-//! The controller's timers. Those with the same deadline fire in the order of the variants.
+//! The controller's timers. Timers with the same deadline fire in the order of their variants.
 
 use std::net::IpAddr;
 
@@ -6,45 +6,47 @@ use crds::ServiceKey;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum TimerKey {
-    /// The backoff after a failed or undone write of a Service ends.
+    /// The backoff after a failed or reverted write to the Service has ended.
     RetryWrite(ServiceKey),
-    /// No other client has undone a write of the Service for a while.
+    /// No other client has reverted a write to the Service for a while.
     EndRepairs(ServiceKey),
-    /// No node has announced an address of the Service for too long.
+    /// One of the Service's VIPs has been unannounced for long enough to report.
     ReportUnannounced(ServiceKey),
-    /// The Service keeps an address that a foreign host uses.
+    /// It is time to recheck a conflict with a foreign host that couldn't be resolved.
     RecheckForeignHost(ServiceKey),
-    /// The wait for the first list of LBNodes ends.
+    /// The wait for the initial list of LBNodes has timed out.
     EndLBNodeWait,
-    /// No further ServiceGroup of a restore has arrived.
+    /// No further ServiceGroup has been created for a while, so any restore from a backup is probably complete.
     EndGroupWait,
-    /// The nodes' subnets have changed, or a Service has the API address.
+    /// All Services must be reconciled, because the nodes' subnets have changed or a Service holds the control-plane
+    /// VIP.
     ReconcileAll,
-    /// The grace period of an old IPv6 prefix ends.
+    /// The grace period for an old IPv6 prefix has ended.
     ExpireOldPrefix,
-    /// The events of a Service are about to expire.
+    /// The Service's events are about to expire, and must be repeated.
     RepeatEvents(ServiceKey),
     RetryProviderCall(ProviderCallKey),
     EndQuarantine(IpAddr),
-    /// Addresses that were removed from nodes' interfaces stop being reserved.
+    /// Addresses that were removed from node interfaces a while ago no longer need to be reserved.
     ExpireNodeAddresses,
-    /// No node has taken a released address in time.
+    /// A node released a VIP, and no other node has announced it in time.
     ExpireMoves,
     FetchProviderStats,
     ReportNodeHealth,
-    /// An agent may have missed a write of its LBNode.
+    /// An agent may have failed to renew its LBNode in time.
     ExpireAgents,
-    /// The agents of a new installation have had their time to report.
+    /// The wait for a new installation's agents to report has ended.
     EndAgentWait,
     MarkDeadNodes,
     ReadHistory,
     WriteHistory,
-    /// The statuses of ServiceGroups and LBNodeAgents.
+    /// It is time to write the statuses of ServiceGroups and LBNodeAgents.
     WriteStatuses,
 }
 
 impl TimerKey {
-    /// The timers that end with a Service. Those of provider calls outlive it.
+    /// Returns the timers to cancel when a Service is deleted. Timers for provider calls aren't included, because its
+    /// addresses must still be released.
     pub(super) fn all_for_service(key: &ServiceKey) -> [Self; 5] {
         [
             Self::RetryWrite(key.clone()),
@@ -68,7 +70,7 @@ impl TimerKey {
     }
 }
 
-/// A request to the IPAM provider of a group, on behalf of a Service.
+/// Identifies a call to a ServiceGroup's IPAM provider on behalf of a Service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ProviderCallKey {
     pub(super) group: String,

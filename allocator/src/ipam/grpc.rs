@@ -1,9 +1,9 @@
-//! A provider behind a Unix socket, which speaks `purelb.ipam.v1`.
+//! A client for IPAM providers that implement the `purelb.ipam.v1` gRPC protocol on a Unix socket.
 //!
-//! The protocol cannot request a different address: a provider returns what the Service has already, and most choose
-//! the lowest free address. So to replace an address that has another use, the client reserves it for a placeholder
-//! Service while it requests another. It releases the placeholder afterwards, and at the first `Stats` call in case of
-//! a crash.
+//! The protocol has no way to ask for a different address. A provider returns the address that the Service already has,
+//! and most providers choose the lowest free one. To replace an address that is in use elsewhere, the client therefore
+//! allocates it to a placeholder Service while it requests another. It releases the placeholder's addresses afterwards,
+//! and also before the first `Stats` call, in case an earlier allocator crashed.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -27,22 +27,24 @@ use super::{
     sanitize_provider_text,
 };
 
-/// How often a conflicting address is replaced before the pool counts as exhausted. A pool can begin with the IPs of
-/// all nodes.
+/// How many conflicting addresses to skip before the pool counts as exhausted. This is high because a pool may start
+/// with the IPs of all nodes.
 const MAX_CONFLICT_SWAPS: usize = 256;
 
-/// Holds avoided addresses for a moment. No real Service has a dot in its name.
+/// The fake Service that temporarily holds the addresses to avoid. Its name contains a dot, so it can't match a real
+/// Service.
 fn placeholder_service() -> ServiceKey {
     ServiceKey::new("host", "outside.cluster")
 }
 
-/// Connects on demand, and again after the connection broke.
+/// A gRPC client that connects on first use, and reconnects if the connection breaks.
 #[derive(Debug)]
 pub struct GrpcClient {
     socket: String,
     channel: IpamClient<Channel>,
     metrics: RpcMetrics,
-    /// Pools in which [`placeholder_service`] holds nothing. Only the holder of the lock may use the placeholder.
+    /// The pools in which [`placeholder_service`] is known to hold no addresses. The lock must be held while the
+    /// placeholder is used.
     clean_pools: Mutex<BTreeSet<String>>,
 }
 
@@ -54,7 +56,7 @@ impl GrpcClient {
             let path = path.clone();
             async move { UnixStream::connect(path).await.map(TokioIo::new) }
         });
-        // The name goes into the request's :authority and nowhere else.
+        // This URL is only used for the request's `:authority` header.
         let channel = Endpoint::from_static("http://localhost")
             .connect_timeout(REQUEST_TIMEOUT)
             .connect_with_connector_lazy(connector);
@@ -67,10 +69,10 @@ impl GrpcClient {
         }
     }
 
-    /// Requests addresses, and returns them unparsed.
+    /// Requests addresses, and returns them as unparsed strings.
     ///
     /// # Errors
-    /// When the call fails.
+    /// Fails if the gRPC call fails.
     pub async fn allocate(&self, query: &IpamQuery) -> Result<Vec<String>, IpamError> {
         let addresses = self.send_allocate(query).await?;
         let conflicting = conflicting_addresses(query, &addresses);
@@ -83,14 +85,15 @@ impl GrpcClient {
         let swapped = self.swap_conflicting(query, conflicting).await;
         self.release_placeholder(&mut clean_pools, &query.pool).await;
 
-        // No other address is available: reserve the old one again, since the Service may still show it.
+        // If no replacement is available, allocate the original address again, because it may still be in the Service's
+        // status.
         match swapped {
             Err(_) => self.send_allocate(query).await,
             addresses => addresses,
         }
     }
 
-    /// Replaces addresses that the query avoids.
+    /// Replaces the addresses that the query says to avoid.
     async fn swap_conflicting(
         &self,
         query: &IpamQuery,
@@ -98,7 +101,7 @@ impl GrpcClient {
     ) -> Result<Vec<String>, IpamError> {
         let mut skipped = BTreeSet::new();
         for _ in 0..MAX_CONFLICT_SWAPS {
-            // The provider insists on this address.
+            // Give up if the provider keeps returning the same address.
             if conflicting.iter().any(|ip| skipped.contains(ip)) {
                 break;
             }
@@ -115,7 +118,8 @@ impl GrpcClient {
                 };
                 match self.send_allocate(&placeholder_query).await {
                     Err(error) if error.is_unanswered() => return Err(error),
-                    // After a refusal, a concurrent request may hold the address, which has the same effect.
+                    // If the provider refuses, a concurrent request has probably taken the address, which works just as
+                    // well.
                     _ => skipped.insert(ip),
                 };
             }
@@ -168,14 +172,14 @@ impl GrpcClient {
         let mut client = self.channel.clone();
         match self.timed_call("Release", client.release(request)).await {
             Ok(_) => Ok(()),
-            // The provider does not know the address, so it is not reserved.
+            // The provider doesn't know the address, so there is nothing to release.
             Err(status) if status.code() == Code::NotFound => Ok(()),
             Err(status) => Err(self.classify_status(&status)),
         }
     }
 
     pub async fn fetch_stats(&self, pool: &str) -> Result<IpamStats, IpamError> {
-        // A previous allocator may have left addresses with the placeholder.
+        // A previous allocator may have crashed while the placeholder held addresses.
         self.release_placeholder(&mut *self.clean_pools.lock().await, pool)
             .await;
 
@@ -230,7 +234,8 @@ impl GrpcClient {
                 cause: status.source().map_or(text, root_cause),
                 field: "spec.external.socket",
             },
-            // A status with a source comes from tonic itself: the peer does not speak the protocol.
+            // A status with a source error was generated by tonic itself, which means that the peer doesn't speak the
+            // protocol.
             Code::Internal | Code::Unimplemented | Code::Unknown if status.source().is_some() => {
                 IpamError::MalformedResponse(status.source().map_or(text, root_cause))
             }
@@ -239,7 +244,7 @@ impl GrpcClient {
     }
 }
 
-/// The addresses of a response that the query avoids, unless the Service pins them.
+/// Returns the addresses in a response that the query says to avoid. Explicitly requested addresses never conflict.
 fn conflicting_addresses(query: &IpamQuery, addresses: &[String]) -> Vec<IpAddr> {
     if matches!(query.requested, RequestedAddresses::Explicit(_)) {
         return Vec::new();

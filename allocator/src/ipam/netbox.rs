@@ -1,12 +1,13 @@
-//! Netbox: the addresses of a tenant with status `reserved` are free to take, those in use are `active`.
+//! A client for using NetBox as an IPAM provider. A tenant's addresses with the status `reserved` are free, and
+//! allocated addresses have the status `active`.
 //!
-//! An allocated address has a mark, `[namespace/name]`, at the end of its description. The mark lets a Service find its
-//! address after a lost response, and lets several Services share one. When the last mark is removed, the status
-//! returns to `reserved`.
+//! Each allocated address has a *mark*, `[namespace/name]`, at the end of its description. The mark lets a Service find
+//! its address again after a lost response, and lets several Services share one address. When the last mark is removed,
+//! the status goes back to `reserved`.
 //!
-//! An address is read again before it is changed. From version 4.6 on, Netbox sends an `ETag` and rejects the change if
-//! the address was modified meanwhile. Older versions do not, so they need one tenant for each cluster. Within a
-//! cluster, one allocator sends one request at a time.
+//! An address is reread just before it is changed. NetBox 4.6 and later send an `ETag`, and reject the change if the
+//! address was modified in between. Older versions don't, so each cluster must use its own tenant with them. Within a
+//! cluster there is no race, because only one allocator is active, and it sends one request at a time.
 
 use std::error::Error;
 use std::net::IpAddr;
@@ -33,25 +34,26 @@ use url::Url;
 
 use super::{IpamError, IpamQuery, ReleaseTarget, RequestedAddresses, root_cause, sanitize_provider_text};
 
-/// Status of an address that is free to take.
+/// The status of an address that is available for allocation.
 const STATUS_RESERVED: &str = "reserved";
 const STATUS_ACTIVE: &str = "active";
-/// Netbox's limit.
+/// The maximum length of a description in NetBox.
 const MAX_DESCRIPTION_CHARS: usize = 200;
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
-/// Token and certificates for Netbox. They are never logged.
+/// The API token and CA certificates for NetBox. They are never logged.
 #[derive(Clone, Default)]
 pub struct NetboxCredentials {
     token: String,
-    /// The only Netbox that gets the token; any where it is empty.
+    /// The only NetBox URL that the token may be sent to. If this is empty, any URL is allowed.
     url: String,
     authorities: Vec<CertificateDer<'static>>,
     fault: Option<GroupError>,
 }
 
 impl NetboxCredentials {
-    /// `authorities` are CA certificates in PEM, in addition to those of this machine. Either argument may be empty.
+    /// `authorities` are PEM-encoded CA certificates to trust in addition to the system's. Either argument may be
+    /// empty.
     pub fn new(token: &str, authorities: &str) -> Self {
         let token = token.trim().to_owned();
         let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(authorities.as_bytes()).collect();
@@ -72,14 +74,14 @@ impl NetboxCredentials {
         }
     }
 
-    /// Sends the token only to the Netbox at `url`, unless that is empty.
+    /// Restricts the token to the NetBox instance at `url`. An empty `url` removes the restriction.
     #[must_use]
     pub fn restrict_to_url(self, url: &str) -> Self {
         let url = url.trim().to_owned();
         Self { url, ..self }
     }
 
-    /// Why these credentials cannot be used for a URL, if they cannot.
+    /// If these credentials can't be used with `url`, returns the reason.
     pub(crate) fn validate_for_url(&self, url: &str) -> Option<GroupError> {
         let normalize = |url: &str| Url::parse(&format!("{}/", url.trim_end_matches('/'))).ok();
         let is_other = !self.url.is_empty() && (normalize(url).is_none() || normalize(url) != normalize(&self.url));
@@ -94,7 +96,7 @@ impl fmt::Debug for NetboxCredentials {
     }
 }
 
-/// A client for one tenant.
+/// A client for one NetBox tenant.
 #[derive(Debug)]
 pub struct NetboxClient {
     url: String,
@@ -104,14 +106,14 @@ pub struct NetboxClient {
     http: Option<hyper_util::client::legacy::Client<HttpsConnector<HttpConnector>, Full<Bytes>>>,
 }
 
-/// The needed fields of an IP address in Netbox.
+/// The fields of a NetBox IP address object that the allocator uses.
 #[derive(Debug, Deserialize)]
 pub struct AddressEntry {
     id: u64,
-    /// With a prefix length.
+    /// The IP address with its prefix length.
     address: String,
     status: Option<ChoiceField>,
-    /// Free text, followed by the marks of Services.
+    /// Free text, followed by the marks of the Services that use the address.
     #[serde(default)]
     pub description: String,
 }
@@ -121,7 +123,7 @@ struct ChoiceField {
     value: String,
 }
 
-/// A page of a list of addresses.
+/// One page of a NetBox address list.
 #[derive(Debug, Deserialize)]
 pub struct AddressPage {
     count: usize,
@@ -145,7 +147,7 @@ impl AddressEntry {
 }
 
 impl NetboxClient {
-    /// A client for a tenant of the Netbox at `url`, which ends with a slash.
+    /// Creates a client for one tenant of the NetBox instance at `url`, which must end with a slash.
     pub fn new(url: &str, tenant: &str, credentials: &NetboxCredentials) -> Self {
         let is_allowed = credentials.validate_for_url(url).is_none();
         let token = if is_allowed { &credentials.token } else { "" };
@@ -161,10 +163,11 @@ impl NetboxClient {
         }
     }
 
-    /// Allocates addresses for a Service: those that have its mark already, or else the first free ones.
+    /// Allocates addresses for a Service. It reuses addresses that already have the Service's mark, and otherwise takes
+    /// the first free ones.
     ///
     /// # Errors
-    /// When a request fails. Addresses that were allocated before keep their mark.
+    /// Fails if a request fails or the pool is exhausted. Any addresses that were already allocated keep their mark.
     pub async fn allocate(&self, query: &IpamQuery) -> Result<Vec<String>, IpamError> {
         let mark = service_mark(&query.service);
         let is_explicit = matches!(query.requested, RequestedAddresses::Explicit(_));
@@ -209,10 +212,10 @@ impl NetboxClient {
         }
     }
 
-    /// Removes a Service's mark from one address or from all.
+    /// Removes a Service's mark from one or all of its addresses.
     ///
     /// # Errors
-    /// When a request fails.
+    /// Fails if a request fails.
     pub async fn release(&self, service: &ServiceKey, scope: &ReleaseTarget) -> Result<(), IpamError> {
         let mark = service_mark(service);
         for entry in self.find_marked(&mark).await? {
@@ -236,8 +239,8 @@ impl NetboxClient {
             .await
     }
 
-    /// Allocates the first free address. An address may exist once for each VRF. It is not free if a Service has it in
-    /// another VRF.
+    /// Allocates the first free address. NetBox can have the same address in several VRFs, and it isn't free if a
+    /// Service uses it in any of them.
     async fn allocate_free(
         &self,
         is_wanted: impl Fn(&AddressEntry) -> bool,
@@ -266,7 +269,8 @@ impl NetboxClient {
         }
     }
 
-    /// Marks an address that is in use without a mark. PureLB wrote no marks.
+    /// Adds a mark to an address that a Service already uses but that has none. PureLB didn't mark the addresses that
+    /// it allocated.
     async fn adopt_unmarked(&self, wanted: &WantedAddress, mark: &str) -> Result<Option<IpAddr>, IpamError> {
         let predicate = |entry: &AddressEntry| wanted.matches_entry(entry) && !has_service_mark(&entry.description);
         for status in [STATUS_ACTIVE, STATUS_RESERVED] {
@@ -279,7 +283,7 @@ impl NetboxClient {
         Ok(None)
     }
 
-    /// Marks an address that Services with the same sharing key have.
+    /// Adds a mark to an address that other Services with the same sharing key already use.
     async fn join_shared_ip(
         &self,
         query: &IpamQuery,
@@ -297,8 +301,8 @@ impl NetboxClient {
         Ok(None)
     }
 
-    /// The tenant's addresses with this status that match `predicate`. `filter` is an optional query parameter that
-    /// spares Netbox work.
+    /// Returns the tenant's addresses that have this status and match `predicate`. `filter` is an optional query
+    /// parameter that lets NetBox narrow down the results.
     async fn find_entries(
         &self,
         status: &str,
@@ -357,8 +361,8 @@ impl NetboxClient {
         Err(unreadable_error(message))
     }
 
-    /// Sends a request, and returns the response with its `ETag`, if any. It fails with [`IpamError::ConcurrentChange`]
-    /// if the object's `ETag` is not `version`.
+    /// Sends a request, and returns the response together with its `ETag`, if any. If `version` is set and doesn't
+    /// match the object's `ETag`, this fails with [`IpamError::ConcurrentChange`].
     async fn send<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -370,7 +374,7 @@ impl NetboxClient {
             return Err(unreachable_error(&self.url, "no TLS here".into()));
         };
 
-        // Version 2 tokens, from Netbox 4.5 on, have this prefix.
+        // Version 2 tokens, which were introduced in NetBox 4.5, start with this prefix.
         let is_version_2 = self.token.starts_with("nbt_");
         let scheme = if is_version_2 { "Bearer" } else { "Token" };
         let mut token = HeaderValue::try_from(format!("{scheme} {}", self.token))
@@ -422,7 +426,7 @@ pub fn parse_response<T: DeserializeOwned>(url: &str, status: StatusCode, body: 
         return serde_json::from_slice(body).map_err(unreadable_error);
     }
 
-    // A proxy may respond with HTML.
+    // The body may not be JSON, for example if it is a proxy's HTML error page.
     let fields: Option<Map<String, Value>> = serde_json::from_slice(body).ok();
     let detail = fields.as_ref().and_then(error_detail);
     let text = detail.map_or_else(|| format!("HTTP {status}"), |detail| format!("HTTP {status}: {detail}"));
@@ -434,8 +438,8 @@ pub fn parse_response<T: DeserializeOwned>(url: &str, status: StatusCode, body: 
     }
 }
 
-/// Extracts Netbox's message from `{"detail": "Invalid token"}`, or from the first field of `{"tenant": ["Select a
-/// valid choice."]}`.
+/// Extracts the error message from a NetBox response such as `{"detail": "Invalid token"}`, or from the first field of
+/// one such as `{"tenant": ["Select a valid choice."]}`.
 fn error_detail(fields: &Map<String, Value>) -> Option<String> {
     if let Some(text) = fields.get("detail").and_then(Value::as_str) {
         return Some(sanitize_provider_text(text));
@@ -446,7 +450,7 @@ fn error_detail(fields: &Map<String, Value>) -> Option<String> {
     })
 }
 
-/// Trusts `authorities` and the CAs of this machine. A container image may have none.
+/// Builds a TLS configuration that trusts `authorities` and the system's CAs. A container image may have no system CAs.
 fn tls_config(authorities: &[CertificateDer<'static>]) -> Option<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
@@ -488,7 +492,7 @@ pub fn service_mark(service: &ServiceKey) -> String {
     format!("[{service}]")
 }
 
-/// Whether any Service's mark is in a description.
+/// Whether a description contains the mark of any Service.
 pub fn has_service_mark(description: &str) -> bool {
     description
         .split_whitespace()
@@ -498,7 +502,7 @@ pub fn has_service_mark(description: &str) -> bool {
 /// Appends a mark to a description.
 ///
 /// # Errors
-/// When the description would be too long.
+/// Fails if the description would exceed NetBox's length limit.
 pub fn add_mark(description: &str, mark: &str) -> Result<String, IpamError> {
     let marked = format!("{description} {mark}").trim_start().to_owned();
     if marked.chars().count() <= MAX_DESCRIPTION_CHARS {
@@ -526,14 +530,14 @@ fn unreadable_error(error: impl fmt::Display) -> IpamError {
     IpamError::MalformedResponse(sanitize_provider_text(&error.to_string()))
 }
 
-/// Fault of the certificate, if that caused the error.
+/// If an error was caused by an invalid server certificate, describes what is wrong with the certificate.
 fn certificate_error(error: &(dyn Error + 'static)) -> Option<String> {
     let mut next = Some(error);
     while let Some(error) = next {
         if let Some(rustls::Error::InvalidCertificate(_)) = error.downcast_ref() {
             return Some(sanitize_provider_text(&error.to_string()));
         }
-        // `source` of an I/O error skips the error that it wraps.
+        // An I/O error's `source` method skips the error that it wraps, so use `get_ref` instead.
         let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
         next = inner.map(|inner| inner as &dyn Error).or_else(|| error.source());
     }

@@ -1,4 +1,4 @@
-//! One interface for both kinds of IPAM provider.
+//! A common interface for the gRPC and NetBox IPAM providers.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,9 +19,9 @@ const MAX_CONCURRENT_REQUESTS: usize = 8;
 #[derive(Debug)]
 pub struct IpamProvider {
     client: ProviderClient,
-    /// Keeps requests from piling up at a slow provider.
+    /// Limits concurrency, so that requests don't pile up at a slow provider.
     permits: Semaphore,
-    /// The name in messages.
+    /// The provider's name, for use in log messages.
     name: String,
 }
 
@@ -32,8 +32,8 @@ enum ProviderClient {
 }
 
 impl IpamProvider {
-    /// Returns `None` for a group with its own pools. `credentials` are for Netbox, and `rpc_metrics` for gRPC
-    /// providers.
+    /// Returns `None` for a ServiceGroup that has its own pools rather than a provider. `credentials` are only used for
+    /// NetBox, and `rpc_metrics` only for gRPC providers.
     pub fn new(source: &Source, credentials: &NetboxCredentials, rpc_metrics: &RpcMetrics) -> Option<Self> {
         let (client, max_concurrent) = match source {
             Source::Pools(_) => return None,
@@ -42,7 +42,7 @@ impl IpamProvider {
                 let client = GrpcClient::new(socket, rpc_metrics.clone());
                 (ProviderClient::Grpc(Box::new(client)), MAX_CONCURRENT_REQUESTS)
             }
-            // Netbox cannot allocate atomically, so it gets one request at a time.
+            // NetBox can't allocate atomically, so send it only one request at a time.
             Source::Netbox(netbox) => {
                 let client = NetboxClient::new(&netbox.url, &netbox.tenant, credentials);
                 (ProviderClient::Netbox(Box::new(client)), 1)
@@ -56,11 +56,11 @@ impl IpamProvider {
         })
     }
 
-    /// Requests addresses. Those of an invalid response are released before this returns, except `in_use`, which the
-    /// Service has from this provider already.
+    /// Requests addresses from the provider. If the response is invalid, its addresses are released before this
+    /// returns, except for those in `in_use`, which the Service already has.
     ///
     /// # Errors
-    /// When the request fails or the response is invalid.
+    /// Fails if the request fails or the response is invalid.
     pub async fn allocate(&self, query: &IpamQuery, in_use: &[IpAddr]) -> Result<IpamResponse, IpamError> {
         let _permit = self.permits.acquire().await;
         let full_result = self.allocate_and_validate(query, in_use).await;
@@ -73,7 +73,7 @@ impl IpamProvider {
             _ => return full_result,
         };
 
-        // The provider cannot give both families: try each alone.
+        // The provider couldn't allocate both IP families together, so try each one separately.
         let mut partial = IpamResponse::default();
         for family in families {
             let query = IpamQuery {
@@ -125,10 +125,10 @@ impl IpamProvider {
         }
     }
 
-    /// The usage of a pool, or `None` if the provider does not report it.
+    /// Fetches a pool's usage. Returns `None` if the provider doesn't support that.
     ///
     /// # Errors
-    /// When the request fails.
+    /// Fails if the request fails.
     pub async fn fetch_stats(&self, pool: &str) -> Result<Option<IpamStats>, IpamError> {
         match &self.client {
             ProviderClient::Grpc(client) => client.fetch_stats(pool).await.map(Some),
@@ -137,7 +137,8 @@ impl IpamProvider {
     }
 }
 
-/// The scope to release after an invalid response: all that the Service has at the provider, unless some is in use.
+/// Decides what to release after an invalid response. That is everything that the provider holds for the Service,
+/// unless some of it is in use, in which case only the other returned addresses are released.
 fn addresses_to_release(addresses: &[String], in_use: &[IpAddr]) -> Vec<ReleaseTarget> {
     if in_use.is_empty() {
         return vec![ReleaseTarget::All];

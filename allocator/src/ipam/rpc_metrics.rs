@@ -1,4 +1,4 @@
-//! Metrics of gRPC calls to IPAM providers.
+//! Metrics for the gRPC calls to IPAM providers.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 use tonic::Code;
 
-/// Names and values of the labels of a series.
+/// The name and value of each label in a time series.
 type Labels<const N: usize> = [(&'static str, String); N];
 
 #[derive(Clone, Debug)]
@@ -21,14 +21,14 @@ impl Default for RpcMetrics {
     fn default() -> Self {
         Self {
             calls: Family::default(),
-            // From a millisecond to the timeout.
+            // The buckets range from 1 ms to about 8 s.
             durations: Family::new_with_constructor(|| Histogram::new(exponential_buckets(0.001, 2.0, 14))),
         }
     }
 }
 
 impl RpcMetrics {
-    /// Starts a provider's series at zero, so that Prometheus's `increase()` sees the first failure.
+    /// Creates a provider's series with a value of 0, so that Prometheus's `increase()` sees the first failure.
     pub(super) fn create_series(&self, socket: &str) {
         for method in ["Allocate", "Release", "Stats"] {
             for code in Code::Ok as i32..=Code::Unauthenticated as i32 {

@@ -1,4 +1,4 @@
-//! Marks Pods of dead nodes not ready.
+//! Marks the Pods of dead nodes as not ready.
 
 use crds::Parsed;
 use daemon::ApiError;
@@ -15,12 +15,12 @@ use serde_json::{Value, json};
 
 use super::patch_params;
 
-/// Small, since each Pod may be large.
+/// The page size for listing Pods. It is small because each Pod can be large.
 const PAGE_LIMIT: u32 = 25;
 const MAX_CONCURRENT_PATCHES: usize = 8;
 const NOT_READY_REASON: &str = "NodeDead";
 
-/// Needed fields of a Pod: all fields would take longer, to read and to compile.
+/// The Pod fields that this module needs. The full type would be slower both to parse and to compile.
 #[derive(Clone, Debug, Deserialize)]
 struct SlimPod {
     metadata: ObjectMeta,
@@ -32,7 +32,7 @@ struct SlimPodStatus {
     conditions: Option<Vec<PodCondition>>,
 }
 
-/// Marks the ready Pods of a node as not ready, and returns their number.
+/// Marks all ready Pods on a node as not ready, and returns how many there were.
 pub(super) async fn mark_pods_not_ready(client: &Client, node: &str) -> Result<usize, ApiError> {
     let requests = Request::new(Pod::url_path(&(), None));
     let mut marked = 0;
@@ -69,7 +69,7 @@ async fn patch_pod_status(client: &Client, namespace: &str, name: &str, patch: V
     }
 }
 
-/// Namespace, name and patch for a Pod that is ready.
+/// If a Pod is ready, returns its namespace, its name, and the patch that marks it as not ready.
 fn not_ready_patch(pod: &SlimPod) -> Option<(String, String, Value)> {
     pod.status
         .as_ref()?

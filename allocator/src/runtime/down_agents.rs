@@ -1,4 +1,4 @@
-//! Writes into an LBNode that its agent is down.
+//! Marks an LBNode to show that its agent is down.
 
 use crds::LBNode;
 use crds::lbnode::FIELD_MANAGER;
@@ -12,8 +12,9 @@ use kube::{Client, Resource};
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-/// Replaces the problems of the report that was `renewed` at this time. It applies the whole status as the agent's
-/// field manager, so the next write of an agent of any version removes the problem, also without an allocator.
+/// Replaces an LBNode's problems with one that says that its agent is down, unless the status has been renewed since
+/// `renewed`. The whole status is applied under the agent's field manager. The next write by an agent of any version
+/// therefore clears the problem, even if no allocator is running.
 pub(super) async fn mark_agent_down(client: &Client, key: &ObjectKey, renewed: Timestamp) -> Result<(), ApiError> {
     let requests = Request::new(LBNode::url_path(&(), Some(&key.0)));
     let mut stored: Value = daemon::send_request(client, requests.get_subresource("status", &key.1)).await?;

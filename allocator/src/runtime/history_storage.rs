@@ -1,4 +1,4 @@
-//! Reads and writes the `ConfigMap`s of the address history.
+//! Reads and writes the `ConfigMap`s that store the address history.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
-//! The watches that feed the controller.
+//! Starts the watches that feed the controller.
 //!
-//! `ServiceCIDR`s cover the cluster IPs of Services that are not watched. They are in `networking.k8s.io/v1` from
-//! Kubernetes 1.33 on, and before that in `v1beta1` if it is enabled.
+//! `ServiceCIDR`s are watched so that the whole cluster IP range can be reserved. They are in `networking.k8s.io/v1`
+//! since Kubernetes 1.33. Earlier versions have them in `v1beta1`, if that API is enabled.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::controller::{AllocatorConfig, Input, to_named_event};
 
 const DISCOVERY_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Objects with unreadable fields get events from `recorder`.
+/// Starts all watches. `recorder` emits an event for each object that has an unreadable field.
 pub(super) fn spawn_watches(
     client: &Client,
     config: &AllocatorConfig,
@@ -31,7 +31,8 @@ pub(super) fn spawn_watches(
         Input::Node(to_named_event(event, |node| (from_node(node), node.labels().clone())))
     });
 
-    // Only this slice is written by the API server. Users can write the others of the namespace.
+    // Watch only the slice that the API server writes. Users can write the other slices in this namespace, so those
+    // can't be trusted.
     let api_server_slice = WatchSelector {
         fields: Some("metadata.name=kubernetes"),
         ..all
@@ -47,12 +48,12 @@ pub(super) fn spawn_watches(
         spawn_watch_with_events(lbnodes, all, recorder, tx, |event| {
             Input::LBNode(to_named_event(event, NodeReport::from_lbnode))
         });
-        // In all namespaces, so that a misplaced LBNodeAgent gets an event.
+        // Watch all namespaces, so that an LBNodeAgent in the wrong one gets a warning event.
         spawn_watch_with_events(Api::all(client.clone()), all, recorder, tx, Input::LBNodeAgent);
     }
 }
 
-/// Watches `ServiceCIDR`s in the newest version that the API server has.
+/// Watches `ServiceCIDR`s, using the newest API version that the server supports.
 async fn watch_service_cidrs(client: Client, tx: mpsc::UnboundedSender<Input>) {
     for version in ["v1", "v1beta1"] {
         let api_version = format!("networking.k8s.io/{version}");

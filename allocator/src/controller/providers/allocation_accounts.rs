@@ -1,4 +1,4 @@
-//! Compares a Service with its accounts in the ledger: what each provider has allocated to it.
+//! Compares a Service with its *accounts* in the ledger, which record what each IPAM provider has allocated to it.
 
 use std::net::IpAddr;
 
@@ -11,18 +11,19 @@ use decisions::allocation::ledger::Ledger;
 use crate::controller::service_cache::KeyedService;
 use crate::ipam::ReleaseTarget;
 
-/// The next step that brings an account in line with its Service.
+/// The next action that is needed to make an account match its Service.
 pub(super) enum AllocationAccountAction<'a> {
     None,
     Release(ReleaseTarget),
     AddFinalizer,
-    /// Have the provider confirm adopted addresses of this Service.
+    /// Ask the provider to confirm the addresses that were adopted from this Service's status.
     Confirm(&'a KeyedService),
     RemoveFinalizer,
     Close,
 }
 
-/// `in_use` are the addresses of the Service in the ledger and in its status. `is_awaited`: it waits for this group.
+/// Decides the next action for an account. `in_use` are the Service's addresses in the ledger and in its status.
+/// `is_awaited` says whether the Service is waiting for this group's provider.
 pub(super) fn next_account_action<'a>(
     account: &IpamReservation,
     group: &str,
@@ -52,8 +53,8 @@ pub(super) fn next_account_action<'a>(
     }
 }
 
-/// Enters a Service's addresses from providers into its accounts. Without a record they are adopted from the status,
-/// unless another controller wrote that (`is_foreign`).
+/// Adds the addresses that a Service got from providers to its accounts. If the Service has no record, they are taken
+/// from its status, unless another controller wrote that status (`is_foreign`).
 pub(super) fn adopt_into_accounts(ledger: &mut Ledger, service: &KeyedService, is_foreign: bool) {
     let granted = Granted::read(service);
     let (addresses, groups): (Vec<IpAddr>, Vec<&str>) = match &granted {
@@ -76,7 +77,8 @@ pub(super) fn adopt_into_accounts(ledger: &mut Ledger, service: &KeyedService, i
     }
 }
 
-/// The finalizer also identifies groups that were deleted or rejected since.
+/// Whether `group` uses an IPAM provider. The Service's finalizer shows that even if the group has since been deleted
+/// or become invalid.
 fn has_provider(ledger: &Ledger, service: &KeyedService, group: &str) -> bool {
     has_finalizer(service, group) || ledger.group(group).is_some_and(Group::is_external)
 }
@@ -85,7 +87,7 @@ pub(super) fn has_finalizer(service: &KeyedService, group: &str) -> bool {
     reservation_groups(service).any(|name| name == group)
 }
 
-/// Whether a new finalizer would be accepted, and would show in the cached Service.
+/// Whether the API server would accept a new finalizer, and the cached Service would then include it.
 fn can_add_finalizer(service: &KeyedService) -> bool {
     service.metadata.deletion_timestamp.is_none() && !has_forged_finalizers(service)
 }

@@ -1,4 +1,4 @@
-//! Backoff of failed calls to IPAM providers.
+//! Backoff for failed calls to IPAM providers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,9 +9,9 @@ use crate::controller::context::Context;
 use crate::controller::timer_key::{ProviderCallKey, ProviderMethod, TimerKey};
 use crate::ipam::IpamError;
 
-/// First and longest delay after a transient error.
+/// The initial and maximum delay after a transient error.
 const TRANSIENT_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
-/// First and longest delay after an error that lasts until somebody corrects something.
+/// The initial and maximum delay after an error that someone has to fix.
 const PERSISTENT_BACKOFF: (Duration, Duration) = (Duration::from_secs(10), Duration::from_mins(5));
 
 #[derive(Debug)]
@@ -42,8 +42,8 @@ impl ProviderBackoffs {
         self.0.insert(call, CallBackoff { failures, until, error });
     }
 
-    /// Also retries other calls to the group at once: those that got no response, and after a release those that found
-    /// the pool exhausted.
+    /// Clears a call's backoff, and immediately retries the group's other calls that are now likely to succeed. These
+    /// are the calls that got no response and, after a release, those that found the pool exhausted.
     pub(super) fn record_success(&mut self, ctx: &mut Context, succeeded: &ProviderCallKey) {
         self.cancel(ctx, succeeded.clone());
 
