@@ -15,7 +15,7 @@ rules:
     resources: [endpointslices]
     verbs: [list]
   - apiGroups: [networking.k8s.io]
-    resources: [servicecidrs]
+    resources: [servicecidrs, networkpolicies]
     verbs: [list]
   - apiGroups: [purelb.io]
     resources: [servicegroups, lbnodeagents, lbnodes]

@@ -656,3 +656,78 @@ fn settings_of_network_plugins_are_found_before_the_installation() -> Result<()>
         Ok(())
     })
 }
+
+/// Writes reports as components do whose clocks are years slow. The API server records the real time of each write.
+async fn report_with_slow_clocks(lab: &Lab, node: &str) -> Result<()> {
+    let metadata = |name: &str| json!({"name": name, "namespace": "purelb"});
+    let lbnode = json!({"apiVersion": "purelb.io/v2", "kind": "LBNode", "metadata": metadata(node), "spec": {}});
+    let report = json!({"apiVersion": "purelb.io/v2", "kind": "LBNode", "metadata": metadata(node),
+        "status": {"members": 1, "renewed": "2020-01-01T00:00:00Z"}});
+    let lease = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata("purelb-allocator"),
+        "spec": {"holderIdentity": "slow", "leaseDurationSeconds": 600, "renewTime": "2020-01-01T00:00:00.000000Z"}});
+
+    lab.apply(&lbnode).await?;
+    let script = format!(
+        "echo '{report}' | kubectl apply --server-side --subresource status --field-manager purelb-lbnodeagent -f -
+        echo '{lease}' | kubectl create --field-manager allocator -f -"
+    );
+    lab.kubectl_script(&script).await.map(drop)
+}
+
+#[test]
+fn plugin_judges_components_by_the_api_servers_clock() -> Result<()> {
+    Lab::run(LabOptions::fresh_api_server(), async |lab| {
+        lab.install().await?;
+        let node = &lab.node("w11")?.name;
+        report_with_slow_clocks(&lab, node).await?;
+
+        let (found, _) = run_check(&lab).await?;
+        let has = |code: &str, object: &str| found.iter().any(|it| it.0 == code && it.1.contains(object));
+        ensure!(!has("PLB104", node) && !has("PLB102", ""), "{found:#?}");
+        ensure!(has("PLB123", node) && has("PLB123", "purelb/slow"), "{found:#?}");
+        Ok(())
+    })
+}
+
+const NODES_ONLY_POLICY: &str = "
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: from-nodes}
+spec:
+  podSelector: {matchLabels: {app: web}}
+  ingress: [{from: [{ipBlock: {cidr: 10.31.188.0/25}}]}]
+";
+
+/// The user `reader` has the sample role of the last release, which lacks the right to list policies.
+async fn create_reader_without_policies(lab: &Lab) -> Result<()> {
+    let role = include_str!("../../kubectl-purelb/role.yaml");
+    lab.apply(&role.replace(", networkpolicies", "")).await?;
+    lab.kubectl_script("kubectl create clusterrolebinding reader --clusterrole purelb:plugin --user reader")
+        .await
+        .map(drop)
+}
+
+#[test]
+fn plugin_reads_policies_and_other_load_balancers() -> Result<()> {
+    Lab::run(LabOptions::fresh_api_server(), async |lab| {
+        create_reader_without_policies(&lab).await?;
+        lab.apply(&join_manifests(&[&ServiceManifest::web("web"), &NODES_ONLY_POLICY]))
+            .await?;
+        check_output(&lab, &["check", "--pre"], &["PLB452", "from-nodes"]).await?;
+
+        lab.install().await?;
+        let _product = lab.start_product().await?;
+        apply_with_retries(&lab, &healthy_objects(), LONG_TIMEOUT).await?;
+        check_output(&lab, &["status", "--wait=60s"], &[]).await?;
+        check_output(&lab, &["check", "--strict"], &["from-nodes"]).await?;
+        wait_for_explanation(&lab, "web", 0, &["from-nodes"]).await?;
+        let output = check_output(&lab, &["check", "--as", "reader"], &["announced"]).await?;
+        ensure!(!output.to_lowercase().contains("networkpolic"), "{output}");
+
+        let other_address = json!({"loadBalancer": {"ingress": [{"ip": "192.168.1.77"}]}});
+        lab.patch_status("service", "default", "web", other_address).await?;
+        lab.kubectl(["create", "deployment", "metallb", "--image=metallb", "--replicas=0"])
+            .await?;
+        wait_for_explanation(&lab, "web", 1, &["probably MetalLB"]).await
+    })
+}

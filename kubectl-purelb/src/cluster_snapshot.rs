@@ -19,6 +19,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::{Resource, ResourceExt};
 
 use crate::network_plugins::NetworkPlugins;
+use crate::network_policies::PolicyNamespace;
 use crate::purelb_additions::PurelbAdditions;
 use crate::render::{describe_causes, join_first};
 
@@ -62,12 +63,18 @@ pub struct ClusterSnapshot {
     pub events: Vec<Event>,
     pub history: Vec<HistoryEntry>,
     pub foreign_balancers: Vec<ForeignBalancer>,
+    /// Whether the workloads were searched, so that a known load balancer is either in `foreign_balancers` or gone.
+    pub knows_foreign_balancers: bool,
     /// The workload in which PureLB's BGP speaker runs, if that is configured.
     pub purelb_speaker: Option<String>,
     /// Only read before an installation.
     pub purelb_additions: PurelbAdditions,
     pub kube_proxy: Option<KubeProxyConfig>,
     pub network_plugins: NetworkPlugins,
+    /// Empty if the user may not list network policies.
+    pub policy_namespaces: Vec<PolicyNamespace>,
+    /// The times in `lbnodes` and `lease` are already corrected by these.
+    pub clock_offsets: ClockOffsets,
     /// State of the programs, if it was requested.
     pub program_states: StateResponses,
     pub failed_reads: Vec<FailedRead>,
@@ -101,6 +108,15 @@ impl StateResponses {
         let ip = ip.to_string();
         self.agents.get(node)?.vips.iter().find(|vip| vip.ip == ip)
     }
+}
+
+/// The seconds by which clocks are behind the API server's. A fast clock has a negative offset.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClockOffsets {
+    /// By node name.
+    pub agents: BTreeMap<String, i64>,
+    /// The offset of the allocator that holds the Lease.
+    pub allocator: Option<i64>,
 }
 
 /// Another load balancer for Services.
@@ -162,6 +178,23 @@ pub(crate) fn parse_version(version: &str) -> Option<(u32, u32)> {
     let major = parts.next()?.parse().ok()?;
     let minor: String = parts.next()?.chars().take_while(char::is_ascii_digit).collect();
     Some((major, minor.parse().ok()?))
+}
+
+/// A sort key for versions and image names, which puts 0.9.0 before 0.10.0-rc.1, and that before 0.10.0.
+pub(crate) fn version_order(text: &str) -> impl Ord + use<> {
+    let numbers = |part: &str| -> Vec<u64> {
+        let digits = part.split(|c: char| !c.is_ascii_digit());
+        digits.filter_map(|number| number.parse().ok()).collect()
+    };
+    let image = text.split('@').next().unwrap_or(text);
+    let version = image.rsplit(':').next().unwrap_or(image);
+    let (release, prerelease) = version.split_once('-').unwrap_or((version, ""));
+    (
+        numbers(release),
+        prerelease.is_empty(),
+        numbers(prerelease),
+        text.to_owned(),
+    )
 }
 
 impl ClusterSnapshot {

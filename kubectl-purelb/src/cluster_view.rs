@@ -8,10 +8,12 @@ mod endpoints;
 mod next_hops;
 mod pod_reachability;
 mod services;
+mod symptom;
 pub(crate) mod traffic;
 
 pub use self::agents::{AgentLiveness, AgentView};
 pub use self::services::{AnnouncementState, AssignedVip, PendingReason, ServiceView};
+pub use self::symptom::Symptom;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -35,7 +37,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kube::runtime::watcher::Event;
 
-use crate::cluster_snapshot::{ClusterSnapshot, filter_by_namespace};
+use crate::cluster_snapshot::{ClusterSnapshot, filter_by_namespace, version_order};
 use crate::render::format_age;
 
 /// A snapshot of the cluster, with the decisions that the allocator and the agents would make on it.
@@ -125,6 +127,14 @@ impl<'a> ClusterView<'a> {
     pub(crate) fn agent_reports(&self) -> impl Iterator<Item = (&str, &'a LBNodeStatus)> {
         self.reporting_agents()
             .filter_map(|(name, agent)| Some((name, agent.status?)))
+    }
+
+    /// The distinct versions of the agents that report, the oldest first.
+    pub(crate) fn agent_versions(&self) -> Vec<String> {
+        let mut versions: Vec<_> = self.agent_reports().map(|(_, it)| it.version.clone()).collect();
+        versions.sort_by_cached_key(|version| version_order(version));
+        versions.dedup();
+        versions
     }
 
     /// The agents that announce addresses, or would.

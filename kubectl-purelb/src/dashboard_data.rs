@@ -117,6 +117,8 @@ pub struct ClusterSummary {
     pub warnings: usize,
     /// Services with failed connections (PLB449).
     pub failing_services: usize,
+    /// Services without a ready and reachable endpoint (PLB435).
+    pub services_without_endpoints: usize,
 }
 
 /// A finding of `check`.
@@ -310,6 +312,7 @@ fn build_summary(view: &ClusterView<'_>, status: &status::StatusReport, cluster:
         errors: status.errors,
         warnings: status.warnings,
         failing_services: status.failing_services,
+        services_without_endpoints: status.services_without_endpoints,
     }
 }
 

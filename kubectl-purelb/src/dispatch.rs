@@ -19,7 +19,7 @@ use crate::commands::{
 use crate::import::cluster_reader;
 use crate::input_files::InputFiles;
 use crate::manifest_check::CheckedManifests;
-use crate::platform::enable_escape_sequences;
+use crate::platform::{enable_escape_sequences, terminal_width};
 use crate::render::{
     OutputFormat, Report, TextStyle, describe_error, pluralize, print_stderr, print_stdout, render_as, text_if,
 };
@@ -89,6 +89,7 @@ fn render_report(global: &GlobalOptions, report: &impl Report) -> Result<String>
     let style = TextStyle {
         has_colors: wants_color && enable_escape_sequences(),
         is_wide: global.output == OutputFormat::Wide,
+        terminal_width: terminal_width(),
     };
     render_as(report, global.output, style)
 }
@@ -220,8 +221,11 @@ const fn read_options_for(command: &ShowCommand) -> SnapshotOptions {
     SnapshotOptions {
         events: matches!(command, ShowCommand::Events { .. } | ShowCommand::Explain { .. }),
         history: matches!(command, ShowCommand::History { .. }),
-        foreign_balancers: matches!(command, ShowCommand::Check { .. } | ShowCommand::Status { .. }),
-        network_plugins: matches!(command, ShowCommand::Explain { .. }),
+        foreign_balancers: matches!(
+            command,
+            ShowCommand::Check { .. } | ShowCommand::Status { .. } | ShowCommand::Explain { .. }
+        ),
+        network_policies: matches!(command, ShowCommand::Check { .. } | ShowCommand::Explain { .. }),
         purelb_additions: matches!(command, ShowCommand::Check { pre: true, .. }),
         program_states: matches!(
             command,
@@ -528,6 +532,7 @@ async fn run_support_bundle(session: &ClusterConnection<'_>, file: Option<&Path>
         events: true,
         history: true,
         foreign_balancers: true,
+        network_policies: true,
         program_states: true,
         ..SnapshotOptions::default()
     };

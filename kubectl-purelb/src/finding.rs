@@ -1,6 +1,7 @@
 //! Findings: problems of a cluster, each with a code and a correction.
 
 mod aggregation;
+mod causes;
 mod codes;
 mod distributions;
 mod groups;
@@ -8,9 +9,11 @@ mod installation;
 mod ipv6_routes;
 mod model;
 mod network_plugins;
+mod network_policies;
 mod next_step;
 mod node_subnets;
 mod nodes;
+mod other_balancers;
 mod routed_pools;
 mod routing_daemons;
 mod scope;
@@ -19,13 +22,14 @@ mod traffic;
 
 use crate::cluster_view::ClusterView;
 
+pub(crate) use causes::Diagnosis;
 pub use codes::*;
 pub(crate) use model::Scope;
 pub use model::{Finding, FindingArea, FindingCode, Severity};
-pub(crate) use next_step::suggest_step;
+pub(crate) use next_step::step_for_symptom;
 pub(crate) use routed_pools::check_routed_pools;
 pub(crate) use services::check_service;
-pub(crate) use traffic::{count_failing_services, describe_failing_services, describe_verdict, summarize_problems};
+pub(crate) use traffic::{ProblemCounts, describe_failing_services, describe_missing_endpoints, describe_verdict};
 
 pub(crate) fn find_code(name: &str) -> Option<&'static FindingCode> {
     all_codes().find(|code| code.name == name)
@@ -45,6 +49,7 @@ pub fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
         findings.extend(node_subnets::collect_findings(view));
         findings.extend(check_routed_pools(view));
         findings.extend(ipv6_routes::check_default_routes(view));
+        findings.extend(network_policies::collect_findings(view));
     }
     if view.cluster.has_crds {
         findings.extend(groups::collect_findings(view));
@@ -65,15 +70,18 @@ pub(crate) fn check_network(view: &ClusterView<'_>) -> Vec<Finding> {
 /// Findings that matter before an installation.
 pub fn preinstall_findings(view: &ClusterView<'_>) -> Vec<Finding> {
     let mut findings = installation::check_prerequisites(view);
+    installation::add_port_advice(&mut findings);
     findings.extend(installation::check_purelb_additions(view.cluster));
     findings.extend(nodes::check_kube_proxy(view));
     findings.extend(nodes::check_node_ips(view));
     findings.extend(distributions::collect_findings(view));
     findings.extend(distributions::check_prerequisites(view));
     findings.extend(network_plugins::collect_findings(view));
+    findings.extend(network_policies::collect_findings(view));
     if view.cluster.has_crds {
         findings.extend(groups::check_ignored_groups(view));
         findings.extend(services::check_purelb_takeover(view));
+        findings.extend(services::check_ignored_static_ips(view));
     }
     findings.sort();
     findings

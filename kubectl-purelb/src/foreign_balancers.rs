@@ -131,6 +131,7 @@ impl ForeignObjects {
         found.sort();
         found.dedup();
         cluster.foreign_balancers = found;
+        cluster.knows_foreign_balancers = cluster.was_read("workloads");
         cluster.purelb_speaker = self.purelb_speaker;
 
         let config = cluster.or_record_failure("kube-proxy's ConfigMap", self.kube_proxy_config);

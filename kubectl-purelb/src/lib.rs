@@ -13,6 +13,7 @@
 
 mod api_client;
 pub mod cli;
+pub mod clock_offsets;
 pub mod cluster_snapshot;
 pub mod cluster_view;
 pub mod commands;
@@ -32,6 +33,7 @@ pub mod manifest_check;
 mod manifest_effects;
 mod migration_executor;
 pub mod network_plugins;
+pub mod network_policies;
 mod platform;
 pub mod purelb_additions;
 pub mod render;
@@ -45,3 +47,4 @@ pub mod traffic_check;
 mod traffic_poller;
 mod ui;
 pub mod verdict;
+mod word_wrap;

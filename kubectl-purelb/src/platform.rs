@@ -24,6 +24,15 @@ pub(crate) fn enable_escape_sequences() -> bool {
     is_terminal
 }
 
+/// The number of columns, if standard output is a terminal that reports it.
+pub(crate) fn terminal_width() -> Option<usize> {
+    if !std::io::stdout().is_terminal() {
+        return None;
+    }
+    let (columns, _) = ratatui::crossterm::terminal::size().ok()?;
+    (columns > 0).then_some(columns.into())
+}
+
 /// The command that opens a file in its default application. The last part of the path must need no quoting.
 pub(crate) fn open_command(file: &Path) -> Command {
     if cfg!(windows) {

@@ -13,6 +13,8 @@ pub(crate) use decisions::allocation::message_parts::join_all;
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use crate::word_wrap::wrap_line;
+
 /// Output format of a report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum OutputFormat {
@@ -56,6 +58,8 @@ pub struct TextStyle {
     pub has_colors: bool,
     /// With more columns.
     pub is_wide: bool,
+    /// `None` unless the output is a terminal.
+    pub terminal_width: Option<usize>,
 }
 
 impl TextStyle {
@@ -64,6 +68,15 @@ impl TextStyle {
             return text.to_owned();
         }
         format!("\u{1b}[{}m{text}\u{1b}[0m", color as u8)
+    }
+
+    /// A line of prose with a final newline. In a terminal it is wrapped at words, with a hanging indent.
+    pub(crate) fn paragraph(self, indent: usize, text: &str) -> String {
+        let line = terminal_line(text);
+        match self.terminal_width {
+            Some(width) => wrap_line(line.trim_end(), width, indent) + "\n",
+            None => line,
+        }
     }
 }
 
@@ -378,7 +391,7 @@ fn append_unit(mut amount: String, unit: &str) -> String {
 /// One line for each request that failed.
 pub(crate) fn failed_read_lines(failures: &[String], style: TextStyle) -> String {
     let symbol = style.paint(TextColor::Yellow, "?");
-    let describe = |failure| terminal_line(&format!("{symbol} not checked: {failure}"));
+    let describe = |failure| style.paragraph(2, &format!("{symbol} not checked: {failure}"));
     failures.iter().map(describe).collect()
 }
 

@@ -28,12 +28,13 @@ use crate::api_client::{
     connect, get_object, list_by_field, list_newest_version, list_objects, list_parsed, listing_error, object_key,
     server_time,
 };
+use crate::clock_offsets::read_clock_offsets;
 use crate::cluster_snapshot::{ClusterSnapshot, filter_by_namespace};
 use crate::foreign_balancers::read_foreign_objects;
 use crate::global_options::GlobalOptions;
 use crate::install_namespace::{ALLOCATOR_BINDING, bound_namespace, guess_install_namespace};
 use crate::kubeconfig::read_kubeconfig;
-use crate::network_plugins::read_network_plugins;
+use crate::network_policies::read_policy_namespaces;
 use crate::purelb_additions::read_purelb_additions;
 use crate::state_fetcher::{SHORT_STATE_TIMEOUT, STATE_TIMEOUT, fetch_states};
 
@@ -44,10 +45,10 @@ pub(crate) struct SnapshotOptions {
     /// The programs' events.
     pub(crate) events: bool,
     pub(crate) history: bool,
-    /// Other load balancers, and kube-proxy.
+    /// Other load balancers, and the settings of kube-proxy, Calico and Cilium.
     pub(crate) foreign_balancers: bool,
-    /// Settings of Calico and Cilium, if the user may read them. `foreign_balancers` includes them.
-    pub(crate) network_plugins: bool,
+    /// Network policies, if the user may list them.
+    pub(crate) network_policies: bool,
     /// Objects and fields of PureLB that Bellwether lacks.
     pub(crate) purelb_additions: bool,
     pub(crate) program_states: bool,
@@ -103,8 +104,12 @@ pub(crate) async fn read_snapshot(
     cluster.pods = filter_by_namespace(&pods, namespace).cloned().collect();
     cluster.lbnodes = filter_by_namespace(&cluster.lbnodes, namespace).cloned().collect();
 
-    let lease = get_object::<Lease>(Api::namespaced(client.clone(), &cluster.namespace), crds::LEASE).await;
+    let (lease, clock_offsets) = tokio::join!(
+        get_object::<Lease>(Api::namespaced(client.clone(), &cluster.namespace), crds::LEASE),
+        Box::pin(read_clock_offsets(client, &cluster.namespace)),
+    );
     cluster.lease = cluster.or_record_failure("leases", lease);
+    clock_offsets.apply_to(&mut cluster);
 
     if extras.history {
         let entries = read_history(client, &cluster.namespace).await;
@@ -121,8 +126,9 @@ pub(crate) async fn read_snapshot(
     if let Some(foreign) = foreign {
         foreign.add_to_snapshot(&mut cluster);
     }
-    if extras.network_plugins {
-        cluster.network_plugins = Box::pin(read_network_plugins(client)).await.unwrap_or_default();
+    if extras.network_policies {
+        let namespaces = Box::pin(read_policy_namespaces(client, &cluster.services)).await;
+        cluster.policy_namespaces = namespaces.unwrap_or_default();
     }
     if extras.purelb_additions {
         let additions = read_purelb_additions(client).await;

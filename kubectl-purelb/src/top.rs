@@ -27,7 +27,7 @@ use crate::commands::{explain, nodes};
 use crate::dashboard_data::{DashboardData, GroupCard};
 use crate::dashboard_server::SnapshotCache;
 use crate::dashboard_traffic::{DashboardTraffic, TrafficRates};
-use crate::finding::{Severity, describe_failing_services};
+use crate::finding::{Severity, describe_failing_services, describe_missing_endpoints};
 use crate::render::{
     DASH, Report, TextStyle, describe_error, describe_move_cause, format_count, format_rate, join_all, or_dash,
     outage_note, pluralize, text_if, usage_bar,
@@ -267,6 +267,10 @@ fn summary_line(data: &DashboardData) -> Line<'_> {
     }
     if header.failing_services > 0 {
         add(describe_failing_services(header.failing_services), ERROR_STYLE);
+    }
+    if header.services_without_endpoints > 0 {
+        let services = describe_missing_endpoints(header.services_without_endpoints);
+        add(services, Style::new().fg(Color::Yellow));
     }
     let agents = format!("{}/{} agents", header.agents, header.agents_expected);
     add(agents, health_style(header.agents >= header.agents_expected));

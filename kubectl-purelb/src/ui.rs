@@ -85,7 +85,7 @@ pub(crate) async fn refresh_loop(client: Client, options: DashboardOptions, cach
 }
 
 const DASHBOARD_READ_OPTIONS: SnapshotOptions = SnapshotOptions {
-    network_plugins: false,
+    network_policies: true,
     events: true,
     history: true,
     foreign_balancers: true,

@@ -363,6 +363,33 @@ async fn check_dead_ipv6(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
+/// Split brain is the next step while clients are answered, but it can't explain missing endpoints.
+async fn check_split_brain(lab: &Lab) -> Result<()> {
+    let services = services().into_iter().filter(|it| ["idle", "no-pods"].contains(&it.0));
+    let manifests = services.map(|(name, vip, spec)| ServiceManifest::web(name).addresses(vip).fields(spec));
+    lab.apply(&collect_manifests(manifests)).await?;
+    lab.run_plugin(["status", "--wait=60s"]).await?;
+
+    let firewall = "table inet host { chain input { type filter hook input priority 0; \
+        meta l4proto { tcp, udp } th dport { 7934, 7935 } drop; }; }";
+    try_join_all(NODES.map(|node| lab.exec(node, ["nft", firewall]))).await?;
+    let clients = [(CLIENT, "idle", 80)];
+    let answered = async {
+        let output = wait_for_verdict(lab, "idle", "to 80/TCP", "port 7934").await?;
+        ensure!(output.contains("split brain"), "{output}");
+        Ok(())
+    };
+    with_clients(lab, &clients, answered).await?;
+
+    let output = wait_for_verdict(lab, "no-pods", "no ready endpoint", "selector").await?;
+    let third_line = output.lines().nth(2).unwrap_or_default();
+    ensure!(
+        third_line.starts_with("Also") && third_line.contains("split brain"),
+        "{output}"
+    );
+    Ok(())
+}
+
 #[test]
 fn explain_names_repairs_dead_ipv6_and_split_brain() -> Result<()> {
     Lab::run(LabOptions::fresh_api_server(), async |lab| {
@@ -372,12 +399,6 @@ fn explain_names_repairs_dead_ipv6_and_split_brain() -> Result<()> {
         }
         check_repair(&lab).await?;
         check_dead_ipv6(&lab).await?;
-
-        let firewall = "table inet host { chain input { type filter hook input priority 0; \
-            meta l4proto { tcp, udp } th dport { 7934, 7935 } drop; }; }";
-        try_join_all(NODES.map(|node| lab.exec(node, ["nft", firewall]))).await?;
-        wait_for_verdict(&lab, "web", "split brain", "port 7934")
-            .await
-            .map(drop)
+        check_split_brain(&lab).await
     })
 }

@@ -7,9 +7,9 @@ use crds::conflict::Mac;
 use crds::lbnode::{MAX_VIPS, UnadvertisedReason};
 use crds::legacy_text::{self, AnnouncedEntry};
 use crds::record::{self, Granted};
-use crds::service::is_load_balancer;
+use crds::service::{annotation, is_load_balancer};
 use crds::servicegroup::Group;
-use crds::{Announce, Classes, ServiceKey};
+use crds::{Announce, Classes, ServiceKey, annotations, conflict};
 use decisions::allocation::announcements::announcement_reports;
 use decisions::allocation::decide::{decide_addresses, keep_addresses};
 use decisions::allocation::foreign_request::{read_claim, read_service};
@@ -24,7 +24,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
-use super::agents::{AgentLiveness, AgentView};
+use super::agents::{AgentLiveness, AgentView, find_dead_nodes};
 use crate::cluster_snapshot::ClusterSnapshot;
 
 /// Addresses and pending requests of a Service.
@@ -61,6 +61,27 @@ impl ServiceView<'_> {
     pub(crate) fn refusal(&self) -> Option<&PendingReason> {
         self.pending.as_ref().filter(|pending| !pending.is_partial)
     }
+
+    /// Whether its request is refused, or another controller has given it an address.
+    pub(crate) fn has_own_obstacle(&self) -> bool {
+        self.refusal().is_some() || self.ownership.has_foreign_entries()
+    }
+
+    /// The setting that made a refused request, unless it is one of Bellwether's own annotations.
+    pub(crate) fn request_source(&self, refusal: &PendingReason) -> Option<&'static str> {
+        let has_field = self
+            .service
+            .spec
+            .as_ref()
+            .is_some_and(|it| it.load_balancer_ip.is_some());
+        let uses_field = has_field && annotation(self.service, annotations::ADDRESSES).is_none();
+        let pin_source = self.request().and_then(|request| request.pin_source);
+        let mut foreign = annotations::FOREIGN_KEYS.iter().map(|(key, ..)| *key);
+        foreign
+            .find(|key| refusal.message.contains(key))
+            .or(pin_source)
+            .or(uses_field.then_some("spec.loadBalancerIP"))
+    }
 }
 
 /// An address of a Service.
@@ -73,6 +94,8 @@ pub struct AssignedVip {
     pub announcement: AnnouncementState,
     /// Another host that has the address too, although a node announces it.
     pub duplicate_host: Option<Mac>,
+    /// One node withholds the address because of a conflict, but another one announces it. That is split brain.
+    pub is_contested: bool,
 }
 
 /// Nodes that announce an address, or the reason why none does.
@@ -116,6 +139,14 @@ impl AnnouncementState {
     pub(crate) fn owner(&self) -> Option<&str> {
         match self {
             Self::Local { node, .. } => Some(node),
+            _ => None,
+        }
+    }
+
+    /// Why no node announces the address.
+    pub(crate) fn reason(&self) -> Option<&str> {
+        match self {
+            Self::Nobody { reason, .. } => Some(reason),
             _ => None,
         }
     }
@@ -232,6 +263,7 @@ pub(super) fn apply_node_reports(
 
     let has_agents = cluster.has_agents();
     let duplicates = collect_duplicates(agents);
+    let dead_nodes = find_dead_nodes(agents);
     let mut conflicts = Vec::new();
     for (key, managed) in services {
         let granted = granted_addresses(managed, ledger, key);
@@ -255,9 +287,15 @@ pub(super) fn apply_node_reports(
         for (ip, group) in granted.addresses {
             let mut announcement = announcements.remove(&ip).unwrap_or(AnnouncementState::Unreported);
             apply_owner_report(&mut announcement, ip, &announced_since, agents);
+            let is_announcer = |(node, agent): (&String, &AgentView<'_>)| {
+                agent.can_announce()
+                    && !dead_nodes.contains(node.as_str())
+                    && announced_since.contains_key(&(ip, node.as_str()))
+            };
             managed.vips.push(AssignedVip {
                 ip,
                 group,
+                is_contested: announcement.reason() == Some(conflict::REASON) && agents.iter().any(is_announcer),
                 duplicate_host: announcement
                     .owner()
                     .and_then(|owner| duplicates.get(&(ip, owner)).copied()),

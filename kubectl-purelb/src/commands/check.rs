@@ -8,7 +8,7 @@ use strum::IntoEnumIterator as _;
 use crate::cluster_snapshot::ClusterSnapshot;
 use crate::cluster_view::{AgentView, ClusterView};
 use crate::finding::FindingArea::{Groups, Installation, Nodes, Services};
-use crate::finding::{self, Finding, FindingArea, Severity};
+use crate::finding::{self, Finding, FindingArea, ProblemCounts, Severity};
 use crate::manifest_check::CheckedManifests;
 use crate::manifest_effects::{added_findings, apply_requested_moves};
 use crate::render::{Report, TextColor, TextStyle, add_line, failed_read_lines, pluralize};
@@ -77,18 +77,10 @@ impl CheckReport {
     }
 
     fn summary(&self, style: TextStyle) -> String {
-        let failing = finding::count_failing_services(&self.findings);
-        if let Some((counts, color)) = finding::summarize_problems(self.errors, failing, self.warnings) {
-            return style.paint(color, &counts) + ". kubectl purelb check --explain CODE explains a code";
-        }
-        let refusing = self
-            .findings
-            .iter()
-            .filter(|finding| finding.code == finding::PLB435.name);
-        match refusing.count() {
-            0 => {}
-            1 => return "no errors or warnings, but 1 Service has no ready endpoint".to_owned(),
-            several => return format!("no errors or warnings, but {several} Services have no ready endpoint"),
+        let advice = ". kubectl purelb check --explain CODE explains a code";
+        if let Some((summary, color)) = ProblemCounts::from_findings(&self.findings).summarize(advice) {
+            let counts = summary.strip_suffix(advice).unwrap_or(&summary);
+            return summary.replacen(counts, &style.paint(color, counts), 1);
         }
 
         let checked = self.files.as_ref().map(|files| files.checked);
@@ -231,7 +223,7 @@ impl Report for CheckReport {
 
             add_line!(text, "{}", style.paint(TextColor::Bold, &area.to_string()));
             for (_, line) in passed {
-                add_line!(text, "  {} {line}", style.paint(TextColor::Green, "√"));
+                text += &style.paragraph(4, &format!("  {} {line}", style.paint(TextColor::Green, "√")));
             }
             text.push_str(&render_findings(&findings, style));
         }
@@ -239,14 +231,16 @@ impl Report for CheckReport {
         text.push_str(&failed_read_lines(&self.failed_reads, style));
         let note = Severity::Note.painted_symbol(style);
         for gap in &self.traffic_gaps {
-            add_line!(text, "{note} traffic counters are {gap}");
+            text += &style.paragraph(2, &format!("{note} traffic counters are {gap}"));
         }
         if let Some(files) = self.files.as_ref().filter(|files| !files.other_kinds.is_empty()) {
-            add_line!(text, "kinds that were not checked: {}", files.other_kinds.join(", "));
+            text += &style.paragraph(
+                2,
+                &format!("kinds that were not checked: {}", files.other_kinds.join(", ")),
+            );
         }
 
-        add_line!(text, "{}", self.summary(style));
-        text
+        text + &style.paragraph(2, &self.summary(style))
     }
 
     fn object_names(&self) -> Vec<String> {
@@ -260,7 +254,7 @@ fn render_findings(findings: &[&Finding], style: TextStyle) -> String {
     let mut text = String::new();
     for with_code in findings.chunk_by(|a, b| a.code == b.code) {
         for finding in with_code.iter().take(MAX_FINDINGS_PER_CODE) {
-            add_line!(text, "  {} {finding}", finding.severity.painted_symbol(style));
+            text += &style.paragraph(4, &format!("  {} {finding}", finding.severity.painted_symbol(style)));
         }
 
         if let Some(omitted @ [first, ..]) = with_code.get(MAX_FINDINGS_PER_CODE..) {
@@ -302,9 +296,13 @@ impl Report for CodeExplanation {
 
     fn to_text(&self, style: TextStyle) -> String {
         let code = style.paint(TextColor::Bold, self.code);
-        format!(
-            "{code} ({}): {}\n\n{}\n\nCheck: {}\nFix:   {}\n\nThis text is also in {}.\n",
-            self.severity, self.title, self.cause, self.how_to_check, self.fix, self.page
-        )
+        let paragraphs = [
+            style.paragraph(0, &format!("{code} ({}): {}", self.severity, self.title)),
+            style.paragraph(0, &self.cause),
+            style.paragraph(7, &format!("Check: {}", self.how_to_check))
+                + &style.paragraph(7, &format!("Fix:   {}", self.fix)),
+            format!("This text is also in {}.\n", self.page),
+        ];
+        paragraphs.join("\n")
     }
 }

@@ -3,6 +3,8 @@
 mod counted_traffic;
 mod summary;
 
+pub use self::summary::{Summary, summarize_service};
+
 use std::net::IpAddr;
 
 use anyhow::{Result, bail};
@@ -19,12 +21,14 @@ use k8s_openapi::api::core::v1::Service;
 use serde::Serialize;
 
 use crate::cluster_snapshot::{parse_service_key, parse_service_target};
-use crate::cluster_view::{AgentView, AnnouncementState, AssignedVip, ClusterView, ElectionResult, ServiceView};
+use crate::cluster_view::{
+    AgentView, AnnouncementState, AssignedVip, ClusterView, ElectionResult, ServiceView, Symptom,
+};
 use crate::commands::events;
-use crate::finding::{self, Finding, Scope, Severity};
+use crate::finding::{self, Diagnosis, Finding, Scope, Severity};
 use crate::render::{
-    Report, TextColor, TextStyle, TextTable, add_line, failed_read_lines, format_age, format_count, join_all,
-    join_first, or_dash, pluralize, shell_command, text_if,
+    Report, TextColor, TextStyle, TextTable, failed_read_lines, format_age, format_count, join_all, join_first,
+    or_dash, pluralize, shell_command, terminal_line, text_if,
 };
 use crate::verdict::{Health, Verdict};
 
@@ -54,6 +58,11 @@ struct Explanation {
     object: String,
     headline: String,
     next_step: String,
+    /// The worst finding that doesn't explain the symptom.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    also: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    symptom: Option<Symptom>,
     verdict: Verdict,
     /// The IP family that the verdict is about, if the other one does better.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -67,6 +76,9 @@ struct Explanation {
     /// The four steps from a request to traffic. Empty unless the allocator serves the Service.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     steps: Vec<ServiceStage>,
+    /// The `traffic` step without the counters.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    endpoint_state: Option<StageState>,
     facts: FactList,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     traffic: Vec<counted_traffic::PortRow>,
@@ -158,17 +170,22 @@ fn explain_service(view: &ClusterView<'_>, key: &ServiceKey) -> Explanation {
         facts.add("given", or_dash(Some(join_all(ingress(service), ", "))));
         let announced = record::condition(service, record::ANNOUNCED);
         facts.add("announced", or_dash(announced.map(|condition| &condition.message)));
-        add_endpoint_facts(facts, view, key, service);
+        add_endpoint_facts(facts, view, key, service, false);
         let (summary, is_healthy) = summary::summarize_conditions(view, key, service);
         return explanation.with_summary(summary, is_healthy);
     }
     let Some(managed) = view.services.get(key) else {
         (explanation.headline, explanation.findings) = explain_unmanaged(view, key);
-        explanation.is_healthy = explanation.findings.is_empty();
+        explanation.is_healthy = Severity::Error.count_in(&explanation.findings) == 0;
+        if let Some(finding) = explanation.findings.iter().find(|it| it.code == finding::PLB428.name) {
+            (explanation.health, explanation.next_step) =
+                (Health::Degraded, format!("{}: {}.", finding.code, finding.message));
+        }
         return explanation;
     };
 
     explanation.findings = related_findings(view, key, managed);
+    let diagnosis = Diagnosis::new(view, key, managed);
     let has_split_brain = explanation.findings.iter().any(Finding::is_split_brain);
     let facts = &mut explanation.facts;
     add_request_facts(facts, view, managed);
@@ -182,7 +199,8 @@ fn explain_service(view: &ClusterView<'_>, key: &ServiceKey) -> Explanation {
             add_held_back_nodes(facts, view, vip.ip);
         }
     }
-    add_endpoint_facts(facts, view, key, managed.service);
+    let has_strict_policy = explanation.findings.iter().any(|it| it.code == finding::PLB452.name);
+    add_endpoint_facts(facts, view, key, managed.service, has_strict_policy);
     add_dsr_facts(facts, view, key, managed);
     if !managed.vips.is_empty() {
         let rows = counted_traffic::port_rows(view, key);
@@ -192,16 +210,18 @@ fn explain_service(view: &ClusterView<'_>, key: &ServiceKey) -> Explanation {
         }
         explanation.traffic_table = (!rows.is_empty()).then(|| counted_traffic::build_table(view, key, &rows));
         explanation.traffic = rows;
-        let port = view.service_verdict(key);
+        let port = &diagnosis.port;
         (explanation.verdict, explanation.family, explanation.traffic_health) =
             (port.verdict, port.family, port.health);
     }
     add_move_facts(facts, view, managed);
 
-    explanation.steps = service_stages(view, key, managed);
+    explanation.symptom = Some(diagnosis.symptom);
+    explanation.steps = service_stages(&diagnosis);
+    explanation.endpoint_state = Some(endpoint_stage(&diagnosis));
     explanation.commands = suggested_commands(view, key, managed);
     let is_healthy = !explanation.findings.iter().any(|it| is_fatal(it, managed));
-    let summary = summary::summarize(view, key, managed, &explanation.findings);
+    let summary = summary::summarize(&diagnosis, &explanation.findings);
     explanation.with_summary(summary, is_healthy)
 }
 
@@ -214,7 +234,9 @@ fn is_fatal(finding: &Finding, managed: &ServiceView<'_>) -> bool {
             .iter()
             .any(|vip| vip.announcement.owner() == Some(node.as_str()))
     };
+    let is_announced = !managed.vips.is_empty() && !managed.vips.iter().any(AssignedVip::is_unannounced);
     let affects_all_clients = match &finding.scope {
+        Scope::Announcers(nodes) if is_announced => finding.code == "PLB223" && nodes.iter().any(owns_vip),
         Scope::NextHop(..) | Scope::Subnets(..) => false,
         Scope::DataPath(nodes) => finding.code == "PLB214" && nodes.iter().any(owns_vip),
         _ => true,
@@ -223,15 +245,17 @@ fn is_fatal(finding: &Finding, managed: &ServiceView<'_>) -> bool {
 }
 
 impl Explanation {
-    fn with_summary(mut self, (health, headline, step): summary::Summary, is_healthy: bool) -> Self {
+    fn with_summary(mut self, summary: Summary, is_healthy: bool) -> Self {
         let to_sentence = |text: String| sanitize_line(&text).into_owned() + &text_if(!text.ends_with(['.', '?']), ".");
-        [self.headline, self.next_step] = [headline, step].map(to_sentence);
-        (self.health, self.is_healthy) = (health, is_healthy);
+        [self.headline, self.next_step] = [summary.headline, summary.next_step].map(to_sentence);
+        self.also = summary.also.map(to_sentence);
+        (self.health, self.is_healthy) = (summary.health, is_healthy);
         self
     }
 }
 
-fn service_stages(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_>) -> Vec<ServiceStage> {
+fn service_stages(diagnosis: &Diagnosis<'_>) -> Vec<ServiceStage> {
+    let managed = diagnosis.managed;
     let requested = match &managed.request_result {
         ParsedService::Invalid(..) => StageState::Failed,
         _ => StageState::Healthy,
@@ -251,9 +275,24 @@ fn service_stages(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceVie
     });
     let announced = announcements.max().unwrap_or(StageState::Pending);
 
-    let is_unreachable = |vip: &AssignedVip| view.unreachable_reason(key, vip.ip).is_some();
-    let traffic = match view.announced_service(key) {
-        _ if managed.vips.iter().any(is_unreachable) => StageState::Failed,
+    let counted = match diagnosis.port.health {
+        Health::Failing => StageState::Failed,
+        Health::Degraded => StageState::Pending,
+        Health::Healthy | Health::Unknown => StageState::Healthy,
+    };
+
+    let steps = [
+        ("asked", requested),
+        ("given", assigned),
+        ("announced", announced),
+        ("traffic", counted.max(endpoint_stage(diagnosis))),
+    ];
+    steps.map(|(name, state)| ServiceStage { name, state }).into()
+}
+
+fn endpoint_stage(&Diagnosis { view, key, managed, .. }: &Diagnosis<'_>) -> StageState {
+    match view.announced_service(key) {
+        _ if view.reaches_no_pod(key, managed) => StageState::Failed,
         _ if !view.unresolved_target_ports(managed.service).is_empty() => StageState::Failed,
         _ if view.endpoint_fault(key).is_some() => match view.health_without_pods(key) {
             Health::Failing => StageState::Failed,
@@ -261,15 +300,7 @@ fn service_stages(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceVie
         },
         Some(service) if service.has_endpoints || !service.endpoint_nodes.is_empty() => StageState::Healthy,
         _ => StageState::Pending,
-    };
-
-    let steps = [
-        ("asked", requested),
-        ("given", assigned),
-        ("announced", announced),
-        ("traffic", traffic),
-    ];
-    steps.map(|(name, state)| ServiceStage { name, state }).into()
+    }
 }
 
 /// The findings of `check` that can affect a Service.
@@ -530,7 +561,13 @@ fn explain_missing_subnet(view: &ClusterView<'_>, node: &str, ip: IpAddr) -> Str
     "it does not have the subnet".to_owned()
 }
 
-fn add_endpoint_facts(facts: &mut FactList, view: &ClusterView<'_>, key: &ServiceKey, service: &Service) {
+fn add_endpoint_facts(
+    facts: &mut FactList,
+    view: &ClusterView<'_>,
+    key: &ServiceKey,
+    service: &Service,
+    has_strict_policy: bool,
+) {
     let ports = view.service_ports(key).map(|(port, protocol)| {
         let target = or_dash(view.target_port(key, port, protocol));
         format!("{port}/{protocol} → targetPort {target}")
@@ -550,6 +587,7 @@ fn add_endpoint_facts(facts: &mut FactList, view: &ClusterView<'_>, key: &Servic
         ("Local", _) => "Pods see the client source IP",
         (_, Some("dsr")) => "Pods see the client source IP, because Cilium uses DSR",
         (_, Some("hybrid")) => "Pods see the client source IP with TCP, because Cilium uses DSR for it",
+        _ if has_strict_policy => "Pods see a node IP as the source, but NetworkPolicies see the client source IP",
         _ => "Pods see a node IP as the source",
     };
     facts.add("policy", format!("{policy}: {source_address}"));
@@ -737,9 +775,11 @@ impl Report for ExplainReport {
 
 fn render_explanation(explanation: &Explanation, style: TextStyle) -> String {
     let color = explanation.health.color().unwrap_or(TextColor::Bold);
-    let mut text = style.paint(color, &sanitize_line(&explanation.headline)) + "\n";
+    let mut text = style.paragraph(2, &style.paint(color, &sanitize_line(&explanation.headline)));
     if !explanation.next_step.is_empty() {
-        text = text + &explanation.next_step + "\n\n";
+        text += &style.paragraph(2, &explanation.next_step);
+        text.extend(explanation.also.iter().map(|also| style.paragraph(2, also)));
+        text.push('\n');
     }
 
     // The details are the reason why a Service has no address or owner.
@@ -747,7 +787,8 @@ fn render_explanation(explanation: &Explanation, style: TextStyle) -> String {
     let shows_details = style.is_wide || explanation.steps.iter().any(is_stuck) || explanation.steps.is_empty();
     for (label, title, _) in FACT_TITLES.iter().filter(|(.., is_detail)| shows_details || !is_detail) {
         for (index, fact) in explanation.facts.0.iter().filter(|it| it.label == *label).enumerate() {
-            add_line!(text, "{:<12}{}", text_if(index == 0, format!("{title}:")), fact.text);
+            let title = text_if(index == 0, format!("{title}:"));
+            text += &style.paragraph(12, &format!("{title:<12}{}", fact.text));
         }
     }
     let table = explanation.traffic_table.as_ref().map(|table| table.to_text(style));
@@ -762,15 +803,15 @@ fn render_explanation(explanation: &Explanation, style: TextStyle) -> String {
             Some(code) if is_shown => code.title,
             _ => &finding.message,
         };
-        add_line!(text, "  {symbol} {} {object}{message}", finding.code);
+        text += &style.paragraph(4, &format!("  {symbol} {} {object}{message}", finding.code));
     }
     for command in &explanation.commands {
-        add_line!(text, "  try: {command}");
+        text += &terminal_line(&format!("  try: {command}"));
     }
 
     text += &text_if(!explanation.events.is_empty(), "Events:\n");
     for row in explanation.events.iter().rev() {
-        add_line!(text, "  {}", row.description());
+        text += &style.paragraph(4, &format!("  {}", row.description()));
     }
     text + &failed_read_lines(&explanation.failed_reads, style)
 }

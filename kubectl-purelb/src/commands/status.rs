@@ -10,9 +10,9 @@ use serde::Serialize;
 use serde_with::skip_serializing_none;
 
 use crate::cluster_snapshot::ClusterSnapshot;
-use crate::cluster_view::{AgentView, AnnouncementState, ClusterView, ServiceView};
+use crate::cluster_view::{AgentView, AnnouncementState, ClusterView, ServiceView, Symptom};
 use crate::commands::{events, pools};
-use crate::finding::{self, Severity};
+use crate::finding::{self, ProblemCounts};
 use crate::render::{
     Report, TextColor, TextStyle, add_line, describe_move_cause, failed_read_lines, format_age, format_count, join_all,
     join_first, pluralize, terminal_line, text_if, usage_bar,
@@ -27,6 +27,8 @@ pub struct StatusReport {
     pub(crate) warnings: usize,
     /// Services with failed connections (PLB449).
     pub(crate) failing_services: usize,
+    /// Services without a ready and reachable endpoint (PLB435).
+    pub(crate) services_without_endpoints: usize,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     traffic_gaps: Vec<String>,
     pub(crate) allocator: AllocatorSummary,
@@ -43,7 +45,7 @@ pub struct StatusReport {
     pub(crate) failed_reads: Vec<String>,
     #[serde(skip)]
     pub(crate) last_move_age: String,
-    /// The Services with failed connections, each with its verdict.
+    /// The Services with failed connections or without endpoints, each with its symptom.
     #[serde(skip)]
     failures: Vec<String>,
     #[serde(skip)]
@@ -205,17 +207,18 @@ pub(crate) struct ForwardingSummary {
 pub fn summarize_cluster(view: &ClusterView<'_>) -> StatusReport {
     let findings = finding::collect_findings(view);
     let worst = findings.iter().min_by_key(|finding| finding.urgency());
-    let versions: BTreeSet<&String> = view.agent_reports().map(|(_, status)| &status.version).collect();
+    let counts = ProblemCounts::from_findings(&findings);
     let groups = pools::list_pools(view, &pools::PoolsArgs::default()).groups;
     let last_move = events::move_rows(view).pop();
     let last_move_age = last_move.as_ref().and_then(|row| Some(view.age_text(row.time?)));
 
     StatusReport {
         namespace: view.cluster.namespace.clone(),
-        versions: versions.into_iter().cloned().collect(),
-        errors: Severity::Error.count_in(&findings),
-        warnings: Severity::Warning.count_in(&findings),
-        failing_services: finding::count_failing_services(&findings),
+        versions: view.agent_versions(),
+        errors: counts.errors,
+        warnings: counts.warnings,
+        failing_services: counts.failing_services,
+        services_without_endpoints: counts.services_without_endpoints,
         traffic_gaps: view.traffic_gaps(),
         allocator: summarize_allocator(view.cluster),
         agents: summarize_agents(view),
@@ -234,9 +237,17 @@ pub fn summarize_cluster(view: &ClusterView<'_>) -> StatusReport {
 }
 
 fn describe_failures(view: &ClusterView<'_>) -> Vec<String> {
-    let verdicts = view.services.keys().map(|key| (key, view.service_verdict(key)));
-    let failing = verdicts.filter(|(_, port)| port.is_conclusive);
-    failing.map(|(key, port)| format!("{key} ({})", port.label())).collect()
+    let describe = |key| {
+        let port = view.service_verdict(key);
+        match view.symptom(key, &port) {
+            Symptom::NoEndpoints => Some((!port.is_conclusive, format!("{key} (no endpoints)"))),
+            _ => port.is_conclusive.then(|| (false, format!("{key} ({})", port.label()))),
+        }
+    };
+    // Services that are scaled to zero must not push out those with failing clients.
+    let mut failures: Vec<_> = view.services.keys().filter_map(describe).collect();
+    failures.sort_by_key(|(is_idle, _)| *is_idle);
+    failures.into_iter().map(|(_, text)| text).collect()
 }
 
 fn summarize_allocator(cluster: &ClusterSnapshot) -> AllocatorSummary {
@@ -370,8 +381,14 @@ impl StatusReport {
 
     /// `detail` follows the problem counts.
     pub(super) fn summary(&self, detail: &str) -> (String, TextColor) {
-        match finding::summarize_problems(self.errors, self.failing_services, self.warnings) {
-            Some((counts, color)) => (counts + detail, color),
+        let counts = ProblemCounts {
+            errors: self.errors,
+            warnings: self.warnings,
+            failing_services: self.failing_services,
+            services_without_endpoints: self.services_without_endpoints,
+        };
+        match counts.summarize(detail) {
+            Some(summary) => summary,
             None if self.traffic_gaps.is_empty() => ("all is well".to_owned(), TextColor::Green),
             None => ("all is well, but traffic is unchecked".to_owned(), TextColor::Bold),
         }

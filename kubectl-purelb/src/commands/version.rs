@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
+use crate::cluster_snapshot::version_order;
 use crate::cluster_view::ClusterView;
 use crate::render::{Report, TextStyle, add_line, join_all, pluralize};
 
@@ -65,5 +66,7 @@ fn describe_counts(counts: &BTreeMap<String, usize>, noun: &str) -> String {
         return "unknown".to_owned();
     }
     let describe = |(version, count): (&String, &usize)| format!("{version} ({})", pluralize(*count, noun));
-    join_all(counts.iter().map(describe), ", ")
+    let mut counts: Vec<_> = counts.iter().collect();
+    counts.sort_by_cached_key(|(version, _)| version_order(version));
+    join_all(counts.into_iter().map(describe), ", ")
 }

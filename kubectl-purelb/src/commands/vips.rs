@@ -8,7 +8,7 @@ use k8s_openapi::jiff::Timestamp;
 use serde::Serialize;
 use serde_with::skip_serializing_none;
 
-use crate::cluster_view::{AnnouncementState, AssignedVip, ClusterView, ServiceView};
+use crate::cluster_view::{AnnouncementState, AssignedVip, ClusterView, ServiceView, Symptom};
 use crate::finding::{self, Finding, Severity};
 use crate::render::{
     Report, TextStyle, TextTable, add_line, failed_read_lines, format_age, or_dash, pluralize, short_node_names,
@@ -90,6 +90,8 @@ pub struct VipRow {
     #[serde(rename = "well")]
     pub(crate) is_healthy: bool,
     pub(crate) health: Health,
+    /// For a shared address, the worst symptom of its Services.
+    pub(crate) symptom: Option<Symptom>,
     /// Of the worst port's TCP connection attempts.
     pub(crate) failed_percent: Option<u64>,
     pub(crate) state: String,
@@ -176,6 +178,7 @@ fn pending_row(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'
         since,
         seconds: since.map(|since| view.seconds_since(since)),
         health: Health::Failing,
+        symptom: Some(Symptom::NoAddress),
         state: state.unwrap_or_else(|| "waiting for the allocator".to_owned()),
         ..VipRow::default()
     }
@@ -184,8 +187,12 @@ fn pending_row(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'
 impl VipRow {
     /// Failures that the overviews don't report only replace "ok" with a neutral state.
     fn set_verdict(&mut self, view: &ClusterView<'_>, keys: &[&ServiceKey], ip: IpAddr) {
-        let ports = keys.iter().map(|key| view.family_verdict(key, Family::of(ip)));
-        let port = ports.max_by_key(PortVerdict::rank).unwrap_or_default();
+        let ports: Vec<_> = keys
+            .iter()
+            .map(|key| view.family_verdict(key, Family::of(ip)))
+            .collect();
+        self.symptom = keys.iter().zip(&ports).map(|(key, port)| view.symptom(key, port)).min();
+        let port = ports.into_iter().max_by_key(PortVerdict::rank).unwrap_or_default();
         self.failed_percent = port.shown_percent();
         let services = keys.iter().filter_map(|key| view.services.get_key_value(*key));
         let findings = services.flat_map(|(key, managed)| finding::check_service(view, key, managed));

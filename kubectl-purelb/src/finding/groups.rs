@@ -281,8 +281,8 @@ fn check_ranges(view: &ClusterView<'_>, name: &str, object: &str) -> Vec<Finding
     if !outside.is_empty() {
         let holders = outside.iter().map(|(ip, service)| format!("{ip} {service}"));
         let message = format!(
-            "{} outside of its ranges ({}). To assign new ones: kubectl annotate service -n NAMESPACE NAME \
-             purelb.io/re-evaluate=true",
+            "{} outside of its ranges ({}). To assign new ones, run this once, and don't commit the annotation: \
+             kubectl annotate service -n NAMESPACE NAME purelb.io/re-evaluate=true",
             match outside.len() {
                 1 => "1 Service keeps an address".to_owned(),
                 several => format!("{several} Services keep addresses"),

@@ -10,13 +10,16 @@ use kube::ResourceExt;
 
 use super::codes::{
     PLB101, PLB102, PLB103, PLB104, PLB105, PLB106, PLB107, PLB108, PLB110, PLB111, PLB112, PLB113, PLB120, PLB121,
+    PLB123,
 };
 use super::model::Finding;
-use crate::cluster_snapshot::{ClusterSnapshot, ForeignBalancer, parse_version};
-use crate::cluster_view::{AgentLiveness, AgentView, ClusterView};
+use crate::cluster_snapshot::{ClusterSnapshot, ForeignBalancer, component_label, parse_version};
+use crate::cluster_view::{AgentLiveness, AgentView, ClusterView, Symptom};
 use crate::render::{format_age, join_all, join_first};
 
 const MIN_KUBERNETES_VERSION: (u32, u32) = (1, 31);
+/// A write to a busy API server can take several seconds, which looks like a slow clock.
+const MIN_NOTED_CLOCK_OFFSET_SECONDS: i64 = 30;
 
 pub(super) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
     let cluster = view.cluster;
@@ -45,6 +48,7 @@ pub(super) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
         );
     }
     findings.extend(check_versions(view));
+    findings.extend(check_clocks(view));
     findings
 }
 
@@ -180,9 +184,22 @@ fn check_pod(pod: &Pod) -> Option<Finding> {
             format!("{problem}. Correct image.repository and image.tag in the chart, or import the image on the node")
         }
         Some(problem) => format!("{problem}. Read its log: kubectl logs -n {namespace} {name} --previous"),
-        None => format!("no node can run it: {}", scheduling_problem(pod)?),
+        None => match scheduling_problem(pod)? {
+            problem if problem.contains("free ports") => format!(
+                "no node can run it: {}. Another Pod has one of its host ports, as MetalLB's speakers have 7472 up to \
+                 0.15. Set lbnodeagent.metricsPort=7933 in the chart",
+                problem.trim_end_matches('.')
+            ),
+            problem => format!("no node can run it: {problem}"),
+        },
     };
-    Some(PLB103.finding(format!("Pod {namespace}/{name}"), message))
+
+    let unaffected = match component_label(pod) {
+        Some("allocator") => Symptom::NotAnnounced,
+        _ => Symptom::NoAddress,
+    };
+    let finding = PLB103.finding(format!("Pod {namespace}/{name}"), message);
+    Some(finding.without_symptom(unaffected))
 }
 
 /// Why the API server rejects the agents' Pods, if a node lacks one.
@@ -293,11 +310,8 @@ fn check_agent(view: &ClusterView<'_>, name: &str, agent: &AgentView<'_>) -> Opt
 }
 
 fn check_versions(view: &ClusterView<'_>) -> Option<Finding> {
-    let versions: BTreeSet<&String> = view
-        .agent_reports()
-        .map(|(_, status)| &status.version)
-        .filter(|version| !version.is_empty())
-        .collect();
+    let mut versions = view.agent_versions();
+    versions.retain(|version| !version.is_empty());
     (versions.len() > 1).then(|| {
         let message = format!(
             "agents of versions {} are running. Finish the upgrade: kubectl rollout status daemonset/lbnodeagent -n {}",
@@ -306,4 +320,34 @@ fn check_versions(view: &ClusterView<'_>) -> Option<Finding> {
         );
         PLB105.finding("DaemonSet lbnodeagent", message)
     })
+}
+
+fn check_clocks(view: &ClusterView<'_>) -> Vec<Finding> {
+    let offsets = &view.cluster.clock_offsets;
+    let agents = view.reporting_agents();
+    let agents = agents.filter_map(|(name, _)| Some((format!("Node {name}"), *offsets.agents.get(name)?)));
+    let leader = view.cluster.leader_lease().filter(|lease| lease.is_valid);
+    let leader = leader.map(|lease| format!("Pod {}/{}", view.cluster.namespace, lease.holder));
+
+    let clocks = agents.chain(leader.zip(offsets.allocator));
+    let wrong = clocks.filter(|(_, offset)| offset.abs() >= MIN_NOTED_CLOCK_OFFSET_SECONDS);
+    let findings = wrong.map(|(object, offset)| {
+        let direction = if offset > 0 { "behind" } else { "ahead of" };
+        let message = format!(
+            "its clock is {} {direction} the API server's, so its events and VIP moves have wrong times. Check NTP on \
+             the node",
+            format_age(offset.abs())
+        );
+        PLB123.finding(object, message)
+    });
+    findings.collect()
+}
+
+/// The agents can't be scheduled beside older MetalLB speakers, whose version the plugin doesn't read.
+pub(super) fn add_port_advice(findings: &mut [Finding]) {
+    let about_metallb = |finding: &&mut Finding| finding.code == PLB106.name && finding.object == "MetalLB";
+    for finding in findings.iter_mut().filter(about_metallb) {
+        finding.message += ". Up to 0.15, its speakers have the agents' metrics port, 7472, so install with --set \
+                            lbnodeagent.metricsPort=7933";
+    }
 }

@@ -9,6 +9,7 @@ use ipnet::IpNet;
 use serde::Serialize;
 use strum::{Display, EnumIter};
 
+use crate::cluster_view::Symptom;
 use crate::logs::contains_term;
 use crate::render::{TextColor, TextStyle};
 
@@ -80,6 +81,8 @@ pub struct FindingCode {
     /// Such as `PLB301`.
     pub name: &'static str,
     pub severity: Severity,
+    /// The symptoms that this problem can cause. `explain` presents it as the cause of no other symptom.
+    pub symptoms: &'static [Symptom],
     /// The problem in a few words.
     pub title: &'static str,
     /// The cause and its effect, in Markdown.
@@ -90,7 +93,7 @@ pub struct FindingCode {
 
 impl FindingCode {
     /// A finding with this code.
-    pub(crate) fn finding(&self, object: impl AsRef<str>, message: impl AsRef<str>) -> Finding {
+    pub fn finding(&self, object: impl AsRef<str>, message: impl AsRef<str>) -> Finding {
         Finding {
             area: area_of_code(self.name),
             severity: self.severity,
@@ -98,6 +101,7 @@ impl FindingCode {
             object: sanitize_line(object.as_ref()).into_owned(),
             message: sanitize_line(message.as_ref()).into_owned(),
             scope: Scope::for_object(self, object.as_ref()),
+            symptoms: self.symptoms.to_vec(),
         }
     }
 }
@@ -142,11 +146,6 @@ impl Scope {
             _ => Self::Unserved,
         }
     }
-
-    /// Whether the finding is about a Service's own settings, or its group's.
-    pub(crate) const fn is_configuration(&self) -> bool {
-        matches!(self, Self::Service(_) | Self::Group(_))
-    }
 }
 
 /// A problem of one object.
@@ -162,12 +161,21 @@ pub struct Finding {
     pub message: String,
     #[serde(skip)]
     pub(crate) scope: Scope,
+    /// The symptoms of its code, without those that this instance can't cause.
+    #[serde(skip)]
+    pub(super) symptoms: Vec<Symptom>,
 }
 
 impl Finding {
     /// Replaces the scope that follows from the object.
     pub(super) fn with_scope(self, scope: Scope) -> Self {
         Self { scope, ..self }
+    }
+
+    /// Rules out one of the code's symptoms.
+    pub(super) fn without_symptom(mut self, symptom: Symptom) -> Self {
+        self.symptoms.retain(|it| *it != symptom);
+        self
     }
 
     /// Whether the agents act independently. They then also take each other for foreign hosts.

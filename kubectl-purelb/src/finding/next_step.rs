@@ -1,13 +1,65 @@
-//! The next step after a verdict. The counters end at the nodes, so a step may only say where to look.
+//! The next step if no finding explains a symptom. The counters end at the nodes, so a step may only say where to look.
+
+use std::collections::BTreeSet;
 
 use crds::{Family, ServiceKey};
 use decisions::placement::plan::ManagedService;
 
-use crate::cluster_view::{AssignedVip, ClusterView};
+use super::causes::Diagnosis;
+use crate::cluster_view::{AgentLiveness, AssignedVip, ClusterView, Symptom};
 use crate::render::{join_first, text_if};
 use crate::verdict::{Health, MIN_ATTEMPTS, PortVerdict, Verdict};
 
-pub(crate) fn suggest_step(view: &ClusterView<'_>, key: &ServiceKey, port: &PortVerdict<'_>) -> String {
+/// How long a router may keep sending to a VIP's former node, if it has missed the gratuitous ARP.
+const STALE_NEIGHBOR_SECONDS: i64 = 300;
+
+/// The Service's health, and the next step.
+pub(crate) fn step_for_symptom(diagnosis: &Diagnosis<'_>) -> (Health, String) {
+    let &Diagnosis { view, key, managed, .. } = diagnosis;
+    let port = &diagnosis.port;
+    match diagnosis.symptom {
+        Symptom::NoAddress | Symptom::NotAnnounced => {
+            return (Health::Degraded, "If this lasts, run kubectl purelb check".to_owned());
+        }
+        Symptom::NoEndpoints if let Some((_, step)) = view.endpoint_fault(key) => {
+            return (view.health_without_pods(key), step);
+        }
+        Symptom::NoPackets | Symptom::Answered | Symptom::Unknown => {
+            if let Some(node) = view.dead_nodes.iter().find(|node| may_lose_clients(diagnosis, node)) {
+                let step = format!("Check node {node}: the other nodes can't reach it");
+                return (Health::Degraded, step);
+            }
+            if let Some(gap) = view.service_traffic_gaps(key, managed).first() {
+                return (Health::Unknown, format!("Traffic counters are {gap}"));
+            }
+        }
+        Symptom::NoEndpoints | Symptom::Refused | Symptom::NoReply | Symptom::RepliesLost => {}
+    }
+    (port.health, suggest_step(view, key, port))
+}
+
+/// Whether some of a Service's clients may still be sent to a dead node, where nothing counts them.
+fn may_lose_clients(diagnosis: &Diagnosis<'_>, node: &str) -> bool {
+    let view = diagnosis.view;
+    let had_vip = |vip: &AssignedVip| {
+        let Some(owner) = vip.announcement.owner() else {
+            // By the time its report is overdue, routers have dropped its routes.
+            let agent = view.agents.get(node);
+            return agent.is_some_and(|it| it.routing_daemon().is_some() && it.liveness == AgentLiveness::Reporting);
+        };
+        let status = view.agents.get(owner).and_then(|agent| agent.status);
+        let last_move = status.and_then(|status| status.moves.iter().find(|moved| moved.ip.parse() == Ok(vip.ip)));
+        let moved_at = last_move.and_then(|it| it.time.as_ref().filter(|_| it.from.as_deref() == Some(node)));
+        owner == node || moved_at.is_some_and(|time| view.seconds_since(time.0) <= STALE_NEIGHBOR_SECONDS)
+    };
+
+    let has_pod = view
+        .announced_service(diagnosis.key)
+        .is_some_and(|it| it.has_pod_on(node));
+    diagnosis.managed.vips.iter().any(had_vip) || has_pod && diagnosis.symptom != Symptom::NoPackets
+}
+
+pub(super) fn suggest_step(view: &ClusterView<'_>, key: &ServiceKey, port: &PortVerdict<'_>) -> String {
     if let Some((fault, step)) = view.endpoint_fault(key) {
         return format!("It has {fault}. {step}");
     }
@@ -26,7 +78,7 @@ pub(crate) fn suggest_step(view: &ClusterView<'_>, key: &ServiceKey, port: &Port
         Verdict::NoReply => after_no_reply(view, key, service, port),
         Verdict::Unacknowledged => after_lost_replies(port, &managed.vips),
         Verdict::Answered => after_answers(port, view.idle_family(key)),
-        _ if port.counts.is_zero() => without_packets(view, key, &managed.vips),
+        _ if port.counts.is_zero() => without_packets(view, &managed.vips),
         _ => "Long-lived connections look like this. If new clients fail, check their address and port".to_owned(),
     };
     mention_latest_attempts(port, step)
@@ -94,8 +146,11 @@ fn after_no_reply(
 
     match port.family.filter(|_| port.working_family.is_some()) {
         Some(family) => format!("Check the nodes' {family} routes, forwarding and firewall, and any NetworkPolicy"),
-        None => "Look for a NetworkPolicy that doesn't allow the client IPs, a firewall, a hung Pod, or a broken Pod \
-                 network between the nodes"
+        None if service.is_traffic_local => "Look for a NetworkPolicy that doesn't allow the client IPs, a kube-proxy \
+                                             with the wrong node name, a firewall, or a hung Pod"
+            .to_owned(),
+        None => "Look for a NetworkPolicy that doesn't allow the client IPs, a firewall, a hung Pod, a kube-proxy \
+                 fault, or a broken Pod network between the nodes"
             .to_owned(),
     }
 }
@@ -122,11 +177,11 @@ fn after_answers(port: &PortVerdict<'_>, idle_family: Option<Family>) -> String 
     let family = idle_family.map(|family| format!(" over {family}")).unwrap_or_default();
     format!(
         "A client that can't connect{family} isn't reaching the cluster: check firewalls and routes on its way. If it \
-         connects and then hangs, check the MTU and the application"
+         connects and then hangs or is reset, check the MTU and the application"
     )
 }
 
-fn without_packets(view: &ClusterView<'_>, key: &ServiceKey, vips: &[AssignedVip]) -> String {
+fn without_packets(view: &ClusterView<'_>, vips: &[AssignedVip]) -> String {
     let Some(vip) = vips.first() else {
         return "If clients fail, check their address and port".to_owned();
     };
@@ -150,12 +205,14 @@ fn without_packets(view: &ClusterView<'_>, key: &ServiceKey, vips: &[AssignedVip
     };
     format!(
         "If clients fail, {step}. {}, and requests from nodes or from the last 6 s aren't counted",
-        describe_open_ports(view, key)
+        describe_open_ports(view, vip)
     )
 }
 
-fn describe_open_ports(view: &ClusterView<'_>, key: &ServiceKey) -> String {
-    let ports: Vec<_> = view.service_ports(key).collect();
+/// The ports of all Services that share the VIP.
+fn describe_open_ports(view: &ClusterView<'_>, vip: &AssignedVip) -> String {
+    let holders = view.ledger.services_holding(vip.ip);
+    let ports: BTreeSet<_> = holders.flat_map(|key| view.service_ports(key)).collect();
     let list = join_first(
         ports.iter().map(|(port, protocol)| format!("{port}/{protocol}")),
         4,

@@ -16,7 +16,8 @@ use super::codes::{
 };
 use super::distributions::internal_ips;
 use super::model::{Finding, FindingCode, Scope};
-use crate::cluster_view::{AgentLiveness, AgentView, ClusterView};
+use super::other_balancers::session_hint;
+use crate::cluster_view::{AgentLiveness, AgentView, ClusterView, Symptom};
 use crate::render::{describe_dsr, join_first};
 
 const MAX_LISTED_NODES: usize = 4;
@@ -249,7 +250,15 @@ fn check_reported_problems(view: &ClusterView<'_>) -> Vec<Finding> {
                 _ if agent.is_excluded || agent.config.is_none() => continue,
                 _ => (&PLB206, announcer),
             };
-            findings.push(code.finding(format!("Node {name}"), problem.message).with_scope(scope));
+            let mut finding = code.finding(format!("Node {name}"), &problem.message).with_scope(scope);
+            // After a configuration error, a node keeps serving with its last valid settings.
+            if matches!(
+                problem.known_reason(),
+                Some(ProblemReason::Configuration | ProblemReason::Bgp)
+            ) {
+                finding = finding.without_symptom(Symptom::NoReply);
+            }
+            findings.push(finding);
         }
     }
 
@@ -369,8 +378,11 @@ fn check_bgp_sessions(view: &ClusterView<'_>) -> Vec<Finding> {
         for session in daemon.sessions.iter().filter(|session| session.state != "Established") {
             let message = format!(
                 "{}'s session with {} is not established ({}), so routers behind it do not learn this node's \
-                 addresses. Check the neighbour and the settings of both sides",
-                daemon.name, session.neighbor, session.state
+                 addresses. Check the neighbour and the settings of both sides{}",
+                daemon.name,
+                session.neighbor,
+                session.state,
+                session_hint(view.cluster)
             );
             let family = session.neighbor.parse().ok().map(Family::of);
             findings.push(

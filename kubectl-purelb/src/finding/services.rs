@@ -6,8 +6,9 @@ use crds::annotations::{self, BRAND, IgnoredAnnotation};
 use crds::lbnode::UnadvertisedReason;
 use crds::service::{annotation, ingress, is_load_balancer, non_vip_ingress};
 use crds::servicegroup::Group;
-use crds::{ServiceKey, conflict};
+use crds::{Family, ServiceKey, conflict};
 use decisions::allocation::claim::AddressClaim;
+use decisions::allocation::decide::decide_addresses;
 use decisions::allocation::foreign_request::ForeignRequest;
 use decisions::allocation::ingress_ownership::IngressOwnership;
 use decisions::allocation::{cluster_addresses, lint};
@@ -16,14 +17,16 @@ use kube::ResourceExt;
 
 use super::aggregation::check_aggregation;
 use super::codes::{
-    PLB109, PLB401, PLB402, PLB403, PLB404, PLB410, PLB411, PLB412, PLB413, PLB414, PLB415, PLB416, PLB417, PLB418,
-    PLB419, PLB420, PLB421, PLB422, PLB423, PLB424, PLB425, PLB426, PLB427, PLB430, PLB431, PLB432, PLB433, PLB434,
+    PLB109, PLB114, PLB401, PLB402, PLB403, PLB404, PLB410, PLB411, PLB412, PLB413, PLB414, PLB415, PLB416, PLB417,
+    PLB418, PLB419, PLB420, PLB422, PLB423, PLB424, PLB425, PLB426, PLB427, PLB430, PLB431, PLB432, PLB433, PLB434,
     PLB435, PLB439, PLB447, PLB448,
 };
 use super::model::{Finding, FindingCode};
+use super::other_balancers::{check_abandoned_class, check_foreign_address, find_writer};
 use super::routing_daemons::check_pod_nodes;
 use super::traffic::check_traffic;
-use crate::cluster_view::{AgentView, AnnouncementState, AssignedVip, ClusterView, ServiceView};
+use crate::cluster_view::{AgentView, AnnouncementState, AssignedVip, ClusterView, ServiceView, Symptom};
+use crate::logs::contains_term;
 use crate::render::{format_age, join_all, join_first, shell_command};
 
 pub(super) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
@@ -35,6 +38,7 @@ pub(super) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
         } else {
             let warning = lint::lint_class(service, &view.classes);
             findings.extend(warning.map(|warning| PLB404.finding(service_title(&key), warning.message)));
+            findings.extend(check_abandoned_class(view.cluster, service));
         }
     }
     findings
@@ -84,44 +88,47 @@ pub(super) fn check_purelb_takeover(view: &ClusterView<'_>) -> impl Iterator<Ite
     })
 }
 
+/// Finds Services whose static IP was edited after PureLB had assigned an address. PureLB ignores such an edit.
+pub(super) fn check_ignored_static_ips(view: &ClusterView<'_>) -> impl Iterator<Item = Finding> {
+    view.services.iter().filter_map(|(key, managed)| {
+        let (IngressOwnership::Adopted(held), Some(request)) = (&managed.ownership, managed.request()) else {
+            return None;
+        };
+        let has_pin = |ip: IpAddr| request.pinned.iter().any(|pin| Family::of(*pin) == Family::of(ip));
+        let old = held.iter().find(|ip| has_pin(**ip) && !request.is_pinned(**ip))?;
+
+        let requested = join_all(&request.pinned, " and ");
+        let when = match decide_addresses(&view.ledger, request, held) {
+            Ok(_) => "when you install",
+            Err(_) => "once that is possible",
+        };
+        let message = format!(
+            "PureLB has left it at {old}, although it requests {requested}. It moves to {requested} {when}. To keep \
+             {old}, request that address first"
+        );
+        Some(PLB114.finding(service_title(key), message))
+    })
+}
+
 fn service_title(key: &ServiceKey) -> String {
     format!("Service {key}")
 }
 
 pub(crate) fn check_service(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_>) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    if let Some(warning) = lint::lint_metadata(managed.service, &view.ledger) {
-        let code = annotation_error_code(view, managed.service);
-        findings.push(code.finding(service_title(key), warning.message));
-    }
-    findings.extend(check_pending(view, key, managed));
+    let mut findings = check_settings(view, key, managed);
     findings.extend(check_right_to_address(view, key, managed));
     findings.extend(check_traffic(view, key));
-    if let Some(unapplied) = &managed.unapplied {
-        let code = if unapplied.is_requested { &PLB424 } else { &PLB425 };
-        findings.push(code.finding(service_title(key), &unapplied.message));
-    }
-
     match &managed.ownership {
-        IngressOwnership::Foreign(foreign_ips) => {
-            let message = format!(
-                "another controller gave it {}, so it gets no address here. To have it handled here: kubectl purelb \
-                 move {key}. To leave it to the other controller, create it again with that controller's \
-                 loadBalancerClass",
-                foreign_ips.join(", ")
-            );
-            findings.push(PLB421.finding(service_title(key), message));
-        }
-        IngressOwnership::Overwritten { foreign, managed: ips } if managed.pending.is_none() => {
-            let message = format!(
-                "another controller wrote {} into its status, where {} was. Stop that controller, or make it ignore \
-                 this Service",
+        IngressOwnership::Foreign(ips) => findings.push(check_foreign_address(view.cluster, managed.service, ips)),
+        IngressOwnership::Overwritten { foreign, managed: ips } => {
+            let change = format!(
+                "wrote {} into its status, where {} was",
                 foreign.join(", "),
                 join_all(ips, " and ")
             );
-            findings.push(PLB419.finding(service_title(key), message));
+            findings.push(check_overwritten(view, key, managed, &change));
         }
-        IngressOwnership::Managed(ips) => findings.extend(check_status(key, managed.service, ips)),
+        IngressOwnership::Managed(ips) => findings.extend(check_status(view, key, managed.service, ips)),
         _ => {}
     }
 
@@ -146,17 +153,86 @@ pub(crate) fn check_service(view: &ClusterView<'_>, key: &ServiceKey, managed: &
     let aggregation = check_aggregation(view, key, managed);
     findings.extend(aggregation.map(|(code, message)| code.finding(service_title(key), message)));
     findings.extend(managed.vips.iter().filter_map(|vip| check_group_exists(view, key, vip)));
-    if let Some(announced) = view.announced_service(key)
-        && !announced.has_endpoints
-        && view.cluster.was_read("endpointslices")
-        && !managed.vips.is_empty()
+    if let Some((fault, step)) = view
+        .endpoint_fault(key)
+        .filter(|_| view.announced_service(key).is_some())
     {
-        let step = view.endpoint_fault(key).map(|(_, step)| step);
-        let step = step.as_deref().unwrap_or("Check the Pods that it selects");
-        let message = format!("it has no ready endpoint, so connections are refused. {step}");
+        let message = format!("it has {fault}, so connections fail. {step}");
         findings.push(PLB435.finding(service_title(key), message));
     }
     findings
+}
+
+/// Finds settings that are wrong, refused or without effect. They leave a VIP working, so they explain missing packets
+/// only if they concern a static IP that the Service lacks, to which its clients may be sending.
+fn check_settings(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_>) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if let Some(warning) = lint::lint_metadata(managed.service, &view.ledger) {
+        let code = annotation_error_code(view, managed.service);
+        findings.push(code.finding(service_title(key), warning.message));
+    }
+    if !matches!(managed.ownership, IngressOwnership::Overwritten { .. }) {
+        findings.extend(check_pending(view, key, managed));
+    }
+    if let Some(unapplied) = &managed.unapplied {
+        let code = if unapplied.is_requested { &PLB424 } else { &PLB425 };
+        findings.push(code.finding(service_title(key), &unapplied.message));
+    }
+
+    let narrow = |finding: Finding| {
+        let terms = unmet_static_ips(managed);
+        if terms.iter().any(|term| contains_term(&finding.message, term)) {
+            finding
+        } else {
+            finding.without_symptom(Symptom::NoPackets)
+        }
+    };
+    findings.into_iter().map(narrow).collect()
+}
+
+/// The addresses that a Service's manifest lists but the Service lacks, and the annotations that list them.
+fn unmet_static_ips(managed: &ServiceView<'_>) -> Vec<String> {
+    let is_missing = |text: &&str| !managed.vips.iter().any(|vip| text.parse() == Ok(vip.ip));
+    let has_static_ip = managed.request().is_some_and(|request| !request.pinned.is_empty());
+    let labels = managed.service.labels().iter();
+
+    let mut terms = Vec::new();
+    for (key, value) in managed.service.annotations().iter().chain(labels) {
+        let meaning = match annotations::diagnose_ignored_key(key) {
+            Some(IgnoredAnnotation::Foreign { ours, .. }) => Some(ours),
+            Some(IgnoredAnnotation::Misspelt { meant }) => meant,
+            None => Some(key.as_str()),
+        };
+        if meaning != Some(annotations::ADDRESSES) {
+            continue;
+        }
+
+        let listed = value.split(',').map(str::trim).filter(|text| !text.is_empty());
+        let missing: Vec<&str> = listed.filter(is_missing).collect();
+        // The parser keeps no value of an annotation that the allocator doesn't read.
+        if !missing.is_empty() || value.is_empty() && !has_static_ip {
+            terms.push(key.clone());
+        }
+        terms.extend(missing.into_iter().map(ToOwned::to_owned));
+    }
+
+    let specs = managed.service.spec.iter();
+    let fields = specs.flat_map(|spec| spec.load_balancer_ip.iter().chain(spec.external_ips.iter().flatten()));
+    let listed = fields.map(String::as_str).filter(|text| !text.is_empty());
+    terms.extend(listed.filter(is_missing).map(ToOwned::to_owned));
+    terms
+}
+
+fn check_overwritten(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView<'_>, change: &str) -> Finding {
+    let message = match (find_writer(view.cluster, managed.service), &managed.pending) {
+        (Some(writer), _) => format!(
+            "another controller, probably {}, {change}. {}",
+            writer.name, writer.advice
+        ),
+        (None, Some(pending)) => pending.message.clone(),
+        (None, None) => format!("another controller {change}. Stop that controller, or make it ignore this Service"),
+    };
+    PLB419.finding(service_title(key), message)
 }
 
 /// Finds a running Service that the groups' namespace rules would refuse today.
@@ -236,16 +312,19 @@ fn check_pods_reachable(view: &ClusterView<'_>, key: &ServiceKey, vip: &Assigned
 }
 
 /// Finds a recorded address that kube-proxy does not serve.
-fn check_status(key: &ServiceKey, service: &Service, recorded: &[IpAddr]) -> Option<Finding> {
+fn check_status(view: &ClusterView<'_>, key: &ServiceKey, service: &Service, recorded: &[IpAddr]) -> Option<Finding> {
     let (shown, unserved) = (ingress(service), non_vip_ingress(service));
     let ip = recorded
         .iter()
         .find(|ip| !shown.contains(ip) || unserved.contains(ip))?;
-    let message = format!(
-        "another client has removed {ip} from its status, or changed its ipMode. Look for the WriteUndone event: \
-         kubectl describe service -n {} {}",
-        key.namespace, key.name
-    );
+    let change = format!("has removed {ip} from its status, or changed its ipMode");
+    let message = match find_writer(view.cluster, service) {
+        Some(writer) => format!("another client, probably {}, {change}. {}", writer.name, writer.advice),
+        None => format!(
+            "another client {change}. Look for the WriteUndone event: kubectl describe service -n {} {}",
+            key.namespace, key.name
+        ),
+    };
     Some(PLB426.finding(service_title(key), message))
 }
 
@@ -261,8 +340,9 @@ fn check_group_exists(view: &ClusterView<'_>, key: &ServiceKey, vip: &AssignedVi
     }
 
     let message = format!(
-        "it keeps {} of ServiceGroup \"{group}\", which is gone. Create the group again, or request an address from \
-         another one: kubectl annotate service -n {} {} purelb.io/re-evaluate=true",
+        "it keeps {} of ServiceGroup \"{group}\", which is gone. Create the group again. Or, to get an address from \
+         another one, run this once, and don't commit the annotation: kubectl annotate service -n {} {} \
+         purelb.io/re-evaluate=true",
         vip.ip, key.namespace, key.name
     );
     Some(PLB447.finding(service_title(key), message))
@@ -320,13 +400,13 @@ fn check_pending(view: &ClusterView<'_>, key: &ServiceKey, managed: &ServiceView
         return is_overdue.then(|| PLB420.finding(service_title(key), message));
     };
 
-    let since = pending.since.map(|since| format!(" for {}", view.age_text(since)));
+    let since = pending.since.map(|since| format!(" (for {})", view.age_text(since)));
     let state = if pending.is_partial {
         "has only some of the addresses that it asks for"
     } else if managed.vips.is_empty() {
         "has no address"
     } else {
-        "does not have what it asks for"
+        "does not have the address that it requests"
     };
     let is_sharing_conflict = pending.reason == "SharingKeyConflict";
     let commands = is_sharing_conflict.then(|| consent_commands(view, key, managed));

@@ -1,9 +1,9 @@
-//! A Service's verdict in words, and the finding about failing connections.
+//! A Service's verdict in words, and the finding about failing connections, and the overviews' summary.
 
 use crds::ServiceKey;
 
-use super::codes::PLB449;
-use super::model::Finding;
+use super::codes::{PLB435, PLB449};
+use super::model::{Finding, Severity};
 use super::next_step::suggest_step;
 use crate::cluster_view::ClusterView;
 use crate::render::{TextColor, format_bytes, join_all, join_first, pluralize, text_if};
@@ -45,21 +45,56 @@ pub(crate) fn describe_verdict(view: &ClusterView<'_>, key: &ServiceKey, port: &
     format!("{observed} in the {}{nodes}", view.counted_period(key, port.is_recent))
 }
 
-pub(crate) fn count_failing_services(findings: &[Finding]) -> usize {
-    findings.iter().filter(|finding| finding.code == PLB449.name).count()
-}
-
 pub(crate) fn describe_failing_services(count: usize) -> String {
     format!("{} with failed connections", pluralize(count, "Service"))
 }
 
-/// Such as `1 Service with failed connections, 2 warnings`. `None` without any problem.
-pub(crate) fn summarize_problems(errors: usize, failing: usize, warnings: usize) -> Option<(String, TextColor)> {
-    let parts = [
-        (errors > 0).then(|| pluralize(errors, "error")),
-        (failing > 0).then(|| describe_failing_services(failing)),
-        (warnings > 0).then(|| pluralize(warnings, "warning")),
-    ];
-    let color = if errors > 0 { TextColor::Red } else { TextColor::Yellow };
-    (errors + failing + warnings > 0).then(|| (join_all(parts.iter().flatten(), ", "), color))
+pub(crate) fn describe_missing_endpoints(count: usize) -> String {
+    format!("{} without endpoints", pluralize(count, "Service"))
+}
+
+/// Everything that keeps an overview from saying "all is well".
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ProblemCounts {
+    pub(crate) errors: usize,
+    pub(crate) warnings: usize,
+    pub(crate) failing_services: usize,
+    pub(crate) services_without_endpoints: usize,
+}
+
+impl ProblemCounts {
+    pub(crate) fn from_findings(findings: &[Finding]) -> Self {
+        let count = |code: &str| findings.iter().filter(|finding| finding.code == code).count();
+        Self {
+            errors: Severity::Error.count_in(findings),
+            warnings: Severity::Warning.count_in(findings),
+            failing_services: count(PLB449.name),
+            services_without_endpoints: count(PLB435.name),
+        }
+    }
+
+    /// Such as `1 Service with failed connections, 2 warnings`, followed by `advice`. `None` if all is well.
+    pub(crate) fn summarize(self, advice: &str) -> Option<(String, TextColor)> {
+        let (failing, without_endpoints) = (self.failing_services, self.services_without_endpoints);
+        if self.errors + failing + self.warnings == 0 {
+            // Such a Service may be scaled to zero on purpose.
+            let verb = if without_endpoints == 1 { "has" } else { "have" };
+            let services = pluralize(without_endpoints, "Service");
+            let text = format!("no errors or warnings, but {services} {verb} no ready endpoint");
+            return (without_endpoints > 0).then_some((text, TextColor::Bold));
+        }
+
+        let parts = [
+            (self.errors > 0).then(|| pluralize(self.errors, "error")),
+            (failing > 0).then(|| describe_failing_services(failing)),
+            (self.warnings > 0).then(|| pluralize(self.warnings, "warning")),
+            (without_endpoints > 0).then(|| describe_missing_endpoints(without_endpoints)),
+        ];
+        let color = if self.errors > 0 {
+            TextColor::Red
+        } else {
+            TextColor::Yellow
+        };
+        Some((join_all(parts.iter().flatten(), ", ") + advice, color))
+    }
 }

@@ -268,6 +268,12 @@ function renderHeader() {
     .filter(Boolean)
     .join(", ");
   const caveat = page.traffic.gaps.length ? ", but traffic is unchecked" : "";
+  const withoutEndpoints = header.servicesWithoutEndpoints;
+  const services = pluralize(withoutEndpoints, "Service");
+  // A Service without endpoints may be scaled to zero on purpose.
+  const calmSummary = withoutEndpoints
+    ? dot("warn", `no errors or warnings, but ${services} ${withoutEndpoints === 1 ? "has" : "have"} no ready endpoint`)
+    : dot("", `all is well${caveat}`);
 
   replaceContent(
     byId("summary"),
@@ -276,7 +282,8 @@ function renderHeader() {
     header.allocatorAlive ? dot("", `${header.allocator} is active`) : dot("bad", "no allocator is active"),
     dot(header.announced < header.addresses ? "bad" : "", `${header.announced}/${header.addresses} VIPs announced`),
     header.waiting ? dot("bad", `${pluralize(header.waiting, "Service")} pending`) : null,
-    problemCounts ? dot(isFailing() ? "bad" : "warn", problemCounts) : dot("", `all is well${caveat}`),
+    problemCounts ? dot(isFailing() ? "bad" : "warn", problemCounts) : calmSummary,
+    problemCounts && withoutEndpoints ? dot("warn", `${services} without endpoints`) : null,
   );
 }
 
@@ -1239,7 +1246,12 @@ const describeVerdict = ({ family, verdict }) => `${family ? `${family}: ` : ""}
 
 function explanationView(item) {
   const factsAbout = (about) => item.facts.filter((fact) => fact.about === about).map((fact) => fact.said);
-  const stages = item.steps ? [...item.steps, { name: "counted", state: TRAFFIC_STEP_STATES[item.trafficHealth] }] : [];
+  // The last step covers endpoints and counters, which the dialog shows separately.
+  const lastStages = [
+    { name: "traffic", state: item.endpointState },
+    { name: "counted", state: TRAFFIC_STEP_STATES[item.trafficHealth] },
+  ];
+  const stages = item.steps ? [...item.steps.slice(0, -1), ...lastStages] : [];
   const inSteps = new Set(stages.map((step) => step.name));
   const steps = stages.map((step) =>
     el(
@@ -1260,6 +1272,7 @@ function explanationView(item) {
     {},
     el("p", { class: `headline ${HEALTH_CLASSES[item.health]}` }, item.headline),
     el("p", { class: "said" }, item.nextStep),
+    item.also ? el("p", { class: "said" }, item.also) : null,
     steps.length ? el("div", { class: "steps", role: "list", "aria-label": "from request to traffic" }, steps) : null,
     item.findings.map((finding) =>
       div(

@@ -50,8 +50,8 @@ fn second_host_with_announced_vip_is_an_error() {
     let cluster = cluster_with_duplicate(0, "10.0.0.1", OTHER_MAC);
     assert_eq!(codes(&cluster), ["PLB431"]);
     assert_contains(&finding_message(&cluster, "PLB431"), &[OTHER_MAC, "reboot it"]);
-    let headline = "default/web has 10.0.0.1, but another host has 10.0.0.1 too.";
-    assert_contains(&explain_web(&cluster), &[headline, OTHER_MAC, "a, eth0"]);
+    let step = "\nPLB431: a announces 10.0.0.1, but the host with MAC address";
+    assert_contains(&explain_web(&cluster), &[step, OTHER_MAC, "a, eth0"]);
 }
 
 #[test]
@@ -165,7 +165,11 @@ fn nodes_with_the_same_ip_are_named() {
     assert_eq!(codes_and_objects(&cluster), [("PLB228", "Node a, b, c".to_owned())]);
     assert_contains(
         &explain_web(&cluster),
-        &["but several nodes have the same IP", "10.0.2.15", "--node-ip"],
+        &[
+            "\nPLB228 (split brain): these nodes have the same",
+            "10.0.2.15",
+            "--node-ip",
+        ],
     );
 
     (cluster.agent_daemonset, cluster.lbnodes) = (None, Vec::new());

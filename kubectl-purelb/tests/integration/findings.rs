@@ -816,7 +816,7 @@ fn settings_that_addresses_do_not_follow_name_the_next_step() {
         );
         let output = render_table(&explain::explain_target(&ClusterView::new(&cluster), "web", "default").unwrap());
         assert!(
-            output.contains("not all of its settings apply") && output.contains(expected),
+            output.contains("\nAlso: a Service's addresses do not match its settings") && output.contains(expected),
             "{output}"
         );
     }

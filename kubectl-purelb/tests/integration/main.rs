@@ -3,6 +3,7 @@
 
 mod api_address;
 mod check;
+mod clocks;
 mod commands;
 mod common_mistakes;
 mod dashboard;
@@ -19,11 +20,14 @@ mod manifests;
 mod move_safety;
 mod network_faults;
 mod network_plugins;
+mod network_policies;
 mod node_subnets;
 mod other_balancers;
 mod preemption;
 mod routed_addresses;
+mod symptoms;
 mod tenants;
 mod top;
 mod traffic;
 mod untrusted_text;
+mod word_wrap;

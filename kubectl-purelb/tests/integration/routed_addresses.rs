@@ -16,7 +16,7 @@ use crate::traffic::{add_traffic, list_problems, second_line, with_counters};
 const LOCAL_SERVICE: &str = "{apiVersion: v1, kind: Service, metadata: {name: new},
     spec: {type: LoadBalancer, externalTrafficPolicy: Local, ports: [{port: 80}]}}";
 
-fn routed_group(pool_fields: &str, spec_fields: &str) -> String {
+pub(crate) fn routed_group(pool_fields: &str, spec_fields: &str) -> String {
     format!(
         "{{apiVersion: purelb.io/v2, kind: ServiceGroup, metadata: {{name: default, namespace: purelb}},
           spec: {{remote: {{v4pool: {{pool: 10.9.0.0/24, subnet: 10.9.0.0/24{pool_fields}}}}}{spec_fields}}}}}"
@@ -24,7 +24,7 @@ fn routed_group(pool_fields: &str, spec_fields: &str) -> String {
 }
 
 /// `web` has 10.9.0.1, the policy Local and a Pod on node a. All nodes have some routed address.
-fn cluster_with_group(group: &str) -> ClusterSnapshot {
+pub(crate) fn cluster_with_group(group: &str) -> ClusterSnapshot {
     let service = "{kind: Service, metadata: {name: web},
         spec: {type: LoadBalancer, clusterIP: 10.96.0.1, externalTrafficPolicy: Local, ports: [{port: 80}]},
         status: {loadBalancer: {ingress: [{ip: 10.9.0.1}]}, conditions: [{type: purelb.io/Granted, status: 'True',
@@ -134,7 +134,7 @@ fn installation_without_agents_has_no_error() {
 }
 
 /// Only the nodes with these indices have a routing daemon, whose session is established.
-fn run_daemons_on(cluster: &mut ClusterSnapshot, nodes: &[usize]) {
+pub(crate) fn run_daemons_on(cluster: &mut ClusterSnapshot, nodes: &[usize]) {
     let daemon = json!({"name": "bird", "established": "1/1",
         "sessions": [{"neighbor": "10.0.0.254", "state": "Established"}]});
     for index in 0..3 {

@@ -321,7 +321,13 @@ fn dead_node_is_blamed_instead_of_its_survivors() {
         let status = agent_status(&mut cluster, survivor);
         (status.members, status.dead_nodes) = (2, vec!["a".to_owned()]);
     }
-    assert_eq!(codes_and_objects(&cluster), [("PLB201", "Node a".to_owned())]);
+    assert_eq!(
+        codes_and_objects(&cluster),
+        [
+            ("PLB201", "Node a".to_owned()),
+            ("PLB435", "Service default/web".to_owned())
+        ]
+    );
     assert!(second_line(&explain_web(&cluster)).starts_with("Check node a"));
 }
 
@@ -395,7 +401,7 @@ fn answered_service_with_a_mistake_is_not_failing() {
     let annotations = misspelt.services[0].annotations_mut();
     annotations.insert("purelb.io/allow-shared-ips".into(), "x".into());
     assert_eq!(health_of_web(&misspelt), ["degraded", "healthy"]);
-    assert!(second_line(&explain_web(&misspelt)).ends_with('?'));
+    assert!(explain_web(&misspelt).contains("\nAlso: an annotation is misspelt (PLB401).\n"));
 
     let ports = json!([{"port": 80}, {"name": "metrics", "port": 9090, "targetPort": "metrics"}]);
     cluster.services[0].spec.as_mut().unwrap().ports = serde_json::from_value(ports).unwrap();

@@ -59,6 +59,7 @@ fn render_formats<R: Report>(report: &R) -> [(&'static str, String); 5] {
     use OutputFormat::{Json, Name, Table, Wide, Yaml};
     [Table, Wide, Name, Json, Yaml].map(|format| {
         let style = TextStyle {
+            terminal_width: None,
             has_colors: false,
             is_wide: format == Wide,
         };

@@ -413,8 +413,8 @@ fn explain_missing_subnet(input: &StatusInput<'_>, ip: IpAddr, service: &Managed
         "annotate the Service with"
     };
     format!(
-        "{cause}, and no pool contains it any more. To get a new address, {step} purelb.io/re-evaluate=true. If the \
-         address is a static IP, request another one instead"
+        "{cause}, and no pool contains it any more. To get a new address, {step} purelb.io/re-evaluate=true \
+         (once, with kubectl). If the address is a static IP, request another one instead"
     )
 }
 

@@ -1,0 +1,140 @@
+//! Which finding explains a Service's symptom. Each code lists the symptoms that it can cause, and the rules here
+//! check whether one finding really fits.
+
+use crds::lbnode::{AnnouncementProblem, ESTABLISHED, UnadvertisedReason};
+use crds::{Family, ServiceKey, conflict};
+
+use super::model::{Finding, Scope, Severity};
+use crate::cluster_view::{AssignedVip, ClusterView, ServiceView, Symptom};
+use crate::verdict::PortVerdict;
+
+/// A Service with its symptom.
+pub(crate) struct Diagnosis<'a> {
+    pub(crate) view: &'a ClusterView<'a>,
+    pub(crate) key: &'a ServiceKey,
+    pub(crate) managed: &'a ServiceView<'a>,
+    pub(crate) port: PortVerdict<'a>,
+    pub(crate) symptom: Symptom,
+}
+
+impl<'a> Diagnosis<'a> {
+    pub(crate) fn new(view: &'a ClusterView<'a>, key: &'a ServiceKey, managed: &'a ServiceView<'a>) -> Self {
+        let port = view.service_verdict(key);
+        let symptom = view.symptom(key, &port);
+        Self {
+            view,
+            key,
+            managed,
+            port,
+            symptom,
+        }
+    }
+
+    /// The finding that explains the symptom best, if any can.
+    pub(crate) fn find_cause<'f>(&self, findings: &'f [Finding]) -> Option<&'f Finding> {
+        let causes = findings.iter().filter(|finding| self.is_caused_by(finding));
+        causes.min_by_key(|finding| (finding.severity, !is_specific(finding)))
+    }
+
+    /// The worst finding that is neither `cause` nor another description of the symptom.
+    pub(crate) fn find_other<'f>(&self, findings: &'f [Finding], cause: Option<&Finding>) -> Option<&'f Finding> {
+        let repeats_symptom = |finding: &Finding| match finding.code {
+            "PLB449" => true,
+            "PLB420" => self.symptom == Symptom::NoAddress,
+            "PLB430" | "PLB432" => matches!(self.symptom, Symptom::NotAnnounced | Symptom::NoEndpoints),
+            "PLB435" => self.symptom == Symptom::NoEndpoints,
+            _ => false,
+        };
+        let others = findings
+            .iter()
+            .filter(|it| cause.is_none_or(|cause| cause.code != it.code) && !repeats_symptom(it));
+        others.min_by_key(|finding| finding.severity)
+    }
+
+    fn is_caused_by(&self, finding: &Finding) -> bool {
+        let is_own = matches!(finding.scope, Scope::Service(_));
+        let mut vips = self.managed.vips.iter();
+        match self.symptom {
+            _ if !finding.can_cause(self.symptom) => false,
+            // A refusal or another controller's address would remain if the rest of the cluster were healthy.
+            Symptom::NoAddress => is_own || !self.managed.has_own_obstacle(),
+            Symptom::NotAnnounced => is_own || vips.any(|vip| vip.is_unannounced() && self.withholds(finding, vip)),
+            Symptom::NoPackets => vips.any(|vip| self.blocks_all_packets(finding, vip)),
+            Symptom::NoReply | Symptom::RepliesLost => self.concerns_failing_family(finding),
+            Symptom::NoEndpoints | Symptom::Refused | Symptom::Answered | Symptom::Unknown => true,
+        }
+    }
+
+    /// Whether a finding about a group, a node or the cluster fits the reason why no node announces a VIP.
+    fn withholds(&self, finding: &Finding, vip: &AssignedVip) -> bool {
+        use AnnouncementProblem::{Failed, InUse, Misrouted, NoEndpoint};
+
+        let reason = vip.announcement.reason().unwrap_or_default();
+        let problem = AnnouncementProblem::from_name(reason);
+        let unadvertised = UnadvertisedReason::from_name(reason);
+        match &finding.scope {
+            _ if reason == conflict::REASON => finding.is_split_brain(),
+            _ if finding.is_split_brain() || self.managed.ownership.has_foreign_entries() => false,
+            _ if matches!(problem, Some(NoEndpoint | InUse | Failed | Misrouted)) => false,
+            Scope::NextHop(..) => !self.has_bgp_session(vip),
+            _ => unadvertised != Some(UnadvertisedReason::NotExported),
+        }
+    }
+
+    /// A fault of some nodes stops all packets only if no other node receives the VIP's traffic.
+    fn blocks_all_packets(&self, finding: &Finding, vip: &AssignedVip) -> bool {
+        let faulty = match &finding.scope {
+            Scope::NextHop(..) => return !self.has_bgp_session(vip),
+            Scope::Announcers(nodes) | Scope::DataPath(nodes) => nodes.as_slice(),
+            Scope::Subnets(node, _) => std::slice::from_ref(node),
+            _ => return true,
+        };
+        let is_faulty = |node: &str| faulty.iter().any(|it| it == node);
+        match vip.announcement.owner() {
+            Some(owner) => is_faulty(owner),
+            None => self.view.next_hops(vip.ip).all(|(node, _)| is_faulty(node)),
+        }
+    }
+
+    fn has_bgp_session(&self, vip: &AssignedVip) -> bool {
+        let daemons = self
+            .view
+            .agents_routing(vip.ip)
+            .filter_map(|(_, it)| it.routing_daemon());
+        let mut sessions = daemons.flat_map(|daemon| &daemon.sessions);
+        sessions.any(|session| {
+            let family = session.neighbor.parse().ok().map(Family::of);
+            session.state == ESTABLISHED && family.is_none_or(|family| family == Family::of(vip.ip))
+        })
+    }
+
+    fn concerns_failing_family(&self, finding: &Finding) -> bool {
+        match (&finding.scope, self.port.family) {
+            (Scope::Addresses(ips), Some(family)) => ips.iter().any(|ip| Family::of(*ip) == family),
+            // Both families fail.
+            (Scope::Addresses(_), None) => !self.view.counts_families_apart(self.key),
+            _ => true,
+        }
+    }
+}
+
+impl Finding {
+    /// Whether this kind of problem can lead to a symptom.
+    pub fn can_cause(&self, symptom: Symptom) -> bool {
+        use Symptom::{NoPackets, NoReply, Refused, RepliesLost, Unknown};
+
+        if symptom == Unknown {
+            // Without counters, any fault that breaks traffic may be at work.
+            let breaks_traffic = |it: &Symptom| matches!(it, NoPackets | NoReply | Refused | RepliesLost);
+            return self.severity != Severity::Note && self.symptoms.iter().any(breaks_traffic);
+        }
+        self.symptoms.contains(&symptom)
+    }
+}
+
+/// These say more than a fault of some node, which may be unrelated.
+fn is_specific(finding: &Finding) -> bool {
+    matches!(finding.scope, Scope::Group(_) | Scope::NextHop(..))
+        || finding.is_split_brain()
+        || matches!(finding.code, "PLB419" | "PLB426" | "PLB431" | "PLB434")
+}

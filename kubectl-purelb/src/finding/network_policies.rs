@@ -1,0 +1,205 @@
+//! Finds network policies that rely on source NAT.
+//!
+//! With plain layer 2, the VIP's node replaces the source IP of a `Cluster` Service's packets, so a policy that admits
+//! only nodes and Pods lets all clients through. With direct server return (DSR), the policy sees the client's IP.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use crds::lbnode::ForwardingReason::{Disabled, NoKubeProxy};
+use crds::service::{ingress, is_traffic_local};
+use crds::{Family, ServiceKey};
+use decisions::placement::endpoint_slice::{NamedPort, protocol_number};
+use decisions::placement::plan::ForwardingMode;
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1::{ServicePort, ServiceSpec};
+use k8s_openapi::api::networking::v1::{NetworkPolicyPort, NetworkPolicySpec};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use kube::ResourceExt;
+use kube::core::{Selector, SelectorExt as _};
+
+use super::codes::PLB452;
+use super::distributions::internal_ips;
+use super::model::Finding;
+use crate::cluster_view::{ClusterView, ServiceView};
+use crate::network_policies::{Labels, PolicyNamespace};
+use crate::render::join_first;
+
+/// The networks that a Pod's policies admit to one port, each with its policy's name.
+type AdmittedNetworks = BTreeSet<(String, IpNet)>;
+
+pub(super) fn collect_findings(view: &ClusterView<'_>) -> Vec<Finding> {
+    if !may_use_dsr(view) {
+        return Vec::new();
+    }
+
+    let mut findings = Vec::new();
+    for namespace in &view.cluster.policy_namespaces {
+        let specs = namespace.specs.iter();
+        findings.extend(specs.filter_map(|(key, spec)| check_service(view, namespace, key, spec)));
+    }
+    findings
+}
+
+/// DSR needs kube-proxy and a second node. Before an installation, no agent reports its state.
+fn may_use_dsr(view: &ClusterView<'_>) -> bool {
+    let states = view.nodes_by_forwarding();
+    let mut reasons = states.iter().map(|(status, _)| status.known_reason());
+    let is_off = !states.is_empty() && reasons.all(|reason| matches!(reason, Some(Disabled | NoKubeProxy)));
+    !is_off && view.cluster.nodes.len() > 1 && view.cluster.network_plugins.cilium_mode.is_none()
+}
+
+fn check_service(
+    view: &ClusterView<'_>,
+    namespace: &PolicyNamespace,
+    key: &ServiceKey,
+    spec: &ServiceSpec,
+) -> Option<Finding> {
+    let managed = view.services.get(key)?;
+    let mode = forwarding_mode(view, key, managed, spec)?;
+    let selector = spec.selector.as_ref().filter(|selector| !selector.is_empty())?;
+
+    // A Service that is scaled to zero will get Pods with at least its selector's labels.
+    let is_selected = |labels: &&Labels| selector.iter().all(|(name, value)| labels.get(name) == Some(value));
+    let mut pods: Vec<&Labels> = namespace.pod_labels.iter().filter(is_selected).collect();
+    if pods.is_empty() {
+        pods.push(selector);
+    }
+
+    let mut ports = spec.ports.iter().flatten().filter(|port| uses_dsr(mode, port));
+    let admitted = ports.find_map(|port| {
+        let mut by_pod = pods.iter().filter_map(|pod| admitted_networks(namespace, pod, port));
+        by_pod.find_map(|admitted| only_cluster_networks(view, key, spec, &admitted))
+    })?;
+
+    let policies: BTreeSet<&String> = admitted.iter().map(|(policy, _)| policy).collect();
+    let networks: BTreeSet<&IpNet> = admitted.iter().map(|(_, network)| network).collect();
+    let message = format!(
+        "NetworkPolicy {} admits only node and Pod networks ({}). With direct server return (DSR), it sees the \
+         client source IPs, so it blocks clients in other networks. Set directServerReturn: false in the ServiceGroup, \
+         or allow the clients' networks as well as the node and Pod networks",
+        join_first(policies, 2, " and "),
+        join_first(networks, 4, ", ")
+    );
+    Some(PLB452.finding(format!("Service {key}"), message))
+}
+
+/// `None` if DSR makes no difference to the source IP that the Service's policies see.
+fn forwarding_mode(
+    view: &ClusterView<'_>,
+    key: &ServiceKey,
+    managed: &ServiceView<'_>,
+    spec: &ServiceSpec,
+) -> Option<ForwardingMode> {
+    let announced = view.announced_service(key);
+    let mode = if let Some(service) = announced {
+        ForwardingMode::for_service(view.api_cache.groups(), service)
+    } else {
+        // Another load balancer still serves it.
+        let ips = ingress(managed.service);
+        let mut groups = ips
+            .iter()
+            .filter_map(|ip| view.ledger.group(view.ledger.group_of(*ip)?));
+        if groups.any(|group| !group.returns_directly) {
+            ForwardingMode::Never
+        } else {
+            ForwardingMode::Auto
+        }
+    };
+
+    let is_sticky = spec.session_affinity.as_deref() == Some("ClientIP");
+    let is_plain = mode == ForwardingMode::Never
+        || mode == ForwardingMode::Auto && is_sticky
+        || announced.is_some_and(|service| service.has_other_proxy || service.has_ftp_port())
+        || view.api_cache.endpoints(key).any(|slice| slice.has_hints);
+    (!is_plain && !is_traffic_local(managed.service)).then_some(mode)
+}
+
+fn uses_dsr(mode: ForwardingMode, port: &ServicePort) -> bool {
+    let parsed = protocol_number(port.protocol.as_deref()).zip(u16::try_from(port.port).ok());
+    parsed.is_some_and(|(protocol, port)| {
+        let name = "".into();
+        mode.is_safe_for(&NamedPort { name, protocol, port })
+    })
+}
+
+/// The policies that select a Pod add up. Returns `None` if one of them admits every source.
+fn admitted_networks(namespace: &PolicyNamespace, pod: &Labels, port: &ServicePort) -> Option<AdmittedNetworks> {
+    let mut admitted = AdmittedNetworks::new();
+    for policy in &namespace.policies {
+        let spec = policy.spec.as_ref().filter(|spec| restricts_ingress(spec, pod));
+        for rule in spec.into_iter().flat_map(|spec| spec.ingress.iter().flatten()) {
+            let ports = rule.ports.as_deref().unwrap_or_default();
+            if !ports.is_empty() && !ports.iter().any(|allowed| may_match_port(allowed, port)) {
+                continue;
+            }
+
+            let peers = rule.from.as_ref().filter(|peers| !peers.is_empty())?;
+            let networks = peers.iter().filter_map(|it| it.ip_block.as_ref()?.cidr.parse().ok());
+            admitted.extend(networks.map(|network| (policy.name_any(), network)));
+        }
+    }
+    Some(admitted)
+}
+
+fn restricts_ingress(spec: &NetworkPolicySpec, pod: &Labels) -> bool {
+    let types = spec.policy_types.as_ref();
+    let selector = Selector::try_from(spec.pod_selector.clone().unwrap_or_default());
+    types.is_none_or(|types| types.iter().any(|it| it == "Ingress")) && selector.is_ok_and(|it| it.matches(pod))
+}
+
+/// The Pods' port names aren't read, so a name may match any number.
+fn may_match_port(allowed: &NetworkPolicyPort, port: &ServicePort) -> bool {
+    let target = port.target_port.clone().unwrap_or(IntOrString::Int(port.port));
+    let is_same_port = match (&allowed.port, &target) {
+        (Some(IntOrString::Int(first)), IntOrString::Int(number)) => {
+            (*first..=allowed.end_port.unwrap_or(*first)).contains(number)
+        }
+        (Some(IntOrString::String(name)), IntOrString::String(target)) => name == target,
+        _ => true,
+    };
+    is_same_port && protocol_number(allowed.protocol.as_deref()) == protocol_number(port.protocol.as_deref())
+}
+
+/// The admitted networks of the first IP family in which all of them belong to nodes or Pods.
+fn only_cluster_networks(
+    view: &ClusterView<'_>,
+    key: &ServiceKey,
+    spec: &ServiceSpec,
+    admitted: &AdmittedNetworks,
+) -> Option<AdmittedNetworks> {
+    let source_ranges = spec.load_balancer_source_ranges.iter().flatten();
+    let source_ranges: Vec<IpNet> = source_ranges.filter_map(|range| range.trim().parse().ok()).collect();
+    let is_admitted = |range: &IpNet| admitted.iter().any(|(_, network)| network.contains(range));
+    if !source_ranges.is_empty() && source_ranges.iter().all(is_admitted) {
+        return None;
+    }
+
+    let names = spec.ip_families.as_ref();
+    let mut families = [Family::V4, Family::V6].into_iter();
+    families.find_map(|family| {
+        let mut in_family = admitted.clone();
+        in_family.retain(|(_, network)| Family::of(network.addr()) == family);
+        let is_used = names.is_none_or(|names| names.contains(&family.to_string()));
+        let has_clients = in_family.iter().any(|(_, it)| !is_cluster_network(view, key, *it));
+        (is_used && !in_family.is_empty() && !has_clients).then_some(in_family)
+    })
+}
+
+/// Whether a network contains a node or a Pod, but isn't the whole Internet.
+fn is_cluster_network(view: &ClusterView<'_>, key: &ServiceKey, network: IpNet) -> bool {
+    let nodes = view.cluster.nodes.iter();
+    let endpoints = view.api_cache.endpoints(key).flat_map(|slice| &slice.endpoints);
+    let mut ips = nodes
+        .clone()
+        .flat_map(internal_ips)
+        .chain(endpoints.map(|it| it.address));
+    let specs = nodes.filter_map(|node| node.spec.as_ref());
+    let pod_cidrs = specs.flat_map(|spec| spec.pod_cidrs.iter().flatten());
+    let mut pod_networks = pod_cidrs.filter_map(|cidr| cidr.parse::<IpNet>().ok());
+
+    // 2000::/3 has all global IPv6 addresses.
+    network.prefix_len() > 3
+        && (ips.any(|ip: IpAddr| network.contains(&ip))
+            || pod_networks.any(|pods| pods.contains(&network) || network.contains(&pods)))
+}

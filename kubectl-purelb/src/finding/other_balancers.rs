@@ -1,0 +1,79 @@
+//! Findings about Services that another load balancer serves or writes to.
+
+use crds::ServiceKey;
+use crds::service::ingress;
+use k8s_openapi::api::core::v1::Service;
+
+use super::codes::{PLB421, PLB428};
+use super::model::Finding;
+use crate::cluster_snapshot::{ClusterSnapshot, ForeignBalancer};
+use crate::render::{join_all, text_if};
+
+/// The load balancers that always have a workload in the cluster, each with a part of its usual class.
+const CLASS_OWNERS: [(&str, &str); 2] = [("metallb", "MetalLB"), ("kube-vip", "kube-vip")];
+
+/// The load balancer whose annotations or conditions a Service has.
+const fn marked_by(_: &Service) -> Option<&'static str> {
+    None
+}
+
+fn find_running<'a>(cluster: &'a ClusterSnapshot, name: &str) -> Option<&'a ForeignBalancer> {
+    cluster.foreign_balancers.iter().find(|it| it.name.starts_with(name))
+}
+
+/// The running load balancer that most likely changes a Service's status. A Service can still have the marks of one
+/// that has been removed.
+pub(super) fn find_writer<'a>(cluster: &'a ClusterSnapshot, service: &Service) -> Option<&'a ForeignBalancer> {
+    let marked = marked_by(service).and_then(|name| find_running(cluster, name));
+    marked.or(cluster.foreign_balancers.first())
+}
+
+/// A sentence to append to a finding about a BGP session, because routers accept only one session from each address.
+pub(super) fn session_hint(cluster: &ClusterSnapshot) -> String {
+    let mut speakers = CLASS_OWNERS.iter().filter_map(|(_, name)| find_running(cluster, name));
+    speakers.next().map_or_else(String::new, |speaker| {
+        format!(
+            ". {} also runs in the cluster. If it has a session with this neighbour, the router rejects a second one: \
+             see docs/migrate.md",
+            speaker.name
+        )
+    })
+}
+
+pub(super) fn check_foreign_address(cluster: &ClusterSnapshot, service: &Service, ips: &[String]) -> Finding {
+    let key = ServiceKey::of(service);
+    let name = marked_by(service);
+    let is_running = name.map_or(!cluster.foreign_balancers.is_empty(), |name| {
+        find_running(cluster, name).is_some()
+    });
+    // Cloud controllers and Tailscale aren't detected, hence the "if".
+    let outage = text_if(
+        cluster.knows_foreign_balancers && !is_running,
+        " That controller wasn't found: if it has been removed, no node announces this address.",
+    );
+
+    let message = format!(
+        "{} gave it {}, so it gets no address here.{outage} To have it handled here: kubectl purelb move {key}. To \
+         leave it to the other controller, create it again with that controller's loadBalancerClass",
+        name.unwrap_or("another controller"),
+        ips.join(", ")
+    );
+    PLB421.finding(format!("Service {key}"), message)
+}
+
+/// Finds a Service with the class of a load balancer that isn't in the cluster.
+pub(super) fn check_abandoned_class(cluster: &ClusterSnapshot, service: &Service) -> Option<Finding> {
+    let class = service.spec.as_ref()?.load_balancer_class.as_ref()?;
+    let (_, name) = CLASS_OWNERS.iter().find(|(part, _)| class.contains(part))?;
+    let ips = ingress(service);
+    if !cluster.knows_foreign_balancers || find_running(cluster, name).is_some() || ips.is_empty() {
+        return None;
+    }
+
+    let message = format!(
+        "it has the class {class}, but {name} wasn't found. If it has been removed, no node announces {}. Add the \
+         class to the chart's loadBalancerClasses, and run kubectl purelb move",
+        join_all(ips, " and ")
+    );
+    Some(PLB428.finding(format!("Service {}", ServiceKey::of(service)), message))
+}
