@@ -60,7 +60,9 @@ pub(crate) fn apply_requested_moves(cluster: &mut ClusterSnapshot) {
         };
 
         let mut conditions = vec![granted.condition(service, cluster.now)];
-        conditions.extend(record::condition(service, crds::class::SERVED).cloned());
+        for type_ in [crds::class::SERVED, record::FOREIGN_REQUEST] {
+            conditions.extend(record::condition(service, type_).cloned());
+        }
         service.status = Some(ServiceStatus {
             conditions: Some(conditions),
             load_balancer,

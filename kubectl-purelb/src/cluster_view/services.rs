@@ -16,7 +16,7 @@ use decisions::allocation::foreign_request::{read_claim, read_service};
 use decisions::allocation::ingress_ownership::{IngressOwnership, startup_priority};
 use decisions::allocation::ledger::{AddressClaim, Ledger};
 use decisions::allocation::node_reports::{NodeReport, NodeReports};
-use decisions::allocation::refusal::Refusal;
+use decisions::allocation::refusal::{Refusal, requesting_annotation};
 use decisions::allocation::request::{self, AddressRequest, ParsedService};
 use decisions::allocation::unapplied::UnappliedSettings;
 use k8s_openapi::api::core::v1::Service;
@@ -75,11 +75,8 @@ impl ServiceView<'_> {
             .as_ref()
             .is_some_and(|it| it.load_balancer_ip.is_some());
         let uses_field = has_field && annotation(self.service, annotations::ADDRESSES).is_none();
-        let pin_source = self.request().and_then(|request| request.pin_source);
-        let mut foreign = annotations::FOREIGN_KEYS.iter().map(|(key, ..)| *key);
-        foreign
-            .find(|key| refusal.message.contains(key))
-            .or(pin_source)
+        refusal
+            .foreign_annotation
             .or(uses_field.then_some("spec.loadBalancerIP"))
     }
 }
@@ -181,6 +178,8 @@ pub struct PendingReason {
     pub is_partial: bool,
     /// The group concerned, if any.
     pub group: Option<String>,
+    /// The MetalLB or Cilium annotation that made the request, if any.
+    pub foreign_annotation: Option<&'static str>,
 }
 
 pub(super) type ServiceViews<'a> = BTreeMap<ServiceKey, ServiceView<'a>>;
@@ -507,6 +506,7 @@ fn pending_from_refusal(refusal: &Refusal, failed: Option<&Condition>) -> Pendin
         since: condition.map(|condition| condition.last_transition_time.0),
         is_partial: false,
         group: refusal.group().map(ToOwned::to_owned),
+        foreign_annotation: refusal.annotation(),
     }
 }
 
@@ -517,5 +517,6 @@ fn pending_from_condition(condition: &Condition) -> PendingReason {
         since: Some(condition.last_transition_time.0),
         is_partial: false,
         group: None,
+        foreign_annotation: requesting_annotation(&condition.message),
     }
 }

@@ -2,6 +2,7 @@
 
 use crds::ServiceKey;
 use crds::service::ingress;
+use decisions::allocation::other_balancers::OtherBalancer;
 use k8s_openapi::api::core::v1::Service;
 
 use super::codes::{PLB421, PLB428};
@@ -13,8 +14,8 @@ use crate::render::{join_all, text_if};
 const CLASS_OWNERS: [(&str, &str); 2] = [("metallb", "MetalLB"), ("kube-vip", "kube-vip")];
 
 /// The load balancer whose annotations or conditions a Service has.
-const fn marked_by(_: &Service) -> Option<&'static str> {
-    None
+fn marked_by(service: &Service) -> Option<&'static str> {
+    OtherBalancer::managing(service).map(|balancer| balancer.name)
 }
 
 fn find_running<'a>(cluster: &'a ClusterSnapshot, name: &str) -> Option<&'a ForeignBalancer> {
@@ -24,7 +25,7 @@ fn find_running<'a>(cluster: &'a ClusterSnapshot, name: &str) -> Option<&'a Fore
 /// The running load balancer that most likely changes a Service's status. A Service can still have the marks of one
 /// that has been removed.
 pub(super) fn find_writer<'a>(cluster: &'a ClusterSnapshot, service: &Service) -> Option<&'a ForeignBalancer> {
-    let marked = marked_by(service).and_then(|name| find_running(cluster, name));
+    let marked = OtherBalancer::likely_writer(service, None).and_then(|it| find_running(cluster, it.name));
     marked.or(cluster.foreign_balancers.first())
 }
 

@@ -130,6 +130,7 @@ fn service_is_called_dead_only_if_its_load_balancer_is_gone() {
                 was_searched && !is_running,
                 "{text}"
             );
+            assert!(text.contains("MetalLB") || text.contains("class metallb"), "{text}");
             assert_eq!(explain_json(&cluster)["well"], true);
         }
     }
@@ -167,7 +168,7 @@ fn second_fault_changes_the_step_only_if_it_can_cause_the_symptom() {
         ("PLB104", &[], |it| agent_status(it, 2).withdrawn = true),
         ("PLB206", &[], |it| add_node_problem(it, 0, "Configuration")),
         ("PLB214", &[Refused, NoReply, NoPackets, Answered, Unknown], |it| {
-            add_node_problem(it, 0, "KubeProxy")
+            add_node_problem(it, 0, "KubeProxy");
         }),
         ("PLB213", &[], |it| add_node_problem(it, 0, "ClosedPort")),
         ("PLB224", &[NoReply, RepliesLost, NoPackets, Unknown], |it| {
@@ -324,6 +325,7 @@ fn step_for_a_refused_request_names_its_annotation() {
         ("metallb.io/loadBalancerIPs", "nonsense"),
         ("lbipam.cilium.io/ips", "192.168.1.240"),
         ("purelb.io/addresses", "192.168.1.240"),
+        ("metallb.io/address-pool", "closed"),
         ("purelb.io/service-group", "closed"),
     ] {
         let service = format!(
