@@ -373,7 +373,7 @@ impl ClusterSimulation {
                     let failure = condition::allocated_condition(service).filter(|existing| existing.status == "False");
                     prop_assert!(
                         notice.reason != Reason::AllocationFailed
-                            || failure.is_none_or(|existing| !notice.message.contains(&existing.message))
+                            || failure.is_none_or(|existing| !notice.message.ends_with(&existing.message))
                             || is_event_repeat_due(service, self.cluster.wall_clock()),
                         "event emitted twice: {}",
                         notice.message

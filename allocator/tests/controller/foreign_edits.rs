@@ -1,11 +1,13 @@
 //! An edit of MetalLB's or Cilium's static IP or pool annotation moves a running Service. Nothing else does.
 
+use allocator::controller::{Effect, Input};
 use crds::record;
+use decisions::allocation::ipam_query::RequestedAddresses;
 use proptest::prelude::*;
 use serde_json::json;
 
 use crate::fake_cluster::FakeCluster;
-use crate::fixtures::{MINUTE, proptest_settings, service_key};
+use crate::fixtures::{MINUTE, proptest_settings, provider_group_spec, provider_response, service_key};
 use crate::foreign_annotations::{RECORD, create, edit, edit_before_upgrade, expand, new_cluster};
 use crate::service_edits::{addresses_of, agents_view, condition_of, parse_settings};
 
@@ -230,6 +232,72 @@ fn service_that_has_to_move_gets_what_it_requests() {
         edit(&mut cluster, "b", change);
         let addresses = ["a", "b"].map(|name| addresses_of(&cluster, name));
         assert_eq!(addresses, ["10.0.0.1", expected], "{found}, then {change}");
+    }
+}
+
+/// Edits `a`, with a provider that assigns the requested address or 10.4.0.1. Returns the number of releases.
+fn edit_with_provider(cluster: &mut FakeCluster, settings: &str) -> usize {
+    cluster.patch_service(&service_key("a"), &parse_settings(&expand(settings)));
+
+    let until = cluster.uptime() + MINUTE;
+    let mut releases = 0;
+    while let Some(effects) = cluster.step(until) {
+        for effect in effects {
+            match effect {
+                Effect::Allocate { query, .. } => {
+                    let response = match &query.requested {
+                        RequestedAddresses::Explicit(ips) => provider_response(&ips[0].to_string()),
+                        RequestedAddresses::Families(_) => provider_response("10.4.0.1"),
+                    };
+                    cluster.push_input(Input::Allocated(query.service, query.pool, Ok(response)));
+                }
+                Effect::Release { service, group, scope } => {
+                    releases += 1;
+                    cluster.push_input(Input::Released(service, group, scope, Ok(())));
+                }
+                other => cluster.execute_effect(other),
+            }
+        }
+    }
+    releases
+}
+
+#[test]
+fn edits_move_a_service_to_and_from_a_provider() {
+    let mut cluster = new_cluster();
+    cluster.put_group("book", &provider_group_spec());
+    create(&mut cluster, "a", "");
+
+    for (edited, expected) in [
+        ("POOL=book", ("10.4.0.1", 0)),
+        ("IPS=10.4.0.7", ("10.4.0.7", 1)),
+        ("POOL=routed IPS=", ("10.9.0.1", 1)),
+    ] {
+        let releases = edit_with_provider(&mut cluster, edited);
+        assert_eq!((addresses_of(&cluster, "a").as_str(), releases), expected, "{edited}");
+        assert!(condition_of(&cluster, "a").starts_with("from pool"), "{edited}");
+    }
+}
+
+/// Cilium and MetalLB clear the status when their pools are deleted.
+#[test]
+fn cleared_status_is_restored_despite_a_stale_value() {
+    for (status, is_down) in [
+        (json!({"loadBalancer": null}), false),
+        (json!({"loadBalancer": null}), true),
+        (json!(null), false),
+        (json!(null), true),
+    ] {
+        let mut cluster = new_cluster();
+        create(&mut cluster, "a", "IPS=10.9.0.5");
+        edit_before_upgrade(&mut cluster, "a", "IPS=10.0.0.3");
+
+        cluster.patch_service(&service_key("a"), &json!({"status": status}));
+        if is_down {
+            cluster.restart();
+        }
+        cluster.run_for(MINUTE);
+        assert_eq!(addresses_of(&cluster, "a"), "10.9.0.5", "{status}");
     }
 }
 
