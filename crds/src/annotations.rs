@@ -34,7 +34,7 @@ pub const ALLOW_LOCAL: &str = "purelb.io/allow-local";
 /// the group's `multiPool`.
 pub const MULTI_POOL: &str = "purelb.io/multi-pool";
 /// `true` makes the allocator re-evaluate the Service's addresses, for example after its group has changed. The
-/// allocator removes the annotation when it is done.
+/// allocator removes the annotation when it is done, so set it once, with kubectl.
 pub const RE_EVALUATE: &str = "purelb.io/re-evaluate";
 /// `true` if the ServiceGroup has `skipIPv6DAD`. For information only. Written by the allocator.
 pub const SKIP_IPV6_DAD: &str = "purelb.io/skip-ipv6-dad";

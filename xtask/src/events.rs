@@ -100,8 +100,8 @@ const SERVICE_EVENTS: EventSection = EventSection {
         normal_entry(
             Reason::AddressReleased,
             EventSource::Allocator,
-            "The Service released an address: it changed its type or IP families, requested re-evaluation, or is \
-             being deleted.",
+            "The Service released an address: it changed its type, IP families or MetalLB pool, requested \
+             re-evaluation, or is being deleted.",
         ),
         normal_entry(
             Reason::AddressKept,
