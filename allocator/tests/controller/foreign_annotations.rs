@@ -93,6 +93,7 @@ fn new_service_gets_what_it_requests() {
         ("POOL=routed", "10.9.0.1", ""),
         ("metallb.universe.tf/address-pool=routed IPS=10.9.0.3 KEY=k", "10.9.0.3", ""),
         ("kube-vip.io/loadbalancerIPs=10.0.0.3", "10.0.0.1", "is kube-vip's and is not read here"),
+        ("kube-vip.io/loadbalancerIPs=10.0.0.3 loadBalancerIP=10.0.0.3", "10.0.0.3", ""),
         ("metallb.io/loadbalancerIPs=10.0.0.3", "10.0.0.1", "is MetalLB's and is not read here"),
 
         // A static IP is binding.

@@ -37,6 +37,11 @@ pub fn lint_metadata(service: &Service, ledger: &Ledger) -> Option<Notice> {
             // Don't warn about another load balancer's leftover annotation if the Service also has Bellwether's
             // equivalent.
             Some(IgnoredAnnotation::Foreign { ours: equivalent, .. }) if annotations.contains_key(equivalent) => None,
+            // kube-vip's cloud provider writes its address to both the annotation and `spec.loadBalancerIP`.
+            Some(IgnoredAnnotation::Foreign {
+                whose: "kube-vip",
+                ours: keys::ADDRESSES,
+            }) if requested_addresses(service).is_some() => None,
             Some(IgnoredAnnotation::Misspelt { meant: Some(meant) }) if is_bare && annotations.contains_key(meant) => {
                 None
             }
