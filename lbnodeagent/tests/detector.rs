@@ -292,7 +292,7 @@ impl WatchedPeer {
             host,
         };
         assert!(peer.reaches(PeerState::Agent, WAIT_TIMEOUT).await);
-        tokio::time::sleep(Duration::from_secs(2)).await;
+        tokio::time::sleep(Duration::from_millis(3_500)).await;
         peer
     }
 
@@ -327,7 +327,7 @@ fn peer_without_agent_behind_arp_inspection_stays_alive() {
     in_namespace(async || {
         let mut peer = WatchedPeer::start().await;
         drop_replies_to_arp_probes();
-        tokio::time::sleep(Duration::from_secs(9)).await;
+        tokio::time::sleep(Duration::from_secs(12)).await;
 
         peer.agent = None;
         assert!(peer.reaches(PeerState::Node, WAIT_TIMEOUT).await);
@@ -386,7 +386,7 @@ fn peer_without_agent_and_with_strict_rp_filter_stays_alive() {
         peer.host.ip("route add 10.31.0.1 dev other");
         peer.host
             .run(|| std::fs::write("/proc/sys/net/ipv4/conf/all/rp_filter", "1").unwrap());
-        tokio::time::sleep(Duration::from_secs(9)).await;
+        tokio::time::sleep(Duration::from_secs(12)).await;
 
         peer.agent = None;
         assert!(peer.reaches(PeerState::Node, WAIT_TIMEOUT).await);

@@ -13,6 +13,7 @@ use std::time::Duration;
 use decisions::Uptime;
 use decisions::placement::peer_state::NeighborProbeParams;
 
+use super::arp_confirmation::MAX_PROBE_DELAY;
 use super::arp_probe_check::{ArpProbeCheck, CHECK_INTERVAL, LinkProbe, MAX_MISSES};
 use crate::vips::neighbor::frame::Mac;
 
@@ -22,6 +23,9 @@ const MIN_RECHECK_INTERVAL: Duration = Duration::from_mins(1);
 /// How long a peer's result is kept after its next check was due. This must be longer than a peer might be without its
 /// IP.
 const RESULT_MEMORY: Duration = Duration::from_hours(1);
+/// A late reply no longer shows that the peer has its IP, so the check is repeated. On a slow link all replies are
+/// late, so the probe is sent anyway after this many repeats.
+const MAX_SKIPPED_PROBES: u32 = 2;
 
 /// A link, and a peer's IP and MAC address on it.
 type PeerKey = (u32, IpAddr, Mac);
@@ -31,6 +35,9 @@ pub(super) struct ArpChecks {
     links: ArpProbeCheck,
     peers: BTreeMap<PeerKey, PeerResult>,
     unanswered_request: Option<LinkProbe>,
+    requested_at: Uptime,
+    /// Consecutive probes that weren't sent because the reply before them came too late.
+    skipped_probes: u32,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -72,6 +79,7 @@ impl ArpChecks {
         }
         self.peers.retain(|_, result| now < result.due_at + RESULT_MEMORY);
 
+        self.requested_at = now;
         self.unanswered_request = match self.links.poll(now, healthy) {
             Some(peer) if peer.1.own_ip.is_unspecified() || self.result(&peer).misses >= MAX_MISSES => {
                 return Some(without_sender(peer));
@@ -93,7 +101,15 @@ impl ArpChecks {
             due_at: now + self.recheck_interval(),
         };
         self.peers.insert(key, result);
-        self.links.pending_probe().map(without_sender)
+
+        let probe = self.links.pending_probe()?;
+        if now >= self.requested_at + MAX_PROBE_DELAY && self.skipped_probes < MAX_SKIPPED_PROBES {
+            self.skipped_probes += 1;
+            self.links.cancel_probe();
+            return None;
+        }
+        self.skipped_probes = 0;
+        Some(without_sender(probe))
     }
 
     pub(super) fn handle_probe_reply(&mut self, now: Uptime, link: u32, ip: IpAddr, mac: Mac) {
@@ -195,6 +211,16 @@ mod tests {
 
         run(&mut checks, 20..80, &peers, [true; 2]);
         assert!(checks.answers_requests(LINK, peers[0].1));
+    }
+
+    #[test]
+    fn late_reply_is_followed_by_a_probe_only_on_a_slow_link() {
+        let (mut checks, peers) = (ArpChecks::default(), [peer(1)]);
+        let probes = [0, 1, 2].map(Uptime::from_secs).map(|now| {
+            let (link, request) = checks.poll(now, &peers, &peers).unwrap();
+            checks.handle_request_reply(now + MAX_PROBE_DELAY, link, request.ip, request.mac)
+        });
+        assert_eq!(probes, [None, None, Some(without_sender(peers[0]))]);
     }
 
     #[test]

@@ -1,15 +1,18 @@
-//! Confirms that the reply to an ordinary ARP request came from the peer itself.
+//! Confirms that the reply to an ordinary ARP request has come from the peer itself.
 //!
-//! A switch with ARP suppression answers ordinary requests even for a dead node, but forwards probes from 0.0.0.0. A
-//! probe can't be sent first, because the peer may be [checking its IP for conflicts](super::arp_checks). The reply to
-//! an ordinary request is therefore followed by a probe, and only the reply to that probe shows that the peer is alive.
+//! A switch with ARP suppression answers ordinary requests even for a dead node, but passes probes from 0.0.0.0 on.
+//! Probes can't be sent first, because the peer may be [checking its IP for conflicts](super::arp_checks). So each
+//! probe directly follows the reply to an ordinary request, and only the probe's reply shows that the peer is alive.
 
 use std::time::Duration;
 
 use decisions::Uptime;
 
-/// How long probes are sent after an ordinary request was answered. That is enough for eight attempts on a lossy link.
-const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(100);
+/// The longest time from an answered request to its probe. After that, the peer may have begun to check its IP. A
+/// switch answers sooner, so a later reply counts without a confirmation.
+pub(super) const MAX_PROBE_DELAY: Duration = Duration::from_millis(10);
+/// Requests belong to one series for this long, and a reply may answer any of them.
+const SERIES_TIMEOUT: Duration = Duration::from_millis(100);
 /// How many further replies count without a confirmation while the peer's agent stays silent. Confirming each reply
 /// would double the ARP rate, which switches limit.
 const REPLIES_PER_CONFIRMATION: u8 = 4;
@@ -20,10 +23,8 @@ enum Stage {
     Idle,
     /// Ordinary requests have been sent since this time.
     Requesting(Uptime),
-    /// An ordinary request was answered at this time, and the first probe is due.
+    /// The request that was sent at this time has been answered, so a probe is due.
     Answered(Uptime),
-    /// Like [`Self::Answered`], after the first probe.
-    Confirming(Uptime),
 }
 
 /// What the reply to an ordinary request shows.
@@ -31,9 +32,8 @@ enum Stage {
 pub(super) enum RequestReply {
     /// The peer is alive.
     Trusted,
-    /// A probe must confirm the reply. The duration is how much of the peer's timeout the ordinary requests have used
-    /// up.
-    Unconfirmed(Duration),
+    /// A probe must follow.
+    Unconfirmed,
     /// No request was waiting for a reply.
     Unexpected,
 }
@@ -45,35 +45,34 @@ pub(super) struct ArpConfirmation {
 }
 
 impl ArpConfirmation {
-    pub(super) const fn is_probe_due(&self) -> bool {
-        matches!(self.stage, Stage::Answered(_))
+    pub(super) fn is_probe_due(&self, now: Uptime) -> bool {
+        matches!(self.stage, Stage::Answered(sent_at) if now < sent_at + MAX_PROBE_DELAY)
     }
 
-    /// Records that another ARP packet is being sent. Returns true if it must be a probe rather than an ordinary
-    /// request.
+    /// Records that the next ARP packet is sent. Returns true if it must be a probe instead of an ordinary request.
     pub(super) fn begin_attempt(&mut self, now: Uptime) -> bool {
+        let is_probe = self.is_probe_due(now);
         self.stage = match self.stage {
-            Stage::Answered(at) | Stage::Confirming(at) if now < at + CONFIRMATION_TIMEOUT => Stage::Confirming(at),
-            Stage::Requesting(since) if now < since + CONFIRMATION_TIMEOUT => Stage::Requesting(since),
+            _ if is_probe => Stage::Idle,
+            Stage::Requesting(since) if now < since + SERIES_TIMEOUT => Stage::Requesting(since),
             _ => Stage::Requesting(now),
         };
-        matches!(self.stage, Stage::Confirming(_))
+        is_probe
     }
 
     pub(super) fn handle_request_reply(&mut self, now: Uptime) -> RequestReply {
         let Stage::Requesting(since) = self.stage else {
             return RequestReply::Unexpected;
         };
-        if self.trusted_replies > 0 {
+        if self.trusted_replies > 0 || now >= since + MAX_PROBE_DELAY {
             return RequestReply::Trusted;
         }
 
-        self.stage = Stage::Answered(now);
-        RequestReply::Unconfirmed(now.saturating_duration_since(since).min(CONFIRMATION_TIMEOUT))
+        self.stage = Stage::Answered(since);
+        RequestReply::Unconfirmed
     }
 
-    /// Records a reply that shows that the peer's kernel is alive. `is_confirmed` says whether it was a reply to a
-    /// probe.
+    /// Records a reply that shows that the peer's kernel is alive. It `is_confirmed` if it answers a probe.
     pub(super) const fn finish(&mut self, is_confirmed: bool) {
         self.stage = Stage::Idle;
         self.trusted_replies = if is_confirmed {

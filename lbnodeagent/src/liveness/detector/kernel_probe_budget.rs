@@ -51,8 +51,7 @@ impl KernelProbeBudget {
         self.recent.iter().filter(counts).count() >= limit
     }
 
-    /// Removes the peer's last probe from the budget, so that its confirmation can follow immediately. A paced budget
-    /// is a hard limit, so it gives no refunds.
+    /// Removes the peer's last probe from the budget. A paced budget is a hard limit, so it gives no refunds.
     pub(super) fn refund(&mut self, peer: &Peer) {
         let last = self.recent.iter().rposition(|(_, other)| other == peer);
         if let Some(index) = last
@@ -62,12 +61,13 @@ impl KernelProbeBudget {
         }
     }
 
-    /// Returns whether a probe may be sent now, and records it if so. It may not if the same peer was probed a moment
-    /// ago.
-    pub(super) fn try_spend(&mut self, now: Uptime, peer: Peer) -> bool {
-        let is_too_soon = |(at, other): &(Uptime, Peer)| *other == peer && now < *at + SUSPECT_PROBE_INTERVAL * 4 / 5;
-        let is_allowed = !self.recent.iter().any(is_too_soon);
-        self.recent.extend(is_allowed.then_some((now, peer)));
-        is_allowed
+    /// Whether the peer was probed only a moment ago.
+    pub(super) fn is_too_soon(&self, now: Uptime, peer: &Peer) -> bool {
+        let is_recent = |at: Uptime| now < at + SUSPECT_PROBE_INTERVAL * 4 / 5;
+        self.recent.iter().any(|(at, other)| other == peer && is_recent(*at))
+    }
+
+    pub(super) fn spend(&mut self, now: Uptime, peer: Peer) {
+        self.recent.push_back((now, peer));
     }
 }

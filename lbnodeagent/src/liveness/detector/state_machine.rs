@@ -262,20 +262,19 @@ impl FailureDetector {
             };
             match reply {
                 RequestReply::Trusted => self.record_kernel_answer(now, &answered, false),
-                RequestReply::Unconfirmed(delay) => self.await_confirmation(now, &answered, delay),
+                RequestReply::Unconfirmed => self.await_confirmation(&answered),
                 RequestReply::Unexpected => {}
             }
         }
         self.postpone_deadline();
     }
 
-    /// Gives back the time and the probe budget that the answered request used, so that its confirmation can use them.
-    fn await_confirmation(&mut self, now: Uptime, answered: &ProbeTarget, delay: Duration) {
+    /// Takes the answered request out of the probe budget and the failed probes, because its confirmation replaces it.
+    fn await_confirmation(&mut self, answered: &ProbeTarget) {
         self.kernel_probes.refund(&(answered.node.clone(), Family::V4));
         for (target, monitor) in self.monitors_of(Some(answered)) {
-            if target.address.is_ipv4() && monitor.unanswered_kernel_probes > 0 {
-                monitor.unanswered_kernel_probes -= 1;
-                monitor.discount_lag(now, delay);
+            if target.address.is_ipv4() {
+                monitor.unanswered_kernel_probes = monitor.unanswered_kernel_probes.saturating_sub(1);
             }
         }
     }
@@ -486,23 +485,31 @@ impl FailureDetector {
     /// longest. `indexes` identifies the peer's monitors that need a probe. If the budget is exhausted, their timeouts
     /// are postponed until enough probes have failed.
     fn probe_kernel(&mut self, now: Uptime, peer: Peer, indexes: &[usize]) -> Option<OutgoingMessage> {
+        let queue = indexes.iter().filter_map(|index| {
+            let (_, monitor) = self.monitors.get(*index)?;
+            Some((
+                !monitor.arp_confirmation.is_probe_due(now),
+                monitor.kernel_probed_at,
+                *index,
+            ))
+        });
+        let (may_wait, _, index) = queue.min()?;
+
         let is_exhausted = self.kernel_probes.is_exhausted(now, &peer);
-        let is_sent = !is_exhausted && self.kernel_probes.try_spend(now, peer);
-        let mut queue = Vec::new();
+        let must_wait = may_wait && self.kernel_probes.is_too_soon(now, &peer);
+        let is_sent = !is_exhausted && !must_wait;
         for index in indexes {
             let (_, monitor) = self.monitors.get_mut(*index)?;
             monitor.unanswered_kernel_probes += usize::from(is_sent);
             if is_exhausted && monitor.unanswered_kernel_probes < self.kernel_probes.probes_needed(now) {
                 monitor.extend_kernel_life(now);
             }
-            queue.push((
-                !monitor.arp_confirmation.is_probe_due(),
-                monitor.kernel_probed_at,
-                *index,
-            ));
+        }
+        if !is_sent {
+            return None;
         }
 
-        let (.., index) = queue.into_iter().min().filter(|_| is_sent)?;
+        self.kernel_probes.spend(now, peer);
         let (target, monitor) = self.monitors.get_mut(index)?;
         monitor.kernel_probed_at = Some(now);
         let (link, mut neighbor_probe) = (target.link, monitor.config.neighbor_probe?);

@@ -139,6 +139,25 @@ fn peer_without_its_ip_gets_no_probe() {
     }
 }
 
+/// The owner answers a request, and then loses its IP. A busy watcher may read that reply only much later.
+#[test]
+fn peer_that_loses_its_ip_after_a_reply_gets_no_late_probe() {
+    for delay in [MS, 30 * MS] {
+        let mut fixture = ArpFixture::new(ProbeMode::Continuous, |_| {});
+        fixture.arp_round_trip = delay;
+        fixture.stop_agent();
+        while fixture.sent.is_empty() {
+            fixture.run_until_silent(MS);
+        }
+
+        (fixture.answers_requests, fixture.answers_probes) = (false, false);
+        fixture.run_until_silent(5 * MS);
+        fixture.sent.clear();
+        assert!(fixture.run_until_silent(3_000 * MS).is_some());
+        assert!(!fixture.sent.contains(&true), "{delay:?}: {:?}", fixture.sent);
+    }
+}
+
 #[test]
 fn arp_suppression_delays_detection_by_one_round_trip() {
     for mode in MODES {
@@ -149,13 +168,13 @@ fn arp_suppression_delays_detection_by_one_round_trip() {
             (fixture.run_until_silent(200 * MS).unwrap(), fixture.sent)
         });
         assert!(suppressed.0 <= plain.0 + MS, "{plain:?}, {suppressed:?}");
-        assert_eq!((plain.1, suppressed.1), (vec![false; 3], vec![false, true, true, true]));
+        assert_eq!((plain.1, suppressed.1), (vec![false; 3], [false, true].repeat(3)));
     }
 }
 
 #[test]
 fn arp_suppression_never_hides_a_death_for_long() {
-    for (is_paced, agentless_time, limit) in [(true, 0, 1_300), (false, 2_500, 6_500), (true, 2_500, 7_500)] {
+    for (is_paced, agentless_time, limit) in [(true, 0, 3_000), (false, 2_500, 6_500), (true, 2_500, 9_000)] {
         let mut fixture = ArpFixture::new(ProbeMode::Continuous, |it| {
             it.detector.kernel_probes.is_paced = is_paced;
         });
@@ -171,7 +190,7 @@ fn arp_suppression_never_hides_a_death_for_long() {
 
 #[test]
 fn peer_without_agent_survives_strict_rp_filter_latency_and_two_lost_packets() {
-    let losses = [vec![], vec![0, 1], vec![0, 2], vec![1, 2]];
+    let losses = [vec![], vec![0, 1], vec![1, 3], vec![1, 2]];
     let setups = losses.map(|lost| (true, 1, lost)).into_iter();
     for (answers_requests, round_trip, lost) in setups.chain([(false, 1, vec![]), (true, 20, vec![])]) {
         for mode in MODES {
